@@ -13,7 +13,9 @@ def find_best(store: Store, settings: FederationSettings, rounds: int) -> Best |
     Clients evaluate model R in round R, so the final model has no shared metric.
     """
     metric = settings.stop.metric
-    last = read_summary(store, settings.name, rounds - 1) if settings.stop.patience and rounds else None
+    last = None
+    if settings.stop.patience and rounds:
+        last = read_summary(store, settings.name, rounds - 1)
     if last is None or last.best is None or not last.stale_rounds:
         return None
     for round_ in reversed(range(rounds - last.stale_rounds)):

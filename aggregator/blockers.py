@@ -18,7 +18,10 @@ def with_blockers(store: Store, settings: FederationSettings, status: Status) ->
     if status.finished or status.copied:
         return status
     if status.limited:
-        longest = status.deadline if status.waiting else settings.longest_wait + _longest_unmasking(settings)
+        if status.waiting:
+            longest = status.deadline
+        else:
+            longest = settings.longest_wait + _longest_unmasking(settings)
         return replace(status, parent_due=status.age - longest if status.age > longest else None)
     if status.waiting:
         blocking, due = _before_start(store, settings, status)
@@ -30,10 +33,12 @@ def with_blockers(store: Store, settings: FederationSettings, status: Status) ->
 
 
 def _before_start(store: Store, settings: FederationSettings, status: Status) -> _Holdup:
-    decisions, late = read_decisions(store, settings), status.age - status.deadline
+    decisions = read_decisions(store, settings)
+    late = status.age - status.deadline
     if status.stopping:
         return None, _age(store, keys.Stop(settings.name))
-    opening, due = decide_opening(settings, decisions, is_late=False, stopped=False), late if late >= 0 else None
+    opening = decide_opening(settings, decisions, is_late=False, stopped=False)
+    due = late if late >= 0 else None
     if opening is None:
         return Blocking("decision", decisions.silent, status.age, status.deadline), due
     silent = list_awaited(store, settings, opening)
@@ -47,7 +52,10 @@ def _in_round(store: Store, settings: FederationSettings, status: Status) -> _Ho
     if status.stopping:
         return None, _age(store, keys.Stop(settings.name))
     silent = [answer.client for answer in status.answers if answer.state in {"waiting", "late"}]
-    departed = list_departed(store, settings.name, status.round, silent) if settings.study else []
+    if settings.study:
+        departed = list_departed(store, settings.name, status.round, silent)
+    else:
+        departed = []
     silent = [client for client in silent if client not in departed]
     answered = [answer for answer in status.answers if answer.state not in {"waiting", "late"}]
     due = [answer.since or 0.0 for answer in answered if answer.state == "uploaded"]  # these lack their receipts
@@ -55,7 +63,10 @@ def _in_round(store: Store, settings: FederationSettings, status: Status) -> _Ho
     if not silent or usable + len(silent) < status.quorum:
         departures = _ages(store, (keys.Departure(settings.name, client) for client in departed))
         return None, max([*due, min([status.age, *departures, *(answer.since or 0.0 for answer in answered)])])
-    limit = status.deadline if usable >= status.quorum else settings.longest_wait
+    if usable >= status.quorum:
+        limit = status.deadline
+    else:
+        limit = settings.longest_wait
     if status.age >= limit:
         newest_answer = [answer.since or 0.0 for answer in answered if usable >= status.quorum]
         due.append(min([status.age - limit, *newest_answer]))
@@ -67,7 +78,8 @@ def _after_cohort(store: Store, settings: FederationSettings, round_: int, froze
     name = settings.name
     if settings.secure_aggregation is None:
         return None, frozen
-    if (decided := _age(store, keys.Outcome(name, round_))) is not None:
+    decided = _age(store, keys.Outcome(name, round_))
+    if decided is not None:
         return None, decided
     from fedbucket.aggregator.next_model import read_last_outcome
     from fedbucket.aggregator.unmasking import clients_to_ask, unmask_deadline  # needs the extra "secure"
@@ -79,8 +91,11 @@ def _after_cohort(store: Store, settings: FederationSettings, round_: int, froze
     given = [age for age in answers.values() if age is not None]
     if len(requests) < len(asked):
         return None, frozen
-    silent, limit = [client for client in asked if answers[client] is None], unmask_deadline(store, settings)
-    blocking = Blocking("shares", silent, max(requests, default=frozen), limit) if silent else None
+    silent = [client for client in asked if answers[client] is None]
+    limit = unmask_deadline(store, settings)
+    blocking = None
+    if silent:
+        blocking = Blocking("shares", silent, max(requests, default=frozen), limit)
     if len(given) >= threshold(settings):  # enough, unless one is invalid: so the silent ones are still named
         return blocking, min(given)
     return blocking, frozen - limit if frozen >= limit else None
@@ -89,7 +104,9 @@ def _after_cohort(store: Store, settings: FederationSettings, round_: int, froze
 def _longest_unmasking(settings: FederationSettings) -> int:
     if settings.secure_aggregation is None:
         return 0
-    return settings.study.wait if settings.study else settings.secure_aggregation.unmask_deadline
+    if settings.study:
+        return settings.study.wait
+    return settings.secure_aggregation.unmask_deadline
 
 
 def _ages(store: Store, wanted: Iterable[keys.Key]) -> list[float]:

@@ -29,7 +29,8 @@ def close(
     """
     accepted = sorted(client for client, receipt in receipts.items() if receipt.outcome == "accepted")
     absent = [client for client in asked if client not in receipts]
-    quorum, deadline = settings.round.quorum, settings.round.deadline
+    quorum = settings.round.quorum
+    deadline = settings.round.deadline
     has_quorum = len(accepted) >= quorum
     void = len(accepted) + len(absent) < quorum or (not has_quorum and age >= settings.longest_wait)
     if not void and not (has_quorum and (not absent or age >= deadline)):

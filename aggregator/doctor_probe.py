@@ -20,7 +20,8 @@ def make_responder(parent: Parent, clock: Callable[[], float], environment: Mapp
 
 def _permissions(parent: Parent) -> Iterator[Permission]:
     for federation in parent.store.folders():
-        if (members := read_members(parent.store, federation)) is not None:
+        members = read_members(parent.store, federation)
+        if members is not None:
             for inbox in filter(None, (member.inbox for member in members.members)):
                 yield from _inbox_permissions(
                     parent.open_inbox(inbox), keys.tickets(keys.study_name(federation, "probe"))

@@ -47,7 +47,8 @@ def add_faults(
     left_out = excluded(outcome, colluding)
     still_asked_but_silent = set(silent) - left_out
     known = set(outcome.disputes)
-    cleared, accused = set(), set()
+    cleared = set()
+    accused = set()
     for dealer, complainant in known:
         for client, opponent in ((dealer, complainant), (complainant, dealer)):
             if client in left_out and opponent in still_asked_but_silent:

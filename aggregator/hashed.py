@@ -22,8 +22,10 @@ class HashedObject:
     """
 
     def __init__(self, store: Readable, key: str) -> None:
-        self.url, self.info = store.url, store.stat(key)
-        self._store, self._digests = store, bytearray()
+        self.url = store.url
+        self.info = store.stat(key)
+        self._store = store
+        self._digests = bytearray()
         whole = hashlib.sha256()
         for begin in range(0, self.info.size, _BLOCKS * _BLOCK):
             data = self._read(begin, min(begin + _BLOCKS * _BLOCK, self.info.size))
@@ -45,7 +47,8 @@ class HashedObject:
         end = offset + len(buffer)
         if end > self.info.size:
             raise StoreError(f"{self.info.key} in {self.url}: ends before byte {end}")
-        first, last = offset // _BLOCK, -(-end // _BLOCK)
+        first = offset // _BLOCK
+        last = -(-end // _BLOCK)
         data = self._read(first * _BLOCK, min(last * _BLOCK, self.info.size))
         if _digests(data) != self._digests[32 * first : 32 * last]:
             raise VersionMismatch(f"{self.info.key} in {self.url}: changed after it was hashed")

@@ -128,12 +128,15 @@ class Verdict:
 def status(store: Store, federation: str) -> Status:
     """Return the status of `federation`; raises NotFound if it has not been started."""
     settings = read_settings(store, federation)
-    if (newest := newest_model(store, federation)) is None:
+    newest = newest_model(store, federation)
+    if newest is None:
         raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
     age = store.stat(str(keys.Model(federation, newest))).age
     finished = final_reason(open_model(store, federation, newest))
     overdue = age - settings.round.deadline
-    before = read_summary(store, federation, newest - 1) if settings.secure_aggregation and newest else None
+    before = None
+    if settings.secure_aggregation and newest:
+        before = read_summary(store, federation, newest - 1)
     last_void = None
     if before and before.void_because and finished not in DISCARDING:
         last_void = VOID_REASONS[before.void_because]
@@ -169,11 +172,15 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
     for round_ in reversed(range(rounds)):
         if not left:
             break
-        if (summary := read(round_)) is not None:
+        summary = read(round_)
+        if summary is not None:
             left -= set(summary.averaged)
             asked = missing.keys() | participants(store, settings, round_)
             missing = {client: missing.get(client) or summary.ended_for(client) for client in sorted(left & asked)}
-    never_asked = left - missing.keys() if settings.round.sample or settings.study else set()
+    if settings.round.sample or settings.study:
+        never_asked = left - missing.keys()
+    else:
+        never_asked = set()
     kind = find_kind(settings)
     last = read(rounds - 1)
     void_at_last = last.void_rounds if last else 0
@@ -211,13 +218,15 @@ def verify(store: Store, federation: str, workers: int = 1) -> Iterator[Verdict]
 def _verify_round(store: Store, settings: FederationSettings, round_: int, workers: int) -> Verdict:
     key = str(keys.Cohort(settings.name, round_))
     cohort = Cohort.from_bytes(store.read(key), key)
-    if problems := list(find_discrepancies(store, settings, cohort)):
+    problems = list(find_discrepancies(store, settings, cohort))
+    if problems:
         return Verdict(round_, "bad", "; ".join(problems))
     found = digest(open_model(store, settings.name, round_ + 1))
     try:
         planned, computed, computed_state, change = compute(store, settings, cohort, workers, by_digest=True)
     except CohortUnreadable:
-        if not (gone := _pruned(store, cohort)):
+        gone = _pruned(store, cohort)
+        if not gone:
             raise
         detail = (
             f"{gone} of {len(cohort.members)} updates were removed, as recorded in {keys.Pruned(settings.name, round_)}"
@@ -240,7 +249,8 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
     if settings.secure_aggregation is not None:
         from fedbucket.aggregator.verify_outcome import find_outcome_discrepancy  # needs the extra "secure"
 
-        if (problem := find_outcome_discrepancy(store, settings, cohort)) is not None:
+        problem = find_outcome_discrepancy(store, settings, cohort)
+        if problem is not None:
             return Verdict(round_, "bad", problem)
     return Verdict(round_, "good", f"{len(cohort.members)} updates give {found}")
 
@@ -265,17 +275,21 @@ def _pruned(store: Store, cohort: Cohort) -> int:
 
 def _answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> Answer:
     key = str(keys.Receipt(settings.name, round_, client))
-    if (since := _age(store, key)) is not None:
+    since = _age(store, key)
+    if since is not None:
         receipt = Receipt.from_bytes(store.read(key), key)
         return Answer(client, receipt.outcome, f"{receipt.code}: {receipt.detail}" if receipt.code else None, since)
     for withdrawn in (False, True):
         answer = str(keys.Answer(settings.name, client, round_, withdrawn))
         try:
-            if (since := _age(store, answer)) is not None:
+            since = _age(store, answer)
+            if since is not None:
                 return Answer(client, "uploaded", since=since)
         except Refused as error:  # not even its age is readable
             return Answer(client, "uploaded", f"cannot be read: {error}")
-    return Answer(client, "late", since=overdue) if overdue >= 0 else Answer(client, "waiting")
+    if overdue >= 0:
+        return Answer(client, "late", since=overdue)
+    return Answer(client, "waiting")
 
 
 def _age(store: Store, key: str) -> float | None:

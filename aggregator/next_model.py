@@ -78,7 +78,8 @@ class NextModel:
 
     def digests(self, workers: int) -> tuple[str, str | None, Change | None]:
         """Return the SHA-256 of the model, that of the state if there is one, and what `write` returns."""
-        model, state = hashlib.sha256(), hashlib.sha256()
+        model = hashlib.sha256()
+        state = hashlib.sha256()
         change = self.write(model.update, workers, state.update)
         return model.hexdigest(), state.hexdigest() if self.state_header else None, change
 
@@ -170,7 +171,9 @@ def plan(
     files = request_together(store, partial(open_member, store, alike=alike, by_digest=by_digest), cohort.members)
     members = [Member(record, file) for record, file in zip(cohort.members, files, strict=True)]
     state = _last_state(store, settings, cohort.round, before)
-    outcome = read_outcome(store, settings.name, cohort.round) if settings.secure_aggregation else None
+    outcome = None
+    if settings.secure_aggregation:
+        outcome = read_outcome(store, settings.name, cohort.round)
     if too_long or (outcome is not None and outcome.void):
         members = []
     inputs = Inputs(settings, model, members, state, workers, _masks(outcome))
@@ -179,7 +182,8 @@ def plan(
             total = add_sums(inputs, cohort.round)
         except SumTooLong as error:
             log.warning("%s: round %d is void: %s", settings.name, cohort.round, error)
-            total, too_long = None, True
+            total = None
+            too_long = True
         summary = summarise(settings, cohort, None, before, (), outcome, too_long)
         return solve(inputs, total, summary, _metadata(settings, model, cohort, summary.finished, outcome))
     decided = decide(inputs)
@@ -207,7 +211,8 @@ def _metadata(
         metadata[FINAL] = finished
     if settings.round.sample is not None:
         metadata[BEFORE] = digest(model)
-    if left_out := settings.secure_aggregation and excluded(outcome, settings.secure_aggregation.colluding):
+    left_out = settings.secure_aggregation and excluded(outcome, settings.secure_aggregation.colluding)
+    if left_out:
         metadata[DISPUTED] = ",".join(sorted(left_out))
     return metadata
 
@@ -270,7 +275,8 @@ def _summary_before(store: Store, federation: str, round_: int) -> Summary | Non
     """
     if round_ == 0:
         return None
-    if (before := read_summary(store, federation, round_ - 1)) is None:
+    before = read_summary(store, federation, round_ - 1)
+    if before is None:
         raise CohortUnreadable(
             f"{keys.Summary(federation, round_ - 1)} is missing, although it was written before the model: restore it"
         )
@@ -308,6 +314,7 @@ def open_member(
 
 def _open_hashed(store: Store, member: StoredUpdate, alike: layout.TensorCache | None) -> WeightFile:
     hashed = HashedObject(store, member.key)
-    if (found := hashed.sha256) != member.sha256:
+    found = hashed.sha256
+    if found != member.sha256:
         raise CohortUnreadable(f"{member.key} has SHA-256 {found}, the cohort recorded {member.sha256}: restore it")
     return open_weights(hashed if hashed.info.forgeable else store, member.key, hashed.info.version, alike=alike)

@@ -36,7 +36,8 @@ def can_read_rounds(store: Store, federation: str) -> bool:
 def public_status(store: Store, federation: str) -> Status:
     """Return the status, with answers of only those clients whose updates are readable; raises NotFound."""
     settings = read_settings(store, federation)
-    if (newest := newest_model(store, federation)) is None:
+    newest = newest_model(store, federation)
+    if newest is None:
         raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
     age = store.stat(str(keys.Model(federation, newest))).age
     finished = final_reason(open_model(store, federation, newest))
@@ -79,7 +80,8 @@ def public_outcome(
     causes = {client: _why_never_averaged(store, settings, client, rounds, reason) for client in clients}
     never_averaged = {client: cause for client, cause in causes.items() if cause}
     kind = find_kind(settings)
-    fitted, problem = kind.is_fitted(store, rounds), kind.find_problem(store, rounds)
+    fitted = kind.is_fitted(store, rounds)
+    problem = kind.find_problem(store, rounds)
     return Outcome(rounds, reason, settings.roster, never_averaged, fitted=fitted, problem=problem)
 
 
@@ -94,7 +96,9 @@ def _answer(store: Store, settings: FederationSettings, client: str, round_: int
     for key, info in _list_answers(store, settings.name, client).items():
         if key.round == round_:
             return Answer(client, "withdrawn" if key.withdrawn else "uploaded", detail, info.age)
-    return Answer(client, "late", detail, overdue) if overdue >= 0 else Answer(client, "waiting", detail)
+    if overdue >= 0:
+        return Answer(client, "late", detail, overdue)
+    return Answer(client, "waiting", detail)
 
 
 def _why_never_averaged(
@@ -107,4 +111,6 @@ def _why_never_averaged(
     if not answers or any(not key.withdrawn and key.round not in codes for key in answers):
         return None
     last = max(answers)
-    return "withdrawn" if last.withdrawn else f"rejected: {codes[last.round]}"
+    if last.withdrawn:
+        return "withdrawn"
+    return f"rejected: {codes[last.round]}"

@@ -81,9 +81,11 @@ def _validate_update(
     store: Store, settings: FederationSettings, entry: ClientEntry, key: keys.Answer, model: WeightFile, workers: int
 ) -> StoredUpdate:
     expected = {tensor.name: tensor for tensor in model.layout.floating}
-    if planned := planned_round(settings, key.round):
+    planned = planned_round(settings, key.round)
+    if planned:
         expected = {SUM: Tensor(SUM, "F64", (planned.size,), 0, 0)}
-    if masked := settings.secure_aggregation is not None:
+    masked = settings.secure_aggregation is not None
+    if masked:
         expected = masked_tensors(settings, model, planned)
     update = _open(store, key, model, expected)
     _check_tensors(update, expected)
@@ -94,7 +96,8 @@ def _validate_update(
     _check_privacy(update.layout.metadata, settings)
     metrics = _shared_metrics(update.layout.metadata, settings)
     if masked:
-        digest, norm = _hash(update), None
+        digest = _hash(update)
+        norm = None
     elif planned:
         digest, norm = _scan_sum(update, planned, largest_total(settings, planned, [entry.examples]))
     else:
@@ -129,15 +132,20 @@ def _open(store: Store, key: keys.Answer, model: WeightFile, expected: Mapping[s
 
 
 def _check_tensors(update: WeightFile, expected: Mapping[str, Tensor]) -> None:
-    if missing := sorted(expected.keys() - update.layout.tensors.keys()):
+    missing = sorted(expected.keys() - update.layout.tensors.keys())
+    if missing:
         raise UpdateRejected(RejectionCode.MISSING_TENSOR, f"expected tensors {missing}, which are not there")
-    if extra := sorted(update.layout.tensors.keys() - expected.keys()):
+    extra = sorted(update.layout.tensors.keys() - expected.keys())
+    if extra:
         raise UpdateRejected(
             RejectionCode.UNEXPECTED_TENSOR, f"tensors {extra} are not the global model's floating ones"
         )
     for name, tensor in update.layout.tensors.items():
         if tensor.dtype != expected[name].dtype and not (tensor.floating and expected[name].floating):
-            wanted = "a floating one" if expected[name].floating else expected[name].dtype
+            if expected[name].floating:
+                wanted = "a floating one"
+            else:
+                wanted = expected[name].dtype
             raise UpdateRejected(RejectionCode.WRONG_DTYPE, f"tensor {name!r} is {tensor.dtype}, expected {wanted}")
         if tensor.shape != expected[name].shape:
             raise UpdateRejected(
@@ -153,7 +161,8 @@ def _check_order(update: WeightFile, model: WeightFile, expected: Mapping[str, T
     """
     read = [tensor.name for tensor in layout.written_order(model.layout) if tensor.name in expected]
     allowed = _MAX_OUT_OF_ORDER + _count_out_of_order(read, sorted(read))
-    if (apart := _count_out_of_order(read, list(update.layout.tensors))) > allowed:
+    apart = _count_out_of_order(read, list(update.layout.tensors))
+    if apart > allowed:
         raise UpdateRejected(
             RejectionCode.ORDER, f"{apart} tensors do not lie behind their neighbours, expected at most {allowed}"
         )
@@ -171,7 +180,8 @@ def _check_origin(metadata: Mapping[str, str], key: keys.Answer) -> None:
         ("round", str(key.round), RejectionCode.WRONG_ROUND),
         ("client", key.client, RejectionCode.WRONG_CLIENT),
     ):
-        if (found := metadata.get(field)) != expected:
+        found = metadata.get(field)
+        if found != expected:
             raise UpdateRejected(code, f"metadata names {field} {found!r}, the key {expected!r}")
 
 
@@ -183,7 +193,8 @@ def _check_body(metadata: Mapping[str, str]) -> None:
 
 def _check_privacy(metadata: Mapping[str, str], settings: FederationSettings) -> None:
     """Compare the update's privacy statement with the settings. It is only a claim, which the data cannot prove."""
-    if (agreed := settings.guarantee) is None:
+    agreed = settings.guarantee
+    if agreed is None:
         return
     try:
         statement = strict_json.loads(metadata.get("privacy", "{}").encode())
@@ -196,7 +207,8 @@ def _check_privacy(metadata: Mapping[str, str], settings: FederationSettings) ->
 
 
 def _shared_metrics(metadata: Mapping[str, str], settings: FederationSettings) -> Metrics:
-    if (text := metadata.get("metrics")) is None:
+    text = metadata.get("metrics")
+    if text is None:
         return {}
     if settings.metrics.share == "none":
         raise UpdateRejected(RejectionCode.METADATA, "metadata holds metrics, which this federation does not share")
@@ -236,7 +248,8 @@ def _scan(update: WeightFile, model: WeightFile, workers: int) -> tuple[str, flo
 
 def _scan_sum(update: WeightFile, planned: SumRound, limit: float) -> tuple[str, float]:
     """Return the SHA-256 and the L2 norm of a bounded sum. An honest client's norm is at most `limit`."""
-    head, ((dtype, data),) = _read_head(update), update.read_raw([Piece(SUM, 0, planned.size)])
+    head = _read_head(update)
+    ((dtype, data),) = update.read_raw([Piece(SUM, 0, planned.size)])
     with np.errstate(invalid="ignore", over="ignore"):
         values = layout.decode(dtype, data).astype(np.float64)
         norm = sqrt(float(np.square(values[planned.declared_part]).sum()))
@@ -275,7 +288,8 @@ def _measure(update: WeightFile, model: WeightFile, pieces: list[Piece]) -> tupl
     with np.errstate(invalid="ignore", over="ignore"):  # a signalling NaN is rejected below, without a warning
         values = _joined([layout.decode(dtype, data) for dtype, data in runs])
         _check_finite(values, pieces, model)
-        old, square = _joined(list(model.read(pieces))), 0.0
+        old = _joined(list(model.read(pieces)))
+        square = 0.0
         for begin in range(0, len(values), BLOCK):
             block = values[begin : begin + BLOCK].astype(np.float64)
             block -= old[begin : begin + BLOCK]
@@ -285,7 +299,9 @@ def _measure(update: WeightFile, model: WeightFile, pieces: list[Piece]) -> tupl
 
 def _joined(runs: list[NDArray[Any]]) -> NDArray[Any]:
     """Return the runs as one array in the widest of their dtypes; a single run is not copied."""
-    return runs[0] if len(runs) == 1 else np.concatenate(runs)
+    if len(runs) == 1:
+        return runs[0]
+    return np.concatenate(runs)
 
 
 def _check_finite(values: NDArray[Any], pieces: list[Piece], model: WeightFile) -> None:

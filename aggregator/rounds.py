@@ -137,7 +137,8 @@ def publish(parent: Parent, federation: str, round_: int, *, is_new: bool = Fals
     model = open_model(parent.store, federation, round_)
     if final_reason(model) is not None:
         finished = make_finished(model, settings, round_, parent.cache.digest(model))
-        if (best := find_best(parent.store, settings, round_)) is not None:
+        best = find_best(parent.store, settings, round_)
+        if best is not None:
             put(parent.store, str(keys.Best(settings.name)), best.to_bytes())
         _log_ending(finished)  # first: a crash may repeat the event, but cannot lose it
         put(parent.store, str(keys.Finished(settings.name)), finished.to_bytes())
@@ -146,7 +147,10 @@ def publish(parent: Parent, federation: str, round_: int, *, is_new: bool = Fals
     inboxes = {entry.id: entry.inbox for entry in settings.client if entry.inbox is not None and entry.id in asked}
     model_sha256 = parent.cache.digest(model) if inboxes else ""
     before = read_summary(parent.store, federation, round_ - 1)
-    earlier = set(participants(parent.store, settings, round_ - 1)) if before else set()
+    if before:
+        earlier = set(participants(parent.store, settings, round_ - 1))
+    else:
+        earlier = set()
     failures: list[Exception] = []
 
     def invite(client: str) -> None:
@@ -162,7 +166,8 @@ def publish(parent: Parent, federation: str, round_: int, *, is_new: bool = Fals
 def record(parent: Parent, key: keys.Answer) -> None:
     """Write the receipt for a client's answer to the open round, once. Answers to other rounds are ignored."""
     settings = read_settings(parent.store, key.federation)
-    if (entry := settings.entry(key.client)) is None:
+    entry = settings.entry(key.client)
+    if entry is None:
         log.warning("%s: %s is not on the roster", key, key.client)
         return
     receipt_key = str(keys.Receipt(key.federation, key.round, key.client))
@@ -233,7 +238,8 @@ def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> N
     # Tickets come last: an unreachable inbox takes a minute, and a few of them use up the function's time.
     for federation in federations:
         with collect_failures(failures):
-            if (newest := _newest_if_unfinished(parent, federation)) is not None:
+            newest = _newest_if_unfinished(parent, federation)
+            if newest is not None:
                 publish(parent, federation, newest)
     if failures:
         raise ExceptionGroup("sweep", failures)
@@ -247,7 +253,10 @@ def _is_committed(parent: Parent, federation: str, round_: int) -> bool:
 def _log_ending(finished: Finished) -> None:
     """Log the structured event that triggers the alert for the end of a federation."""
     fields = {"event_type": "federation_ended"} | finished.model_dump(include={"federation", "round", "reason"})
-    level = logging.WARNING if finished.reason in {"void", "abandoned"} or not finished.round else logging.INFO
+    if finished.reason in {"void", "abandoned"} or not finished.round:
+        level = logging.WARNING
+    else:
+        level = logging.INFO
     log.log(level, "%s: %s", finished.federation, ending(finished.round, finished.reason), extra={"fields": fields})
 
 
@@ -262,7 +271,8 @@ def _advance(parent: Parent, federation: str, event_id: str) -> list[str]:
     """Close the open round, or open a waiting study. For the name of a consortium, return its studies instead."""
     if exists(parent.store, str(keys.Finished(federation))):
         return []
-    if (round_ := parent.models.find_newest(parent.store, federation)) is not None:
+    round_ = parent.models.find_newest(parent.store, federation)
+    if round_ is not None:
         _close_open_round(parent, federation, round_, event_id)
     elif keys.consortium_of(federation) is None:
         _send_heartbeat(parent, federation)
@@ -371,7 +381,10 @@ def _unmask(parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort]
     decided = freeze_outcome(parent.store, settings, frozen, event_id, parent.cache)
     outcome = decided.record if decided else None
     if settings.study is not None and not cohort.stopped and (outcome is None or outcome.void_because == "answers"):
-        silent = sorted(set(settings.roster) - set(outcome.answers)) if outcome else []
+        if outcome:
+            silent = sorted(set(settings.roster) - set(outcome.answers))
+        else:
+            silent = []
         abandon_if_blocked(parent.store, settings, cohort.round, silent)
     if decided is not None:
         return decided.falls_to(event_id, parent.time_limit)

@@ -63,7 +63,8 @@ class Unmasking:
         Args:
             answers: accepted answers, at least t of which have the dealer's shares.
         """
-        roster, found = self.settings.roster, {}
+        roster = self.settings.roster
+        found = {}
         holders = [(answer, shares) for answer in answers if (shares := answer.shares[dealer]) is not None]
         for client in (dealer, *self._absent):  # the dealer's id stands for its own mask
             number = 0 if client == dealer else roster.index(client) + 1

@@ -70,9 +70,11 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
     """
     if not inputs.members:
         return None
-    settings, planned = inputs.settings, find_kind(inputs.settings).plan[round_]
+    settings = inputs.settings
+    planned = find_kind(inputs.settings).plan[round_]
     declared = [member.record.num_examples for member in inputs.members]
-    own_noise_sd, parts = client_noise_sd(settings, planned), {}
+    own_noise_sd = client_noise_sd(settings, planned)
+    parts = {}
     if inputs.masks is None:
         values = np.zeros(planned.size)
         for member, file in zip(inputs.members, inputs.files, strict=True):
@@ -92,7 +94,10 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
 def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mapping[str, str]) -> SolvedModel:
     """Return the model that follows from the round's total."""
     state = find_kind(inputs.settings).advance(summary.round, _read_state(inputs.model), total)
-    named = {SUM_DIGEST: sha256(total.values.astype("<f8").tobytes())} if total else {}
+    if total:
+        named = {SUM_DIGEST: sha256(total.values.astype("<f8").tobytes())}
+    else:
+        named = {}
     if inputs.settings.table is not None and inputs.settings.table.method > 1:
         named[ABSENCES] = _add_absences(inputs, summary).to_bytes().decode()
     # Model 0's wording is kept, so that a version that words the statement differently verifies the same files.
@@ -102,7 +107,10 @@ def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mappi
 
 def _add_absences(inputs: Inputs, summary: Summary) -> Absences:
     recorded = inputs.model.layout.metadata.get(ABSENCES)
-    earlier = Absences.from_bytes(recorded.encode(), inputs.model.key) if recorded else Absences()
+    if recorded:
+        earlier = Absences.from_bytes(recorded.encode(), inputs.model.key)
+    else:
+        earlier = Absences()
     purpose = purpose_of(find_kind(inputs.settings).plan, summary.round)
     return earlier.after_round(purpose, inputs.settings.roster, summary.averaged)
 

@@ -41,7 +41,10 @@ class StrayUploads:
         names = ", ".join(map(repr, self.names))
         if self.count > len(self.names):
             names += f" and {self.count - len(self.names):,} more"
-        remedy = f"expected the key {self.expected}" if self.expected else "no round is open"
+        if self.expected:
+            remedy = f"expected the key {self.expected}"
+        else:
+            remedy = "no round is open"
         roster = "" if self.client else ", in the folder of a client on the roster"
         return f"misnamed upload {names}: {remedy}{roster * bool(self.expected)}"
 
@@ -56,7 +59,10 @@ def find_stray_uploads(store: Store, federation: str, names: Iterable[str] | Non
     listed = list(_list_uploads(store, federation, roster) if names is None else names)
     newest = newest_model(store, federation)  # after the listing, so that no update to a new round looks early
     consortium = keys.consortium_of(federation)
-    other_studies = set(list_studies(store, consortium)) - {federation} if consortium else set()
+    if consortium:
+        other_studies = set(list_studies(store, consortium)) - {federation}
+    else:
+        other_studies = set()
     by_client: defaultdict[str | None, list[str]] = defaultdict(list)
     for name in listed:
         folder, _, rest = name.removeprefix(keys.all_updates(federation)).partition("/")
@@ -111,7 +117,10 @@ class StrayLog:
 
 
 def _list_uploads(store: Store, federation: str, roster: list[str]) -> Iterator[str]:
-    view = store.with_any_names() if isinstance(store, CloudStore | FileStore) else store
+    if isinstance(store, CloudStore | FileStore):
+        view = store.with_any_names()
+    else:
+        view = store
     try:
         yield from [info.key for info in view.list(keys.all_updates(federation))]
     except (AccessDenied, PermissionError):  # a client may list only its own folder
@@ -131,6 +140,9 @@ def _summarize(
     by_client: Mapping[str | None, list[str]], federation: str, round_: int | None
 ) -> Iterator[StrayUploads]:
     for client, names in by_client.items():
-        expected = None if round_ is None else str(keys.Answer(federation, client or _ANY_CLIENT, round_))
+        if round_ is None:
+            expected = None
+        else:
+            expected = str(keys.Answer(federation, client or _ANY_CLIENT, round_))
         shown = tuple(name[:_MAX_LENGTH] + "…" * (len(name) > _MAX_LENGTH) for name in names[:MAX_NAMES])
         yield StrayUploads(client, len(names), shown, expected)

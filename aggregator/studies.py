@@ -112,7 +112,8 @@ def decide_opening(
     quorum, once everybody has answered or `study.wait` has passed. No study starts whose approved rounds cannot give a
     model.
     """
-    needed, declined = settings.needed_to_start, decisions.declined
+    needed = settings.needed_to_start
+    declined = decisions.declined
     limits = [decision.rounds for decision in decisions.ready.values()]
     may_still_approve = [] if is_late else [None] * len(decisions.silent)
     if stopped:
@@ -141,7 +142,8 @@ def list_awaited(store: Store, settings: FederationSettings, opening: Opening) -
     """Return the clients that are ready but silent, if the study cannot start without them; otherwise nobody."""
     if opening.outcome != "started":
         return []
-    consortium, now = keys.consortium_of(settings.name) or "", store.stat(proposal_key(settings.name)).now
+    consortium = keys.consortium_of(settings.name) or ""
+    now = store.stat(proposal_key(settings.name)).now
     silent = [client for client in opening.ready if read_presence(store, consortium, client, now).is_silent]
     limits = [decision.rounds for client, decision in opening.ready.items() if client not in silent]
     if len(limits) < settings.needed_to_start or (any(limits) and not can_give_model(settings, limits)):
@@ -158,7 +160,8 @@ def open_study(store: Store, settings: FederationSettings) -> None:
         require_version(store, name)
         is_late = not store.stat(proposal_key(name)).is_younger_than(settings.study.wait)
         decisions = read_decisions(store, settings)
-        if (opening := decide_opening(settings, decisions, is_late=is_late, stopped=is_stopped(store, name))) is None:
+        opening = decide_opening(settings, decisions, is_late=is_late, stopped=is_stopped(store, name))
+        if opening is None:
             return
         if not is_late and list_awaited(store, settings, opening):
             return

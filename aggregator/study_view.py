@@ -61,7 +61,9 @@ def study_status(store: Store, settings: FederationSettings) -> Status:
 
 def _status_before_rounds(store: Store, settings: FederationSettings, opening: Opening | None) -> Status:
     assert settings.study is not None, "only a study waits for approvals"
-    ended = opening.outcome if opening is not None and opening.outcome != "started" else None
+    ended = None
+    if opening is not None and opening.outcome != "started":
+        ended = opening.outcome
     return Status(
         settings.name,
         0,
@@ -110,7 +112,8 @@ def _copied_status(state: Store, settings: FederationSettings) -> Status:
     own = find(state, str(keys.KeptDecision(name)), Decision)
     listed = ((keys.parse(info.key), info) for info in state.list(keys.releases(name)))
     releases = {key: info for key, info in listed if isinstance(key, keys.Release)}
-    last, answers = max(releases, default=None), []
+    last = max(releases, default=None)
+    answers = []
     if own is not None and last is not None and finished is None:
         answers = [Answer(own.client, "withdrawn" if last.withdrawn else "uploaded", since=releases[last].age)]
     last_answered = last.round if last else 0
@@ -140,7 +143,8 @@ def _copied_outcome(
     never_averaged = {}
     counted = [key for key in releases if key.round < finished.round - (finished.reason in DISCARDING)]
     if own is not None and counted and min(counted).round == 0:  # otherwise earlier releases may have been pruned
-        codes, last = read_rejections(state, settings.name, own.client), max(counted)
+        codes = read_rejections(state, settings.name, own.client)
+        last = max(counted)
         if all(key.withdrawn or key.round in codes for key in counted):
             never_averaged[own.client] = "withdrawn" if last.withdrawn else f"rejected: {codes[last.round]}"
     kind = find_kind(settings)

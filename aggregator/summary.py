@@ -86,7 +86,9 @@ def _finished(
         return "tolerance"
     if stop.patience is not None and stale >= stop.patience:
         return "patience"
-    return "rounds" if round_ + 1 >= settings.total_rounds else None
+    if round_ + 1 >= settings.total_rounds:
+        return "rounds"
+    return None
 
 
 def _mean_metrics(cohort: Cohort) -> Metrics:

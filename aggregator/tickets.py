@@ -31,7 +31,8 @@ def send_ticket(inbox: Store, ticket: Ticket, cache: ReadCache, *, is_new: bool 
     Raises:
         DifferentContent: a different ticket exists.
     """
-    key, data = str(keys.Ticket(ticket.federation, ticket.round)), ticket.to_bytes()
+    key = str(keys.Ticket(ticket.federation, ticket.round))
+    data = ticket.to_bytes()
     if is_new:
         put(inbox, key, data)
         return

@@ -144,14 +144,18 @@ def _decide(
     waiting = len(asked) - len(answers)
     lacking = max(unmasking.lacking([answer for answer, _ in accepted.values()]).values())
     is_sure = lacking <= 0 or (lacking > waiting and ended.void_because == "shares")
-    return ended if is_sure or late or not waiting else None
+    if is_sure or late or not waiting:
+        return ended
+    return None
 
 
 def unmask_deadline(store: Store, settings: FederationSettings) -> int:
     """Return the seconds for which a frozen cohort waits for answers. A study waits long, unless it was stopped."""
     if settings.study is None:
         return secure_aggregation(settings).unmask_deadline
-    return settings.round.deadline if is_stopped(store, settings.name) else settings.study.wait
+    if is_stopped(store, settings.name):
+        return settings.round.deadline
+    return settings.study.wait
 
 
 def compute_outcome(unmasking: Unmasking, before: Outcome | None, answers: Answers, event_id: str) -> Outcome:
@@ -159,11 +163,13 @@ def compute_outcome(unmasking: Unmasking, before: Outcome | None, answers: Answe
     sound = [answer for answer, _ in answers.values()]
     digests = {client: digest for client, (_, digest) in answers.items()}
     ended = partial(_outcome, unmasking.cohort, before, event_id, digests)
-    lacking, colluding = unmasking.lacking(sound), secure_aggregation(unmasking.settings).colluding
+    lacking = unmasking.lacking(sound)
+    colluding = secure_aggregation(unmasking.settings).colluding
     if max(lacking.values()) <= 0:
         opened = {dealer: unmasking.secrets_of(dealer, sound) for dealer in unmasking.members}
         secrets = {dealer: found for dealer, found in opened.items() if found is not None}
-        if faulty := opened.keys() - secrets.keys():
+        faulty = opened.keys() - secrets.keys()
+        if faulty:
             return add_faults(ended("shares"), colluding, faulty=faulty)
         return ended(None, secrets)
     refused = {dealer: [answer.client for answer in sound if answer.shares[dealer] is None] for dealer in lacking}

@@ -24,16 +24,19 @@ _SAME_NORM = 1e-9  # relative tolerance, because machines sum in different order
 
 def find_discrepancies(store: Store, settings: FederationSettings, cohort: Cohort) -> Iterator[str]:
     """Yield each way in which a cohort contradicts the settings, the receipts or the updates."""
-    key, asked = str(keys.Cohort(settings.name, cohort.round)), participants(store, settings, cohort.round)
+    key = str(keys.Cohort(settings.name, cohort.round))
+    asked = participants(store, settings, cohort.round)
     named = {*(member.client for member in cohort.members), *cohort.rejected, *cohort.withdrawn, *cohort.absent}
-    if others := named - set(asked):
+    others = named - set(asked)
+    if others:
         yield f"{key} names clients that the round did not ask: {', '.join(sorted(others))}"
         return
     answered = [client for client in asked if client not in cohort.absent]
     places = {client: str(keys.Receipt(settings.name, cohort.round, client)) for client in answered}
     receipts = {client: found for client, place in places.items() if (found := find(store, place, Receipt)) is not None}
     updates = {client: receipt.update for client, receipt in receipts.items()}
-    if strangers := [member.client for member in cohort.members if updates.get(member.client) != member]:
+    strangers = [member.client for member in cohort.members if updates.get(member.client) != member]
+    if strangers:
         yield f"{key} lists updates that differ from the receipts, for {', '.join(strangers)}"
     elif cohort.stopped and not is_stopped(store, settings.name):
         yield f"{key} was discarded for a stop request, but {keys.Stop(settings.name)} does not exist"
@@ -72,17 +75,23 @@ def find_ending_discrepancy(store: Store, settings: FederationSettings) -> str |
         return f"{key} exists, but model {newest} is not marked as the last"
     expected = dict(make_finished(model, settings, newest, digest(model)))
     others = [f"{name} = {value}, expected {expected[name]}" for name, value in finished if value != expected[name]]
-    return f"{key} does not match the settings and the last model: {'; '.join(others)}" if others else None
+    if others:
+        return f"{key} does not match the settings and the last model: {'; '.join(others)}"
+    return None
 
 
 def _find_wrong_receipts(
     store: Store, settings: FederationSettings, cohort: Cohort, receipts: dict[str, Receipt]
 ) -> Iterator[str]:
     """Validate the updates again, and yield a message for each receipt that differs from the result."""
-    model, record = open_model(store, settings.name, cohort.round), read_pruned(store, settings.name, cohort.round)
+    model = open_model(store, settings.name, cohort.round)
+    record = read_pruned(store, settings.name, cohort.round)
     removed = {each.key for each in record.removed} if record else set()
     withdrawals = [client for client, receipt in receipts.items() if receipt.outcome == "withdrawn"]
-    departed = list_departed(store, settings.name, cohort.round, withdrawals) if settings.study else []
+    if settings.study:
+        departed = list_departed(store, settings.name, cohort.round, withdrawals)
+    else:
+        departed = []
     for client, receipt in receipts.items():
         if client in departed:
             continue
@@ -100,7 +109,8 @@ def _find_wrong_receipts(
             validate_answer(store, settings, settings.declared(client), key, model, disputed(model)) for key in answers
         ]
         if not any(_receipts_agree(receipt, each) for each in examined):
-            recorded, again = _describe_receipt(receipt), _describe_receipt(examined[0])
+            recorded = _describe_receipt(receipt)
+            again = _describe_receipt(examined[0])
             yield f"{answers[0]} does not match its receipt: {recorded}; validated again, it is {again}"
 
 
@@ -108,7 +118,8 @@ def _receipts_agree(one: Receipt, other: Receipt) -> bool:
     """Return whether two receipts agree, ignoring the store's version and rounding in the norm."""
     if one.update is None or other.update is None:
         return (one.outcome, one.code) == (other.outcome, other.code)
-    norm, other_norm = one.update.norm, other.update.norm
+    norm = one.update.norm
+    other_norm = other.update.norm
     if norm is None or other_norm is None:
         same_norm = norm == other_norm
     else:

@@ -25,11 +25,14 @@ def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort:
     Raises:
         CohortUnreadable: an update of the cohort, or an outcome, is missing or changed.
     """
-    outcome, key = read_outcome(store, settings.name, cohort.round), keys.Outcome(settings.name, cohort.round)
+    outcome = read_outcome(store, settings.name, cohort.round)
+    key = keys.Outcome(settings.name, cohort.round)
     before = read_last_outcome(store, settings, cohort.round)
     if not cohort.members:
         sound = outcome_without_quorum(settings, cohort, before, outcome.frozen_by) == outcome
-        return None if sound else f"{key} is not the expected outcome of a round without a quorum"
+        if sound:
+            return None
+        return f"{key} is not the expected outcome of a round without a quorum"
     unmasking = open_unmasking(store, settings, cohort, ReadCache(), by_digest=True)
     if not outcome.void and not unmasking.are_secrets(outcome.secrets):
         return f"{key} holds mask secrets that do not match the commitments of the cohort's members"
@@ -38,7 +41,8 @@ def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort:
     named = {
         client: accepted[client] for client, sha256 in outcome.answers.items() if _has_digest(accepted, client, sha256)
     }
-    if gone := sorted(outcome.answers.keys() - named.keys()):
+    gone = sorted(outcome.answers.keys() - named.keys())
+    if gone:
         return (
             f"the answers of {', '.join(gone)} are missing, differ from the record in {key}, or are not valid for its "
             "cohort"
@@ -61,7 +65,8 @@ def _was_in_time(store: Store, settings: FederationSettings, client: str, outcom
     An answer after the deadline may have arrived between the parent's reading of the answers and its writing of the
     outcome.
     """
-    name, round_ = outcome.federation, outcome.round
+    name = outcome.federation
+    round_ = outcome.round
     decisions = keys.Cohort(name, round_), keys.Outcome(name, round_)
     frozen, decided = (store.stat(str(key)).created for key in decisions)
     given = store.stat(str(keys.UnmaskAnswer(name, client, round_))).created

@@ -17,7 +17,8 @@ _FOLDER = Path(__file__).resolve().parent
 
 def require_modules(target: str, *modules: str) -> None:
     """Exit with installation advice unless these top-level modules, which `make TARGET` installs, are present."""
-    if missing := [name for name in modules if find_spec(name) is None]:
+    missing = [name for name in modules if find_spec(name) is None]
+    if missing:
         sys.exit(
             f"This benchmark needs {', '.join(missing)}. Run `make {target}` in {_FOLDER.parent}, "
             "then start it with .venv/bin/python."

@@ -41,7 +41,9 @@ def nvflare_python(cache: Path) -> Path:
 def _python(home: Path, packages: tuple[str, ...]) -> Path:
     # The peer borrows this environment's packages, so both sides run the same build of torch and NumPy. pip adds the
     # dependencies that are missing here, and runs again whenever the borrowed packages have changed.
-    python, ready, borrowed = home / "bin" / "python", home / "ready", sysconfig.get_path("purelib")
+    python = home / "bin" / "python"
+    ready = home / "ready"
+    borrowed = sysconfig.get_path("purelib")
     present = sorted(f"{each.name}=={each.version}" for each in distributions(path=[borrowed]))
     state = "\n".join([borrowed, *packages, *present])
     if ready.exists() and ready.read_text() == state:

@@ -35,7 +35,9 @@ circle.mean { stroke: var(--page); stroke-width: 1.5; }
 def share(value: float, digits: int = 2) -> str:
     """Return a number between 0 and 1 as the pictures write it: 0, .89, 1."""
     rounded = f"{value:.{digits}f}"
-    return rounded[0] if float(rounded) in (0, 1) else rounded.removeprefix("0")
+    if float(rounded) in (0, 1):
+        return rounded[0]
+    return rounded.removeprefix("0")
 
 
 def power(value: float) -> str:
@@ -75,7 +77,8 @@ class Plot:
 
     def levels(self, values: Sequence[float]) -> list[Markup]:
         """Horizontal grid lines, labelled at the left."""
-        right, parts = self.left + self.width, []
+        right = self.left + self.width
+        parts = []
         for value in values:
             y = self.y(value)
             parts.append(tag("line", class_="grid", x1=self.left, x2=right, y1=y, y2=y))
@@ -97,7 +100,8 @@ class Plot:
 
     def spread(self, at: float, values: Sequence[float], mean: float, class_: str, number: bool = True) -> list[Markup]:
         """The range of the seeds as a bar, their mean as a dot, and, if asked for, its number below the bar."""
-        x, bottom = self.x(at), self.y(min(values))
+        x = self.x(at)
+        bottom = self.y(min(values))
         bar = tag("line", class_=f"range {class_}", x1=x, x2=x, y1=self.y(max(values)), y2=bottom)
         dot = tag("circle", class_=f"mean {class_}", cx=x, cy=self.y(mean), r=4.5)
         if not number:
@@ -107,7 +111,8 @@ class Plot:
 
     def band(self, begin: float, label: str) -> list[Markup]:
         """A tinted part, from `begin` to the right end, with a word at its foot."""
-        right, bottom = self.left + self.width, self.top + self.height
+        right = self.left + self.width
+        bottom = self.top + self.height
         box = {"x": self.x(begin), "y": self.top, "width": round(right - self.x(begin), 1), "height": self.height}
         return [tag("rect", class_="tint", **box), text(label, class_="small dim end", x=right - 6, y=bottom - 5)]
 

@@ -174,7 +174,8 @@ def _rows(name: str, client: int) -> tuple[Tensor, Tensor]:
 
 def trained(name: str, client: int, weights: Weights) -> Weights:
     """Return what one epoch at a client makes of the weights."""
-    training, module = TRAININGS[name], _model(name)
+    training = TRAININGS[name]
+    module = _model(name)
     inputs, targets = _rows(name, client)
     module.load_state_dict(weights, strict=False)
     module.train()

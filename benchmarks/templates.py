@@ -80,9 +80,11 @@ def write_examples(stem: Path, inputs: NDArray[Any], labels: NDArray[np.int64]) 
 def use_public_data(folder: Path, case: Case, seed: int) -> None:
     """Replace a new federation's data, classes and declared counts. Its other settings stay as they were written."""
     assert case.load is not None
-    (inputs, labels), random = case.load(), np.random.default_rng(seed)
+    (inputs, labels) = case.load()
+    random = np.random.default_rng(seed)
     order = random.permutation(len(labels))
-    train, test = order[: case.rows], order[case.rows : case.rows + _TEST_ROWS]
+    train = order[: case.rows]
+    test = order[case.rows : case.rows + _TEST_ROWS]
     roster = read_federation(folder / "federation.toml").roster
     parts = [train[part] for part in dirichlet(labels[train], len(roster), random, concentration=0.5)]
     for name, rows in zip([*roster, "test"], [*parts, test], strict=True):
@@ -129,10 +131,14 @@ def main(
     for name in cases or CASES:
         for sites in site_counts:
             for mechanism in mechanisms:
-                changes = {"strategy.learning_rate": server_rate} if server_rate and mechanism == FULL_BATCH else {}
+                if server_rate and mechanism == FULL_BATCH:
+                    changes = {"strategy.learning_rate": server_rate}
+                else:
+                    changes = {}
                 start = time.monotonic()
                 scores = list(map(partial(measure, CASES[name], sites, mechanism, changes), range(runs)))
-                each, seconds = ", ".join(f"{score:.3f}" for score in scores), (time.monotonic() - start) / runs
+                each = ", ".join(f"{score:.3f}" for score in scores)
+                seconds = (time.monotonic() - start) / runs
                 click.echo(f"{name}, {sites} sites, {mechanism}: {fmean(scores):.3f} ({each}); {seconds:.0f} s per run")
 
 

@@ -21,6 +21,8 @@ def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
         if (folder / link / "README.md").exists():
             return f"[{text}]({link.rstrip('/')}/README.md)"
         is_published = not (folder / link).resolve().is_relative_to(_SCRIPTS)
-        return found[0] if Path(link).suffix in _SHOWN and is_published else text
+        if Path(link).suffix in _SHOWN and is_published:
+            return found[0]
+        return text
 
     return _LINK.sub(led, markdown)

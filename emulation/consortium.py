@@ -143,7 +143,10 @@ class _People:
 
 def bucket_of(client: str, purpose: str) -> str:
     """Return the URL of one of a member's buckets."""
-    start = "gs://" if MEMBERS[client] == "gcp" else f"az://{emulation.ACCOUNT}/"
+    if MEMBERS[client] == "gcp":
+        start = "gs://"
+    else:
+        start = f"az://{emulation.ACCOUNT}/"
     return f"{start}{client}-{purpose.replace('_', '-')}"
 
 
@@ -152,7 +155,9 @@ def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Sub
 
     The studies of a draft run side by side. Those that are derived with --from follow, also side by side.
     """
-    root, outcome, subject = _prepare_folder(out.resolve()), Outcome(), subject or Subject()
+    root = _prepare_folder(out.resolve())
+    outcome = Outcome()
+    subject = subject or Subject()
     with Router(None, dead_letters=root / "dead-letters.jsonl") as router, ExitStack() as running:
         clouds = {
             **running.enter_context(emulation.gcs(router.gcs_object)),
@@ -220,11 +225,14 @@ def _deploy(
     root: Path, party: str, clouds: Mapping[str, str], router: Router, running: ExitStack, encoders: bool
 ) -> list[Process]:
     """Unpack a party's package, start its functions, and subscribe them."""
-    cloud, folder = MEMBERS.get(party, "gcp"), root / party
+    cloud = MEMBERS.get(party, "gcp")
+    folder = root / party
     if party == "parent":
-        bucket, variables = PARENT, {"FEDBUCKET_PARENT": f'bucket = "{PARENT}"\ntime_limit = "{TIME_LIMIT}s"\n'}
+        bucket = PARENT
+        variables = {"FEDBUCKET_PARENT": f'bucket = "{PARENT}"\ntime_limit = "{TIME_LIMIT}s"\n'}
     else:
-        bucket, variables = bucket_of(party, "inbox"), {"FEDBUCKET_CLIENT": (folder / "client.toml").read_text("utf-8")}
+        bucket = bucket_of(party, "inbox")
+        variables = {"FEDBUCKET_CLIENT": (folder / "client.toml").read_text("utf-8")}
     zips = package(cloud, folder / "dist", [], tables=not encoders, encoders=encoders)
     with ZipFile(zips[0 if party == "parent" else 1]) as content:
         content.extractall(folder / "function")
@@ -250,7 +258,8 @@ def _wait_for_ending(root: Path, study: str) -> Finished:
 
 
 def _wait_for(bucket: str, key: str, root: Path) -> None:
-    store, deadline = open_store(bucket), time.monotonic() + _PATIENCE
+    store = open_store(bucket)
+    deadline = time.monotonic() + _PATIENCE
     while not exists(store, key):
         if time.monotonic() > deadline:
             raise RunStopped(f"{key} did not appear in {store.url}: see {root}/*/functions.log")

@@ -91,7 +91,8 @@ class EntraId:
         if self.failures:
             self.failures -= 1
             return Answer(503, b"<html>Service Unavailable</html>", (("Content-Type", "text/html"),))
-        if refusal := self._refusal(asked):
+        refusal = self._refusal(asked)
+        if refusal:
             return _json(401, {"error": "invalid_client", "error_description": refusal})
         token = self.azure.sign("https://storage.azure.com", self.client)
         return _json(200, {"token_type": "Bearer", "expires_in": LIFETIME, "access_token": token})
@@ -115,7 +116,9 @@ class EntraId:
         ):
             if claims[claim] != expected:
                 return f"{code}: No matching federated identity record found for '{claims[claim]}'."
-        return "" if claims["exp"] > time.time() else "AADSTS700024: The assertion is not within its valid time range."
+        if claims["exp"] > time.time():
+            return ""
+        return "AADSTS700024: The assertion is not within its valid time range."
 
 
 @dataclass
@@ -157,7 +160,8 @@ class GoogleSts:
         if self.failures:
             self.failures -= 1
             return _json(503, {"error": {"code": 503, "status": "UNAVAILABLE"}})
-        if refusal := self._refusal(asked):
+        refusal = self._refusal(asked)
+        if refusal:
             return _json(400, {"error": refusal[0], "error_description": refusal[1]})
         token = self.google.sign("https://storage.googleapis.com", f"principal:{self.subject}")
         kind = "urn:ietf:params:oauth:token-type:access_token"
@@ -210,7 +214,8 @@ def door(
         subject = _subject(asked.headers.get("Authorization") or asked.headers.get("authorization") or "")
         if subject is None:
             return _json(401, {"error": {"code": 401, "message": "Invalid Credentials"}})
-        if refusal := refuse(subject, asked):
+        refusal = refuse(subject, asked)
+        if refusal:
             return refusal
         target = base + asked.target
         if query:
@@ -225,7 +230,9 @@ def door(
         except jwt.InvalidTokenError:
             return None
         told = (kind, claims["iss"], claims["aud"], claims["exp"] > time.time())
-        return str(claims["sub"]) if told == ("Bearer", trusted.name, audience, True) else None
+        if told == ("Bearer", trusted.name, audience, True):
+            return str(claims["sub"])
+        return None
 
     return site
 

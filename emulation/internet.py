@@ -128,7 +128,8 @@ class _Proxy(BaseHTTPRequestHandler):
 
 def _certificates(names: list[str], folder: Path) -> tuple[Path, ssl.SSLContext]:
     """Return an authority's certificate, and a server's context with one of its for all `names`."""
-    above, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
+    above = ec.generate_private_key(ec.SECP256R1())
+    key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "the tests' authority")])
     own = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "the tests' internet")])
     known = [x509.DNSName(each) for each in names]
@@ -136,7 +137,8 @@ def _certificates(names: list[str], folder: Path) -> tuple[Path, ssl.SSLContext]
     root = _certificate(name, above, name, above).add_extension(x509.BasicConstraints(True, None), critical=True)
     root = root.add_extension(signs, critical=True)
     leaf = _certificate(own, key, name, above).add_extension(x509.SubjectAlternativeName(known), critical=False)
-    authority, chain = folder / "authority.pem", folder / "site.pem"
+    authority = folder / "authority.pem"
+    chain = folder / "site.pem"
     authority.write_bytes(root.sign(above, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
     secret = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -150,7 +152,8 @@ def _certificates(names: list[str], folder: Path) -> tuple[Path, ssl.SSLContext]
 def _certificate(
     subject: x509.Name, key: ec.EllipticCurvePrivateKey, issuer: x509.Name, above: ec.EllipticCurvePrivateKey
 ) -> x509.CertificateBuilder:
-    now, week = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=7)
+    now = datetime.datetime.now(datetime.UTC)
+    week = datetime.timedelta(days=7)
     identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(above.public_key())
     return (
         x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), now - week, now + week)

@@ -55,7 +55,11 @@ def _unprivileged() -> dict[str, Any]:
 
 def find_programs() -> Path | None:
     """Return the folder of the first `initdb` that the server's user can run: on PATH, or where Debian puts it."""
-    on_path = [Path(found).resolve()] if (found := shutil.which("initdb")) else []
+    found = shutil.which("initdb")
+    if found:
+        on_path = [Path(found).resolve()]
+    else:
+        on_path = []
     for initdb in (*on_path, *sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))):
         with suppress(OSError, subprocess.CalledProcessError):
             subprocess.run([initdb, "--version"], cwd="/", check=True, capture_output=True, **_unprivileged())
@@ -70,7 +74,8 @@ def running_postgres(programs: Path) -> Iterator[Postgres]:
     with tempfile.TemporaryDirectory(prefix="postgres-") as name:
         folder = Path(name)
         (folder / "password").write_text(server.password)
-        if account := _unprivileged():
+        account = _unprivileged()
+        if account:
             for path in (folder, folder / "password"):
                 os.chown(path, account["user"], account["group"])
         options = {"cwd": folder, "env": {"LC_ALL": "C"}, **account}

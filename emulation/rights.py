@@ -55,7 +55,10 @@ def refusal(grants: Iterable[Grant], who: str, asked: Asked) -> Answer | None:
     action, bucket, name = _wanted(asked)
     if any(grant.covers(who, action, bucket, name) for grant in grants):
         return None
-    right = "storage.buckets.get" if action == "own" else f"storage.objects.{action}"
+    if action == "own":
+        right = "storage.buckets.get"
+    else:
+        right = f"storage.objects.{action}"
     message = f"{who} does not have {right} access to {bucket}/{name} (or it may not exist)."
     body = json.dumps({"error": {"code": 403, "message": message, "errors": [{"reason": "forbidden"}]}}).encode()
     return Answer(403, body, (("Content-Type", "application/json"),))
@@ -67,7 +70,8 @@ def _wanted(asked: Asked) -> tuple[Action, str, str]:
     query = dict(parse_qsl(url.query))
     if asked.method == "GET" and (listing := _LISTING.fullmatch(url.path)):
         return "list", listing[1], query.get("prefix", "")
-    if target := target_of(url.path, query, asked.body):
+    target = target_of(url.path, query, asked.body)
+    if target:
         return _ACTIONS[asked.method], target[0], target[1]
     found = _BUCKET.match(url.path)
     return "own", found[1] if found else "", ""

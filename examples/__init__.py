@@ -4,7 +4,8 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
-if missing := [name for name in ("click", "sklearn", "torch", "fedbucket.protocol") if find_spec(name) is None]:
+missing = [name for name in ("click", "sklearn", "torch", "fedbucket.protocol") if find_spec(name) is None]
+if missing:
     here = Path(__file__).resolve().parents[1]
     sys.exit(
         f"{missing[0]} is not installed for {sys.executable}: `make demo` in {here} installs what examples need and "

@@ -48,7 +48,8 @@ def main(no_browser: bool) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
     with tempfile.TemporaryDirectory() as folder, suppress(KeyboardInterrupt):
         root = Path(folder).resolve()
-        parties, bucket = Parties(root, {}), (root / "bucket").as_uri()
+        parties = Parties(root, {})
+        bucket = (root / "bucket").as_uri()
         try:
             prepare(parties, bucket)
             with serve_console(str(root / YOU / "client.toml")) as member, serve_console(bucket) as coordinator:

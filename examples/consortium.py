@@ -21,11 +21,15 @@ import numpy as np
 
 from fedbucket.protocol import keys
 
-HOSPITALS, NEWCOMER = ("basel", "genoa", "lyon"), "porto"
-FIRST, SECOND = "cardio.readmission", "cardio.stricter"
-COUNTS, VALIDATION = "cardio.eligible", "cardio.readmission-validation"
+HOSPITALS = ("basel", "genoa", "lyon")
+NEWCOMER = "porto"
+FIRST = "cardio.readmission"
+SECOND = "cardio.stricter"
+COUNTS = "cardio.eligible"
+VALIDATION = "cardio.readmission-validation"
 BIRTHS = "cardio.births"
-_ROWS, _BIRTHS = 600, 150
+_ROWS = 600
+_BIRTHS = 150
 _PATIENCE = 600  # seconds for one step, on a busy machine
 
 Grant = Callable[[str, Path], Mapping[str, str]]
@@ -105,7 +109,8 @@ class Parties:
 def write_admissions(path: Path, seed: int) -> None:
     """Write synthetic admissions, in which age and length of stay raise the risk of readmission."""
     generator = np.random.default_rng(seed)
-    ages, days = generator.integers(30, 95, _ROWS), generator.integers(1, 21, _ROWS)
+    ages = generator.integers(30, 95, _ROWS)
+    days = generator.integers(1, 21, _ROWS)
     readmitted = generator.logistic(size=_ROWS) < (ages - 62) / 10 + (days - 10) / 4
     rows = (
         f"{age},{stay},{'yes' if again else 'no'}\n" for age, stay, again in zip(ages, days, readmitted, strict=True)

@@ -14,7 +14,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-PLAIN, MASKED = "runs/emulate", "runs/emulate-masked"
+PLAIN = "runs/emulate"
+MASKED = "runs/emulate-masked"
 TABLE = "runs/emulate-table"
 RUNS = {
     PLAIN: ["--no-privacy", "--emulators", "gcp"],

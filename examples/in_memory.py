@@ -155,7 +155,8 @@ def run(
         learning: (client, its honest training) → what it does instead.
         secrets: by client, the private half of its key for secure aggregation.
     """
-    parent, inboxes = MemoryStore(lambda: 0.0), defaultdict[str, MemoryStore](lambda: MemoryStore(lambda: 0.0))
+    parent = MemoryStore(lambda: 0.0)
+    inboxes = defaultdict[str, MemoryStore](lambda: MemoryStore(lambda: 0.0))
     clients = [
         replace(
             _client(settings, name, task, data[name], parent, learning),
@@ -176,7 +177,8 @@ def run(
 def _client(
     settings: FederationSettings, name: str, task: Task, data: str, parent: MemoryStore, learning: Learning
 ) -> Client:
-    own, state = _client_settings(settings, name, task, data), MemoryStore(lambda: 0.0)
+    own = _client_settings(settings, name, task, data)
+    state = MemoryStore(lambda: 0.0)
     if own.budget is not None:
         Ledger(state, _ACCOUNT).open(own.budget.unit, own.budget.adjacency, bytes(32))
     return Client(

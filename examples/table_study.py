@@ -57,7 +57,8 @@ def write_files(folder: Path) -> list[bool]:
 def run_command(folder: Path, *words: str) -> None:
     """Print a fedbucket command and run it in `folder`; exits with its status if it fails."""
     click.echo(f"\n$ fedbucket {shlex.join(words)}")
-    if status := subprocess.run([sys.executable, "-m", "fedbucket", *words], cwd=folder, check=False).returncode:
+    status = subprocess.run([sys.executable, "-m", "fedbucket", *words], cwd=folder, check=False).returncode
+    if status:
         raise SystemExit(status)
 
 

@@ -227,4 +227,6 @@ def load(path: str | Path, task: "Source | None" = None) -> Any:
     from fedbucket.reports.runs.table_models import read_file_model
 
     with own_errors():
-        return read_file_model(Path(path)) if task is None else load_model(Path(path).read_bytes(), str(path), task)
+        if task is None:
+            return read_file_model(Path(path))
+        return load_model(Path(path).read_bytes(), str(path), task)

@@ -54,7 +54,10 @@ def own_errors(extra: str | None = None) -> Iterator[None]:
     except BrokenPipeError:
         raise  # as in `… | head`: click exits silently
     except OSError as error:
-        message = f"{error.filename}: {error.strerror}" if error.filename and error.strerror else str(error)
+        if error.filename and error.strerror:
+            message = f"{error.filename}: {error.strerror}"
+        else:
+            message = str(error)
         raise FedbucketError(message) from error
 
 

@@ -76,7 +76,9 @@ def gained(metric_name: str, gain: Difference) -> str:
             while round(gain.low, decimals) == round(gain.high, decimals):  # the ends must differ
                 decimals += 1
         shown = [f"{value:+.{decimals}f}".replace("-", "\N{MINUS SIGN}") for value in values]
-    return shown[0] if len(shown) == 1 else f"{shown[0]} ({shown[1].lstrip('+')} to {shown[2].lstrip('+')})"
+    if len(shown) == 1:
+        return shown[0]
+    return f"{shown[0]} ({shown[1].lstrip('+')} to {shown[2].lstrip('+')})"
 
 
 def better_or_worse(metric_name: str, gain: Difference) -> str:
@@ -107,7 +109,9 @@ def significant(value: float, digits: int = 3) -> str:
     if not math.isfinite(value):
         return _NOT_FINITE
     decimals = max(0, digits - 1 - math.floor(math.log10(abs(value))))
-    return f"{value:.{decimals}f}" if decimals <= 6 else short(value)
+    if decimals <= 6:
+        return f"{value:.{decimals}f}"
+    return short(value)
 
 
 def short(value: float) -> str:
@@ -122,7 +126,9 @@ def grouped(amount: int) -> str:
 
 def change(share: float | None) -> str:
     """Format a relative change as a percentage with two significant digits: 0.0123 → 1.2 %."""
-    return DASH if share is None else f"{significant(100 * share, 2)}{SPACE}%"
+    if share is None:
+        return DASH
+    return f"{significant(100 * share, 2)}{SPACE}%"
 
 
 def size(amount: float) -> str:
@@ -147,7 +153,9 @@ def duration(seconds: float | None) -> str:
         return f"{significant(seconds, 2 if seconds < 9.95 else 3)}{SPACE}s"
     minutes, rest = divmod(round(seconds), 60)
     if minutes < 60:
-        return f"{minutes}{SPACE}min {rest}{SPACE}s" if rest else f"{minutes}{SPACE}min"
+        if rest:
+            return f"{minutes}{SPACE}min {rest}{SPACE}s"
+        return f"{minutes}{SPACE}min"
     hours, minutes = divmod(minutes, 60)
     return f"{hours}{SPACE}h {minutes}{SPACE}min"
 
@@ -162,7 +170,9 @@ def count(amount: int, singular: str, plural: str | None = None) -> str:
 def all_of(amount: int, singular: str) -> str:
     """Refer to a whole group: 1, 2, 3 → the client, both clients, all three clients."""
     if amount < 3:
-        return f"the {singular}" if amount == 1 else f"both {singular}s"
+        if amount == 1:
+            return f"the {singular}"
+        return f"both {singular}s"
     return f"all {count(amount, singular)}"
 
 
@@ -198,7 +208,9 @@ def ranges(numbers: Sequence[int]) -> str:
 
 def full_stop(text: str) -> str:
     """Add a full stop, unless the text already ends a sentence."""
-    return text if text.endswith((".", "!", "?")) else text + "."
+    if text.endswith((".", "!", "?")):
+        return text
+    return text + "."
 
 
 def brief(name: str, longest: int = LONGEST) -> str:

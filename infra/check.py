@@ -53,7 +53,9 @@ def check_folder(folder: Path, name: str, environment: Mapping[str, str]) -> Res
         return Result(name, "passed", "valid")
     ok, output = run_tool(["terraform", "test", "-no-color"], folder, environment)
     passed = re.search(r"([1-9]\d*) passed, 0 failed", output)
-    return Result(name, "passed", f"valid, {passed[1]} tests") if ok and passed else Result(name, "FAILED", output)
+    if ok and passed:
+        return Result(name, "passed", f"valid, {passed[1]} tests")
+    return Result(name, "FAILED", output)
 
 
 def lint_folder(folder: Path, name: str, environment: Mapping[str, str]) -> Result:
@@ -94,7 +96,9 @@ def report_results(results: Iterator[Result]) -> int:
         if names[status]:
             print(f"\n{status}:", *names[status], sep="\n  ")
     print(", ".join(f"{len(each)} {status.lower()}" for status, each in names.items()))
-    return 1 if names["FAILED"] else 2 if names["NOT CHECKED"] else 0
+    if names["FAILED"]:
+        return 1
+    return 2 if names["NOT CHECKED"] else 0
 
 
 def _errors(output: str) -> str:
@@ -107,10 +111,12 @@ def main() -> int:
     parser.add_argument("folders", nargs="*", help="for example modules/parent-gcp; default: all")
     wanted = parser.parse_args().folders
     with tempfile.TemporaryDirectory() as scratch:
-        root, cache = Path(scratch, "infra"), Path(scratch, "providers")
+        root = Path(scratch, "infra")
+        cache = Path(scratch, "providers")
         copy_sources(Path(__file__).parent, root)
         names = sorted({path.parent.relative_to(root).as_posix() for path in root.rglob("*.tf")})
-        if unknown := set(wanted) - set(names):
+        unknown = set(wanted) - set(names)
+        if unknown:
             parser.error(f"no Terraform folder {', '.join(sorted(unknown))}; expected one of: {', '.join(names)}")
         cache.mkdir()
         defaults = {

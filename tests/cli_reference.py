@@ -70,7 +70,8 @@ def _strip_shared_arguments(text: str) -> str:
 def _list_options(options: Sequence[click.Parameter], context: click.Context, shared: Collection[str]) -> Iterator[str]:
     lines = _format_options(options, context)
     own = [line for line in lines if line not in shared]
-    if flags := [f"`{_flag_of(line)}`" for line in lines if line in shared]:
+    flags = [f"`{_flag_of(line)}`" for line in lines if line in shared]
+    if flags:
         own.append(f"- {', '.join(flags)}: [shared](#options-of-several-commands)")
     if own:
         yield "\n".join(own)

@@ -21,7 +21,8 @@ _STRIPE_ELEMENTS = 2**19
 
 def unmasked_mean(inputs: Inputs) -> Rule:
     """Return the weighted mean of a cohort with masked updates, as a rule."""
-    starts, start = {}, 0
+    starts = {}
+    start = 0
     for tensor in in_order(inputs.model):
         if tensor.floating:
             starts[tensor.name], start = start, start + tensor.count
@@ -39,7 +40,8 @@ def _mean(
     pieces: Sequence[Piece],
     work: Workspace,
 ) -> Values:
-    first, count = starts[pieces[0].name] + pieces[0].start, sum(piece.count for piece in pieces)
+    first = starts[pieces[0].name] + pieces[0].start
+    count = sum(piece.count for piece in pieces)
     total = np.zeros(count, numbers.unsigned)
     for file in inputs.files:
         for words in file.read([Piece("masked", first, count)], work.incoming):
@@ -48,7 +50,8 @@ def _mean(
         add_mask(total, mask.kind, mask.secret, first, -mask.sign)
     moved = work.values[:count]
     np.multiply(total.view(numbers.signed), numbers.step / weight, out=moved)
-    work.shift_square, start = work.square(moved), 0
+    work.shift_square = work.square(moved)
+    start = 0
     for old in inputs.model.read(pieces, work.incoming):
         moved[start : start + len(old)] += old
         start += len(old)

@@ -33,7 +33,8 @@ def weighted_mean(inputs: Inputs, weights: str) -> Rule:
         from fedbucket.aggregator.strategies.masked import unmasked_mean  # lazily: needs the extra "secure"
 
         return unmasked_mean(inputs)
-    files, records = inputs.files, [member.record for member in inputs.members]
+    files = inputs.files
+    records = [member.record for member in inputs.members]
     if weights == "examples":
         return mean_of(list(zip(files, [record.num_examples for record in records], strict=True)))
     uniform = mean_of([(file, 1) for file in files])

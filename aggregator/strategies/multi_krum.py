@@ -93,7 +93,8 @@ def _products(model: WeightFile, members: Sequence[WeightFile], scale: float, wo
 def _stripe_products(
     model: WeightFile, members: Sequence[WeightFile], scale: float, pieces: Sequence[Piece]
 ) -> NDArray[np.int64]:
-    rows, old = gather(members, pieces), read_all(model, pieces)
+    rows = gather(members, pieces)
+    old = read_all(model, pieces)
     total = np.zeros((len(members), len(members)), np.int64)
     width = max(1, min(_LONGEST, _BLOCK // len(members)))
     scratch = np.empty((len(members), min(width, len(old))))

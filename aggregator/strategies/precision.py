@@ -35,7 +35,10 @@ def weights(settings: FederationSettings, members: Sequence[StoredUpdate], moved
     sizes = [1 / member.num_examples for member in members]
     count = len(members)
     spread = max(0.0, _sum(member.unmasked_norm**2 for member in members) - count * moved**2)
-    seen = spread / (max(1, elements) * (1 - 1 / count)) if count > 1 else 0.0
+    if count > 1:
+        seen = spread / (max(1, elements) * (1 - 1 / count))
+    else:
+        seen = 0.0
     estimate = max(0.0, (seen - _sum(noise)) / _sum(sizes))
     # Six digits hide the differences between machines' sums, and exceed the accuracy of the estimate.
     heterogeneity = float(f"{min(estimate, _LARGEST):.6g}")

@@ -66,7 +66,8 @@ class Workspace:
     def __init__(self, elements: int) -> None:
         self.values = np.empty(elements)
         self.incoming = np.empty(elements).data.cast("B")
-        self.block, self.other_block = np.empty(BLOCK), np.empty(BLOCK)
+        self.block = np.empty(BLOCK)
+        self.other_block = np.empty(BLOCK)
         self.shift_square = 0.0
 
     def square(self, values: Values) -> float:
@@ -157,7 +158,10 @@ def _shapes(model: WeightFile) -> dict[str, tuple[str, tuple[int, ...]]]:
 
 
 def _jobs(model: WeightFile, rule: Rule | None, workers: int) -> Iterator[Callable[[], _Stripe]]:
-    idle = [Workspace(rule.elements) for _ in range(workers)] if rule is not None else []
+    if rule is not None:
+        idle = [Workspace(rule.elements) for _ in range(workers)]
+    else:
+        idle = []
     for (dtype, floating), group in groupby(in_order(model), key=lambda tensor: (tensor.dtype, tensor.floating)):
         if floating and rule is not None:
             for pieces in stripes(list(group), rule.elements):
@@ -214,7 +218,8 @@ def _change(olds: Iterable[NDArray[Any]], dtype: str, data: NDArray[Any], work: 
     for values in olds:
         for begin in range(0, len(values), BLOCK):
             block = values[begin : begin + BLOCK]
-            before, difference = work.block[: len(block)], work.other_block[: len(block)]
+            before = work.block[: len(block)]
+            difference = work.other_block[: len(block)]
             before[:] = block
             difference[:] = layout.decode(dtype, data[start : start + len(block)].data)
             difference -= before

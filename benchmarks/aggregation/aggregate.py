@@ -45,12 +45,15 @@ class Contender:
 
     @property
     def label(self) -> str:
-        return f"{self.name}, {self.threads} threads" if self.threads > 1 else self.name
+        if self.threads > 1:
+            return f"{self.name}, {self.threads} threads"
+        return self.name
 
 
 def contenders(rule: str, cache: Path) -> list[Contender]:
     """Return whoever knows the rule, ours with one thread first."""
-    here, flower = Path(sys.executable), flower_python(cache)
+    here = Path(sys.executable)
+    flower = flower_python(cache)
     found = [Contender("fedbucket", here), Contender("fedbucket", here, threads=2)]
     found += [Contender("Flower aggregate", flower), Contender("Flower aggregate_arrayrecords", flower)]
     if rule == "mean":
@@ -78,7 +81,10 @@ def run(contender: Contender, task: Task, result: Path | None = None) -> dict[st
     command += ["--result", str(result)] if result else []
     root = Path(__file__).parents[2]
     # One BLAS thread for each of ours, and as many as it likes for the others.
-    own = {"OPENBLAS_NUM_THREADS": "1"} if contender.name == "fedbucket" else {}
+    if contender.name == "fedbucket":
+        own = {"OPENBLAS_NUM_THREADS": "1"}
+    else:
+        own = {}
     done = subprocess.run(command, cwd=root, env=os.environ | own, capture_output=True, text=True)
     if done.returncode:
         raise RuntimeError(f"{contender.label}: {done.stderr[-2000:]}")
@@ -147,7 +153,8 @@ def conditions(task: Task, runs: int) -> dict[str, Any]:
 def main(clients: int, parameters: int, tensors: int, rule: str, runs: int, out: Path | None, cache: Path) -> None:
     """Measure, and print."""
     task = Task(clients, parameters, tensors, rule)
-    said, found = conditions(task, runs), contenders(rule, cache)
+    said = conditions(task, runs)
+    found = contenders(rule, cache)
     for line in check(found, task):
         click.echo(line, err=True)
     publish({"conditions": said, "rows": measure(found, task, runs)}, out)

@@ -62,9 +62,11 @@ def fedbucket(task: Task) -> Prepared:
     counts = [examples(client) for client in range(1, task.clients + 1)]
 
     def act() -> NDArray[np.uint8]:
-        model, alike = open_weights(store, "model"), TensorCache()
+        model = open_weights(store, "model")
+        alike = TensorCache()
         files = [open_weights(store, str(client), alike=alike) for client in range(1, task.clients + 1)]
-        clients, liars = task.clients, task.byzantine
+        clients = task.clients
+        liars = task.byzantine
         match task.rule:
             case "mean":
                 made = mean_of(list(zip(files, counts, strict=True)))
@@ -137,9 +139,11 @@ def main() -> None:
     task = Task(asked.clients, asked.parameters, asked.tensors, asked.rule, asked.threads)
     act, values = AGGREGATORS[asked.name](task)
     with Peak() as peak:
-        wall, cpu = time.perf_counter(), time.process_time()
+        wall = time.perf_counter()
+        cpu = time.process_time()
         out = act()
-        wall, cpu = time.perf_counter() - wall, time.process_time() - cpu
+        wall = time.perf_counter() - wall
+        cpu = time.process_time() - cpu
     if asked.result is not None:
         np.save(asked.result, values(out))
     json.dump({"seconds": wall, "cpu_seconds": cpu, "peak_mib": peak.mib}, sys.stdout)

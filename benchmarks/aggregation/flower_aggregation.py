@@ -20,7 +20,8 @@ def flower_aggregate(task: Task) -> Prepared:
         return answers(fitres_to_recorddict(FitRes(Status(Code.OK, ""), parameters, count, {}), keep_input=False))
 
     received = [sent(*each) for each in task.received]
-    clients, liars = task.clients, task.byzantine
+    clients = task.clients
+    liars = task.byzantine
     rules: dict[str, Callable[[Any], Any]] = {
         "mean": own.aggregate,
         "median": own.aggregate_median,
@@ -49,7 +50,8 @@ def flower_arrayrecords(task: Task) -> Prepared:
         return answers(RecordDict({"arrays": held, "metrics": MetricRecord({key: count})}))
 
     received = [sent(arrays, count if task.rule == "mean" else 1) for arrays, count in task.received]
-    clients, liars = task.clients, task.byzantine
+    clients = task.clients
+    liars = task.byzantine
 
     def by_layer(records: list[Any], reduce: Callable[[Any], Any]) -> Any:
         # The loop of FedMedian's and FedTrimmedAvg's aggregate_train, without their messages.

@@ -19,7 +19,11 @@ from flwr.serverapp.strategy.fedtrimmedavg import trim_mean
 from numpy.typing import NDArray
 
 Vector = NDArray[np.float32]
-ETA, MOMENTUM, BETA_1, BETA_2, TAU = 0.3, 0.8, 0.8, 0.9, 0.05
+ETA = 0.3
+MOMENTUM = 0.8
+BETA_1 = 0.8
+BETA_2 = 0.9
+TAU = 0.05
 BYZANTINE = 2
 
 
@@ -49,9 +53,12 @@ def stepped(strategy: Any, model: Vector, means: list[Vector]) -> list[Vector]:
 
 def main() -> None:
     with np.load(sys.argv[1]) as given:
-        model, updates, examples = given["model"], given["updates"], given["examples"].tolist()
+        model = given["model"]
+        updates = given["updates"]
+        examples = given["examples"].tolist()
     rounds = [[([row], count) for row, count in zip(each, examples, strict=True)] for each in updates]
-    liars, clients = BYZANTINE, len(examples)
+    liars = BYZANTINE
+    clients = len(examples)
     means = [functions.aggregate(each)[0] for each in rounds]
     uniform = [[(weights, 1) for weights, _ in each] for each in rounds]
     found = {

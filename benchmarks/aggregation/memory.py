@@ -109,7 +109,8 @@ def peak_mib() -> float:
 
 def computed_mib(strategy: str, clients: int, workers: int) -> float:
     """Return the memory that docs/specification/architecture.md predicts for float32 stripes, without the imports."""
-    stripe, gathered = 8 * STRIPE_ELEMENTS / MIB, 4 * GATHERED / MIB
+    stripe = 8 * STRIPE_ELEMENTS / MIB
+    gathered = 4 * GATHERED / MIB
     each = GATHERED / clients / MIB  # elements of each update that are gathered, in units of 2²⁰
     mean = workers * (2.5 * stripe + 1)
     match strategy:

@@ -51,10 +51,15 @@ def nvflare_in_time(task: Task, downloads: bool) -> Prepared:
                 update.update_shareable(shareable)
             assert aggregator.accept(shareable, context)
         made = aggregator.aggregate(context)
-        return replies(from_shareable(made).data) if downloads else [bytes(fobs.dumps(made))]
+        if downloads:
+            return replies(from_shareable(made).data)
+        return [bytes(fobs.dumps(made))]
 
     def values(out: list[bytes]) -> Vector:
-        arrays = downloaded(out) if downloads else from_shareable(fobs.loads(out[0])).data
+        if downloads:
+            arrays = downloaded(out)
+        else:
+            arrays = from_shareable(fobs.loads(out[0])).data
         return np.concatenate(list(arrays.values()))
 
     return act, values

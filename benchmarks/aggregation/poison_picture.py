@@ -10,17 +10,23 @@ from fedbucket.reports.figures.svg import tag, text
 WITHIN = 0.03  # of the honest run: what a robust rule is asked for
 _HEIGHT = 520
 _TITLE = "One of ten clients lies: what becomes of the model"
-_LEFT, _BAR, _ROW, _PANEL, _TOP = 192, 236, 28, 190, 122
+_LEFT = 192
+_BAR = 236
+_ROW = 28
+_PANEL = 190
+_TOP = 122
 _Row = dict[str, Any]
 
 
 def draw(found: dict[str, Any]) -> str:
     """Return the SVG of what `benchmarks.poison` found."""
-    conditions, rows = found["conditions"], found["rows"]
+    conditions = found["conditions"]
+    rows = found["rows"]
     honest = {row["strategy"]: row["mean"] for row in rows if row["lie"] == "nobody lies"}
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
     for number, lie in enumerate(dict.fromkeys(row["lie"] for row in rows)):
-        left, top = _LEFT + (number % 2) * WIDTH / 2, _TOP + (number // 2) * _PANEL
+        left = _LEFT + (number % 2) * WIDTH / 2
+        top = _TOP + (number // 2) * _PANEL
         parts += _panel(left, top, lie, [row for row in rows if row["lie"] == lie], honest["mean"])
     parts += _notes(conditions)
     return picture(_TITLE, _description(conditions, rows), _HEIGHT, parts)
@@ -47,7 +53,8 @@ def _panel(left: float, top: float, lie: str, rows: list[_Row], honest: float) -
         parts.append(
             text(share(row["mean"], 3), class_=f"small strong {class_}", x=round(left + _BAR + 10, 1), y=y + 13)
         )
-    x, bottom = round(left + _BAR * honest, 1), top + 14 + _ROW * len(rows)
+    x = round(left + _BAR * honest, 1)
+    bottom = top + 14 + _ROW * len(rows)
     return [*parts, tag("line", class_="level third", x1=x, x2=x, y1=top + 10, y2=bottom - 4)]
 
 

@@ -52,7 +52,8 @@ def main(repeats: int) -> None:
 
 
 def _rows(cloud: str, side: str, folder: str, repeats: int) -> list[dict[str, Any]]:
-    place, tables = Path(folder) / f"{cloud}-{side}", side.endswith("--tables")
+    place = Path(folder) / f"{cloud}-{side}"
+    tables = side.endswith("--tables")
     zipped = package(cloud, Path(folder), [] if tables else [TASK], tables=tables)[side != "parent"]
     with ZipFile(zipped) as content:
         content.extractall(place)

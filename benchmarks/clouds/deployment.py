@@ -30,7 +30,8 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings, Pare
 from fedbucket.protocol.stores import gcs as google
 from fedbucket.protocol.stores import open_store, put
 
-NAME, CLIENT = "readmission", "hospital-a"
+NAME = "readmission"
+CLIENT = "hospital-a"
 ANSWERS = (".safetensors", ".withdrawn.json", ".unmask.json")  # what `infra/modules/contract` lets a client create
 _AUDIENCE = "https://storage.googleapis.com"
 _TIMER = 0.5  # seconds between two firings
@@ -91,7 +92,8 @@ class Deployment:
 
     def _internet(self, who: str, upstream: str, running: ExitStack) -> Mapping[str, str]:
         """Return the variables by which one party finds the clouds, which know it by them."""
-        metadata, platform = Metadata(self.sts.google, who), AppService(self.sts.trusted)
+        metadata = Metadata(self.sts.google, who)
+        platform = AppService(self.sts.trusted)
         sites: dict[str, Site] = {
             "metadata.google.internal": metadata,
             "169.254.169.254": metadata,
@@ -199,7 +201,8 @@ def _client() -> ClientSettings:
 
 def _begin() -> None:
     """Publish what was agreed, and open the client's privacy account, as its people do."""
-    settings, client = _federation(), _client()
+    settings = _federation()
+    client = _client()
     put(open_store("gs://parent"), f"{NAME}/public/federation.json", settings.to_bytes())
     put(open_store("gs://state"), "rows.csv", b"age\n50\n")
     assert client.budget is not None

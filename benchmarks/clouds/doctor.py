@@ -79,7 +79,8 @@ def _without_versions(name: str, deployment: Deployment) -> Iterator[None]:
 
 @contextmanager
 def _audience(deployment: Deployment) -> Iterator[None]:
-    right, deployment.sts.audience = deployment.sts.audience, "api://another"
+    right = deployment.sts.audience
+    deployment.sts.audience = "api://another"
     deployment.restart("client")  # which forgets its token
     yield
     deployment.sts.audience = right

@@ -119,7 +119,8 @@ def in_turns(actions: dict[str, Callable[[], object]], repeats: int) -> dict[str
     times: dict[str, list[tuple[float, float]]] = {name: [] for name in actions}
     for _ in range(repeats + 1):
         for name, action in actions.items():
-            wall, cpu = time.perf_counter(), time.process_time()
+            wall = time.perf_counter()
+            cpu = time.process_time()
             action()
             times[name].append((time.perf_counter() - wall, time.process_time() - cpu))
     return {name: _medians(found[1:]) for name, found in times.items()}

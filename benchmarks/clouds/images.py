@@ -61,7 +61,8 @@ def upload_images(bucket: Store, images: int, pilot: Path) -> None:
 
     generator = np.random.default_rng(0)
     for number in range(images):
-        name, file = f"{('dark', 'light')[number % 2]}/{number}.png", io.BytesIO()
+        name = f"{('dark', 'light')[number % 2]}/{number}.png"
+        file = io.BytesIO()
         pixels = generator.integers(0, 128, (_SIDE, _SIDE, 3)) + 127 * (number % 2)
         Image.fromarray(pixels.astype(np.uint8)).save(file, "png")
         bucket.create(f"skin/{name}", file.getvalue())
@@ -74,7 +75,8 @@ def answer_round(state: Store, time_limit: float, scratch: Path) -> None:
     """Compute the first sum of the study in the current folder, as a cold instance does; raises TrainingPaused."""
     settings = read_federation(Path("skin/federation.toml"))
     client = read_client(Path("skin/clients/pilot.toml")).model_copy(update={"data": "gs://photos/skin/"})
-    kind, pace = kind_of(settings), pace_of_function(time.monotonic, time_limit)
+    kind = kind_of(settings)
+    pace = pace_of_function(time.monotonic, time_limit)
     saves = Checkpoints(state, settings.name, 0, dict, pace, time.monotonic(), lambda: True)
     site = kind.open_site(SiteAccess(client, Path(), scratch, is_deployed=True, state=state))
     site.update(Assignment(client.agreement[0], settings, 0, kind.initial_model(), None, saves))
@@ -89,7 +91,9 @@ def measure(name: str, work: Callable[[Path], object]) -> None:
         reads[Path(key).suffix] += 1
         read_into(store, key, *more)
 
-    began, invocations, kept = time.monotonic(), 0, None
+    began = time.monotonic()
+    invocations = 0
+    kept = None
     while kept is None:
         invocations += 1
         with TemporaryDirectory() as scratch, patch.object(CloudStore, "read_into", counted):
@@ -113,7 +117,8 @@ def main(images: int, time_limit: int) -> None:
         logging.disable(logging.WARNING)
         for url in ("gs://photos", "gs://state"):
             make_bucket(url)
-        bucket, state = open_store("gs://photos"), open_store("gs://state")
+        bucket = open_store("gs://photos")
+        state = open_store("gs://state")
         Ledger(state, "data").open("example", "add-or-remove", bytes(32))
         save_encoder(Path("encoder"))
         upload_images(bucket, images, Path("pilot"))

@@ -102,7 +102,8 @@ def main(clients: int, duplicates: int, seconds: float, parameters: int, instanc
         os.environ.update(environment)
         make_bucket(f"gs://{BUCKET}")
         environment["FEDBUCKET_PARENT"] = f'bucket = "gs://{BUCKET}"\n'
-        source, logs = unpacked(Path(folder)), Path(folder) / "logs"
+        source = unpacked(Path(folder))
+        logs = Path(folder) / "logs"
         logs.mkdir()
         host = running.enter_context(
             gcp_function(source, "on_object", environment, logs / "parent.log", instances=instances)
@@ -158,7 +159,8 @@ def _outcome(store: Store, logs: Path, expected: str) -> dict[str, Any]:
 
 def _upload(store: Store, clients: int, parameters: int) -> str:
     """Upload all updates; return the SHA-256 of the model that comes of them in this process, told once of each."""
-    agreed, told_once = settings(clients), MemoryStore(time.time)
+    agreed = settings(clients)
+    told_once = MemoryStore(time.time)
     parent = rounds.Parent(told_once, lambda _: told_once, time_limit=0)
     weights = {"weight": np.random.default_rng(0).normal(size=parameters).astype(np.float32)}
     first = layout.dump(weights, {"federation": NAME, "round": "0"})

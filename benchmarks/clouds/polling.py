@@ -41,7 +41,8 @@ class _Consortium:
     """Three members with synthetic tables, in folders below `root`."""
 
     def __init__(self, root: Path) -> None:
-        self.root, self.parent = root, f"--parent {(root / 'bucket').as_uri()}"
+        self.root = root
+        self.parent = f"--parent {(root / 'bucket').as_uri()}"
         for party in ("parent", *_MEMBERS):
             _write_table(root / party / "rows.csv", party)
         self.run("parent", "new study --no-pairs --from rows.csv")
@@ -113,8 +114,11 @@ class _Machines:
 
 def time_study(root: Path, options: str, idle: float, seed: int) -> float:
     """Return the seconds from `start` until every party has exited. They have polled for about `idle` s before."""
-    consortium, machines, draw = _Consortium(root), _Machines(), random.Random(seed)
-    writer, spread = FileStore.writer, min(idle, 60)
+    consortium = _Consortium(root)
+    machines = _Machines()
+    draw = random.Random(seed)
+    writer = FileStore.writer
+    spread = min(idle, 60)
 
     def write_in_turn(store: FileStore, key: str, size: int) -> Any:
         machines.sleep(0)
@@ -178,7 +182,8 @@ def _simulated_day() -> Iterator[list[str]]:
 
     def sleep(seconds: float) -> None:
         nonlocal slept
-        if (slept := slept + seconds) >= _DAY:
+        slept = slept + seconds
+        if slept >= _DAY:
             raise _DayIsOver
 
     def counted(name: str) -> Callable[..., Any]:
@@ -198,9 +203,11 @@ def _simulated_day() -> Iterator[list[str]]:
 
 
 def _write_table(path: Path, seed: str) -> None:
-    draw, lines = random.Random(seed), ["age,marker,ill"]
+    draw = random.Random(seed)
+    lines = ["age,marker,ill"]
     for _ in range(2000):
-        age, marker = draw.gauss(60, 10), draw.gauss(5, 1)
+        age = draw.gauss(60, 10)
+        marker = draw.gauss(5, 1)
         lines.append(f"{age:.1f},{marker:.2f},{'yes' if (age - 60) / 10 + marker - 5 > draw.gauss(0, 1) else 'no'}")
     path.parent.mkdir(parents=True)
     path.write_text("\n".join(lines) + "\n")

@@ -37,17 +37,23 @@ class _Connection(socketserver.StreamRequestHandler):
             self.wfile.write(body)
             self.wfile.flush()
             return
-        begin, last = 0, size - 1
-        if wanted := re.fullmatch(r"bytes=(\d+)-(\d+)", headers.get("x-ms-range") or headers.get("range") or ""):
-            begin, last = int(wanted[1]), min(int(wanted[2]), size - 1)
-        content_range = f"Content-Range: bytes {begin}-{last}/{size}\r\n" if wanted else ""
+        begin = 0
+        last = size - 1
+        wanted = re.fullmatch(r"bytes=(\d+)-(\d+)", headers.get("x-ms-range") or headers.get("range") or "")
+        if wanted:
+            begin = int(wanted[1])
+            last = min(int(wanted[2]), size - 1)
+        content_range = ""
+        if wanted:
+            content_range = f"Content-Range: bytes {begin}-{last}/{size}\r\n"
         self._send(206 if wanted else 200, "application/octet-stream", last + 1 - begin, content_range)
         self.wfile.flush()
         if method == "GET":
             self.connection.sendfile(file, begin, last + 1 - begin)
 
     def _send(self, status: int, kind: str, length: int, more: str = "") -> None:
-        now, then = formatdate(usegmt=True), formatdate(0, usegmt=True)
+        now = formatdate(usegmt=True)
+        then = formatdate(0, usegmt=True)
         self.wfile.write(
             f"HTTP/1.1 {status} OK\r\nDate: {now}\r\nLast-Modified: {then}\r\n"
             f'Content-Type: {kind}\r\nContent-Length: {length}\r\nETag: "1"\r\nx-goog-generation: 1\r\n'

@@ -32,7 +32,8 @@ from fedbucket.protocol.settings import FederationSettings, validate
 from fedbucket.protocol.stores import Store, open_store
 from fedbucket.protocol.weights import layout
 
-NAME, BUCKET = "round", "parent"
+NAME = "round"
+BUCKET = "parent"
 WIDTH = 1000  # of the one matrix, which with its bias makes about as many parameters as asked for
 
 
@@ -74,7 +75,8 @@ def main(clients: int, parameters: int, instances: int, out: Path | None) -> Non
         os.environ.update(environment)
         make_bucket(f"gs://{BUCKET}")
         environment["FEDBUCKET_PARENT"] = f'bucket = "gs://{BUCKET}"\n'
-        source, logs = unpacked(Path(folder)), Path(folder) / "logs"
+        source = unpacked(Path(folder))
+        logs = Path(folder) / "logs"
         logs.mkdir()
         host = running.enter_context(
             gcp_function(source, "on_object", environment, logs / "parent.log", instances=instances)

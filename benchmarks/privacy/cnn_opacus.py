@@ -68,7 +68,9 @@ def accounts(plan: DpSgdMechanism) -> dict[str, float]:
     """Return the ε of a whole run by our account and by Opacus's, at the settings' δ; needs Opacus."""
     from opacus.accountants import PRVAccountant, RDPAccountant
 
-    event, rounds, delta = plan.event, plan.settings.rounds, plan.privacy.delta
+    event = plan.event
+    rounds = plan.settings.rounds
+    delta = plan.privacy.delta
     found = {"fedbucket": epsilon([event] * rounds, delta)}
     for name, accountant in {"Opacus, PRV": PRVAccountant(), "Opacus, RDP": RDPAccountant()}.items():
         accountant.history = [(event.noise_multiplier, event.sampling_probability, rounds * event.steps)]
@@ -131,7 +133,8 @@ def run_worker(python: Path, *arguments: str) -> Iterator[str]:
 
 def worker(seeds: int) -> None:
     """Print the progress, and as the last line all that was found."""
-    start, runs = time.perf_counter(), []
+    start = time.perf_counter()
+    runs = []
     for seed in range(seeds):
         runs.append(work(seed))
         last = ", ".join(f"{way} {found[-1]:.3f}" for way, found in runs[-1].items())

@@ -16,7 +16,8 @@ _MEANING = ("noise in each client", "noise in each client", "noise once, by one 
 
 def draw(found: dict[str, Any]) -> str:
     """Return the SVG of what `cnn_opacus` found."""
-    conditions, rows = found["conditions"], found["rows"]
+    conditions = found["conditions"]
+    rows = found["rows"]
     plot = Plot(62, 124, 660, 270, (1, conditions["rounds"]), (_LOWEST, 1.0))
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
     parts += plot.levels([level / 10 for level in range(round(10 * _LOWEST), 11)])
@@ -41,7 +42,8 @@ def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
 
 
 def _labels(plot: Plot, rows: list[dict[str, Any]]) -> list[Markup]:
-    x, parts = plot.left + plot.width + 14, []
+    x = plot.left + plot.width + 14
+    parts = []
     places = spread([plot.y(row["mean"]) for row in rows], 38)
     for row, y, class_, meaning in zip(rows, places, _CLASSES, _MEANING, strict=True):
         parts.append(text(f"{share(row['mean'], 3)} {row['name']}", class_=f"strong {class_}", x=x, y=round(y, 1)))

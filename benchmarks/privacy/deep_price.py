@@ -49,7 +49,10 @@ def _measured(name: str, seed: int, curve: str, epsilon: float | None) -> Point:
     with TemporaryDirectory() as folder:
         dealt = deal(EXAMPLES[name], seed, Path(folder))
         settings = dealt.settings(epsilon)
-        alone = [_alone(settings, client) for client in settings.roster] if curve == "alone" else [settings]
+        if curve == "alone":
+            alone = [_alone(settings, client) for client in settings.roster]
+        else:
+            alone = [settings]
         return Point(name, curve, epsilon, seed, mean(map(dealt.federated, alone)))
 
 
@@ -61,7 +64,10 @@ def _alone(settings: FederationSettings, client: str) -> FederationSettings:
 
 def _measured_before(figures: Path, about: dict[str, Any]) -> dict[tuple[str, int], list[Point]]:
     """Return the points in a file of figures, by example and seed; none if they were made of other examples."""
-    found = json.loads(figures.read_text(encoding="utf-8")) if figures.exists() else {"conditions": {}}
+    if figures.exists():
+        found = json.loads(figures.read_text(encoding="utf-8"))
+    else:
+        found = {"conditions": {}}
     if any(found["conditions"].get(name) != about[name] for name in ("delta", "examples")):
         return {}
     points: dict[tuple[str, int], list[Point]] = {}
@@ -85,7 +91,8 @@ def _write(figures: Path, about: dict[str, Any], measured: dict[tuple[str, int],
 @click.option("--redraw", is_flag=True, help="Draw the figures in OUT.json again, and measure nothing.")
 def main(seeds: int, out: Path, redraw: bool) -> None:
     """Measure, and draw."""
-    figures, picture = out.with_suffix(".json"), out.with_suffix(".svg")
+    figures = out.with_suffix(".json")
+    picture = out.with_suffix(".svg")
     if not redraw:
         require_modules("images", "mlxtend")
         require_modules("lora-text", "peft", "transformers")

@@ -30,7 +30,8 @@ from benchmarks.environments import OPACUS, opacus_python
 from benchmarks.printing import publish
 from benchmarks.real_tasks import Transformer, resnet
 
-EXAMPLES, BATCH = 2560, 256
+EXAMPLES = 2560
+BATCH = 256
 SYSTEMS = ("fedbucket", "opacus", "opacus-ghost")
 
 
@@ -39,7 +40,8 @@ class Recurrent(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.words, self.layer = nn.Embedding(2000, 100), nn.LSTM(100, 256, batch_first=True)
+        self.words = nn.Embedding(2000, 100)
+        self.layer = nn.LSTM(100, 256, batch_first=True)
         self.head = nn.Linear(256, 4)
 
     def forward(self, words: Tensor) -> Tensor:
@@ -96,7 +98,10 @@ def opacus(model: nn.Module, x: Tensor, y: Tensor, ghost: bool) -> Callable[[int
     from torch.utils.data import DataLoader, TensorDataset
 
     model = ModuleValidator.fix(model).train()
-    options = {"grad_sample_mode": "ghost", "criterion": nn.CrossEntropyLoss()} if ghost else {}
+    if ghost:
+        options = {"grad_sample_mode": "ghost", "criterion": nn.CrossEntropyLoss()}
+    else:
+        options = {}
     private, optimizer, *loss, loader = PrivacyEngine().make_private(
         module=model,
         optimizer=torch.optim.SGD(model.parameters(), lr=0.1),
@@ -124,9 +129,13 @@ def work(system: str, network: str, seconds: float) -> dict[str, float]:
     torch.set_num_threads(1)
     torch.manual_seed(0)
     build, inputs, classes = NETWORKS[network]
-    model, x = build(), inputs()
+    model = build()
+    x = inputs()
     y = torch.randint(classes, (EXAMPLES,))
-    take = ours(model, x, y) if system == "fedbucket" else opacus(model, x, y, ghost=system.endswith("ghost"))
+    if system == "fedbucket":
+        take = ours(model, x, y)
+    else:
+        take = opacus(model, x, y, ghost=system.endswith("ghost"))
     began = time.process_time()
     take(1)
     steps = max(2, min(EXAMPLES // BATCH, round(seconds / (time.process_time() - began))))
@@ -153,7 +162,8 @@ def _shares(model: nn.Module, step: float) -> dict[str, float]:
 def measure(python: Path | str, system: str, network: str, seconds: float) -> dict[str, float]:
     """Return `work` of a fresh process."""
     command = [str(python), "-W", "ignore", "-m", "benchmarks.dp_sgd", "--worker", system, "--network", network]
-    root, environment = Path(__file__).parents[2], os.environ | {"OMP_NUM_THREADS": "1"}
+    root = Path(__file__).parents[2]
+    environment = os.environ | {"OMP_NUM_THREADS": "1"}
     finished = subprocess.run(
         [*command, "--seconds", str(seconds)], cwd=root, env=environment, check=True, stdout=subprocess.PIPE, text=True
     )

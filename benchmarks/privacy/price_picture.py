@@ -30,11 +30,13 @@ _Row = dict[str, Any]
 
 def draw(found: dict[str, Any], title: str, notes: Sequence[str]) -> str:
     """Return the SVG of what a benchmark found, with notes at its foot."""
-    conditions, rows = found["conditions"], found["rows"]
+    conditions = found["conditions"]
+    rows = found["rows"]
     height = _AROUND + _ROW * ceil(len(conditions["examples"]) / 2)
     parts = [text(title, class_="title", x=28, y=40), *_subtitle(conditions, rows)]
     for number, (name, about) in enumerate(conditions["examples"].items()):
-        left, top = 62 + 482 * (number % 2), 122 + _ROW * (number // 2)
+        left = 62 + 482 * (number % 2)
+        top = 122 + _ROW * (number // 2)
         parts += _panel(left, top, name, about, [row for row in rows if row["example"] == name], in_full=not number)
     for number, line in enumerate(notes):
         parts.append(text(line, class_="small dim", x=28, y=height - 62 + 20 * number))
@@ -91,9 +93,12 @@ def _curve(plot: Plot, unit: str, rows: list[_Row]) -> list[Markup]:
 
 def _name(plot: Plot, unit: str, place: tuple[float, float], in_full: bool) -> list[Markup]:
     class_, label, changed = _UNITS[unit]
-    x, y = plot.x(log2(place[0])), plot.y(place[1])
+    x = plot.x(log2(place[0]))
+    y = plot.y(place[1])
     parts = [text(label, class_=f"strong {class_}", x=x, y=y)]
-    return [*parts, text(changed, class_=f"small {class_}", x=x, y=y + 17)] if in_full else parts
+    if in_full:
+        return [*parts, text(changed, class_=f"small {class_}", x=x, y=y + 17)]
+    return parts
 
 
 def _description(conditions: dict[str, Any], rows: list[_Row]) -> str:

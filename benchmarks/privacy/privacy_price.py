@@ -82,7 +82,8 @@ def measure(
                     for epsilon in budgets:
                         settings = _short(settings_of(dealt, unit, epsilon), rounds)
                         assert settings.privacy.mechanism != "none"
-                        assert (settings.privacy.delta, settings.privacy.adjacency) == (DELTA, ADJACENCY[unit])
+                        assert settings.privacy.delta == DELTA
+                        assert settings.privacy.adjacency == ADJACENCY[unit]
                         yield Point(name, unit, epsilon, seed, dealt.federated(settings))
 
 
@@ -100,7 +101,10 @@ def table(points: list[Point]) -> list[dict[str, Any]]:
     rows = []
     for (example, curve, epsilon), of in found.items():
         accuracies = [round(point.accuracy, 4) for point in of]
-        guarantee = {"unit": curve, "adjacency": ADJACENCY[curve], "delta": DELTA} if epsilon is not None else {}
+        if epsilon is not None:
+            guarantee = {"unit": curve, "adjacency": ADJACENCY[curve], "delta": DELTA}
+        else:
+            guarantee = {}
         figures = {
             "mean": round(statistics.mean(accuracies), 4),
             "lowest": min(accuracies),
@@ -155,12 +159,17 @@ def draw(found: dict[str, Any]) -> str:
 def main(seeds: int, out: Path, redraw: bool) -> None:
     """Measure, and draw."""
     torch.set_num_threads(1)
-    figures, picture = out.with_suffix(".json"), out.with_suffix(".svg")
+    figures = out.with_suffix(".json")
+    picture = out.with_suffix(".svg")
     if not redraw:
-        start, points = time.perf_counter(), []
+        start = time.perf_counter()
+        points = []
         for point in measure(EXAMPLES, range(seeds), EPSILONS):
             points.append(point)
-            budget = "" if point.epsilon is None else f" ε = {point.epsilon:g} (δ = {DELTA:g})"
+            if point.epsilon is None:
+                budget = ""
+            else:
+                budget = f" ε = {point.epsilon:g} (δ = {DELTA:g})"
             elapsed = time.perf_counter() - start
             print(f"{elapsed:5.0f} s  seed {point.seed}  {point.example}, {point.curve}{budget}: {point.accuracy:.3f}")
         about = conditions(EXAMPLES, range(seeds)) | {"client_clip_norm": CLIP_NORM}

@@ -65,7 +65,8 @@ def main(repeats: int, out: Path | None) -> None:
         for private in (False, True) * repeats:
             with TemporaryDirectory() as folder:
                 runs[private].append(seconds(task, steps, Path(folder), private=private, baselines=baselines))
-        plain, total = statistics.median(runs[False]), statistics.median(runs[True])
+        plain = statistics.median(runs[False])
+        total = statistics.median(runs[True])
         times = {"plain_s": round(plain, 2), "private_s": round(total, 2), "ratio": round(total / plain, 2)}
         rows.append({"model": model, "steps": steps, "baselines": baselines, **times})
     publish({"rows": rows, "conditions": {"cores": os.cpu_count(), "repeats": repeats}}, out)

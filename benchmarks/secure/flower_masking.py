@@ -28,7 +28,8 @@ from flwr.server.workflow import SecAggPlusWorkflow
 from flwr.supercore.task_identity import TaskIdentity
 
 mod: Any = import_module("flwr.client.mod.secure_aggregation.secaggplus_mod")  # its package has a function of that name
-TIMED, ALL_REAL = 3, 20
+TIMED = 3
+ALL_REAL = 20
 EXAMPLES = 100
 
 
@@ -42,7 +43,9 @@ class Clients:
     """
 
     def __init__(self, clients: int, dropped: int, parameters: int) -> None:
-        self.seconds, self.sending, self.uploaded = [0.0] * clients, 0.0, 0
+        self.seconds = [0.0] * clients
+        self.sending = 0.0
+        self.uploaded = 0
         self.update = np.random.default_rng(0).uniform(-1, 1, parameters).astype(np.float32)
         self._dropped = dropped
         self._contexts = [Context(1, node, {}, RecordDict(), {}) for node in range(clients)]
@@ -107,14 +110,17 @@ class Strategy:
 
 def measure(clients: int, dropped: int, parameters: int) -> dict[str, float]:
     """Return what a round takes."""
-    grid, strategy = Clients(clients, dropped, parameters), Strategy(clients)
+    grid = Clients(clients, dropped, parameters)
+    strategy = Strategy(clients)
     state = RecordDict({"config": ConfigRecord({"current_round": 1})})
     start = ndarrays_to_parameters([np.zeros(parameters, np.float32)])
     state.array_records["parameters"] = compat.parameters_to_arrayrecord(start, True)
     manager = SimpleNamespace(num_available=lambda: clients)
     context = LegacyContext(Context(1, 0, {}, state, {}), strategy=strategy, client_manager=manager)
     workflow = SecAggPlusWorkflow(num_shares=1.0, reconstruction_threshold=0.7)
-    TaskIdentity.run_id, TaskIdentity.node_id, TaskIdentity.task_id = 1, clients, 1
+    TaskIdentity.run_id = 1
+    TaskIdentity.node_id = clients
+    TaskIdentity.task_id = 1
     began = time.process_time()
     workflow(grid, context)
     taken = time.process_time() - began

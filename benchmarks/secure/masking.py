@@ -41,7 +41,8 @@ from fedbucket.protocol.settings import FederationSettings, validate
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.weights import layout
 
-NAME, EXAMPLES = "masked", 100
+NAME = "masked"
+EXAMPLES = 100
 SETTINGS: dict[str, Any] = {
     "name": NAME,
     "rounds": 40,
@@ -128,7 +129,9 @@ class _Round:
         names = [f"client-{number:03d}" for number in range(task.clients)]
         self._secrets = {name: X25519PrivateKey.generate() for name in names}
         self._sum = np.zeros(task.parameters)
-        self.present, self.noises, self.time = names[task.dropped :], list[float](), 0.0
+        self.present = names[task.dropped :]
+        self.noises = list[float]()
+        self.time = 0.0
         roster = [{"id": name, "examples": EXAMPLES, "key": public_line(self._secrets[name])} for name in names]
         quorum = {"quorum": len(self.present), "deadline": 60}
         self.settings = validate(FederationSettings, SETTINGS | {"client": roster, "round": quorum}, NAME)

@@ -53,7 +53,8 @@ def judge(kind: str, estimate: Estimate | None, exact: float, unit: float = 1.0)
     """Return whether an interval contains the exact figure, up to rounding."""
     if estimate is None:
         return Trial(kind)
-    (low, high), slack = estimate.ends, 1e-9 * abs(exact) + 1e-12
+    (low, high) = estimate.ends
+    slack = 1e-9 * abs(exact) + 1e-12
     return Trial(kind, bool(low - slack <= exact <= high + slack), abs(estimate.value - exact) / unit)
 
 
@@ -65,11 +66,13 @@ def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -
     yield from (judge(name, evaluation.metrics.get(name), value) for name, value in exact.items())
     yield judge("held-out rows", evaluation.row_count, len(targets), max(len(targets), 1))
     first = int(outputs.shape[1] == 2)
-    risks, happened = outputs[:, first:], targets[:, None] == np.arange(first, outputs.shape[1])
+    risks = outputs[:, first:]
+    happened = targets[:, None] == np.arange(first, outputs.shape[1])
     if outputs.shape[1] > 1:
         yield Trial("calibration plot", *((True, 0.0) if len(evaluation.calibration) > 1 else ()))
     for each in evaluation.calibration:
-        low, high = each.predicted_from or 0.0, each.predicted_below or 1.0
+        low = each.predicted_from or 0.0
+        high = each.predicted_below or 1.0
         inside = (risks >= low) & ((risks < high) | (high == 1))
         yield judge("calibration", each.observed_share, happened[inside].mean() if inside.any() else np.nan)
 
@@ -91,15 +94,22 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
     def read(name: str = "value") -> Estimate | None:
         prefix = "" if name == "value" else f"{name}_"
         ends = {end: cell.get(prefix + end) for end in ("low", "high")}
-        return Estimate(value=cell[name], error=cell[f"{prefix}noise"], **ends) if name in cell else None
+        if name in cell:
+            return Estimate(value=cell[name], error=cell[f"{prefix}noise"], **ends)
+        return None
 
     if not line["column"]:
         yield judge("count", read(), len(rows), len(rows))
         return
-    column, statistic, values = table.columns[line["column"]], line["statistic"], rows.values[line["column"]]
+    column = table.columns[line["column"]]
+    statistic = line["statistic"]
+    values = rows.values[line["column"]]
     levels = column.levels if isinstance(column, Category) else ()
     if statistic == "missing" or line["level"] in levels:
-        is_counted = np.isnan(values) if statistic == "missing" else np.equal(values, levels.index(line["level"]))
+        if statistic == "missing":
+            is_counted = np.isnan(values)
+        else:
+            is_counted = np.equal(values, levels.index(line["level"]))
         yield judge("count", read(), is_counted.sum(), len(rows))
         yield judge("share", read("share"), is_counted.mean())
     elif isinstance(column, Numeric) and len(values := values[~np.isnan(values)]):
@@ -107,15 +117,18 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
         if statistic in _QUARTILES:
             yield judge("quantile", read(), np.quantile(values, _QUARTILES[statistic]), unit)
             return
-        low, high = cell.get("clipped_low", -np.inf), cell.get("clipped_high", np.inf)
+        low = cell.get("clipped_low", -np.inf)
+        high = cell.get("clipped_high", np.inf)
         yield judge("mean", read(), values.clip(low, high).mean(), unit)
         yield judge("share outside", read("outside"), np.mean((values < low) | (values >= high)))
 
 
 def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, seed: int) -> Iterator[Trial]:
     """Yield the trials of so many evaluations. Several share one fitted model, and each has fresh noise."""
-    learner, normals = choose_learner(study_of(settings)), np.random.default_rng(seed).standard_normal
-    table, before = learner.study.table, learner.initial_state()
+    learner = choose_learner(study_of(settings))
+    normals = np.random.default_rng(seed).standard_normal
+    table = learner.study.table
+    before = learner.initial_state()
     for run in range(runs):
         if run % _EVALUATIONS_PER_FIT == 0:
             fitted = run_in_memory(learner, split, normals)
@@ -132,7 +145,8 @@ def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, s
 def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, seed: int) -> Iterator[Trial]:
     """Yield the trials of so many baseline tables: in turn from bins alone, and with means by class of the target."""
     assert settings.guarantee is not None, "without noise there is nothing to repeat"
-    table, normals = study_of(settings).table, np.random.default_rng(seed).standard_normal
+    table = study_of(settings).table
+    normals = np.random.default_rng(seed).standard_normal
     with_means = Baseline(by=table.target if len(table.classes) == 2 else None)
     studies = [counting(settings, settings.guarantee.epsilon, each, table.method) for each in (None, with_means)]
     for run in range(runs):
@@ -167,16 +181,23 @@ def list_studies(
 ) -> Iterator[tuple[dict[str, Any], FederationSettings, Split]]:
     """Yield a folder's studies: for each ε, with all rows and with a narrow criterion on the most varied input."""
     files = sorted(folder.glob("site-*.csv"))
-    options = (folder / "options.txt").read_text().split() if (folder / "options.txt").exists() else []
+    if (folder / "options.txt").exists():
+        options = (folder / "options.txt").read_text().split()
+    else:
+        options = []
     named = [options[options.index(flag) + 1].split("=")[0] for flag in ("--target", "--event") if flag in options]
-    target = named[0] if named else files[0].read_text().split("\n")[0].split(",")[-1].strip('"')
+    if named:
+        target = named[0]
+    else:
+        target = files[0].read_text().split("\n")[0].split(",")[-1].strip('"')
     with TemporaryDirectory() as scratch:
         federation_from(Path(scratch, "study"), files, target, person="")
         settings = read_federation(Path(scratch, "study/federation.toml"))
     table = study_of(settings).table.model_copy(update={"method": method})
     splits = {"none": (table, read_sites(files, table))}
     values = splits["none"][1].training.values
-    if numbers := [name for name, column in table.features.items() if isinstance(column, Numeric)]:
+    numbers = [name for name, column in table.features.items() if isinstance(column, Numeric)]
+    if numbers:
         name = max(numbers, key=lambda name: len(np.unique(values[name])))
         criterion = Criterion(at_least=float(np.nanquantile(values[name], _EXCLUDED)))
         narrow = table.model_copy(update={"include": {name: criterion}})

@@ -64,7 +64,8 @@ def compare_tools(server: Postgres, rows: int, repeats: int) -> dict[str, Usage]
         connection.execute(_TABLE.format(rows=rows).encode())
         connection.execute("VACUUM ANALYZE visits")
     with TemporaryDirectory() as folder:
-        query, out = str(Path(folder, "visits.sql")), str(Path(folder, "visits.parquet"))
+        query = str(Path(folder, "visits.sql"))
+        out = str(Path(folder, "visits.parquet"))
         Path(query).write_text("SELECT * FROM visits")
         tools = {
             "fedbucket extract": ["-m", "fedbucket", "extract", query, "--out", out],

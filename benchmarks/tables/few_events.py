@@ -28,14 +28,18 @@ def draw_site(events: float, is_survival: bool, generator: np.random.Generator) 
     """Return rows with so many events on average, up to the time 1. For survival, a third is censored before that."""
     risks = RISKS * events / RISKS.sum()
     times = generator.exponential(size=len(risks)) / np.maximum(-np.log1p(-risks), 1e-12)
-    censoring = generator.uniform(0, 3, len(risks)) if is_survival else np.ones(len(risks))
+    if is_survival:
+        censoring = generator.uniform(0, 3, len(risks))
+    else:
+        censoring = np.ones(len(risks))
     values = {"y": (times <= censoring).astype(np.int32), "t": np.minimum(times, censoring), "p": RISKS}
     return Columns(values, np.ones(len(risks)))
 
 
 def compute_truth(events: float, is_survival: bool) -> dict[str, float]:
     """Return the figures of the distribution that `draw_site` draws from."""
-    risks, truth = RISKS * events / RISKS.sum(), {"observed_over_expected": events / RISKS.sum()}
+    risks = RISKS * events / RISKS.sum()
+    truth = {"observed_over_expected": events / RISKS.sum()}
     if is_survival:
         return truth | {"observed_risk": risks.mean()}
     truth["brier"] = (risks * (1 - RISKS) ** 2 + (1 - risks) * RISKS**2).mean()
@@ -51,7 +55,8 @@ def judge_sites(
 ) -> Iterator[tuple[str, bool | None]]:
     """Yield for the sites of `runs` studies each figure, and whether its interval covers; None if it is withheld."""
     table = make_table(True, thresholds=[_THRESHOLD], **({"time": "t", "horizon": 1.0} if is_survival else {}))
-    truth, generator = compute_truth(events, is_survival), np.random.default_rng(0)
+    truth = compute_truth(events, is_survival)
+    generator = np.random.default_rng(0)
     for _ in range(runs):
         sites = {name: draw_site(events, is_survival, generator) for name in "abcd"}
         found = run_study(table, sites, epsilon, generator)
@@ -64,7 +69,9 @@ def judge_sites(
 
 
 def _contains(figure: Estimate | str, value: float) -> bool | None:
-    return None if isinstance(figure, str) else bool(figure.ends[0] - 1e-9 <= value <= figure.ends[1] + 1e-9)
+    if isinstance(figure, str):
+        return None
+    return bool(figure.ends[0] - 1e-9 <= value <= figure.ends[1] + 1e-9)
 
 
 @click.command()
@@ -80,7 +87,8 @@ def main(runs: int, out: Path | None) -> None:
                 for name, covers in judge_sites(events, is_survival, epsilon, runs):
                     trials["survival: " * is_survival + name].append(covers)
                 for name, own in trials.items():
-                    if given := [covers for covers in own if covers is not None]:
+                    given = [covers for covers in own if covers is not None]
+                    if given:
                         cell = f"{np.mean(given):.2f} ({len(given) / len(own):.0%})"
                         lines[f"{epsilon or 'none'}", name][str(events)] = cell
     publish([{"ε": epsilon, "figure": name, **cells} for (epsilon, name), cells in lines.items()], out)

@@ -55,7 +55,10 @@ def _privacy(privacy: dict[str, Any]) -> dict[str, Any]:
 def _reached(clients: list[dict[str, Any]]) -> dict[str, Any]:
     """Return what the model reaches on the rows that all clients hold back: accuracy, or of a regression r²."""
     reached = [(each["rows"], each["metrics"]["federated"]) for each in clients]
-    name = "accuracy" if any("accuracy" in metrics for _, metrics in reached) else "r2"
+    if any("accuracy" in metrics for _, metrics in reached):
+        name = "accuracy"
+    else:
+        name = "r2"
     known = [(rows, metrics[name]) for rows, metrics in reached if name in metrics]
     mean = sum(rows * value for rows, value in known) / sum(rows for rows, _ in known)
     return {"accuracy": round(mean, 4), "metric": name}

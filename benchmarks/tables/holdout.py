@@ -48,7 +48,8 @@ def propose(table: Path, rows: int, sites: int, epsilon: float, holdout: str) ->
 
 def draw_split(lines: list[str], rows: int, settings: FederationSettings, generator: np.random.Generator) -> Split:
     """Return the rows of all sites together, each site's split by its own key."""
-    table, splits = learner_of(settings).study.table, []
+    table = learner_of(settings).study.table
+    splits = []
     with TemporaryDirectory() as scratch:
         for site in settings.roster:
             drawn = generator.integers(1, len(lines), rows // len(settings.roster))
@@ -63,9 +64,11 @@ def judge_run(
 ) -> Iterator[Trial]:
     """Yield the trials of one fit and its evaluation."""
     learner = learner_of(settings)
-    table, state = learner.study.table, run_in_memory(learner, split, generator.standard_normal)
+    table = learner.study.table
+    state = run_in_memory(learner, split, generator.standard_normal)
     outputs = AdditiveModel.from_state(table, state).outputs(population.values)
-    truth, evaluation = measure(outputs, population.values[table.target]), read_evaluation(table, state)
+    truth = measure(outputs, population.values[table.target])
+    evaluation = read_evaluation(table, state)
     given = evaluation.metrics if evaluation and table.holds_out_rows else {}
     yield from (judge(name, given.get(name), truth[name]) for name in _FIGURES if name in truth)
 
@@ -91,7 +94,8 @@ def main(
     cases: list[dict[str, Any]] = []
     pooled: dict[str, list[Trial]] = defaultdict(list)
     for table, sites, epsilon in product(tables, site_counts, epsilons):
-        settings, generator = propose(table, rows, sites, epsilon, holdout), np.random.default_rng(len(cases))
+        settings = propose(table, rows, sites, epsilon, holdout)
+        generator = np.random.default_rng(len(cases))
         population = join_columns(list(read_split(table, learner_of(settings).study.table)))
         lines = table.read_text().splitlines()
         splits = (draw_split(lines, rows, settings, generator) for _ in range(runs))

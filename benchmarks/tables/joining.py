@@ -40,7 +40,8 @@ def simulate(settings: FederationSettings, splits: dict[str, Split], seed: int) 
 
 def run_rounds(settings: FederationSettings, splits: dict[str, Split], seed: int) -> State:
     """Return the tensors of the study's final model."""
-    learner, generator = learner_of(settings), np.random.default_rng(seed)
+    learner = learner_of(settings)
+    generator = np.random.default_rng(seed)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         noise_sd = learner.study.noise_at(planned.share)
@@ -58,7 +59,8 @@ def explain_deviance(outputs: Floats, amounts: Floats) -> float:
 
 def read_sites(folder: Path, epsilon: float) -> tuple[FederationSettings, dict[str, Split], list[Columns]]:
     """Return the default study of a folder, and each site's own and test rows."""
-    files, target = sorted(folder.glob("site-*.csv")), (folder / "test.csv").read_text().split("\n")[0].split(",")[-1]
+    files = sorted(folder.glob("site-*.csv"))
+    target = (folder / "test.csv").read_text().split("\n")[0].split(",")[-1]
     with TemporaryDirectory() as scratch:
         table = federation_from(Path(scratch, "study"), files, target, person="", epsilon=epsilon)[1].table
         settings = read_federation(Path(scratch, "study/federation.toml"))
@@ -73,7 +75,8 @@ def read_sites(folder: Path, epsilon: float) -> tuple[FederationSettings, dict[s
 def compare(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
     """Return what each model reaches on the sites' test rows."""
     settings, splits, tests = read_sites(folder, epsilon)
-    table, sites = learner_of(settings).study.table, [join_columns(list(split)) for split in splits.values()]
+    table = learner_of(settings).study.table
+    sites = [join_columns(list(split)) for split in splits.values()]
     own = [fit_own_models(table, rows, np.arange(len(rows)), is_final=True) for rows in sites]
     models: dict[str, list[list[Any]]] = {"federated": [simulate(settings, splits, seed) for seed in range(repeats)]}
     models["personalized"] = [[stack for _, stack in map(personalize_additive, models["federated"][0], own)]]
@@ -94,8 +97,10 @@ def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> 
         quality = "explained_deviance"
     figures = np.empty((len(runs), len(tests), 3))
     for run, site in np.ndindex(len(runs), len(tests)):
-        outputs, targets = runs[run][site], tests[site].values[table.target]
-        metrics, observed = measure(outputs, targets), targets == len(table.classes) - 1 if table.classes else targets
+        outputs = runs[run][site]
+        targets = tests[site].values[table.target]
+        metrics = measure(outputs, targets)
+        observed = targets == len(table.classes) - 1 if table.classes else targets
         if table.has_log_link:
             metrics[quality] = explain_deviance(outputs, targets)
         figures[run, site] = metrics[quality], metrics[loss], outputs[:, -1].mean() / observed.mean()

@@ -27,8 +27,11 @@ def time_sums(federation: Path, table: str) -> float:
     settings = read_federation(federation)
     assert settings.table is not None
     assert settings.guarantee is not None
-    learner, split = learner_of(settings), read_split(table, settings.table, settings.protects_persons)
-    state, seconds, random = learner.initial_state(), 0.0, np.random.default_rng(0)
+    learner = learner_of(settings)
+    split = read_split(table, settings.table, settings.protects_persons)
+    state = learner.initial_state()
+    seconds = 0.0
+    random = np.random.default_rng(0)
     for round_, planned in enumerate(learner.plan):
         start = time.process_time()
         total = learner.row_sum(round_, state, split)

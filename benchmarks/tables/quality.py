@@ -33,7 +33,8 @@ from fedbucket.studies.create.trial import federation_from
 from fedbucket.tables.rows.columns import Columns, join_columns, read_split
 from fedbucket.tables.rows.encoding import Floats
 
-_SITES, _TESTED = 4, 0.3
+_SITES = 4
+_TESTED = 0.3
 
 
 def write_shipped_tables(folder: Path) -> list[Path]:
@@ -51,13 +52,15 @@ def write_shipped_tables(folder: Path) -> list[Path]:
 
 def compare(folder: Path, epsilons: tuple[float, ...], repeats: int) -> dict[str, Any]:
     """Return what each model reaches on the folder's test rows."""
-    files, target = sorted(folder.glob("site-*.csv")), (folder / "test.csv").read_text().split("\n")[0].split(",")[-1]
+    files = sorted(folder.glob("site-*.csv"))
+    target = (folder / "test.csv").read_text().split("\n")[0].split(",")[-1]
     with TemporaryDirectory() as scratch:
         study = Path(scratch, "study")
         table = federation_from(study, files, target)[1].table
         test = _all_rows(folder / "test.csv", table)
         private = {each: [_federated(study, table, test, each, run) for run in range(repeats)] for each in epsilons}
-    sites, name = [_all_rows(file, table) for file in files], "auc" if table.classes else "r2"
+    sites = [_all_rows(file, table) for file in files]
+    name = "auc" if table.classes else "r2"
     local = [_measure(table, test, fit_without_noise(table, site).outputs(test.values))[name] for site in sites]
     pooled = {kind: _measure(table, test, outputs)[name] for kind, outputs in _pooled(table, sites, test).items()}
     return {
@@ -79,24 +82,34 @@ def _federated(study: Path, table: Table, test: Columns, epsilon: float, run: in
 
 def _measure(table: Table, test: Columns, outputs: Floats) -> dict[str, float]:
     targets = test.values[table.target]
-    ratio = {"predicted_over_observed": float(outputs[:, 1].mean() / targets.mean())} if len(table.classes) == 2 else {}
+    if len(table.classes) == 2:
+        ratio = {"predicted_over_observed": float(outputs[:, 1].mean() / targets.mean())}
+    else:
+        ratio = {}
     return measure(outputs, targets) | ratio
 
 
 def _summarize(runs: list[dict[str, float]], name: str) -> dict[str, float]:
-    spread = {"sd": round(stdev(run[name] for run in runs), 4)} if len(runs) > 1 else {}
+    if len(runs) > 1:
+        spread = {"sd": round(stdev(run[name] for run in runs), 4)}
+    else:
+        spread = {}
     return {metric: round(mean(run[metric] for run in runs), 4) for metric in runs[0]} | spread
 
 
 def _pooled(table: Table, sites: list[Columns], test: Columns) -> dict[str, Floats]:
     """Return the outputs of scikit-learn's linear model and gradient boosting on the test rows."""
-    rows, is_category = join_columns(sites), [isinstance(column, Category) for column in table.features.values()]
+    rows = join_columns(sites)
+    is_category = [isinstance(column, Category) for column in table.features.values()]
     inputs, tested = (np.column_stack([each.values[name] for name in table.features]) for each in (rows, test))
     encoder = make_column_transformer(
         (OneHotEncoder(handle_unknown="ignore"), is_category),
         (make_pipeline(SimpleImputer(add_indicator=True), StandardScaler()), [not each for each in is_category]),
     )
-    boosting = HistGradientBoostingClassifier if table.classes else HistGradientBoostingRegressor
+    if table.classes:
+        boosting = HistGradientBoostingClassifier
+    else:
+        boosting = HistGradientBoostingRegressor
     models = {
         "pooled_linear": make_pipeline(encoder, LogisticRegression(max_iter=2000) if table.classes else Ridge()),
         "pooled_boosting": boosting(categorical_features=is_category, random_state=0),

@@ -112,18 +112,23 @@ def measure_steps(rows: int, steps: list[str]) -> dict[str, tuple[float, float]]
 def main(rows: int, study: bool, step: str | None) -> None:
     """Print each step's CPU time, its growth with ten times the rows, its peak memory, and its ratio to its peer."""
     if step:
-        work, before = prepare_step(step, rows), sum(os.times()[:4])
+        work = prepare_step(step, rows)
+        before = sum(os.times()[:4])
         with redirect_stdout(sys.stderr):
             work()
         peak = max(resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
         click.echo(json.dumps([sum(os.times()[:4]) - before, peak / (1e6 if sys.platform == "darwin" else 1e6 / 1024)]))
         return
     steps = ["read_csv", "new", "check", "client", *(("scikit-learn", "study") if study else ())]
-    small, large = measure_steps(rows // 10, steps), measure_steps(rows, steps)
+    small = measure_steps(rows // 10, steps)
+    large = measure_steps(rows, steps)
     click.echo(f"{'CPU seconds':<13}{rows // 10:>11,}{rows:>11,}{'growth':>9}{'peak':>10}")
     for name in steps:
-        (at_tenth, _), (seconds, megabytes) = small[name], large[name]
-        ratio = f"{seconds / large[_PEERS[name]][0]:.1f} × {_PEERS[name]}" if name in _PEERS else ""
+        (at_tenth, _) = small[name]
+        (seconds, megabytes) = large[name]
+        ratio = ""
+        if name in _PEERS:
+            ratio = f"{seconds / large[_PEERS[name]][0]:.1f} × {_PEERS[name]}"
         growth = seconds / max(at_tenth, 0.01)  # the clock's resolution
         click.echo(f"{name:<13}{at_tenth:11.2f}{seconds:11.2f}{growth:7.1f} ×{megabytes:7.0f} MB  {ratio}")
 

@@ -24,7 +24,8 @@ from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
 from fedbucket.tables.rows.columns import Columns, Split, read_split
 from fedbucket.tables.rows.encoding import Floats
 
-CLIENTS, DELTA = 5, 1e-5
+CLIENTS = 5
+DELTA = 1e-5
 # Centre, scale and coefficient per scale. The first two are correlated, and the third is skewed.
 NUMBERS = {"age": (60, 12, 0.5), "pressure": (130, 18, 0.3), "creatinine": (1.1, 0.5, -0.3), "weight": (78, 14, 0.0)}
 CATEGORIES = {"sex": {"f": (0.5, 0.0), "m": (0.5, 0.4)}, "stage": {"1": (0.5, 0.0), "2": (0.3, 0.5), "3": (0.2, 0.9)}}
@@ -48,7 +49,10 @@ def simulated_table(kind: str, public_scales: bool = True, **more: Any) -> Table
         model = {"model": kind, kind: {"time": "years", "event": "1", "grid": GRID, "group": "stage"} | more}
     else:
         model = {"model": "glm", "glm": {"family": kind, "exposure": "years" if kind == "poisson" else None} | more}
-    task = "classification" if _OUTCOMES[kind]["y"] is _BINARY else "regression"
+    if _OUTCOMES[kind]["y"] is _BINARY:
+        task = "classification"
+    else:
+        task = "regression"
     content = {"version": 2, "task": task, "target": "y", "columns": columns | _OUTCOMES[kind]} | model
     return validate(Table, content, "simulation")
 
@@ -71,10 +75,8 @@ def simulate_rows(kind: str, count: int, random: np.random.Generator) -> tuple[C
         values[name] = random.choice(len(levels), count, p=shares).astype(np.int32)
         linear += effects[values[name]]
     if kind == "survival":
-        event, censoring = (
-            (random.exponential(size=count) / 0.12 / np.exp(linear)) ** (1 / 1.3),
-            random.uniform(1, 9, count),
-        )
+        event = (random.exponential(size=count) / 0.12 / np.exp(linear)) ** (1 / 1.3)
+        censoring = random.uniform(1, 9, count)
         values |= {"years": np.minimum(event, censoring), "y": (event <= censoring).astype(np.int32)}
     elif kind == "poisson":
         values["years"] = random.uniform(0.5, 1.5, count)
@@ -108,7 +110,8 @@ def measure_concordance(folder: Path, runs: int) -> dict[str, float]:
     from fedbucket.learners.regression.planning.proposal import RegressionRequest, propose_regression
     from fedbucket.tables.schema.sites import Sites
 
-    files, random = sorted(folder.glob("site-*.csv")), np.random.default_rng(0)
+    files = sorted(folder.glob("site-*.csv"))
+    random = np.random.default_rng(0)
 
     def score(ridge: float, noise_sd: float) -> float:
         table = tables[ridge]

@@ -78,10 +78,15 @@ class Coverage:
 
 def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studies: int, seed: int = 0) -> Coverage:
     """Return the intervals of private studies on resampled rows. `noise_sd` is as for `fit_sites`."""
-    random, pooled = np.random.default_rng(seed), fit_pooled(table, sites)
-    truth, curves = {each.term: each for each in pooled.coefficients}, _exact_curves(table, sites)
-    widths, covers = np.full((studies, len(truth)), np.nan), np.zeros((studies, len(truth)), np.bool_)
-    bands, medians, exact_medians = [], [], _exact_medians(table, sites)
+    random = np.random.default_rng(seed)
+    pooled = fit_pooled(table, sites)
+    truth = {each.term: each for each in pooled.coefficients}
+    curves = _exact_curves(table, sites)
+    widths = np.full((studies, len(truth)), np.nan)
+    covers = np.zeros((studies, len(truth)), np.bool_)
+    bands = []
+    medians = []
+    exact_medians = _exact_medians(table, sites)
     for study in range(studies):
         results = estimate(fit_sites(table, [_resample(sites, random)], noise_sd, random))
         found = {each.term: each for each in results.coefficients}
@@ -101,9 +106,14 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
 def _exact_medians(table: Table, sites: list[Columns]) -> dict[str, float]:
     if table.survival is None:
         return {}
-    rows, survival, medians = _join(sites), table.survival, {}
+    rows = _join(sites)
+    survival = table.survival
+    medians = {}
     for place, group in enumerate(LifeTable(table).groups):
-        own = rows.take(rows.values[survival.group] == place).values if survival.group else rows.values
+        if survival.group:
+            own = rows.take(rows.values[survival.group] == place).values
+        else:
+            own = rows.values
         curve = SurvfuncRight(own[survival.time], own[table.target] == table.classes.index(survival.event))
         medians[group] = float(np.nan_to_num(curve.quantile(0.5), nan=np.inf))
     return medians
@@ -111,7 +121,8 @@ def _exact_medians(table: Table, sites: list[Columns]) -> dict[str, float]:
 
 def fit_pooled(table: Table, sites: list[Columns]) -> Estimates:
     """Return the fit without noise, with robust errors. A Cox model is stratified only for site effects."""
-    section, changes = table.regression, {"robust": True, "version": 2}
+    section = table.regression
+    changes = {"robust": True, "version": 2}
     if table.survival and section.site_effects:
         changes["site_effects"] = ()  # type: ignore[assignment]
     elif table.survival:
@@ -152,18 +163,22 @@ def _resample(sites: list[Columns], random: np.random.Generator) -> Columns:
 def summarise(parts: Sequence[Coverage]) -> dict[str, Any]:
     """Return the share of intervals that is given, their coverage and median width, and the worst term's coverage."""
     widths = np.concatenate([each.widths.ravel() for each in parts])
-    if not (given := np.count_nonzero(~np.isnan(widths))):
+    given = np.count_nonzero(~np.isnan(widths))
+    if not given:
         return {"given": 0.0}
     found: dict[str, Any] = {
         "given": round(given / len(widths), 3),
         "coverage": round(float(sum(each.covers.sum() for each in parts) / given), 3),
         "width": round(float(np.nanmedian(widths)), 2),
     }
-    if terms := [(coverage, term) for each in parts for term, coverage in each.by_term().items()]:
+    terms = [(coverage, term) for each in parts for term, coverage in each.by_term().items()]
+    if terms:
         found["worst term"] = "{:.2f} {}".format(*min(terms))
-    if bands := [is_covered for each in parts for is_covered in each.bands]:
+    bands = [is_covered for each in parts for is_covered in each.bands]
+    if bands:
         found["bands"] = round(float(np.mean(bands)), 3)
-    if medians := [is_covered for each in parts for is_covered in each.medians]:
+    medians = [is_covered for each in parts for is_covered in each.medians]
+    if medians:
         found["medians"] = round(float(np.mean(medians)), 3)
     return found
 

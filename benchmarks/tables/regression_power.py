@@ -27,7 +27,8 @@ from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns, join_columns
 
-_FEWEST_ROWS, _MOST_ROWS = 600, 6000
+_FEWEST_ROWS = 600
+_MOST_ROWS = 6000
 
 
 def find_sign(term: Coefficient) -> int:
@@ -41,13 +42,16 @@ def measure_power(table: Table, sites: list[Columns], noise_sd: float, studies: 
     """Return whether each significant effect stayed so in each study, and the given widths over the pooled ones."""
     terms = fit_pooled(table, sites).coefficients
     pooled = {each.term: each for each in terms if not each.term.startswith(("(intercept)", "site: "))}
-    random, kept, widths = np.random.default_rng(0), [], []
+    random = np.random.default_rng(0)
+    kept = []
+    widths = []
     for _ in range(studies):
         found = {each.term: each for each in estimate(fit_sites(table, sites, noise_sd, random)).coefficients}
         for term, exact in pooled.items():
             if find_sign(exact):
                 kept.append(find_sign(found[term]) == find_sign(exact))
-            if (error := found[term].standard_error) and exact.standard_error:
+            error = found[term].standard_error
+            if error and exact.standard_error:
                 widths.append(error / exact.standard_error)
     return kept, widths
 
@@ -55,7 +59,8 @@ def measure_power(table: Table, sites: list[Columns], noise_sd: float, studies: 
 def forecast_width(table: Table, sites: list[Columns], noise_sd: float) -> float:
     """Return the width that `fedbucket new` forecasts."""
     rows = join_columns(sites)
-    fit_sd, rate = noise_sd / math.sqrt(fit_share(table)), measure_event_rate(table, rows) or 0.0
+    fit_sd = noise_sd / math.sqrt(fit_share(table))
+    rate = measure_event_rate(table, rows) or 0.0
     return PlannedFit(ClippedSums(Design(table)), float(rows.weights.sum()), fit_sd, rate).width
 
 

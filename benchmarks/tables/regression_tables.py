@@ -132,11 +132,15 @@ def load_model(model: RealModel, folder: Path) -> tuple[Table, list[Columns]]:
 
     frame = data(*model.source.split("::"))
     frame = frame.eval(model.prepare) if model.prepare else frame
-    frame = frame.loc[frame.index.repeat(frame["Freq"])] if "Freq" in frame else frame
+    if "Freq" in frame:
+        frame = frame.loc[frame.index.repeat(frame["Freq"])]
     if isinstance(model.sites, str):
         places = frame[model.sites].to_numpy()
     else:
-        units = frame[model.person].factorize()[0] if model.person else np.arange(len(frame))
+        if model.person:
+            units = frame[model.person].factorize()[0]
+        else:
+            units = np.arange(len(frame))
         places = np.random.default_rng(0).integers(model.sites, size=len(frame))[units]
     has_site_effects = bool(model.request.site_effects)  # other models keep each category's first level as reference
     request = replace(model.request, site_effects=has_site_effects, chooses_references=has_site_effects)

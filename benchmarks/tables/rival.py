@@ -52,11 +52,10 @@ def _fit_and_predict(table: Table, penalty: float | None, inputs: Floats, target
         counts = np.bincount(targets, minlength=len(table.classes))
         if np.count_nonzero(counts) < 2 or (penalty is None and 1 in counts):  # early stopping needs two of each
             return np.tile((counts + 0.5) / (counts + 0.5).sum(), (len(tested), 1))
-    model = (
-        _make_boosting(table, is_category)
-        if penalty is None
-        else _make_linear(table, is_category, penalty, len(inputs))
-    )
+    if penalty is None:
+        model = _make_boosting(table, is_category)
+    else:
+        model = _make_linear(table, is_category, penalty, len(inputs))
     with warnings.catch_warnings(action="ignore", category=ConvergenceWarning):
         if table.classes:
             model.fit(inputs, targets)

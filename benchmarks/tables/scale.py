@@ -27,7 +27,8 @@ from fedbucket.protocol.model_file import model_file
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, read_federation, validate
 from fedbucket.protocol.sums import SUM, Total
 
-_SMALL_SITE, _PART = 10_000, 250_000
+_SMALL_SITE = 10_000
+_PART = 250_000
 _COMMANDS = {
     "new": "new study --from large.csv small.csv --target target",
     "check": "check study/clients/large.toml",
@@ -58,7 +59,9 @@ def write_sites(folder: Path, rows: int) -> None:
 
 def measure_command(folder: Path, words: str) -> Cost:
     """Run a command. Its processes are polled, because nobody waits for a fork server's children."""
-    seconds, peak, environment = {}, 0, os.environ | {"OMP_NUM_THREADS": "1"}
+    seconds = {}
+    peak = 0
+    environment = os.environ | {"OMP_NUM_THREADS": "1"}
     with TemporaryFile("w+") as output:
         command = [sys.executable, "-m", "fedbucket", *words.split()]
         process = psutil.Popen(command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT)
@@ -85,8 +88,11 @@ def _read_peak(process: psutil.Process) -> int:
 def time_client(folder: Path, settings: FederationSettings, workers: int) -> tuple[list[float], str]:
     """Return the seconds that a client takes to start its workers, build its blocks and sum, and its sums' digest."""
     own = validate(ClientSettings, {"id": "large", "data": "large.csv", "dask": {"workers": workers}}, "client.toml")
-    learn, learner, digest = TableSums(own, folder, None), learner_of(settings), sha256()
-    agreement, state = Agreement(federation=settings.name, task="table"), learner.initial_state()
+    learn = TableSums(own, folder, None)
+    learner = learner_of(settings)
+    digest = sha256()
+    agreement = Agreement(federation=settings.name, task="table")
+    state = learner.initial_state()
     start = time.perf_counter()
     list(choose_engine(own, folder)(abs, range(4 * workers)))
     ready = time.perf_counter()

@@ -20,13 +20,16 @@ from fedbucket.protocol.sums import Total
 from fedbucket.tables.rows.columns import join_columns, read_split
 from fedbucket.tables.schema.proposal import propose
 
-_SITES, _NUMBERS, _CATEGORIES = 3, 20, 10
+_SITES = 3
+_NUMBERS = 20
+_CATEGORIES = 10
 
 
 def write_sites(folder: Path, rows: int) -> list[Path]:
     """Write the sites' files, with a target that has interactions."""
     random = np.random.default_rng(0)
-    numbers, levels = random.normal(size=(rows, _NUMBERS)).round(3), random.integers(8, size=(rows, _CATEGORIES))
+    numbers = random.normal(size=(rows, _NUMBERS)).round(3)
+    levels = random.integers(8, size=(rows, _CATEGORIES))
     signal = numbers[:, :5].sum(axis=1) + numbers[:, 5] * numbers[:, 6] + (levels[:, 0] % 2) * numbers[:, 7]
     labels = np.where(signal + random.logistic(size=rows) > 0, "yes", "no")
     head = [*(f"x{n}" for n in range(_NUMBERS)), *(f"c{n}" for n in range(_CATEGORIES)), "target"]
@@ -46,7 +49,8 @@ def measure(files: list[Path]) -> tuple[float, float, float]:
     reading = time.process_time() - start
     rows = join_columns([split.training for split in splits])
     learner = TreesKind.make_learner(Study(table, TreesKind.default_rounds, len(rows), 0.0))
-    state, summing = learner.initial_state(), 0.0
+    state = learner.initial_state()
+    summing = 0.0
     for round_, planned in enumerate(learner.plan):
         start = time.process_time()
         total = sum((learner.row_sum(round_, state, split) for split in splits), np.zeros(planned.size))

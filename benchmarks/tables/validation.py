@@ -41,7 +41,8 @@ ALL = "all"
 
 def make_table(is_class: bool, **section: Any) -> Table:
     """Return the schema that validates the column `p` against `y`, with the further columns `t` and `g`."""
-    number, pair = {"kind": "numeric"}, {"kind": "category", "levels": ["0", "1"]}
+    number = {"kind": "numeric"}
+    pair = {"kind": "category", "levels": ["0", "1"]}
     content = {
         "version": 2,
         "method": 2,
@@ -61,10 +62,12 @@ def run_study(
     """Return the findings of all rows, of each site and of each group, from a study in memory."""
     own_sd = 1 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
     study = Study(table, 1, sum(map(len, sites.values())), own_sd * math.sqrt(len(sites)), tuple(sites))
-    learner, reader = ValidationKind.build_learner(study), ValidationLearner(study)
+    learner = ValidationKind.build_learner(study)
+    reader = ValidationLearner(study)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
-        noise_sd, parts = own_sd / math.sqrt(planned.share), {}
+        noise_sd = own_sd / math.sqrt(planned.share)
+        parts = {}
         for site, rows in sites.items():
             values = learner.for_site(site).row_sum(round_, state, Split(rows, rows.take(slice(0))))
             parts[site] = Total(values + noise_sd * generator.standard_normal(planned.size), noise_sd)
@@ -78,7 +81,8 @@ def run_study(
 def compute_risk(table: Table, rows: Columns) -> float:
     """Return the share of events or, for survival, one minus statsmodels' Kaplan-Meier estimate at the horizon."""
     assert table.validation is not None
-    if (horizon := table.validation.horizon) is None or not rows.values["y"].any():
+    horizon = table.validation.horizon
+    if horizon is None or not rows.values["y"].any():
         return float(rows.values["y"].mean())
     curve = SurvfuncRight(rows.values["t"], rows.values["y"])
     return float(1 - np.append(1.0, curve.surv_prob)[np.searchsorted(curve.surv_times, horizon, "right")])
@@ -95,7 +99,9 @@ def judge_calibration(table: Table, findings: Findings, rows: Columns) -> Iterat
 
 def compute_exact(table: Table, rows: Columns) -> dict[str, float]:
     """Return the figures of these rows by scikit-learn and statsmodels."""
-    y, p, section = rows.values["y"], rows.values["p"], table.validation
+    y = rows.values["y"]
+    p = rows.values["p"]
+    section = table.validation
     assert section is not None
     if section.horizon is not None:
         risk = compute_risk(table, rows)
@@ -117,7 +123,8 @@ def judge_study(
 ) -> Iterator[tuple[str, bool | None]]:
     """Yield each figure's kind, and whether its interval contains the exact one; None if it is withheld."""
     sets = {ALL: join_columns(list(sites.values())), **sites}
-    exact, generator = {name: compute_exact(table, rows) for name, rows in sets.items()}, np.random.default_rng(0)
+    exact = {name: compute_exact(table, rows) for name, rows in sets.items()}
+    generator = np.random.default_rng(0)
     for _ in range(runs):
         for name, findings in run_study(table, sites, epsilon, generator).items():
             level = "overall" if name == ALL else "by site"
@@ -130,7 +137,8 @@ def judge_study(
 
 def judge_sampling(table: Table, rows: Columns, size: int, runs: int) -> Iterator[tuple[str, bool | None]]:
     """Yield the same for samples of these rows without noise, whose intervals are to contain the figures of all."""
-    exact, generator = compute_exact(table, rows), np.random.default_rng(0)
+    exact = compute_exact(table, rows)
+    generator = np.random.default_rng(0)
     if table.validation is not None and table.validation.time:
         exact["concordance"] = concordance(*(rows.values[name] for name in "pty"))
     for _ in range(runs):
@@ -144,7 +152,8 @@ def judge_sampling(table: Table, rows: Columns, size: int, runs: int) -> Iterato
 
 def cover_random_effects(sites: int, spread: float, runs: int) -> float:
     """Return how often the summary's interval contains the mean, for errors from 0.05 to 0.3 and this true sd."""
-    generator, covered = np.random.default_rng(0), 0
+    generator = np.random.default_rng(0)
+    covered = 0
     for _ in range(runs):
         errors = generator.uniform(0.05, 0.3, sites)
         pooled = pool(list(map(around, generator.normal(0, np.hypot(errors, spread)), errors)), "identity")
@@ -157,13 +166,18 @@ def read_folder(name: str) -> tuple[Table, dict[str, Columns]]:
     folder, target, time = (*name.split(":"), "", "")[:3]
     frame = pd.concat({path.stem: pd.read_csv(path) for path in sorted(Path(folder).glob("site-*.csv"))})
     frame = frame.dropna(subset=[target := target or frame.columns[-1], *filter(None, [time])])
-    is_class, times = frame[target].nunique() == 2, frame[time].to_numpy(float) if time else np.zeros(len(frame))
-    y = pd.factorize(frame[target], sort=True)[0] if is_class else frame[target].to_numpy(float)
+    is_class = frame[target].nunique() == 2
+    times = frame[time].to_numpy(float) if time else np.zeros(len(frame))
+    if is_class:
+        y = pd.factorize(frame[target], sort=True)[0]
+    else:
+        y = frame[target].to_numpy(float)
     inputs = frame.drop(columns=[target, *filter(None, [time])])
     inputs = inputs.apply(lambda cells: cells if cells.dtype.kind in "fi" else pd.factorize(cells)[0])
     model = (HistGradientBoostingClassifier if is_class else HistGradientBoostingRegressor)(max_iter=40, max_depth=3)
     fitted = y * (times <= np.median(times))
-    halves, method = KFold(2, shuffle=True, random_state=0), "predict_proba" if is_class else "predict"
+    halves = KFold(2, shuffle=True, random_state=0)
+    method = "predict_proba" if is_class else "predict"
     p = cross_val_predict(model, inputs.to_numpy(float), fitted, cv=halves, method=method)
     rows = Columns({"y": y, "p": p[:, 1] if is_class else p, "t": times, "g": np.zeros(len(y), int)}, np.ones(len(y)))
     names = frame.index.get_level_values(0)

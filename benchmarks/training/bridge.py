@@ -48,7 +48,8 @@ mechanisms = ["none"]
 
 def write_app(folder: Path, cache: Path) -> None:
     """Write Flower's template to `folder`/quickstart, and beside it what stands in for the libraries of its data."""
-    if not (wheels := list(cache.glob("flwr-1.23*.whl"))):
+    wheels = list(cache.glob("flwr-1.23*.whl"))
+    if not wheels:
         pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", str(cache), _RELEASE]
         subprocess.run(pip, check=True)
         wheels = list(cache.glob("flwr-1.23*.whl"))
@@ -86,7 +87,8 @@ def _write(folder: Path, files: dict[str, str]) -> None:
 
 def accuracies(folder: Path, cache: Path, rounds: int) -> dict[str, Any]:
     """Return the accuracy of both models on the same images."""
-    python, root = flower_simulation_python(cache), Path(__file__).parents[2]
+    python = flower_simulation_python(cache)
+    root = Path(__file__).parents[2]
     write_app(folder, cache)
     before = Path.cwd()
     os.chdir(folder)  # where the app's pyproject.toml is

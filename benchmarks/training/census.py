@@ -40,7 +40,8 @@ from fedbucket.learners.neural.privacy.private_training import private_rows
 from fedbucket.learners.neural.task import Task, load_task
 
 _TASKS = Path(__file__).resolve().parent / "architectures"
-_ROWS, _REPEATS = 64, 3
+_ROWS = 64
+_REPEATS = 3
 _TOLERANCE = 1e-3
 
 
@@ -88,7 +89,8 @@ def measure_seconds(work: Callable[[], object]) -> float:
 def compare(name: str) -> dict[str, Any]:
     """Return a model's path, its CPU times as multiples of the plain loop's, and the relative error of its sums."""
     task = load_task(_TASKS / f"{name}.py")
-    model, examples = task.model(0), task.module.data("1", "train")
+    model = task.model(0)
+    examples = task.module.data("1", "train")
     convert_batch_norms(model, "auto")
 
     def bind() -> RowSums:
@@ -130,7 +132,10 @@ def trains(name: str, is_private: bool) -> bool:
         study = create_study(Path(folder), _ROWS, *(["--epsilon", "4"] if is_private else []))
         (study / "task.py").write_text((_TASKS / f"{name}.py").read_text())
         (study / "_rows.py").write_text((_TASKS / "_rows.py").read_text())
-        changes = {"rounds": 2} if is_private else {"rounds": 2, "train.learning_rate": 0.001}
+        if is_private:
+            changes = {"rounds": 2}
+        else:
+            changes = {"rounds": 2, "train.learning_rate": 0.001}
         run = fedbucket.run(study, out=study / "run", changes=changes, simulate=True, baselines=False, quiet=True)
         return run.summary["exit_status"] == 0 and isinstance(run.model(), nn.Module)
 

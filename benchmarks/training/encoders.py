@@ -27,7 +27,10 @@ from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.settings.tables.encoder import ENCODER_FILES
 from fedbucket.tables.rows.columns import Columns, Split
 
-SITES, TESTED, RUNS, ROWS = 5, 1000, 5, 5000
+SITES = 5
+TESTED = 1000
+RUNS = 5
+ROWS = 5000
 NOISES = {
     "ε = 4, secure aggregation": 1 / gaussian_mu(4, 1e-5),
     "ε = 4, each site's noise": math.sqrt(SITES) / gaussian_mu(4, 1e-5),
@@ -50,9 +53,11 @@ def fit_and_measure(
     embeddings: NDArray[Any], labels: NDArray[Any], trained: int, noise_sd: float | None, seed: int
 ) -> dict[str, float]:
     """Return the metrics on other rows of a fit on `trained` rows. Without `noise_sd`, it is the pooled baseline."""
-    generator, table = np.random.default_rng(seed), embedding_table(embeddings.shape[1], int(labels.max()) + 1)
+    generator = np.random.default_rng(seed)
+    table = embedding_table(embeddings.shape[1], int(labels.max()) + 1)
     rows = Columns({"x": embeddings, "y": labels}, np.ones(len(labels))).take(generator.permutation(len(labels)))
-    test, training = rows.take(slice(TESTED)), rows.take(slice(TESTED, TESTED + trained))
+    test = rows.take(slice(TESTED))
+    training = rows.take(slice(TESTED, TESTED + trained))
     if noise_sd is None:
         head = fit_baseline(table, training)
     else:
@@ -69,7 +74,8 @@ def embed_data(folder: Path) -> list[Path]:
     from examples.pretrained import SIDE, read_fashion, write_images
 
     folder.mkdir(parents=True, exist_ok=True)
-    generator, kinds = np.random.default_rng(0), opinions().values()
+    generator = np.random.default_rng(0)
+    kinds = opinions().values()
     chosen = [kind[index] for kind in kinds for index in generator.permutation(len(kind))[: ROWS // len(kinds)]]
     images, labels = read_fashion("train", ROWS)
     with TemporaryDirectory() as scratch:
@@ -93,7 +99,8 @@ def main(files: tuple[Path, ...], folder: Path | None, rows: int) -> None:
     """Print the mean metrics on 1,000 other rows."""
     for file in (*files, *(embed_data(folder) if folder else ())):
         with np.load(file) as arrays:
-            embeddings, labels = arrays["rows"], arrays["labels"]
+            embeddings = arrays["rows"]
+            labels = arrays["labels"]
         for title, noise_sd in NOISES.items():
             runs = [fit_and_measure(embeddings, labels, rows, noise_sd, seed) for seed in range(RUNS)]
             means = (f"{name} {np.mean([run[name] for run in runs]):.3f}" for name in runs[0])

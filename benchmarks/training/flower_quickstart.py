@@ -32,7 +32,8 @@ class Rows(Dataset[dict[str, Any]]):
 
     def __init__(self, chosen: slice, transform: Transform = lambda batch: batch) -> None:
         self._images, self._classes = (array[chosen] for array in images())
-        self._chosen, self._transform = chosen, transform
+        self._chosen = chosen
+        self._transform = transform
 
     def __len__(self) -> int:
         return len(self._classes)
@@ -111,7 +112,8 @@ def main() -> None:
     run = fedbucket.open("quickstart")
     tested = DataLoader(Rows(slice(TRAINED, None), apply_transforms), batch_size=64)
     found = {"fedbucket": test(run.model(), tested, "cpu")[1]}
-    server, client = ServerApp(), ClientApp()
+    server = ServerApp()
+    client = ClientApp()
 
     @client.train()  # type: ignore[untyped-decorator]
     def train(message: Message, context: Context) -> Message:
@@ -122,7 +124,8 @@ def main() -> None:
     def serve(grid: Grid, context: Context) -> None:
         first = ArrayRecord({name: torch.from_numpy(array) for name, array in run.weights(0).items()})
         everybody = {"fraction_train": 1.0, "fraction_evaluate": 0.0, "min_available_nodes": CLIENTS}
-        strategy, config = FedAvg(**everybody, min_train_nodes=CLIENTS), ConfigRecord({"lr": CONFIG["lr"]})
+        strategy = FedAvg(**everybody, min_train_nodes=CLIENTS)
+        config = ConfigRecord({"lr": CONFIG["lr"]})
         last = strategy.start(grid=grid, initial_arrays=first, train_config=config, num_rounds=len(run.rounds))
         model = Net()
         model.load_state_dict(last.arrays.to_torch_state_dict())

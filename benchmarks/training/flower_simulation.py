@@ -28,7 +28,8 @@ class Trainer(NumPyClient):  # type: ignore[misc]
     """One client."""
 
     def __init__(self, name: str, client: int) -> None:
-        self._name, self._client = name, client
+        self._name = name
+        self._client = client
 
     def fit(self, parameters: Arrays, config: dict[str, Any]) -> tuple[Arrays, int, dict[str, Any]]:
         """Train for one epoch."""
@@ -46,7 +47,10 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--task", required=True)
     name = parser.parse_args().task
-    training, first, ends, accuracies = TRAININGS[name], begin(name), [], []
+    training = TRAININGS[name]
+    first = begin(name)
+    ends = []
+    accuracies = []
 
     def evaluate(round_: int, parameters: Arrays, config: dict[str, Any]) -> tuple[float, dict[str, Any]]:
         accuracies.append(accuracy_of(name, _named(first, parameters)))

@@ -64,7 +64,8 @@ def train(system: str, mib: int) -> None:
 
 def time_checks(mib: int) -> dict[str, float]:
     """Return the CPU seconds of a round's digest, and of its two checksums."""
-    base, start = frozen(Model(mib)), time.process_time()
+    base = frozen(Model(mib))
+    start = time.process_time()
     digest_of(base)
     hashed = time.process_time()
     for tensor in 2 * [*base.values()]:

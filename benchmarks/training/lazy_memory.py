@@ -39,7 +39,8 @@ class Images(Dataset[tuple[Tensor, Tensor]]):
 
 def train_and_evaluate(system: str, rows: int) -> None:
     """Take one pass over the rows, and evaluate on all of them."""
-    model, images = nn.Conv2d(3, 4, 1), Images(rows)
+    model = nn.Conv2d(3, 4, 1)
+    images = Images(rows)
     if system == "fedbucket":
         task = task_of({"model": lambda: model, "data": lambda *_: images}, "")
         steps = DpSgd(1.0, 1.0, sampling_probability=0.25, steps=4, learning_rate=0.1, declared_examples=rows)

@@ -29,7 +29,8 @@ class Watch(TrainingProcessCallback):  # type: ignore[misc]
     """Evaluates each global model, and notes when."""
 
     def __init__(self, name: str, module: torch.nn.Module) -> None:
-        self._name, self._module = name, module
+        self._name = name
+        self._module = module
         self.ends: list[float] = []
         self.accuracy = 0.0
 
@@ -45,7 +46,8 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--task", required=True)
     name = parser.parse_args().task
-    training, first = TRAININGS[name], begin(name)
+    training = TRAININGS[name]
+    first = begin(name)
     module = training.model()
     module.load_state_dict(first, strict=False)
     module.loss = lambda inputs, targets: cross_entropy(module.train()(inputs), targets)  # type: ignore[assignment]

@@ -82,7 +82,8 @@ def time_job(folder: Path, client: str, ranks: int) -> tuple[float, float]:
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}", "--local-addr=127.0.0.1"]
     command += ["--rdzv-backend=c10d", "--rdzv-conf=store_type=file", "-m", "fedbucket", "client", "job"]
     parent = rounds.Parent(open_store((folder / "parent").as_uri()), open_store, time_limit=0)
-    sweeps, start = [], time.monotonic()
+    sweeps = []
+    start = time.monotonic()
     with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as job:
         for entry in map(json.loads, job.stdout or ()):
             if entry.get("outcome") == "done":

@@ -97,7 +97,10 @@ def write_federation(name: str, training: Training, folder: Path) -> None:
 
 def plain(name: str, processes: int) -> dict[str, Any]:
     """Run the same trainings in a loop, on `processes` processes."""
-    training, weights, ends, accuracy = TRAININGS[name], begin(name), [time.perf_counter()], 0.0
+    training = TRAININGS[name]
+    weights = begin(name)
+    ends = [time.perf_counter()]
+    accuracy = 0.0
     with ProcessPoolExecutor(processes, get_context("spawn"), torch.set_num_threads, (1,)) as pool:
         take = pool.map if processes > 1 else map
         for _ in range(training.rounds):
@@ -118,7 +121,8 @@ class Watch(threading.Thread):
 
     def __init__(self, process: int) -> None:
         super().__init__(daemon=True)
-        self._process, self.memory_mib = process, 0.0
+        self._process = process
+        self.memory_mib = 0.0
 
     def run(self) -> None:
         """Look twice a second until the process has ended."""
@@ -146,7 +150,8 @@ def _shared(process: int) -> float:
 def _follow(command: Sequence[str], watched: bool = True) -> tuple[str, dict[str, float]]:
     """Run a command, and return what it says and what it takes: its seconds, processor seconds, memory and disk."""
     with TemporaryFile() as out:  # and no pipe, which Flower's actors keep open after its end
-        before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)
+        began = time.perf_counter()
         process = subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, cwd=ROOT)
         watch = Watch(process.pid)
         if watched:
@@ -174,12 +179,14 @@ def _adopt() -> None:
 
 def measure(name: str, system: str, cache_folder: Path) -> dict[str, Any]:
     """Return the row of one run, in a process of its own."""
-    python = _PEERS[system](cache_folder) if system in _PEERS else Path(sys.executable)
-    script = (
-        [f"benchmarks.training.{system}_simulation"]
-        if system in _PEERS
-        else ["benchmarks.training.real_models", "--worker", system]
-    )
+    if system in _PEERS:
+        python = _PEERS[system](cache_folder)
+    else:
+        python = Path(sys.executable)
+    if system in _PEERS:
+        script = [f"benchmarks.training.{system}_simulation"]
+    else:
+        script = ["benchmarks.training.real_models", "--worker", system]
     watched = not system.startswith("fedbucket")  # `fedbucket` watches its command itself, and each look takes time
     said, taken = _follow([str(python), "-W", "ignore", "-m", *script, "--task", name], watched)
     found: dict[str, Any] = json.loads(next(line for line in said.splitlines() if '"round_s"' in line))
@@ -228,7 +235,10 @@ def main(
     if worker:
         with TemporaryDirectory() as place:
             options = ["--simulate"] if worker.endswith("simulate") else []
-            found = plain(tasks[0], int(worker)) if worker.isdecimal() else fedbucket(tasks[0], Path(place), options)
+            if worker.isdecimal():
+                found = plain(tasks[0], int(worker))
+            else:
+                found = fedbucket(tasks[0], Path(place), options)
             print(json.dumps(found))
         return
     there = [system for system in systems or SYSTEMS if system not in _PEERS or _is_there(system, folder)]

@@ -55,7 +55,9 @@ def load_site(number: int) -> TensorDataset:
 
 
 def data(source: str, split: str) -> TensorDataset | None:
-    return None if split == "validation" else load_site(int(source))
+    if split == "validation":
+        return None
+    return load_site(int(source))
 
 
 def train_locally(number: int) -> float:

@@ -9,7 +9,8 @@ from sklearn.datasets import load_digits
 from examples.prepare import Data, federate, hold_out
 from examples.splits import dirichlet
 
-SITES, EPSILON = 20, 4.0
+SITES = 20
+EPSILON = 4.0
 TEST_SHARE = 0.25
 MEAN_INK, INK_SD = 5, 6  # of 16: constants that all sites agree on
 

@@ -30,7 +30,8 @@ def main(seed: int, epsilon: float | None, out: Path) -> None:
     """Train the adapter. Afterwards, `fedbucket export OUT --to peft` writes it for Hugging Face."""
     random = np.random.default_rng(seed)
     clients = {client: write_messages(TRAINED, random) for client in ("north", "south")}
-    test, split = write_messages(TESTED, random), "two clients with synthetic messages"
+    test = write_messages(TESTED, random)
+    split = "two clients with synthetic messages"
     federate(Path(__file__).parent, out, "lora-gpt", seed, epsilon, clients, test, split, options=["--no-baselines"])
 
 

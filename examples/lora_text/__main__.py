@@ -54,8 +54,10 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
         from fedbucket.studies.create.lora_text_task import ENCODER
     except ModuleNotFoundError as error:
         raise click.ClickException(f"{error.name} is missing: pip install '.[lora]'") from error
-    random, tokenizer = np.random.default_rng(seed), AutoTokenizer.from_pretrained(ENCODER)
-    train, tests = {}, []
+    random = np.random.default_rng(seed)
+    tokenizer = AutoTokenizer.from_pretrained(ENCODER)
+    train = {}
+    tests = []
     for client, found in opinions().items():
         chosen = [found[index] for index in random.permutation(len(found))[: TRAINED + TESTED]]
         tokens = tokenizer(

@@ -20,7 +20,8 @@ def run_command(folder: Path, line: str, **variables: str) -> None:
     """Print and run one command of fedbucket."""
     click.echo(f"\n$ fedbucket {line}")
     command = [sys.executable, "-m", "fedbucket", *shlex.split(line)]
-    if status := subprocess.run(command, cwd=folder, env=os.environ | variables, stdin=subprocess.DEVNULL).returncode:
+    status = subprocess.run(command, cwd=folder, env=os.environ | variables, stdin=subprocess.DEVNULL).returncode
+    if status:
         raise click.ClickException(f"the command ended with status {status}")
 
 

@@ -63,7 +63,8 @@ class Lying:
     lie: Lie
 
     def __call__(self, assignment: Assignment, /) -> Learned:
-        learned, model = self.honest(assignment), layout.load(assignment.model)
+        learned = self.honest(assignment)
+        model = layout.load(assignment.model)
         moved = {name: weights.astype(np.float64) - model[name] for name, weights in learned.weights.items()}
         return Learned(self.lie(model, moved), learned.metrics)
 

@@ -30,7 +30,9 @@ class ClientBlocks:
     """
 
     def __init__(self, settings: ClientSettings, cache: Path | None = None) -> None:
-        self._settings, self._root, self._is_lasting = settings, scratch_root(settings.scratch), cache is None
+        self._settings = settings
+        self._root = scratch_root(settings.scratch)
+        self._is_lasting = cache is None
         self._owner = sha256(repr([settings.id, cache or settings.state]).encode())[:16]
 
     def open(self, study: str, source: str, plan: RowPlan, data_version: object, folder: Path) -> BlockRows:

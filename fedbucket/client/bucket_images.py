@@ -83,8 +83,10 @@ class BucketImages:
         digests: DigestCache,
         after_download: Callable[[bytes, bytes], None],
     ) -> None:
-        self._store, self._objects = store, dict(objects)
-        self._digests, self._after_download = digests, after_download
+        self._store = store
+        self._objects = dict(objects)
+        self._digests = digests
+        self._after_download = after_download
 
     def stamp(self, path: str) -> bytes | None:
         info = self._objects.get(posixpath.normpath(path))
@@ -93,7 +95,8 @@ class BucketImages:
         return hashlib.sha256(ascii((self._store.url, info.key, info.version, info.size)).encode()).digest()
 
     def read(self, path: str) -> bytes:
-        info, stamp = self._objects.get(posixpath.normpath(path)), self.stamp(path)
+        info = self._objects.get(posixpath.normpath(path))
+        stamp = self.stamp(path)
         if info is None or stamp is None:
             raise UnreadableInput("is not a file")
         if info.size > MAX_IMAGE:
@@ -134,7 +137,8 @@ def locate_images(
     location = in_bucket(settings.data)
     if location is None:
         return client_source(folder, settings, cache)
-    store, name = with_any_names(open_store(location[0], settings.identity)), location[1]
+    store = with_any_names(open_store(location[0], settings.identity))
+    name = location[1]
     objects = list_objects(store, name)
     is_collection = any(is_image_name(path) or path in MANIFESTS for path in objects)
     if objects and (not is_collection or any(info.key == name for info in objects.values())):

@@ -15,7 +15,9 @@ class CacheParts:
     """The parts of one federation's cache, whose keys are of the class `kind`."""
 
     def __init__(self, state: Store, kind: type[keys.Embeddings | keys.ImageDigests], federation: str) -> None:
-        self._state, self._kind, self._federation = state, kind, federation
+        self._state = state
+        self._kind = kind
+        self._federation = federation
         self._known: set[tuple[str, str]] = set()
 
     def read_new(self, parse: Callable[[bytes], None]) -> None:

@@ -169,7 +169,8 @@ class Checkpoints:
     def latest(self) -> Checkpoint | None:
         for key in reversed(list(self._listed())):
             try:
-                if (found := self._read(str(key))) is not None:
+                found = self._read(str(key))
+                if found is not None:
                     log.info("round %d of %s resumes from checkpoint %d", self._round, self._federation, key.number)
                     return found
             except InvalidTensorFile as error:

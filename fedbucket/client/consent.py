@@ -28,7 +28,8 @@ def check(client: ClientSettings, federation: str, settings: FederationSettings)
         ConsentRefused: the federation is outside what was agreed; every objection is listed.
     """
     agreement = agreed(client, federation)
-    if objections := _objections(client, agreement, settings):
+    objections = _objections(client, agreement, settings)
+    if objections:
         lines = "\n".join(f"  {objection}" for objection in objections)
         raise ConsentRefused(f"{client.id} does not agree to {federation}; nothing was sent:\n{lines}")
     return agreement
@@ -45,7 +46,8 @@ def check_round(client: ClientSettings, settings: FederationSettings, round_: in
 
 def agreed(client: ClientSettings, federation: str) -> Agreement:
     """Return the client's agreement on `federation`; raises ConsentRefused if there is none."""
-    if (agreement := client.agreement_on(federation)) is None:
+    agreement = client.agreement_on(federation)
+    if agreement is None:
         raise ConsentRefused(f"{client.id} has no [[agreement]] on {federation!r} in its settings; nothing was sent")
     return agreement
 
@@ -58,7 +60,8 @@ def bind_settings(state: Store, client: str, settings: FederationSettings) -> bo
     Returns:
         Whether the client sees this federation for the first time.
     """
-    key, expected = str(keys.Agreed(settings.name)), _agreed(settings.name, settings.sha256)
+    key = str(keys.Agreed(settings.name))
+    expected = _agreed(settings.name, settings.sha256)
     is_new = False
     try:
         found = state.read(key)
@@ -119,7 +122,8 @@ def _objections(client: ClientSettings, agreement: Agreement, settings: Federati
 
 
 def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: FederationSettings) -> list[str]:
-    guarantee, budget = settings.guarantee, client.budget
+    guarantee = settings.guarantee
+    budget = client.budget
     found = []
     if settings.privacy.mechanism not in agreement.mechanisms:
         found.append(
@@ -134,7 +138,8 @@ def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: 
         found.append(f"max_epsilon is not set; the federation asks for {promise(settings)}")
     elif objection := _epsilon_objection(agreement.max_epsilon, settings, delta):
         found.append(objection)
-    if objection := _unmasked_objection(agreement, settings, delta):
+    objection = _unmasked_objection(agreement, settings, delta)
+    if objection:
         found.append(objection)
     if budget is None:
         found.append("the client's settings have no [budget]: add one to allow privacy spending")
@@ -148,7 +153,8 @@ def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: 
 
 def _unmasked_objection(agreement: Agreement, settings: FederationSettings, delta: float) -> str | None:
     """Return why the ε that remains if secure aggregation fails is too large at `delta`; None if it is not."""
-    guarantee, limit = settings.guarantee, agreement.max_epsilon_if_masks_fail
+    guarantee = settings.guarantee
+    limit = agreement.max_epsilon_if_masks_fail
     if guarantee is None or limit is None or (unmasked := epsilon_if_masks_fail(settings)) is None:
         return None
     if settings.samples_rounds:
@@ -165,7 +171,8 @@ def _unmasked_objection(agreement: Agreement, settings: FederationSettings, delt
 
 def list_warnings(client: ClientSettings, settings: FederationSettings) -> list[str]:
     """Return the risks that an agreement accepts without naming them."""
-    agreement, found = agreed(client, settings.name), []
+    agreement = agreed(client, settings.name)
+    found = []
     if agreement.max_epsilon_if_masks_fail is None and epsilon_if_masks_fail(settings) is not None:
         found.append(f"{settings.name} has {promise(settings)}: limit the second with max_epsilon_if_masks_fail")
     others = [each.federation for each in client.agreement if each is not agreement and each.key == agreement.key]

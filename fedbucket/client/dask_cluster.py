@@ -67,10 +67,14 @@ class Cluster:
     def map(self, function: Callable[[Item], Result], items: Sequence[Item]) -> Iterator[Result]:
         """Yield one result per item, in order. Dask repeats a lost worker's tasks, and anything else is an error."""
         with self._explaining_failures():
-            workers, own = self._check_workers(), describe_software()
+            workers = self._check_workers()
+            own = describe_software()
             # Without TLS, a worker that joins later from another machine must get no task.
             is_encrypted = self._settings.uses_tls or self._settings.scheduler is None
-            hosts = None if is_encrypted else list({urlsplit(address).hostname for address in workers})
+            if is_encrypted:
+                hosts = None
+            else:
+                hosts = list({urlsplit(address).hostname for address in workers})
             futures = (self.client.submit(run_task, own, function, item, pure=False, workers=hosts) for item in items)
             waiting = deque(islice(futures, _TASKS_PER_THREAD * sum(workers.values())))
             while waiting:
@@ -89,7 +93,10 @@ class Cluster:
                 )
         for address, version in self.client.run(resolve_name, "fedbucket:__version__", on_error="return").items():
             if version != __version__ and not isinstance(version, OSError):  # that worker has just died
-                found = f"fedbucket {version}" if isinstance(version, str) else "no fedbucket"
+                if isinstance(version, str):
+                    found = f"fedbucket {version}"
+                else:
+                    found = "no fedbucket"
                 raise _describe_mismatch(f"the Dask worker {address}", found, f"fedbucket {__version__}")
         return workers
 

@@ -41,7 +41,9 @@ def client_source(folder: Path, settings: ClientSettings, cache: Path | None) ->
 
 def choose_download_scratch(settings: ClientSettings) -> str | None:
     """Return `scratch` if the client's table is in a bucket. A local table is also read where that disk is missing."""
-    return settings.scratch if in_bucket(settings.data) else None
+    if in_bucket(settings.data):
+        return settings.scratch
+    return None
 
 
 def data_source(folder: Path, data: str, cache: Path | None, identities: Sequence[Identity] = ()) -> str:
@@ -102,12 +104,16 @@ def fetch(store: Store, name: str, cache: Path) -> Path:
     found = require_objects(store, name)
     copy = mirror(store, name, found, cache)
     is_single_object = any(info.key == name for info in found.values())
-    return copy / next(iter(found)) if is_single_object else copy
+    if is_single_object:
+        return copy / next(iter(found))
+    return copy
 
 
 def with_any_names(store: Store) -> Store:
     """Return a view of a bucket in which objects may have any names, as a client's data do."""
-    return store.with_any_names() if isinstance(store, CloudStore) else store
+    if isinstance(store, CloudStore):
+        return store.with_any_names()
+    return store
 
 
 def list_objects(store: Store, name: str) -> dict[str, ObjectInfo]:
@@ -184,7 +190,8 @@ def _under(store: Store, prefix: str) -> dict[str, ObjectInfo]:
     """Return the objects under a prefix, without directory markers and hidden files."""
     listed = {info.key.removeprefix(prefix): info for info in store.list(prefix)}
     folders = {str(folder) for local in listed for folder in PurePosixPath(local).parents}
-    found, hidden = {}, []
+    found = {}
+    hidden = []
     for local, info in listed.items():
         is_empty_marker = info.size == 0 and (local in folders or local.endswith("_$folder$"))
         if not local or local.endswith("/") or is_empty_marker:

@@ -34,8 +34,11 @@ def _problem(device: str) -> str | None:
 
     if device == "mps":
         found = torch.backends.mps.is_available()
-        return None if found else f"torch {torch.__version__} finds no Apple GPU here; install a build for macOS"
-    count, index = torch.cuda.device_count(), int(device.partition(":")[2] or 0)
+        if found:
+            return None
+        return f"torch {torch.__version__} finds no Apple GPU here; install a build for macOS"
+    count = torch.cuda.device_count()
+    index = int(device.partition(":")[2] or 0)
     if index < count:
         return None
     return (

@@ -72,7 +72,8 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
     from fedbucket.client.consortium.private_keys import read_signing_key  # both need the extra "secure"
     from fedbucket.protocol.consortium.signatures import verifying_key
 
-    check, name = f"membership of {membership.name}", membership.name
+    check = f"membership of {membership.name}"
+    name = membership.name
     todo = "run `fedbucket join`, and send the card to the parent for `fedbucket admit`"
     try:
         own = verifying_key(read_signing_key(client.state, name))
@@ -86,7 +87,8 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
 
 def _check_discovery(client: Client, membership: Membership) -> Iterator[Finding]:
     """Yield whether permissions on a folder allow two requests that Google does not document for managed folders."""
-    name, absent = membership.name, keys.study_name(membership.name, "probe-absent")
+    name = membership.name
+    absent = keys.study_name(membership.name, "probe-absent")
     attempts: dict[str, Callable[[Store], object]] = {
         f"listing of the studies of {name} by a partial name": lambda parent: list_studies(parent, name),
         f"a missing object of {name} is reported as missing": lambda parent: [
@@ -126,7 +128,8 @@ def check_final_deletion(masking_keys: Store) -> Iterator[Finding]:
 
 def _parent_permissions(client: str, federation: str, parent: Store) -> Iterator[Permission]:
     """Yield the permissions that docs/specification/architecture.md grants and denies, where a test is harmless."""
-    own, models = keys.updates(federation, client), keys.models(federation)
+    own = keys.updates(federation, client)
+    models = keys.models(federation)
     yield Permission(parent, "list", models)
     yield Permission(parent, "list", own)
     yield Permission(parent, "create in", own)

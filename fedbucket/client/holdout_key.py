@@ -56,7 +56,8 @@ def derive_partition_key(
 
 
 def _derive_key(settings: FederationSettings, client: ClientSettings, state: Store | None) -> bytes:
-    guarantee, public = settings.guarantee, public_holdout_key(client.id, settings.train.seed)
+    guarantee = settings.guarantee
+    public = public_holdout_key(client.id, settings.train.seed)
     if guarantee is None:
         return public
     if state is None:

@@ -47,13 +47,17 @@ def check_keys(client: Client) -> Iterator[Finding]:
 def _read_data(settings: ClientSettings, folder: Path) -> bool | None:
     """Return whether the data have a first byte; None if `data` is text for the task."""
     path = folder / settings.data
-    if location := in_bucket(settings.data):
+    location = in_bucket(settings.data)
+    if location:
         return _read_first_object(with_any_names(open_store(location[0], settings.identity)), location[1])
     is_table = any(agreement.task in ("table", "statistics") for agreement in settings.agreement)
     is_path = "://" not in settings.data and (Path(settings.data).is_absolute() or path.suffix in _DATA_SUFFIXES)
     if not (is_table or is_path or os.path.exists(path)):  # noqa: PTH110 - False, not OSError, for a long text
         return None
-    files = (each for each in path.rglob("*") if each.is_file()) if path.is_dir() else [path]
+    if path.is_dir():
+        files = (each for each in path.rglob("*") if each.is_file())
+    else:
+        files = [path]
     for file in files:
         with file.open("rb") as opened:
             if opened.read(1):
@@ -99,4 +103,6 @@ def _check_key(client: Client, agreement: Agreement, published: FederationSettin
 
 
 def _one_line(error: Exception) -> str:
-    return "; ".join(error.problems) if isinstance(error, SettingsError) else str(error)
+    if isinstance(error, SettingsError):
+        return "; ".join(error.problems)
+    return str(error)

@@ -17,7 +17,8 @@ from fedbucket.protocol.stores.file import TEMPORARY, FileStore
 
 log = logging.getLogger(__name__)
 
-_FOLDER, _FILE = 0o700, 0o600
+_FOLDER = 0o700
+_FILE = 0o600
 _OTHERS = 0o077  # the permission bits of group and others
 
 

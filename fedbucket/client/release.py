@@ -170,7 +170,9 @@ def _open_checkpoints(
 
     def training() -> dict[str, str]:
         identity = {"client": client.settings.id, "settings_sha256": settings.sha256, "model_sha256": sha256(model)}
-        return identity | {"table_sha256": table} if table else identity
+        if table:
+            return identity | {"table_sha256": table}
+        return identity
 
     def is_open() -> bool:
         if client.study is not None:

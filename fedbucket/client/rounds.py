@@ -135,7 +135,8 @@ def unmask(client: Client, federation: str, round_: int) -> keys.UnmaskAnswer | 
     if client.study is not None:
         client.study.check_table()
     request = UnmaskRequest.from_bytes(content, str(asked))
-    if (meant := keys.UnmaskRequest(request.federation, request.client, request.round)) != asked:
+    meant = keys.UnmaskRequest(request.federation, request.client, request.round)
+    if meant != asked:
         raise ConsentRefused(f"{asked} in {parent.url} asks for {meant}; {client.settings.id} refuses to reveal shares")
     put(parent, str(given), answer(client, parent, agreement, settings, request))
     return given
@@ -169,7 +170,8 @@ def sweep_federation(
     Args:
         logs_waiting: whether to log that a recent attempt prevents another.
     """
-    parent, federation = client.open_parent(agreement), agreement.federation
+    parent = client.open_parent(agreement)
+    federation = agreement.federation
     if exists(parent, str(keys.Finished(federation))):
         return None
     newest = client.models.find_newest(parent, federation)
@@ -200,7 +202,8 @@ def _log_waiting(client: Client, federation: str, round_: int) -> None:
 
 def _answer_ticket(client: Client, key: keys.Ticket) -> None:
     """Train for the round that a ticket in the client's inbox announces."""
-    if (ticket := _read_ticket(client, key)) is not None:
+    ticket = _read_ticket(client, key)
+    if ticket is not None:
         train(client, key.federation, key.round, ticket.sha256)
 
 

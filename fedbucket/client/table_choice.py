@@ -57,7 +57,8 @@ def list_same_persons(client: ClientSettings) -> frozenset[str]:
     if client.person is None:
         return frozenset()
     tables = client.list_tables()
-    ledger, names = tables[client.table_name].dataset, set()
+    ledger = tables[client.table_name].dataset
+    names = set()
     for table in tables.values():
         if table.dataset == ledger and table.person is not None:
             key = _key_in_file(table.file, table.person)

@@ -66,10 +66,14 @@ def update_file(
         BudgetExceeded, LedgerError: the round could not be charged.
     """
     metadata = {"federation": federation, "round": str(round_), "client": client}
-    metrics, difference = learned.metrics, learned.difference
+    metrics = learned.metrics
+    difference = learned.difference
     if account is not None:
         metadata[ENTRY] = account.charge(sha256(model))
-        release = account.mechanism.release_share if masks else account.mechanism.release
+        if masks:
+            release = account.mechanism.release_share
+        else:
+            release = account.mechanism.release
         difference, statement = release(difference, normals)
         if learned.unshown is not None:
             statement = statement | {"unshown_device": learned.unshown}

@@ -51,7 +51,9 @@ def describe_flow(
         rows_changed: whether the counts clearly differ between fitting rounds.
     """
     unit = "persons" if settings.protects_persons else "rows"
-    warning = _describe_absences(absences) if absences and absences.missed else None
+    warning = None
+    if absences and absences.missed:
+        warning = _describe_absences(absences)
     columns = columns or (list_columns(settings) if settings.table else {})
     losses = (_describe_loss(settings, site, own, columns) for site, own in (sites or {}).items())
     flow = {
@@ -81,13 +83,15 @@ def read_absences(store: Store, settings: FederationSettings, plan: Sequence[Sum
     from fedbucket.aggregator.next_model import read_summary  # a client's package has no aggregator
     from fedbucket.aggregator.public_view import can_read_rounds
 
-    if recorded := open_model(store, settings.name, round_).layout.metadata.get(ABSENCES):
+    recorded = open_model(store, settings.name, round_).layout.metadata.get(ABSENCES)
+    if recorded:
         return Absences.from_bytes(recorded.encode(), f"the model of {settings.name}")
     if not can_read_rounds(store, settings.name):
         return None
     absences = Absences()
     for earlier in range(round_):
-        if (summary := read_summary(store, settings.name, earlier)) is None:
+        summary = read_summary(store, settings.name, earlier)
+        if summary is None:
             return None
         absences = absences.after_round(purpose_of(plan, earlier), settings.roster, summary.averaged)
     return absences
@@ -155,7 +159,10 @@ def _describe_loss(
     share = f"{'about ' if total.error else ''}{format_percent(total.value / included)}"
     unit = "persons" if settings.protects_persons else "rows"
     reason = name_reason(_LABELS[fate].removeprefix("left out: "), columns.get(fate, ()))
-    remedy = "" if fate == "unpredicted" else " A wrong unit or coding there can distort its figures and the total."
+    if fate == "unpredicted":
+        remedy = ""
+    else:
+        remedy = " A wrong unit or coding there can distort its figures and the total."
     return f"{site} left out {share} of its included {unit}. The main reason: {reason}.{remedy}"
 
 
@@ -167,12 +174,15 @@ def _describe_absences(absences: Absences) -> str:
         else f"{site} is missing from a round before or after the fit"
         for site, missed in absences.missed.items()
     ]
-    more = f"; and {len(parts) - _NAMED} more sites" if len(parts) > _NAMED else ""
+    more = ""
+    if len(parts) > _NAMED:
+        more = f"; and {len(parts) - _NAMED} more sites"
     return f"The result is not from all rows in every round: {'; '.join(parts[:_NAMED])}{more}."
 
 
 def _tabulate_absences(absences: Absences) -> ResultTable:
-    fits, others = absences.rounds.get("fitting", 0), absences.rounds.get("other", 0)
+    fits = absences.rounds.get("fitting", 0)
+    others = absences.rounds.get("other", 0)
     return ResultTable(
         name="missing-sites",
         title="Missing sites",

@@ -105,7 +105,9 @@ class ModelKind(ABC):
 
     def find_init(self, folder: Path) -> Path | None:
         """Return the `init_file` in a federation's folder; None if there is none."""
-        return folder / self.init_file if self.init_file and (folder / self.init_file).exists() else None
+        if self.init_file and (folder / self.init_file).exists():
+            return folder / self.init_file
+        return None
 
     def extract_init(self, model: bytes) -> bytes | None:
         """Return the content of the `init_file` that a global model carries; None if it carries none."""
@@ -138,7 +140,9 @@ class ModelKind(ABC):
     def list_clipped_columns(self) -> list[str]:
         """Return the columns whose values count as the nearer end of their agreed range, if they have one."""
         table = self.settings.table
-        return [] if table is None else [*table.features, table.target]
+        if table is None:
+            return []
+        return [*table.features, table.target]
 
     @classmethod
     @abstractmethod

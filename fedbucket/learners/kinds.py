@@ -82,4 +82,6 @@ def kind_of(settings: FederationSettings, task: TaskCode | None = None) -> Model
         return kind_named("external")(settings)
     if settings.table is not None and (settings.uses_sums or task is None):
         return kind_named(settings.table.model)(settings, task)
-    return TaskKind(settings) if task is None else kind_of_task(task)(settings, task)
+    if task is None:
+        return TaskKind(settings)
+    return kind_of_task(task)(settings, task)

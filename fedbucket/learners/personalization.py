@@ -79,11 +79,14 @@ def choose_candidate(global_loss: float, losses: Iterable[float]) -> int | None:
             f"expected a finite loss of the global model on the training rows, got {global_loss}: "
             "check the rows for NaN, and the run for divergence"
         )
-    best, lowest, stalled = None, float("inf"), 0
+    best = None
+    lowest = float("inf")
+    stalled = 0
     for index, loss in enumerate(losses):
         stalled = 0 if loss + _PROGRESS * abs(loss) < lowest else stalled + 1
         if loss < lowest:
-            best, lowest = index, loss
+            best = index
+            lowest = loss
         if stalled == _PATIENCE:
             break
     return best if lowest < global_loss else None
@@ -103,8 +106,12 @@ def measure_loss(scores: Floats, targets: NDArray[Any]) -> tuple[float, Floats]:
     if targets.dtype.kind == "f":
         errors = scores - targets[:, None]
         return float((errors**2).sum() / 2), errors
-    logits = np.column_stack([np.zeros(len(scores)), scores]) if scores.shape[1] == 1 else scores
-    logs, observed = logits - np.logaddexp.reduce(logits, axis=1, keepdims=True), (np.arange(len(targets)), targets)
+    if scores.shape[1] == 1:
+        logits = np.column_stack([np.zeros(len(scores)), scores])
+    else:
+        logits = scores
+    logs = logits - np.logaddexp.reduce(logits, axis=1, keepdims=True)
+    observed = (np.arange(len(targets)), targets)
     residuals = np.exp(logs)
     residuals[observed] -= 1
     return -float(logs[observed].sum()), residuals[:, -scores.shape[1] :]

@@ -207,7 +207,8 @@ class Site(ABC, Generic[Model]):
     def read_training_rows(self, with_held_out: bool = False) -> tuple[Columns, Indices]:
         """Return the training rows of the site's table, and the person of each."""
         assert self.schema is not None, "see has_own_models"
-        key, person = self._find_holdout_key(), self.access.client.person
+        key = self._find_holdout_key()
+        person = self.access.client.person
         return read_training_rows(self.source, self.schema, key, person, with_held_out=with_held_out)
 
     @property

@@ -17,7 +17,9 @@ def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None
     if local.test is None:
         return None
     source = data_source(federation.path, local.test, lease_downloads(run))
-    return Source.of(source, local.file) if local.file else source
+    if local.file:
+        return Source.of(source, local.file)
+    return source
 
 
 def refuse_unfit_test(federation: FederationFolder, run: RunFolder, table: Table) -> None:
@@ -27,7 +29,8 @@ def refuse_unfit_test(federation: FederationFolder, run: RunFolder, table: Table
         if federation.local.file is not None:
             raise TaskError(f"{where}: [file] needs `version = 2` in [table]: remove it, or set that version")
         return
-    if (source := open_test_source(federation, run)) is None:
+    source = open_test_source(federation, run)
+    if source is None:
         return
     try:
         fitness = assess(source, table.model_copy(update={"person": None}))

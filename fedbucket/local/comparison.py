@@ -42,7 +42,8 @@ class Comparison(Document):
 
     def list_local(self, client: str, set_name: str) -> dict[str, Scores]:
         """Return the scores of a client's local models on one set. With too few rows for a choice, it has one."""
-        alone, own = self.alone.get(client, {}), self.own.get(client)
+        alone = self.alone.get(client, {})
+        own = self.own.get(client)
         models = {"alone": alone}
         if self.own:
             models |= {"alone_boosting": own.boosting, BEST_ALONE: own.better} if own else {BEST_ALONE: alone}
@@ -68,7 +69,8 @@ def compare(
         stored = Comparison.from_bytes(run.comparison.read_bytes(), str(run.comparison))
         if baselines is None or stored.alone or not stored.federated:  # otherwise baselines are newly requested
             return stored
-    constant, federated = pool.submit("constant"), pool.submit("last_model", last)
+    constant = pool.submit("constant")
+    federated = pool.submit("last_model", last)
     by_set: ScoresBySet = value_of(federated)
     comparison = Comparison(constant=value_of(constant), federated=dict(by_set), pooled={}, alone={})
     if baselines is not None and by_set:
@@ -107,7 +109,8 @@ def _fit_own_models(
 ) -> tuple[dict[str, OwnScores], dict[str, dict[str, Scores]]]:
     seconds_per_client = seconds / 2 / len(roster)  # as long as a local-only model
     jobs = {client: pool.submit("own_models", client, last, seconds_per_client) for client in roster}
-    own, personalized = {}, {}
+    own = {}
+    personalized = {}
     for number, (client, future) in enumerate(jobs.items(), start=1):
         own_scores, by_set = value_of(future)
         if own_scores:
@@ -147,13 +150,16 @@ def in_summary(comparison: Comparison, roster: Sequence[str]) -> dict[str, Any]:
 
 def _summarize_personalized(comparison: Comparison) -> dict[str, Any]:
     on_test_set = {client: by_set[""].metrics for client, by_set in comparison.personalized.items() if "" in by_set}
-    return {"personalized": {"privacy": NOT_COVERED, "test_metrics": on_test_set}} if comparison.personalized else {}
+    if comparison.personalized:
+        return {"personalized": {"privacy": NOT_COVERED, "test_metrics": on_test_set}}
+    return {}
 
 
 def _summarize_client(comparison: Comparison, client: str) -> dict[str, Any] | None:
     """Return each model's metrics for one client; None if nothing was measured."""
     set_name = client if client in comparison.federated else ""
-    if (federated := comparison.federated.get(set_name)) is None:
+    federated = comparison.federated.get(set_name)
+    if federated is None:
         return None
     local = comparison.list_local(client, set_name)
     models: dict[str, Scores | None] = {"constant": comparison.constant.get(set_name), **local, "federated": federated}

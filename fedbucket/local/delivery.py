@@ -68,7 +68,10 @@ class Queue(Generic[Item]):
         """Enqueue an event, which injected faults may duplicate or delay. Any thread may call this."""
         with self._lock:
             for copy in range(2 if self._draw_fault("duplicate") else 1):
-                max_delay = self._chaos.max_delay if self._chaos and self._draw_fault("delay") else 0.0
+                if self._chaos and self._draw_fault("delay"):
+                    max_delay = self._chaos.max_delay
+                else:
+                    max_delay = 0.0
                 delay = self._random.uniform(0, max_delay)
                 heapq.heappush(self._heap, Delivery(now + delay, next(self._numbers), event, copy))
 

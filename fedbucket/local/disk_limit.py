@@ -21,7 +21,9 @@ class DiskLimit:
     """
 
     def __init__(self, run: RunFolder, federation: str, clients: Mapping[str, ClientSettings], keep_bytes: int) -> None:
-        self._run, self._federation, self._clients = run, federation, clients
+        self._run = run
+        self._federation = federation
+        self._clients = clients
         self._keep_bytes = keep_bytes if run.is_lasting else min(keep_bytes, _IN_MEMORY)
         self._pruned_below = 0  # earlier rounds have nothing left to prune
 

@@ -13,12 +13,14 @@ from fedbucket.tables.rows.columns import join_columns
 from fedbucket.tables.rows.encoding import Floats
 
 _THRESHOLDS = 100
-_ROWS_PER_BIN, _MAX_BINS = 20, 10
+_ROWS_PER_BIN = 20
+_MAX_BINS = 10
 
 
 def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation | None:
     """Return the curves of the run's table model; None for a regression, or without rows of two classes."""
-    model, settings = read_file_model(run.model), federation.settings
+    model = read_file_model(run.model)
+    settings = federation.settings
     if not model.classes or not model.is_fitted:
         return None
     accesses = (
@@ -51,7 +53,8 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
 
 def _compute_roc(predicted: Floats, is_event: NDArray[np.bool_]) -> tuple[tuple[float, float], ...]:
     thresholds = np.unique(np.quantile(predicted, np.linspace(0, 1, _THRESHOLDS), method="lower"))[::-1]
-    negatives, positives = predicted[~is_event], predicted[is_event]
+    negatives = predicted[~is_event]
+    positives = predicted[is_event]
     return ((0.0, 0.0), *((float(np.mean(negatives >= at)), float(np.mean(positives >= at))) for at in thresholds))
 
 

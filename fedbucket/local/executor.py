@@ -109,7 +109,9 @@ def count_fitting_workers(workers: int, model: int, base: int) -> int:
 
 def cores() -> int:
     """Return how many cores this process may use, which a container or `taskset` may limit."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
 
 
 @contextmanager
@@ -126,7 +128,8 @@ def die_with_parent() -> None:
     """End this process as soon as its parent process has ended, even if that was killed."""
 
     def wait() -> None:
-        if (parent := parent_process()) is not None:
+        parent = parent_process()
+        if parent is not None:
             parent.join()
             os._exit(1)
 

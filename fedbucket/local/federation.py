@@ -107,12 +107,14 @@ class LocalFederation:
     def _start_or_resume(self, init: bytes | None) -> None:
         settings = self._settings
         try:
-            if (newest := newest_model(self._store, settings.name)) is None:
+            newest = newest_model(self._store, settings.name)
+            if newest is None:
                 weight_bytes = check_clients(self._pool, settings.roster)
                 if self._has_test:
                     self._pool.call("check_test_set")
                 model = init or self._pool.call("first_model")
-                if noise_level := describe_noise_level(settings, model):
+                noise_level = describe_noise_level(settings, model)
+                if noise_level:
                     self._progress.note(noise_level)
                 for notice in check_noise(settings, model):
                     self._progress.note(notice.line)
@@ -178,8 +180,11 @@ class LocalFederation:
     def _record_span(self, key: str, started: float, ended: float) -> None:
         """Record the time of the step that an object triggered, under the client's id if it handled an answer."""
         parsed: Any = keys.parse(key)
-        if (step := parent_rounds.STEPS.get(type(parsed))) is not None:
-            client = parsed.client if isinstance(parsed, keys.Answer | keys.UnmaskAnswer) else None
+        step = parent_rounds.STEPS.get(type(parsed))
+        if step is not None:
+            client = None
+            if isinstance(parsed, keys.Answer | keys.UnmaskAnswer):
+                client = parsed.client
             self._journal.span(parsed.round, step.name, client, started, ended)
 
     def _on_created(self, bucket: str, key: str) -> None:
@@ -208,7 +213,8 @@ class LocalFederation:
 
     def _close_round(self, round_: int, metrics: Metrics) -> None:
         self._journal.close(round_, metrics)
-        if note := self._disk_limit.enforce(self._journal.next_round):
+        note = self._disk_limit.enforce(self._journal.next_round)
+        if note:
             self._progress.note(note)
         summary = read_summary(self._store, self._settings.name, round_)
         if summary is not None and summary.void_rounds:
@@ -247,8 +253,10 @@ class LocalFederation:
         """
         if all(named.id != client for named in self._run.named_state):
             return
-        name, state = self._settings.name, self._run.state(client)
-        release, upload = str(keys.Release(name, round_)), str(keys.Answer(name, client, round_))
+        name = self._settings.name
+        state = self._run.state(client)
+        release = str(keys.Release(name, round_))
+        upload = str(keys.Answer(name, client, round_))
         is_answered = any(exists(self._store, key) for key in (upload, str(keys.Receipt(name, round_, client))))
         if is_answered or not exists(state, str(keys.Unmasked(name, round_))):
             return
@@ -267,7 +275,8 @@ class LocalFederation:
         name = self._settings.name
         if takes_part and not exists(self._store, str(keys.Receipt(name, round_, client))):
             return True
-        request, answer = keys.UnmaskRequest(name, client, round_), keys.UnmaskAnswer(name, client, round_)
+        request = keys.UnmaskRequest(name, client, round_)
+        answer = keys.UnmaskAnswer(name, client, round_)
         return exists(self._store, str(request)) and not exists(self._store, str(answer))
 
     def _wait(self) -> None:
@@ -288,7 +297,8 @@ class LocalFederation:
 
     def _on_evaluation_done(self, future: Future[Outcome]) -> None:
         round_ = self._evaluation_jobs.pop(future)
-        if (outcome := self._collect_outcome(future)) is None:
+        outcome = self._collect_outcome(future)
+        if outcome is None:
             self._on_round_completed(round_)
             return
         if outcome.error is not None:

@@ -60,7 +60,8 @@ class Fork:
     """One fork of this process, with its jobs."""
 
     def __init__(self, worker: Worker, run: MemoryRun, jobs: Sequence[Job]) -> None:
-        self._run, self._jobs = run, jobs
+        self._run = run
+        self._jobs = jobs
         self._connection, child_end = Pipe(duplex=True)  # a pair of sockets, which is faster than a pipe
         arguments = [arguments for _, arguments in jobs]
         self._process = get_context("fork").Process(target=_run_jobs, args=(worker, run, arguments, child_end))

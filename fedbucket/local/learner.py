@@ -155,7 +155,9 @@ class LocalSites:
         return self._site(client).measure_gradient_norms(model, most)
 
     def _score(self, model: Any, clients: Sequence[str]) -> ScoresBySet:
-        return {} if model is None else self._collect(clients, lambda site, test: site.score(model, test))
+        if model is None:
+            return {}
+        return self._collect(clients, lambda site, test: site.score(model, test))
 
     def _collect(self, clients: Sequence[str], score: Callable[[Site[Any], str | None], Scores | None]) -> ScoresBySet:
         jobs = {} if self._test is None else {"": partial(score, self._first, self._test)}

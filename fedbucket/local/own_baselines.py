@@ -25,7 +25,10 @@ def score_own_models(site: Site[Any], test: str | None) -> OwnScores | None:
     if own is None:
         return None
     boosting = _score(site, own.boosting, test)
-    better = boosting if own.better is own.boosting else _score(site, own.better, test)
+    if own.better is own.boosting:
+        better = boosting
+    else:
+        better = _score(site, own.better, test)
     return OwnScores(boosting=boosting, better=better, better_name=own.better_name)
 
 

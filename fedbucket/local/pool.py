@@ -68,7 +68,8 @@ class Pool(Executor):
         if size < self.size:
             if self._executor is not None:
                 self._executor.shutdown()
-            self.size, self._executor = size, None
+            self.size = size
+            self._executor = None
 
     def submit(self, method: str, *arguments: Any) -> Future[Outcome]:
         """Run a job in a worker process.
@@ -144,7 +145,8 @@ def _starting_workers() -> Iterator[None]:
     They would otherwise rerun a script that calls `fedbucket.run`.
     """
     with deferring_interrupts():
-        main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
+        main = sys.modules["__main__"]
+        sys.modules["__main__"] = ModuleType("__main__")
         try:
             yield
         finally:

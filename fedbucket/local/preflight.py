@@ -48,8 +48,10 @@ def refuse_differing_copies(tasks: Mapping[str, Path]) -> None:
         if path not in copies:
             continue
         first = first_with.setdefault(copies[path].code, client)
-        actual, expected = copies[path].others, copies[tasks[first]].others
-        if names := sorted(name for name in actual.keys() & expected.keys() if actual[name] != expected[name]):
+        actual = copies[path].others
+        expected = copies[tasks[first]].others
+        names = sorted(name for name in actual.keys() & expected.keys() if actual[name] != expected[name])
+        if names:
             raise RunStopped(
                 f"{client}: its copy of the task differs from that of {first} in {series(names)}, which would spoil "
                 "the model. The run did not start. Give all clients the same files"

@@ -91,11 +91,17 @@ class Progress:
         self._write(f"{_CLEAR}{next((line for line in lines if len(line) <= columns), lines[-1][:columns])}")
 
     def _columns(self) -> int:
-        size = os.get_terminal_size(self._out.fileno()).columns if self._out is not None else 0
+        if self._out is not None:
+            size = os.get_terminal_size(self._out.fileno()).columns
+        else:
+            size = 0
         return size - 1 if size else _UNKNOWN  # a letter in the last column makes some terminals wrap
 
     def _describe_state(self, done: int, now: float) -> str:
-        shown = {"accuracy": self._metrics["accuracy"]} if "accuracy" in self._metrics else self._metrics
+        if "accuracy" in self._metrics:
+            shown = {"accuracy": self._metrics["accuracy"]}
+        else:
+            shown = self._metrics
         metrics = "".join(f"  {name} {value:.3f}" for name, value in [*shown.items()][:_METRICS])
         if self._first is None or done <= self._first[0]:
             return metrics

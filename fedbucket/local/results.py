@@ -188,7 +188,10 @@ def _locate_task(federation: FederationFolder, run: RunFolder) -> dict[str, str 
     """
     agreement = consent.agreed(federation.clients[federation.settings.roster[0]], federation.settings.name)
     path = task_file(federation.client_folder, agreement.task)
-    where = run.summary.name if agreement.task in BUILT_IN else os.path.relpath(path, run.path)
+    if agreement.task in BUILT_IN:
+        where = run.summary.name
+    else:
+        where = os.path.relpath(path, run.path)
     digest = read_task_files(path).sha256 if is_task(path) else None
     return {"task": f"{where}/" if path.is_dir() else where, "task_sha256": digest}
 
@@ -196,7 +199,9 @@ def _locate_task(federation: FederationFolder, run: RunFolder) -> dict[str, str 
 def _measure_seconds(rounds: Sequence[Mapping[str, Any]]) -> float:
     """Return the time from the first step to the end of the last. Rounds overlap, so their times do not add up."""
     spans = [span for line in rounds for span in line["spans"]]
-    return round(max(span[3] for span in spans) - min(span[2] for span in spans), 1) if spans else 0.0
+    if spans:
+        return round(max(span[3] for span in spans) - min(span[2] for span in spans), 1)
+    return 0.0
 
 
 def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]:

@@ -14,7 +14,8 @@ from fedbucket.tables.rows.columns import read_split
 
 def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) -> dict[str, Any]:
     """Return `row_flow` and `tables`, counted in the clients' files; nothing unless all use the built-in table task."""
-    settings, counts = federation.settings, Counter[str]()
+    settings = federation.settings
+    counts = Counter[str]()
     tasks = {consent.agreed(client, settings.name).task for client in federation.clients.values()}
     if settings.table is None or settings.uses_sums or tasks != {"table"}:
         return {}

@@ -100,7 +100,10 @@ def run_federation(
         refuse_differing_copies({client: folder.task_path(client) for client in settings.roster})
     path = (out or Path("runs") / _name_run_folder(settings.name, changes or {})).resolve()
     named_state = _require_named_state(folder) if charge_ledgers and not simulate else ()
-    run = MemoryRun(path) if simulate else RunFolder(path, named_state=named_state)
+    if simulate:
+        run = MemoryRun(path)
+    else:
+        run = RunFolder(path, named_state=named_state)
     has_started = bool(read_rounds(run.rounds))
     _require_usable_folder(run, has_started)
     run.path.mkdir(parents=True, exist_ok=True)
@@ -165,19 +168,22 @@ def _print_launch_notes(settings: FederationSettings, progress: Progress, has_st
 
 
 def _require_named_state(folder: FederationFolder) -> tuple[ClientSettings, ...]:
-    if missing := [name for name, client in folder.clients.items() if client.state is None]:
+    missing = [name for name, client in folder.clients.items() if client.state is None]
+    if missing:
         raise RunStopped(f"--charge-ledgers needs `state` in the settings of every client; {series(missing)} name none")
     return tuple(folder.clients.values())
 
 
 def composed_guarantee(settings: FederationSettings, runs: int) -> tuple[float, str] | None:
     """Return the total ε of `runs` runs on the same data, and its description; None without differential privacy."""
-    if (guarantee := settings.guarantee) is None:
+    guarantee = settings.guarantee
+    if guarantee is None:
         return None
     mechanisms = (mechanism_of(settings, settings.roster[0], round_) for round_ in range(settings.total_rounds))
     on_training_rows = [mechanism for mechanism in mechanisms if mechanism and not mechanism.held_out]
     events = [event for mechanism in on_training_rows for event in mechanism.events] * runs
-    total, unmasked = epsilon(events, guarantee.delta), epsilon_without_masks(events, guarantee.delta)
+    total = epsilon(events, guarantee.delta)
+    unmasked = epsilon_without_masks(events, guarantee.delta)
     return total, f"ε = {total:.4g} ({guarantee.in_words}){if_masks_fail(unmasked, guarantee.in_words)}"
 
 

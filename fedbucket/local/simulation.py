@@ -19,7 +19,8 @@ class _Bucket(MemoryStore):
 
     def __init__(self, name: str, created: list[tuple[str, str]]) -> None:
         super().__init__(time.time, f"memory://{name}")
-        self._name, self._created = name, created
+        self._name = name
+        self._created = created
 
     def create(self, key: str, data: bytes) -> str:
         version = super().create(key, data)

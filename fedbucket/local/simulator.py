@@ -68,7 +68,8 @@ class Simulator(Executor):
     def work(self) -> None:
         if self._shared is None or not self._jobs:
             return
-        jobs, self._jobs = self._jobs, []
+        jobs = self._jobs
+        self._jobs = []
         self._shared.created.clear()
         own_jobs, *other_jobs = self._divide(jobs)
         forks: list[Fork] = []

@@ -92,7 +92,10 @@ def read_counts(parent: Store, settings: FederationSettings) -> Counted:
     summary = read_summary(parent, settings.name, last - 1)
     if summary is None or not summary.averaged:
         withdrawn = ", ".join(summary.withdrawn) if summary else ""
-        why = f"the budget of {withdrawn} cannot afford it" if withdrawn else "too few clients answered"
+        if withdrawn:
+            why = f"the budget of {withdrawn} cannot afford it"
+        else:
+            why = "too few clients answered"
         raise RunStopped(f"{settings.name}: nothing was counted: {why}")
     return Counted(layout.load(parent.read(str(keys.Model(settings.name, last)), limit=ANY_SIZE)), summary.averaged)
 
@@ -201,7 +204,8 @@ def _write_result(recorded: Recorded, out: Path) -> Path:
 def _result(parent: Store, study: Counting, table: Table) -> dict[str, Any]:
     """Return the result. It holds no range or level that came from data without noise."""
     found = _read_found(parent, study)
-    guarantee, shown = study.guarantee, table.model_copy(update={"learned": ()})
+    guarantee = study.guarantee
+    shown = table.model_copy(update={"learned": ()})
     hidden = {name: {"range", "levels", "missing"} if name in table.learned else None for name in table.columns}
     return found | {
         "epsilon": guarantee.epsilon if guarantee else None,
@@ -219,9 +223,11 @@ def _result(parent: Store, study: Counting, table: Table) -> dict[str, Any]:
 
 
 def _read_found(parent: Store, study: Counting) -> dict[str, Any]:
-    kind, last = sum_kind_of(study.settings), study.settings.total_rounds
+    kind = sum_kind_of(study.settings)
+    last = study.settings.total_rounds
     if kind.table.model == "counts":
-        clients, criteria = read_counts(parent, study.settings).clients, describe_criteria(study.table.include)
+        clients = read_counts(parent, study.settings).clients
+        criteria = describe_criteria(study.table.include)
         absent = [client for client in study.settings.roster if client not in clients]
         own = {"federation": study.settings.name, "clients": list(clients), "not_counted": absent, "columns": {}}
         return kind.read_results(parent, last) | own | {"inclusion_criteria": criteria or None}

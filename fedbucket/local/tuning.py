@@ -43,7 +43,9 @@ def measure_gradients(pool: Executor, settings: FederationSettings, last_round: 
             low, median, high = np.quantile(norms, [0.1, 0.5, 0.9]).tolist()
             clipped = float(np.mean(norms > clip_norm))
             by_model[name] = {"examples": len(norms), "p10": low, "median": median, "p90": high, "clipped": clipped}
-    return {"gradients": {"privacy": NOT_PRIVATE, "clip_norm": clip_norm, "models": by_model}} if by_model else {}
+    if by_model:
+        return {"gradients": {"privacy": NOT_PRIVATE, "clip_norm": clip_norm, "models": by_model}}
+    return {}
 
 
 def is_near_constant(summary: Mapping[str, Any]) -> bool:

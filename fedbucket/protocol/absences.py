@@ -33,8 +33,12 @@ class Absences(Document):
 def purpose_of(plan: Sequence[SumRound], round_: int) -> Purpose:
     """Return whether a round makes the result: each fitting round, or else the last. Without a plan, all do."""
     if any(planned.kind == FIT for planned in plan):
-        return "fitting" if plan[round_].kind in (FIT, PAIRS) else "other"
-    return "fitting" if round_ >= len(plan) - 1 else "other"
+        if plan[round_].kind in (FIT, PAIRS):
+            return "fitting"
+        return "other"
+    if round_ >= len(plan) - 1:
+        return "fitting"
+    return "other"
 
 
 def _add(rounds: dict[Purpose, int], purpose: Purpose) -> dict[Purpose, int]:

@@ -72,7 +72,8 @@ class Document(BaseModel):
         try:
             return cls.model_validate_json(data)
         except ValidationError as error:
-            if (count := error.error_count()) > _LISTED:
+            count = error.error_count()
+            if count > _LISTED:
                 raise InvalidDocument(
                     f"{source}: {count} mistakes: this is not the expected kind of document"
                 ) from None
@@ -88,7 +89,8 @@ class Message(Document):
     @classmethod
     def from_bytes(cls, data: bytes, source: str) -> Self:
         """Parse like `Document.from_bytes`, but also raise InvalidDocument if there are too many values."""
-        if (values := sum(map(data.count, (b",", b"[", b"{")))) > _MOST_VALUES:
+        values = sum(map(data.count, (b",", b"[", b"{")))
+        if values > _MOST_VALUES:
             raise InvalidDocument(f"{source}: expected at most {_MOST_VALUES:,} values, got about {values:,}")
         return super().from_bytes(data, source)
 
@@ -119,7 +121,9 @@ def sha256(data: bytes) -> str:
 
 
 def _line(problem: Mapping[str, Any], content: Any) -> str:
-    location, kind, value = problem["loc"], problem["type"], problem["input"]
+    location = problem["loc"]
+    kind = problem["type"]
+    value = problem["input"]
     if kind == "missing":
         return f"{_path([*_fields(location[:-1], content), location[-1]])}: is missing"
     field = _path(_fields(location, content))
@@ -149,7 +153,8 @@ def _path(fields: Iterable[int | str]) -> str:
 
 def _expectation(problem: Mapping[str, Any]) -> str:
     """Return what was expected, from the error's type and context."""
-    kind, context = problem["type"], problem.get("ctx", {})
+    kind = problem["type"]
+    context = problem.get("ctx", {})
     if kind == "value_error":  # our own validators write their own message
         return str(context["error"])
     if kind not in _EXPECTED:

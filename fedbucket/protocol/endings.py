@@ -89,7 +89,9 @@ class Outcome:
             return NOT_AVERAGED
         if self.reason in {"void", "abandoned"} or not self.rounds or self.problem:
             return FAILED
-        return AS_INTENDED if self.moved and self.measurable and self.fitted else FAILED
+        if self.moved and self.measurable and self.fitted:
+            return AS_INTENDED
+        return FAILED
 
     @property
     def warning(self) -> str | None:
@@ -114,7 +116,10 @@ class Outcome:
                 "the metrics have no value on these test rows."
             )
         if self.void_at_last and self.reason != "void":
-            last = f"last {self.void_at_last} rounds were" if self.void_at_last > 1 else "last round was"
+            if self.void_at_last > 1:
+                last = f"last {self.void_at_last} rounds were"
+            else:
+                last = "last round was"
             yield f"The {last} void: the last model is unchanged from the round before."
 
     @property
@@ -137,11 +142,15 @@ def ending(rounds: int, reason: str) -> str:
     if not rounds:
         return f"ended before its first round: {'the parent stopped it' if reason == 'stopped' else REASONS[reason]}"
     of = f"{rounds} round{'s' * (rounds != 1)}"
-    return f"finished after {of}" if reason == "rounds" else f"stopped after {of}: {REASONS.get(reason, reason)}"
+    if reason == "rounds":
+        return f"finished after {of}"
+    return f"stopped after {of}: {REASONS.get(reason, reason)}"
 
 
 def _cause(last: str) -> str:
-    return f"{last} ({_CAUSES[last]})" if last in _CAUSES else last
+    if last in _CAUSES:
+        return f"{last} ({_CAUSES[last]})"
+    return last
 
 
 def _named(clients: Sequence[str]) -> str:

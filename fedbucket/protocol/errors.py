@@ -76,7 +76,8 @@ class UpgradeNeeded(InvalidDocument):
 
     def __init__(self, message: str, settings_sha256: str = "", roster: Sequence[str] | None = None) -> None:
         super().__init__(message)
-        self.settings_sha256, self.roster = settings_sha256, roster
+        self.settings_sha256 = settings_sha256
+        self.roster = roster
 
     def concerns(self, client: str) -> bool:
         """Return whether a client is on the study's roster, or may be."""
@@ -129,7 +130,9 @@ class RequestError(SettingsError, TaskError):
     """
 
     def __init__(self, field: str, problem: str, related: Sequence[str] = ()) -> None:
-        self.field, self.problem, self.related = field, problem, tuple(related)
+        self.field = field
+        self.problem = problem
+        self.related = tuple(related)
         self.problems = [f"{field}: {problem}"]
         FedbucketError.__init__(self, self.problems[0])
 

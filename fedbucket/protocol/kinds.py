@@ -40,4 +40,6 @@ def find_kind(settings: FederationSettings) -> Kind:
 
 def planned_round(settings: FederationSettings, round_: int) -> SumRound | None:
     """Return one round of the plan; None for a federation that averages trained weights."""
-    return find_kind(settings).plan[round_] if settings.uses_sums else None
+    if settings.uses_sums:
+        return find_kind(settings).plan[round_]
+    return None

@@ -15,7 +15,8 @@ PRIVACY = "privacy"  # metadata: the privacy statement
 PERSONALIZED = "personalized"  # metadata: the client to whose rows the model was adapted, without noise
 
 # The stored phrase is part of the format: a repeated `start` must produce model 0 to the byte, in any version.
-_STORED_PHRASE, _SHOWN_PHRASE = "if masks fail", "if secure aggregation fails"
+_STORED_PHRASE = "if masks fail"
+_SHOWN_PHRASE = "if secure aggregation fails"
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,9 @@ def read_model_file(data: bytes, source: str) -> TableModelFile | None:
     if TABLE not in metadata:
         return None
     table = Table.from_bytes(metadata[TABLE].encode(), source)
-    if mistakes := list(table.contradictions()):
+    mistakes = list(table.contradictions())
+    if mistakes:
         raise InvalidTensorFile(f"{source}: its schema is not valid: {'; '.join(mistakes)}")
-    privacy, client = metadata.get(PRIVACY, "").replace(_STORED_PHRASE, _SHOWN_PHRASE), metadata.get(PERSONALIZED)
+    privacy = metadata.get(PRIVACY, "").replace(_STORED_PHRASE, _SHOWN_PHRASE)
+    client = metadata.get(PERSONALIZED)
     return TableModelFile(table, layout.load(data), privacy, client is not None, personalized_for=client)

@@ -77,7 +77,8 @@ def participants(store: Store, settings: FederationSettings, round_: int) -> lis
     opened. The metadata field `before` is the parent's claim, which `fedbucket verify` checks against the model.
     """
     clients = starting_clients(store, settings)
-    if (sample := settings.round.sample) is None:
+    sample = settings.round.sample
+    if sample is None:
         return clients
     model = open_model(store, settings.name, round_)
     before = model.layout.metadata.get(BEFORE, "") if round_ else settings.sha256  # model 0 must not choose its clients
@@ -100,7 +101,9 @@ def disputed(model: WeightFile) -> list[str]:
 def name_buffers(settings: FederationSettings, names: Iterable[str]) -> dict[str, str]:
     """Return the metadata by which model 0 exempts its floating buffers from the server optimizer, if there is one."""
     listed = sorted(names)
-    return {BUFFERS: json.dumps(listed, ensure_ascii=False)} if listed and settings.strategy.keeps_state else {}
+    if listed and settings.strategy.keeps_state:
+        return {BUFFERS: json.dumps(listed, ensure_ascii=False)}
+    return {}
 
 
 def keep_stored_buffers(store: Store, key: str, model: bytes) -> bytes:
@@ -131,7 +134,9 @@ def is_stopped(store: Store, federation: str) -> bool:
 
 def masking_context(store: Store, settings: FederationSettings) -> str:
     """Return the digest that masks are bound to. It covers the settings and every client's public key."""
-    return read_opening(store, settings.name).masking_context if settings.study else settings.sha256
+    if settings.study:
+        return read_opening(store, settings.name).masking_context
+    return settings.sha256
 
 
 def read_rejections(store: Store, federation: str, client: str, skip: Container[int] = ()) -> dict[int, RejectionCode]:

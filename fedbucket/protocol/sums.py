@@ -74,7 +74,9 @@ class Total:
 
 def sum_sensitivity(guarantee: Guarantee) -> float:
     """Return the L2 sensitivity of a sum. Replacing a row removes one contribution and adds another."""
-    return 2.0 if guarantee.adjacency == "replace-one" else 1.0
+    if guarantee.adjacency == "replace-one":
+        return 2.0
+    return 1.0
 
 
 def sum_multiplier(guarantee: Guarantee, share: float) -> float:

@@ -74,7 +74,8 @@ def read_task_files(task: Path) -> TaskFiles:
         raise TaskError(f"{task}: expected a task, which is a Python module NAME.py or a folder with {MAIN_MODULE}")
     main = main_module(task)
     folder = task if task.is_dir() else task.resolve().parent
-    code, others = main.read_bytes(), {}
+    code = main.read_bytes()
+    others = {}
     if task.is_dir():
         others = {name: (folder / name).read_bytes() for name in _list_folder(folder) if name != MAIN_MODULE}
     unread = [(main.name, code), *((name, content) for name, content in others.items() if name != REQUIREMENTS)]
@@ -127,12 +128,16 @@ def _list_imports(name: str, code: bytes) -> tuple[str, ...]:
             tree = ast.parse(code)
     except (SyntaxError, ValueError, RecursionError):
         return ()  # loading it reports the error
-    package, modules = name.split("/")[:-1], []
+    package = name.split("/")[:-1]
+    modules = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             modules += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            above = package[: max(0, len(package) + 1 - node.level)] if node.level else []
+            if node.level:
+                above = package[: max(0, len(package) + 1 - node.level)]
+            else:
+                above = []
             base = [*above, *filter(None, [node.module])]
             modules += [".".join(base), *(".".join([*base, alias.name]) for alias in node.names)]
         elif isinstance(node, ast.Call):

@@ -55,7 +55,8 @@ def test_any_upload_gets_a_receipt_and_none_that_is_unsound_is_accepted(data: by
 @pytest.mark.parametrize("length", [100_000_000, 100_000_001])
 @pytest.mark.parametrize(("elements", "code"), [(3, "too-large"), (2**25, "not-safetensors")])
 def test_a_header_of_a_hundred_megabytes_is_refused_unread(length: int, elements: int, code: str):
-    bucket, key = Bucket(Clock()), keys.Answer("orchard", "birch", 0)
+    bucket = Bucket(Clock())
+    key = keys.Answer("orchard", "birch", 0)
     text = json.dumps({"__metadata__": METADATA}).encode()
     bucket.create(str(key), length.to_bytes(8, "little") + text.ljust(length))
     spec = federation_settings(rounds=1)
@@ -69,7 +70,9 @@ def test_a_header_of_a_hundred_megabytes_is_refused_unread(length: int, elements
 
 @pytest.mark.parametrize("last", [1.0, np.nan])
 def test_a_receipt_is_the_same_for_any_number_of_threads(last: float):
-    bucket, key, spec = Bucket(Clock()), keys.Answer("orchard", "birch", 0), federation_settings(rounds=1)
+    bucket = Bucket(Clock())
+    key = keys.Answer("orchard", "birch", 0)
+    spec = federation_settings(rounds=1)
     old, new = np.random.default_rng(0).standard_normal((2, 1_500_000), np.float32)
     new[-1] = last
     bucket.create("model", dump({"w": old}, {}))
@@ -115,7 +118,8 @@ def _metadata_fits(data: bytes) -> bool:
 
 
 def _widened(entry: dict[str, Any]) -> np.ndarray[Any, Any]:
-    data, shape = bytes(entry["data"]), tuple(entry["shape"])
+    data = bytes(entry["data"])
+    shape = tuple(entry["shape"])
     if entry["dtype"] == "BF16":
         return (np.frombuffer(data, "<u2").astype("<u4") << 16).view("<f4").reshape(shape)
     dtype = {"F64": "<f8", "F32": "<f4", "F16": "<f2"}.get(entry["dtype"])

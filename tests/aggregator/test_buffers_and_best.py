@@ -37,7 +37,8 @@ def test_named_buffers_get_the_plain_mean_and_all_else_the_optimizer_s_step(stra
 
 def test_starting_again_keeps_a_first_model_that_names_no_buffers():
     federation = run(OPTIMIZERS[0])
-    before, settings = federation.models, federation.settings
+    before = federation.models
+    settings = federation.settings
     rounds.start(
         federation.parent_bucket, settings, model_file(settings, 0, FIRST, **name_buffers(settings, ["layer.bias"]))
     )

@@ -13,7 +13,8 @@ TWICE = 2 * DEADLINE
 JUST_BEFORE_TWICE = TWICE - 0.001
 
 # One letter a client, in the order of the roster: accepted, rejected, withdrawn, or no answer yet.
-OPEN, VOID = "stays open", "is void"
+OPEN = "stays open"
+VOID = "is void"
 
 
 def receipt(client: str, letter: str) -> Receipt:
@@ -91,11 +92,17 @@ def test_a_round_closes_when_and_with_whom_it_should(answers: str, age: float, q
 
 def test_a_cohort_says_how_the_round_ended_for_everyone_else():
     cohort = closed("rwa", 0, 1)
-    assert (cohort.rejected, cohort.withdrawn, cohort.absent) == ({"alder": "norm"}, ("birch",), ())
-    assert (cohort.federation, cohort.round, cohort.frozen_by) == ("orchard", 4, "event-1")
+    assert cohort.rejected == {"alder": "norm"}
+    assert cohort.withdrawn == ("birch",)
+    assert cohort.absent == ()
+    assert cohort.federation == "orchard"
+    assert cohort.round == 4
+    assert cohort.frozen_by == "event-1"
     assert closed("-a-", DEADLINE, 1).absent == ("alder", "cedar")
     void = closed("rw-", TWICE, 1)
-    assert (void.rejected, void.withdrawn, void.absent) == ({"alder": "norm"}, ("birch",), ("cedar",))
+    assert void.rejected == {"alder": "norm"}
+    assert void.withdrawn == ("birch",)
+    assert void.absent == ("cedar",)
 
 
 def test_the_same_receipts_in_any_order_give_the_same_bytes():

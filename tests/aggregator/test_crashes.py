@@ -82,7 +82,8 @@ def test_a_run_on_stores_that_fail_all_the_time_ends_well(seed: int):
 
 def models_of_uploads(federation: Federation) -> list[bytes]:
     """Return the models that the updates in the bucket must give, whatever these are."""
-    model, rounds = FIRST, federation.settings.rounds
+    model = FIRST
+    rounds = federation.settings.rounds
     files = [model_file(federation.settings, 0, model)]
     for round_ in range(rounds):
         updates = federation.folder("updates/")
@@ -243,7 +244,8 @@ def test_a_handler_that_crashed_at_any_call_ends_as_if_nothing_had_happened(prep
     undisturbed.again()
     for error in (Unavailable, Killed):
         for at in range(calls):
-            scene, plan = prepare(), Crash(at, when, error)
+            scene = prepare()
+            plan = Crash(at, when, error)
             crashing(scene.federation, plan)
             with tolerated():
                 scene.act(scene.federation)
@@ -280,7 +282,8 @@ def test_an_update_is_never_made_visible_before_it_is_kept_in_private_state(sett
 def test_a_client_that_crashed_at_any_call_has_released_one_result_and_paid_once(when: str, error: type[BaseException]):
     calls = count_calls((scene := train(NOISED)).act, scene.federation)
     for at in range(calls):
-        scene, plan = train(NOISED), Crash(at, when, error)
+        scene = train(NOISED)
+        plan = Crash(at, when, error)
         crashing(scene.federation, plan)
         with tolerated():
             scene.act(scene.federation)

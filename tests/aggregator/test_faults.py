@@ -36,7 +36,9 @@ class Game:
     """
 
     def __init__(self, clients: str, liars: str, quorum: int) -> None:
-        self.clients, self.liars, self.quorum = clients, liars, quorum
+        self.clients = clients
+        self.liars = liars
+        self.quorum = quorum
         self.known: dict[object, int] = {}
 
     def most_void_rounds(self, before: Outcome = NOBODY, absences: int = 0) -> int:
@@ -65,7 +67,8 @@ class Game:
             for does in product(deeds, repeat=len(liars)):
                 plan = dict(zip(liars, does, strict=True))
                 for late in (False, True):  # the honest client is missing from the first hop on, or in the second only
-                    if (ended := self._round(before, here, plan, missing, late)) is not None:
+                    ended = self._round(before, here, plan, missing, late)
+                    if ended is not None:
                         yield ended, absences - len(missing)
 
     def _round(self, before: Outcome, here: list[str], plan: dict, missing: tuple[str, ...], late: bool):

@@ -49,7 +49,8 @@ def test_every_range_is_read_as_it_is(bucket: Bucket) -> None:
 
 
 def test_a_byte_that_was_changed_under_the_same_version_is_never_read(bucket: Bucket) -> None:
-    found, sound = HashedObject(bucket, "a"), bucket.read("a")
+    found = HashedObject(bucket, "a")
+    sound = bucket.read("a")
     for place in (0, 63, 64, SIZE - 1):
         forge(bucket, sound[:place] + bytes([sound[place] ^ 1]) + sound[place + 1 :])
         with pytest.raises(VersionMismatch, match="changed after it was hashed"):

@@ -127,7 +127,8 @@ def expected(case: Case) -> dict[str, Callable[[str], NDArray[np.float64]]]:
 
     def adam(name: str) -> NDArray[np.float64]:
         delta = weighted(name) - model[name]
-        moment, second = 0.9 * 0.0 + (1 - 0.9) * delta, 0.99 * (1e-3 * 1e-3) + (1 - 0.99) * (delta * delta)
+        moment = 0.9 * 0.0 + (1 - 0.9) * delta
+        second = 0.99 * (1e-3 * 1e-3) + (1 - 0.99) * (delta * delta)
         return model[name] + 0.1 * (moment / (np.sqrt(second) + 1e-3))
 
     def median(name: str) -> NDArray[np.float64]:
@@ -170,7 +171,8 @@ def made(case: Case, store: Store, random: Random, small: bool = True) -> dict[s
     found = {}
     with cut_small(random) if small else ExitStack():
         for name, rule in rules(case, model, files).items():
-            data, state = bytearray(), bytearray()
+            data = bytearray()
+            state = bytearray()
             write_data(model, rule, data.extend, random.choice([1, 2, 3]), state.extend)
             found[name] = bytes(data), bytes(state)
         if len(files) >= 5:
@@ -198,7 +200,8 @@ def test_ten_thousand_small_tensors_are_each_their_own():
     generator = np.random.default_rng(0)
     shapes = {f"t{generator.integers(10**9)}.{number}": (number % 3,) for number in range(10_000)}
     case = Case(shapes, [dict.fromkeys(shapes, "F32")] * 4, [3, 1, 2], seed=1)
-    found, value = made(case, MemoryStore(lambda: 0.0), Random(0), small=False), expected(case)
+    found = made(case, MemoryStore(lambda: 0.0), Random(0), small=False)
+    value = expected(case)
     for rule in ("mean", "median", "trimmed mean"):
         parts = [layout.encode("F32", value[rule](name)).tobytes() for name in sorted(shapes)]
         assert found[rule][0] == b"".join(parts)

@@ -35,8 +35,13 @@ def test_the_status_of_a_new_federation_is_that_everyone_is_waited_for():
     federation = Federation().start()
     federation.clock.advance(30)
     found = status(federation.parent_bucket, "orchard")
-    assert (found.federation, found.round, found.rounds, found.quorum) == ("orchard", 0, 3, 2)
-    assert (found.age, found.deadline, found.finished) == (30, DEADLINE, None)
+    assert found.federation == "orchard"
+    assert found.round == 0
+    assert found.rounds == 3
+    assert found.quorum == 2
+    assert found.age == 30
+    assert found.deadline == DEADLINE
+    assert found.finished is None
     assert found.settings_sha256 == federation.settings.sha256
     assert answers(federation) == dict.fromkeys(CLIENTS, "waiting")
 
@@ -54,7 +59,8 @@ def test_one_round_that_averaged_a_client_is_enough_for_it():
     federation = Federation()
     federation.instead = {(client, round_): lambda: None for client in CLIENTS for round_ in (1, 2)}
     outcome = status(federation.run().parent_bucket, "orchard").outcome
-    assert (outcome.never_averaged, outcome.exit_status) == ({}, 0)
+    assert outcome.never_averaged == {}
+    assert outcome.exit_status == 0
     assert outcome.warning == "The last 2 rounds were void: the last model is unchanged from the round before."
 
 
@@ -70,7 +76,9 @@ def test_three_void_rounds_after_everybody_was_averaged_are_an_error():
     federation = Federation(federation_settings(rounds=9))
     federation.instead = {(client, round_): lambda: None for client in CLIENTS for round_ in (1, 2, 3)}
     outcome = status(federation.run().parent_bucket, "orchard").outcome
-    assert (outcome.reason, outcome.never_averaged, outcome.exit_status) == ("void", {}, 1)
+    assert outcome.reason == "void"
+    assert outcome.never_averaged == {}
+    assert outcome.exit_status == 1
 
 
 def test_the_status_tells_how_every_client_stands():
@@ -108,7 +116,8 @@ def test_an_update_that_nobody_can_read_is_told_and_hides_no_other():
     federation.upload("alder", 0, b"for nobody")
     federation.parent_bucket.closed = {str(keys.Answer("orchard", "alder", 0))}
     found = {answer.client: answer for answer in status(federation.parent_bucket, "orchard").answers}
-    assert (found["alder"].state, found["birch"].state) == ("uploaded", "waiting")
+    assert found["alder"].state == "uploaded"
+    assert found["birch"].state == "waiting"
     assert found["alder"].detail.startswith("cannot be read: ")
 
 
@@ -123,7 +132,9 @@ def test_the_status_is_that_of_the_newest_round():
 def test_the_status_of_a_finished_run_says_why_it_ended_and_waits_for_nobody():
     federation = Federation().run()
     found = status(federation.parent_bucket, "orchard")
-    assert (found.round, found.finished, found.answers) == (3, "rounds", [])
+    assert found.round == 3
+    assert found.finished == "rounds"
+    assert found.answers == []
 
 
 def test_looking_changes_nothing():
@@ -217,7 +228,8 @@ def test_an_object_that_is_gone_is_bad_and_the_other_rounds_are_looked_at(missin
 def test_an_update_that_was_changed_under_its_old_version_is_found():
     """Digests decide, also where no version can be forged."""
     federation = Federation().run()
-    bucket, key = federation.parent_bucket, "orchard/updates/birch/000001.safetensors"
+    bucket = federation.parent_bucket
+    key = "orchard/updates/birch/000001.safetensors"
     version = bucket.stat(key).version
     tampered(federation, key)
     bucket._objects[key] = replace(bucket._objects[key], version=version)

@@ -47,7 +47,9 @@ def averaged(model: bytes, updates: Sequence[tuple[bytes, int]], workers: int = 
     """Return the file of the next model."""
     global_model = opened(model)
     parts = [model_header(global_model, {"round": "1"})]
-    rule = mean_of([(opened(data), count) for data, count in updates]) if updates else None
+    rule = None
+    if updates:
+        rule = mean_of([(opened(data), count) for data, count in updates])
     change = write_data(global_model, rule, parts.append, workers)
     return b"".join(parts), change
 
@@ -73,7 +75,8 @@ def test_the_mean_is_the_weighted_mean_in_float64_rounded_once():
     tensors = safetensors.numpy.load(averaged(file_of(MODEL, {}), FILES)[0])
     assert tensors.keys() == EXPECTED.keys()
     for name, array in EXPECTED.items():
-        assert (tensors[name].dtype, tensors[name].shape) == (array.dtype, array.shape)
+        assert tensors[name].dtype == array.dtype
+        assert tensors[name].shape == array.shape
         assert tensors[name].tobytes() == array.tobytes(), name
     assert np.array_equal(tensors["count"], [[3, 4]])
 
@@ -173,7 +176,9 @@ def test_without_members_the_model_is_kept_as_it_is():
     backwards = sorted(MODEL, reverse=True)
     data, change = averaged(file_of(MODEL, {}, backwards), [])
     assert data == file_of(MODEL, {"round": "1"})
-    assert (change.moved, change.old, change.relative) == (0, 0, 0)
+    assert change.moved == 0
+    assert change.old == 0
+    assert change.relative == 0
 
 
 def norm(arrays: Arrays) -> float:

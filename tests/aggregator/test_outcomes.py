@@ -18,7 +18,8 @@ def test_clients_are_asked_for_their_shares_side_by_side() -> None:
     """Each inbox waits for all others to be written to: one after the other, none would ever be."""
     federation = opened()
     inboxes = [entry.inbox for entry in federation.settings.client if entry.inbox]
-    meeting, told = Barrier(len(inboxes), timeout=10), list[str]()
+    meeting = Barrier(len(inboxes), timeout=10)
+    told = list[str]()
 
     def open_inbox(url: str) -> Store:
         meeting.wait()

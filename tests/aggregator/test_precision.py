@@ -87,7 +87,9 @@ def test_norms_whose_squares_no_float_holds_leave_everybody_a_weight(norms: tupl
 
 
 def test_heterogeneity_is_found_again():
-    settings, elements, tau = settings_of(EXAMPLE), 200_000, 7.0
+    settings = settings_of(EXAMPLE)
+    elements = 200_000
+    tau = 7.0
     generator = np.random.default_rng(0)
     noise = [noise_sd(settings, EXAMPLES[client]) for client in CLIENTS]
     releases = [

@@ -22,7 +22,8 @@ from tests.support.stores.watched import WatchedStore
 
 GOOD = trained(FIRST, "birch", 0)
 SOUND = update_file(GOOD, "birch", 0)
-WEIGHT, BIAS = "layer.weight", "layer.bias"
+WEIGHT = "layer.weight"
+BIAS = "layer.bias"
 
 
 def with_bias(*values: float, dtype: type = np.float32) -> bytes:
@@ -146,7 +147,9 @@ def outcome(data: bytes, **settings) -> Federation:
 def assert_rejected(federation: Federation, code: str) -> str:
     """Hold a run against the rejection of birch's update; return the receipt's detail."""
     receipt = federation.receipt("birch", 0)
-    assert (receipt.outcome, receipt.code, receipt.update) == ("rejected", code, None)
+    assert receipt.outcome == "rejected"
+    assert receipt.code == code
+    assert receipt.update is None
     assert federation.summary(0).rejected == {"birch": code}
     assert federation.models == reference(federation.settings, [("alder", "cedar")])
     return receipt.detail
@@ -261,10 +264,8 @@ def test_an_update_whose_distance_no_float64_can_hold_is_rejected():
     parent_rounds.start(federation.parent_bucket, federation.settings, model_file(federation.settings, 0, first))
     key = federation.upload("birch", 0, update_file({"w": np.array([1e200, 0])}, "birch", 0))
     parent_rounds.record(federation.parent, key)
-    assert (federation.receipt("birch", 0).code, federation.receipt("birch", 0).detail) == (
-        "norm",
-        "the L2 norm of the update is too large for float64",
-    )
+    assert federation.receipt("birch", 0).code == "norm"
+    assert federation.receipt("birch", 0).detail == "the L2 norm of the update is too large for float64"
 
 
 @pytest.mark.parametrize(
@@ -474,7 +475,8 @@ def test_an_update_whose_order_costs_the_parent_a_request_a_tensor_is_rejected(w
     model = {name: np.zeros(2, np.float64 if wide and int(name[-1]) % wide else np.float32) for name in names}
     federation = Federation(federation_settings(rounds=1))
     parent_rounds.start(federation.parent_bucket, federation.settings, model_file(federation.settings, 0, model))
-    moved, origin = {name: np.ones(2, np.float32) for name in names}, {"federation": "orchard", "round": "0"}
+    moved = {name: np.ones(2, np.float32) for name in names}
+    origin = {"federation": "orchard", "round": "0"}
     key = federation.upload("birch", 0, file_of(moved, origin | {"client": "birch"}, names[::step]))
     parent_rounds.record(federation.parent, key)
     assert federation.receipt("birch", 0).code == code

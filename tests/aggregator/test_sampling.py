@@ -25,7 +25,10 @@ def sampling(sample: int = 3, quorum: int = 3) -> FederationSettings:
 
 def drawn(federation: Federation, round_: int) -> list[str]:
     """Return whom a round asks, as docs/specification/format.md tells others to compute it."""
-    before = federation.models[round_ - 1] if round_ else federation.folder("public/federation.json").popitem()[1]
+    if round_:
+        before = federation.models[round_ - 1]
+    else:
+        before = federation.folder("public/federation.json").popitem()[1]
     seed = hashlib.sha256(before).hexdigest()
     order = sorted(SIX, key=lambda client: hashlib.sha256(f"{seed}/{round_}/{client}".encode()).digest())
     return sorted(order[: federation.settings.round.sample])
@@ -48,14 +51,16 @@ def test_each_round_averages_those_whom_anybody_can_compute_from_public_objects(
 
 def test_a_first_model_does_not_choose_its_clients():
     federation = Federation(sampling()).start()
-    asked, own = drawn(federation, 0), layout.load(federation.models[0])
+    asked = drawn(federation, 0)
+    own = layout.load(federation.models[0])
     for guess in "abcd":
         federation.parent_bucket.replace(str(keys.Model("orchard", 0)), layout.dump(own, {"before": guess}))
         assert participants(federation.parent_bucket, federation.settings, 0) == asked
 
 
 def test_the_same_clients_are_asked_however_events_come():
-    calm, rough = Federation(sampling()).run(), Federation(sampling()).run(Random(3), duplicates=True, sweeps=Random(4))
+    calm = Federation(sampling()).run()
+    rough = Federation(sampling()).run(Random(3), duplicates=True, sweeps=Random(4))
     assert calm.models == rough.models
 
 
@@ -81,7 +86,8 @@ def test_who_was_never_asked_is_not_missing_from_the_model():
     federation = Federation(sampling(sample=1, quorum=1)).run()
     asked = {client for round_ in range(ROUNDS) for client in drawn(federation, round_)}
     found = outcome(federation.parent_bucket, federation.settings, ROUNDS, "rounds")
-    assert (set(found.clients), found.never_averaged) == (asked, {})
+    assert set(found.clients) == asked
+    assert found.never_averaged == {}
     assert asked < set(SIX)
 
 

@@ -49,7 +49,8 @@ def test_a_stop_after_any_event_charges_nothing_more_and_keeps_the_last_weights(
         federation = private_federation(**sections)
         for _ in range(delivered):
             federation.deliver(federation.events.pop(0))
-        charges, models = count_charges(federation), federation.models
+        charges = count_charges(federation)
+        models = federation.models
         stop(federation).run(duplicates=True)
         assert_stopped_and_verified(federation)
         assert count_charges(federation) == charges
@@ -92,7 +93,8 @@ def test_a_stop_is_no_failure_and_is_logged_as_a_structured_event(caplog):
     federation.deliver_until(keys.Model("orchard", 1))
     assert status(stop(federation).parent_bucket, "orchard").stopping
     outcome = status(federation.run().parent_bucket, "orchard").outcome
-    assert (outcome.exit_status, outcome.warning) == (0, None)
+    assert outcome.exit_status == 0
+    assert outcome.warning is None
     event = {"event_type": "federation_ended", "federation": "orchard", "round": 2, "reason": "stopped"}
     assert event in [getattr(record, "fields", None) for record in caplog.records]
 
@@ -111,7 +113,10 @@ def test_verify_refuses_a_discarded_round_without_a_stop_request():
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("masked", "frozen"), [(False, False), (True, False), (True, True)])
 def test_a_stopped_table_study_keeps_its_fitted_model_despite_crashes(tmp_path, masked, frozen):
-    masks = {"secure_aggregation": {"unmask_deadline": 10**6}} if masked else {}
+    if masked:
+        masks = {"secure_aggregation": {"unmask_deadline": 10**6}}
+    else:
+        masks = {}
     patient = {"quorum": 3, "deadline": 10**6}
     settings = table_settings(rounds=4, masked=masked, examples=80, round=patient, **masks)
     federation = TableFederation(tmp_path, settings, rows=100).start()
@@ -123,7 +128,8 @@ def test_a_stopped_table_study_keeps_its_fitted_model_despite_crashes(tmp_path, 
         federation.sweep_client(client)
     federation.deliver_all()
     assert (federation.cohort(5) is not None) == frozen
-    charges, cohort = count_charges(federation), federation.cohort(5)
+    charges = count_charges(federation)
+    cohort = federation.cohort(5)
     plan = Flaky(1, 0.02)
     federation.watch = lambda store: CrashingStore(store, plan)
     stop(federation).run(Random(1), duplicates=True)

@@ -35,7 +35,8 @@ def relative_changes(rounds: int) -> list[float]:
 
 def ended(federation: Federation) -> tuple[str, int]:
     """Return why a run ended, and the number of its final model; all that say so must agree."""
-    ending, last = federation.ending(), len(federation.models) - 1
+    ending = federation.ending()
+    last = len(federation.models) - 1
     assert federation.summary(last - 1).finished == ending.reason
     assert layout.layout_of(federation.models[-1]).metadata[FINAL] == ending.reason
     assert all(FINAL not in layout.layout_of(data).metadata for data in federation.models[:-1])
@@ -80,7 +81,9 @@ def sharing(*accuracies: float | None, rounds: int | None = None, **stop: object
 
     def found(_: str, round_: int) -> dict[str, float]:
         accuracy = accuracies[round_]
-        return {} if accuracy is None else {"accuracy": accuracy}
+        if accuracy is None:
+            return {}
+        return {"accuracy": accuracy}
 
     return Federation(settings, metrics=found).run()
 
@@ -206,7 +209,9 @@ def test_a_mean_metric_is_rounded_once_so_that_every_python_finds_the_same():
 
 
 def after(settings: FederationSettings, found: Cohort, change: Change | None, **before: object) -> Summary:
-    earlier = summarise(settings, cohort("alder"), Change(1, 1), None).model_copy(update=before) if before else None
+    earlier = None
+    if before:
+        earlier = summarise(settings, cohort("alder"), Change(1, 1), None).model_copy(update=before)
     return summarise(settings, found, change, earlier)
 
 
@@ -226,13 +231,17 @@ def test_of_several_reasons_to_end_a_run_the_gravest_is_given():
 def test_a_change_from_a_model_of_zeros_is_no_standstill():
     settings = federation_settings(stop={"tolerance": 0.1})
     found = after(settings, cohort("alder"), Change(1.0, 0.0))
-    assert (found.relative_change, found.finished) == (None, None)
+    assert found.relative_change is None
+    assert found.finished is None
 
 
 def test_a_void_round_has_no_metrics_and_ages_none():
     settings = federation_settings(metrics={"share": "open"}, stop={"patience": 2})
     found = after(settings, cohort(round_=1), None, best=0.5, stale_rounds=1)
-    assert (found.metrics, found.best, found.stale_rounds, found.num_examples) == ({}, 0.5, 1, 0)
+    assert found.metrics == {}
+    assert found.best == 0.5
+    assert found.stale_rounds == 1
+    assert found.num_examples == 0
 
 
 def test_a_summary_is_a_pure_function():

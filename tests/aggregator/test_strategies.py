@@ -29,7 +29,10 @@ from tests.support.stores.buckets import contents
 from tests.support.stores.watched import Crash, CrashingStore, Killed
 
 FIVE = ("alder", "birch", "cedar", "dogwood", "elder")
-ETA, BETA_1, BETA_2, TAU = 0.3, 0.8, 0.9, 0.05
+ETA = 0.3
+BETA_1 = 0.8
+BETA_2 = 0.9
+TAU = 0.05
 
 Moments = dict[str, list[np.ndarray[Any, Any]]]
 
@@ -83,7 +86,8 @@ def examples(client: str) -> int:
 def expected_models(name: str, cohorts: Sequence[Sequence[str]]) -> list[Arrays]:
     """Return the models that an optimizer makes, by its formulas; none in a cohort keeps model and moments."""
     _, step, first = SERVER[name]
-    model, models = FIRST, [FIRST]
+    model = FIRST
+    models = [FIRST]
     kept: Moments = {
         key: [np.zeros(array.shape), np.full(array.shape, first)] for key, array in FIRST.items() if key != "steps"
     }
@@ -132,7 +136,8 @@ def test_what_an_optimizer_remembers_lies_beside_the_round(name: str):
         state = federation.folder(f"rounds/{round_:06d}/optimizer")
         ((key, data),) = state.items()
         assert key == f"orchard/rounds/{round_:06d}/optimizer.safetensors"
-        laid_out, kinds = layout.layout_of(data), 1 if name == "fedavgm" else 2
+        laid_out = layout.layout_of(data)
+        kinds = 1 if name == "fedavgm" else 2
         assert laid_out.metadata == {"federation": "orchard", "round": str(round_)}
         assert {tensor.name: tensor.shape for tensor in laid_out.tensors.values()} == {
             "layer.weight": (2, 3, kinds),
@@ -348,7 +353,10 @@ def test_a_round_reads_every_byte_of_the_model_and_of_an_update_once(strategy: F
     store = Counting(lambda: 0.0)
     model, update = (opened(file_of(FIRST, {}), store, key) for key in ("model", "update"))
     mean = mean_of([(update, 1)])
-    rule = Rule(mean.combine, mean.elements, fedavgm.optimizer(strategy, model, None).step) if strategy else mean
+    if strategy:
+        rule = Rule(mean.combine, mean.elements, fedavgm.optimizer(strategy, model, None).step)
+    else:
+        rule = mean
     read.clear()
     write_data(model, rule, discard)
     floating = sum(tensor.end - tensor.begin for tensor in update.layout.floating)

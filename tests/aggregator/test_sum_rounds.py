@@ -85,7 +85,8 @@ def test_the_ledger_counts_the_larger_of_training_and_evaluation_and_adds_up_fed
 
 
 def test_every_upload_has_the_noise_that_its_charge_claims(finished):
-    learner, standardized = learner_of(finished.settings), {}
+    learner = learner_of(finished.settings)
+    standardized = {}
     for client in finished.settings.roster:
         split = read_split(finished.files[client], finished.settings.table)
         for charge in charges_of(finished, client):
@@ -117,8 +118,10 @@ def test_verify_tolerates_the_rounding_of_another_solver_and_no_more(finished, m
 
 
 def test_a_racing_aggregator_with_another_solver_accepts_the_first_model(finished, monkeypatch):
-    key, solve = str(keys.Cohort("study", 5)), np.linalg.eigh
-    cohort, before = Cohort.from_bytes(finished.parent_bucket.read(key), key), contents(finished.parent_bucket)
+    key = str(keys.Cohort("study", 5))
+    solve = np.linalg.eigh
+    cohort = Cohort.from_bytes(finished.parent_bucket.read(key), key)
+    before = contents(finished.parent_bucket)
     monkeypatch.setattr(np.linalg, "eigh", lambda matrix: (solve(matrix)[0] * (1 + 1e-12), solve(matrix)[1]))
     commit(finished.parent_bucket, finished.settings, cohort, 1)
     assert contents(finished.parent_bucket) == before
@@ -166,7 +169,8 @@ def test_an_unsound_sum_is_rejected(finished, spoil, code):
 
 
 def test_masked_totals_have_the_shared_noise_in_the_smallest_and_the_largest_share(tmp_path, monkeypatch):
-    totals, advance = {}, AdditiveLearner.advance
+    totals = {}
+    advance = AdditiveLearner.advance
 
     def record(learner, round_, state, total):
         totals[round_] = total
@@ -174,7 +178,8 @@ def test_masked_totals_have_the_shared_noise_in_the_smallest_and_the_largest_sha
 
     monkeypatch.setattr(AdditiveLearner, "advance", record)
     federation = TableFederation(tmp_path, table_settings(quorum=3, masked=True)).run()
-    settings, learner = federation.settings, learner_of(federation.settings)
+    settings = federation.settings
+    learner = learner_of(federation.settings)
     splits = [read_split(file, settings.table) for file in federation.files.values()]
     for round_, (planned, charge) in enumerate(zip(learner.plan, charges_of(federation, "a"), strict=True)):
         exact = sum(learner.row_sum(round_, federation.state(round_), split) for split in splits)

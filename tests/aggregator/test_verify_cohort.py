@@ -19,7 +19,8 @@ Change = Callable[[Cohort], Cohort]
 def decided(change: Change, federation: Federation | None = None) -> list[Verdict]:
     """Return what `verify` says of a round whose cohort and receipts were changed before its model was made."""
     federation = federation or Federation(federation_settings(rounds=1)).run()
-    cohort, store = change(federation.cohort(0)), MemoryStore(lambda: 0.0)
+    cohort = change(federation.cohort(0))
+    store = MemoryStore(lambda: 0.0)
     members = {member.client: member for member in cohort.members}
     for name, data in contents(federation.parent_bucket).items():
         match keys.parse(name):
@@ -39,7 +40,9 @@ def decided(change: Change, federation: Federation | None = None) -> list[Verdic
 def with_cedar(**changes: object) -> Change:
     def change(cohort: Cohort) -> Cohort:
         def of(member: StoredUpdate) -> StoredUpdate:
-            return member.model_copy(update=changes) if member.client == "cedar" else member
+            if member.client == "cedar":
+                return member.model_copy(update=changes)
+            return member
 
         return cohort.model_copy(update={"members": tuple(map(of, cohort.members))})
 
@@ -93,7 +96,10 @@ def lie_about_cedar(federation: Federation, outcome: str) -> list[Verdict]:
     code = RejectionCode.NORM if outcome == "rejected" else None
     lie = receipt.model_copy(update={"outcome": outcome, "update": None, "code": code})
     federation.parent_bucket.replace(key, lie.to_bytes())
-    named = {"rejected": {"cedar": code}} if code else {"withdrawn": ("cedar",)}
+    if code:
+        named = {"rejected": {"cedar": code}}
+    else:
+        named = {"withdrawn": ("cedar",)}
     return decided(lambda cohort: cohort.model_copy(update={"members": cohort.members[:2]} | named), federation)
 
 
@@ -124,7 +130,8 @@ def test_a_run_under_way_that_has_lost_a_model_is_bad() -> None:
     for key in (keys.Model("orchard", 3), keys.Model("orchard", 2)):
         federation.parent_bucket.remove(str(key))
     last = list(verify(federation.parent_bucket, "orchard"))[-1]
-    assert (last.verdict, last.detail) == ("bad", "round 2 has started, but there is no model 2: models are missing")
+    assert last.verdict == "bad"
+    assert last.detail == "round 2 has started, but there is no model 2: models are missing"
 
 
 @pytest.mark.parametrize(

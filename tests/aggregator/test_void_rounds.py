@@ -18,13 +18,18 @@ def test_a_void_round_passes_the_model_on_unchanged():
     federation = Federation(federation_settings(rounds=2))
     federation.instead = {(client, 0): lambda: None for client in CLIENTS}
     federation.run()
-    before, after = layout.load(federation.models[0]), layout.load(federation.models[1])
+    before = layout.load(federation.models[0])
+    after = layout.load(federation.models[1])
     assert before.keys() == after.keys() == FIRST.keys()
     assert all(np.array_equal(after[name], array) for name, array in FIRST.items())
     assert federation.models == reference(federation.settings, [(), CLIENTS])
     summary = federation.summary(0)
-    assert (summary.averaged, summary.num_examples, summary.relative_change) == ((), 0, None)
-    assert (summary.absent, summary.void_rounds, summary.finished) == (CLIENTS, 1, None)
+    assert summary.averaged == ()
+    assert summary.num_examples == 0
+    assert summary.relative_change is None
+    assert summary.absent == CLIENTS
+    assert summary.void_rounds == 1
+    assert summary.finished is None
 
 
 def test_updates_that_are_too_few_are_not_averaged():
@@ -51,7 +56,8 @@ def test_three_void_rounds_in_a_row_finish_the_run():
     federation.offline = set(CLIENTS)
     federation.run()
     assert len(federation.models) == 4
-    assert (federation.ending().reason, federation.ending().round) == ("void", 3)
+    assert federation.ending().reason == "void"
+    assert federation.ending().round == 3
     assert [federation.summary(round_).finished for round_ in range(3)] == [None, None, "void"]
     assert layout.layout_of(federation.models[3]).metadata[FINAL] == "void"
 

@@ -59,7 +59,8 @@ class Waiting:
 @pytest.mark.parametrize("rounds", [1, 4])
 def test_a_poll_makes_a_fixed_number_of_requests(rounds: int) -> None:
     waiting = Waiting(rounds)
-    federation, instance = waiting.federation, waiting.federation.parent
+    federation = waiting.federation
+    instance = waiting.federation.parent
     assert waiting.requests(lambda: sweep(instance, "a firing")) == (8, 357, 0)  # a new instance
     assert waiting.requests(lambda: sweep(instance, "the next")) == (8, 206, 0)
     assert waiting.requests(lambda: federation.sweep_client(CLIENTS[0])) == (1, 2, 0)
@@ -108,7 +109,9 @@ def test_a_round_takes_requests_in_proportion_to_its_clients():
 
 def test_tickets_are_written_side_by_side_and_one_failure_holds_up_no_other():
     """Each inbox waits for another one to be written to: one after the other, none would ever be."""
-    meeting, store, told = Barrier(4, timeout=10), MemoryStore(lambda: 0.0), []
+    meeting = Barrier(4, timeout=10)
+    store = MemoryStore(lambda: 0.0)
+    told = []
 
     def open_inbox(url: str) -> Store:
         meeting.wait()

@@ -45,7 +45,9 @@ def test_the_end_of_a_run_is_said_once_and_for_all():
     federation = Federation().run()
     last = federation.models[-1]
     ending = federation.ending()
-    assert (ending.federation, ending.round, ending.reason) == ("orchard", 3, "rounds")
+    assert ending.federation == "orchard"
+    assert ending.round == 3
+    assert ending.reason == "rounds"
     assert ending.model == "orchard/public/models/000003.safetensors"
     assert ending.sha256 == sha256(last)
     assert ending.settings_sha256 == federation.settings.sha256 == sha256(federation.settings.to_bytes())
@@ -345,7 +347,8 @@ def test_an_instance_reads_each_receipt_once_however_many_events_have_it_look():
     for client in CLIENTS:
         client_rounds.train(federation.client(client), "orchard", 0)
     while federation.events:
-        if (event := federation.events.pop(0)).bucket == "parent":
+        event = federation.events.pop(0)
+        if event.bucket == "parent":
             another_records = isinstance(keys.parse(event.key), keys.Answer)  # an instance knows its own receipts
             handle(federation.parent if another_records else instance, event)
     assert {reads[f"read {keys.Receipt('orchard', 0, client)}"] for client in CLIENTS} == {1}

@@ -42,7 +42,10 @@ def test_flowers_quickstart_learns_here_what_it_learns_in_flowers_simulation(tmp
 
 @pytest.mark.slow
 def test_a_numpy_client_trains_with_the_servers_config_and_keeps_its_order(tmp_path, monkeypatch):
-    python = sys.executable if find_spec("flwr") else flower_simulation_python(ROOT / ".cache" / "benchmarks")
+    if find_spec("flwr"):
+        python = sys.executable
+    else:
+        python = flower_simulation_python(ROOT / ".cache" / "benchmarks")
     monkeypatch.chdir(tmp_path)
     Path("quickstart").mkdir()
     Path("quickstart/client_app.py").write_text(NUMPY_CLIENT)

@@ -11,7 +11,8 @@ import pytest
 
 @pytest.mark.lengthy
 def test_planted_faults_are_found_and_a_sound_deployment_is_called_sound(tmp_path: Path) -> None:
-    out, planted = tmp_path / "found.json", ("a client may delete updates", "wrong audience", "lost private state")
+    out = tmp_path / "found.json"
+    planted = ("a client may delete updates", "wrong audience", "lost private state")
     options = [word for name in planted for word in ("--plant", name)]
     command = [sys.executable, "-m", "benchmarks.clouds.doctor", "--json", str(out), *options]
     environment = os.environ | {"NO_GCE_CHECK": "false"}  # the benchmark has an emulated metadata server

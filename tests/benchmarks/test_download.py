@@ -17,7 +17,8 @@ def test_downloads_and_the_mean_over_them_are_measured_beside_the_sdks(tmp_path:
     subprocess.run([sys.executable, "-m", "benchmarks.clouds.download", *options], cwd=ROOT, check=True)
     figures = json.loads(out.read_text())
     assert figures["conditions"]["bytes"] == 1_000_000
-    ours, theirs = ["gs://", "az://", "s3://"], ["google-cloud-storage", "azure-storage-blob", "boto3", "http.client"]
+    ours = ["gs://", "az://", "s3://"]
+    theirs = ["google-cloud-storage", "azure-storage-blob", "boto3", "http.client"]
     assert [row["name"] for row in figures["downloads"]] == ours + theirs
     assert [(row["name"], row["workers"]) for row in figures["mean"]] == [
         (name, workers) for workers in (1, 2) for name in ("fetch", "fetch and fold")

@@ -18,7 +18,8 @@ from tests.support.settings import federation_settings
 
 ROOT = Path(__file__).parents[2]
 CLIENTS = tuple(f"client-{number}" for number in range(9))
-ROUNDS, ELEMENTS = 4, 500
+ROUNDS = 4
+ELEMENTS = 500
 ADAPTIVE = {"learning_rate": 0.3, "beta_1": 0.8, "tau": 0.05}
 STRATEGIES: dict[str, dict[str, Any]] = {
     "fedavg": {"name": "fedavg"},

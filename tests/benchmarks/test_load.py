@@ -16,7 +16,9 @@ def test_a_thousand_events_in_ten_seconds_are_acknowledged_and_make_one_model_in
     out = tmp_path / "figures.json"
     subprocess.run([sys.executable, "-m", "benchmarks.clouds.load", "--json", str(out)], cwd=ROOT, check=True)
     figures = json.loads(out.read_text())
-    assert (figures["events"], figures["acknowledged"], figures["dead_letters"]) == (1000, 1000, 0)
+    assert figures["events"] == 1000
+    assert figures["acknowledged"] == 1000
+    assert figures["dead_letters"] == 0
     assert figures["aggregations_begun"] == figures["models_made"] == 1
     assert figures["model"] == figures["model_of_a_parent_told_once"]
     memory = figures["mib_of_a_function_process"]

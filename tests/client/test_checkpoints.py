@@ -294,7 +294,8 @@ def test_examples_that_were_used_before_are_not_loaded_again(tmp_path: Path):
 def test_the_order_of_batches_is_that_of_torch():
     dataset = TensorDataset(torch.arange(11), torch.zeros(11))
     task = make_task(model=lambda: torch.nn.Linear(1, 1), data=lambda *_: dataset)
-    theirs, ours = torch.Generator().manual_seed(7), torch.Generator().manual_seed(7)
+    theirs = torch.Generator().manual_seed(7)
+    ours = torch.Generator().manual_seed(7)
     loader = DataLoader(dataset, 4, shuffle=True, generator=theirs)
     for skip, drop_last in ((0, False), (0, False), (2, False), (3, False), (0, True)):
         expected = [batch[0].tolist() for batch in loader][skip : 2 if drop_last else 3]
@@ -439,7 +440,8 @@ def test_nothing_is_hashed_to_find_that_there_is_no_checkpoint():
 def test_a_function_saves_every_quarter_of_its_time_and_stops_before_the_last(
     paced: Callable[..., Pace], saved: list[int], stopped: int | None
 ):
-    clock, state = Clock(0.0), MemoryStore(lambda: 0.0)
+    clock = Clock(0.0)
+    state = MemoryStore(lambda: 0.0)
     saves = Checkpoints(state, "orchard", 0, dict, paced(clock, 100), 0.0, lambda: True)
     for _ in range(110):
         clock.advance(1)

@@ -37,10 +37,12 @@ class Processes(ExitStack):
 
     def __init__(self, folder, options=()):
         super().__init__()
-        self._folder, self._options = folder, options
+        self._folder = folder
+        self._options = options
 
     def start_scheduler(self):
-        file, deadline = self._folder / "scheduler.json", time.monotonic() + 300
+        file = self._folder / "scheduler.json"
+        deadline = time.monotonic() + 300
         self.scheduler = self._start("scheduler", "--port", "0", "--scheduler-file", file)
         while not (file.exists() and file.read_text().endswith("}")):
             assert self.scheduler.poll() is None
@@ -86,7 +88,8 @@ def test_any_workers_give_the_same_bytes_and_no_loss_gives_a_partial_sum(source,
     expected = sum_with(source)
     with Processes(tmp_path) as processes:
         processes.start_scheduler()
-        workers, dask = [processes.start_worker()], {"scheduler": processes.address, "timeout": 300}
+        workers = [processes.start_worker()]
+        dask = {"scheduler": processes.address, "timeout": 300}
         assert sum_with(source, dask=dask) == expected
 
         workers.append(processes.start_worker())
@@ -125,7 +128,9 @@ def test_any_workers_give_the_same_bytes_and_no_loss_gives_a_partial_sum(source,
 
 @pytest.mark.lengthy
 def test_a_named_scheduler_is_reached_with_tls(source, tmp_path):
-    security, cert, key = Security.temporary(), tmp_path / "cert.pem", tmp_path / "key.pem"
+    security = Security.temporary()
+    cert = tmp_path / "cert.pem"
+    key = tmp_path / "key.pem"
     cert.write_text(security.tls_client_cert)
     key.write_text(security.tls_client_key)
     options = ["--protocol", "tls", "--tls-ca-file", cert, "--tls-cert", cert, "--tls-key", key]
@@ -146,7 +151,8 @@ def test_local_workers_use_tls_on_loopback_without_a_dashboard_or_spilling(root,
         sockets = psutil.Process(worker["pid"]).net_connections()
         assert {each.laddr.ip for each in sockets} == {"127.0.0.1"}
         assert cluster.client.scheduler.address.startswith("tls://127.0.0.1:")
-        assert (worker["storage"], worker["routes"]) == ("dict", [])
+        assert worker["storage"] == "dict"
+        assert worker["routes"] == []
     finally:
         cluster.close()
     assert not psutil.pid_exists(worker["pid"])

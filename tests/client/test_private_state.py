@@ -87,7 +87,8 @@ def test_a_world_writable_folder_is_refused_with_the_command_that_closes_it(tmp_
 
 @pytest.mark.parametrize("link", ["orchard", "orchard/checkpoints", "orchard/checkpoints/000000", KEY])
 def test_a_symbolic_link_is_refused_by_name(tmp_path: Path, link: str) -> None:
-    elsewhere, state = FileStore(tmp_path / "elsewhere"), PrivateFolder(tmp_path / "state")
+    elsewhere = FileStore(tmp_path / "elsewhere")
+    state = PrivateFolder(tmp_path / "state")
     elsewhere.create(KEY, b"somebody else's")
     (tmp_path / "state" / link).parent.mkdir(parents=True)
     (tmp_path / "state" / link).symlink_to(tmp_path / "elsewhere" / link)

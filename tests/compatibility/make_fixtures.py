@@ -38,11 +38,13 @@ from tests.compatibility import table_studies
 from tests.support.checkout import ROOT
 
 FIXTURES = Path(__file__).with_name("fixtures")
-TASK_COMMITS, TABLE_COMMITS = ("2dafca3", "857a6ba"), tuple(table_studies.STUDIES)
+TASK_COMMITS = ("2dafca3", "857a6ba")
+TABLE_COMMITS = tuple(table_studies.STUDIES)
 COMMITS = TASK_COMMITS + TABLE_COMMITS
 RELEASES = {"0.2.0": "92789b4a", "0.3.0": "a625a72c", "0.4.0": "26c7432b"}
 CLIENTS = ("hospital-a", "hospital-b", "hospital-c")
-ROUNDS, EPSILON = 3, 4.0
+ROUNDS = 3
+EPSILON = 4.0
 
 GUARANTEE = {"epsilon": EPSILON, "delta": 1e-5}
 NOISE = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "clip_norm": 1.0} | GUARANTEE
@@ -80,7 +82,9 @@ class Version:
     """One commit, installed below `folder`."""
 
     def __init__(self, commit, folder):
-        self.folder, self.source, self.site = folder, folder / "source", folder / "site"
+        self.folder = folder
+        self.source = folder / "source"
+        self.site = folder / "site"
         self.source.mkdir()
         archive = subprocess.run(["git", "archive", commit], cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
         subprocess.run(["tar", "-x"], cwd=self.source, input=archive, check=True)
@@ -164,7 +168,8 @@ def write_masked_study(old, folder):
     random = np.random.default_rng(0)
     study = folder / "study"
     for client in CLIENTS:
-        doses, groups = random.integers(5, 50, 120), random.choice(["oral", "injected"], 120)
+        doses = random.integers(5, 50, 120)
+        groups = random.choice(["oral", "injected"], 120)
         rows = [
             f"{dose},{group},{'ill' if dose > random.normal(28, 6) else 'well'}\n"
             for dose, group in zip(doses, groups, strict=True)
@@ -241,7 +246,8 @@ READERS = {
 
 
 def make_fixtures(commit, folder):
-    old, out = Version(commit, folder), FIXTURES / commit
+    old = Version(commit, folder)
+    out = FIXTURES / commit
     out.mkdir(parents=True, exist_ok=True)
     surface = json.loads(old.python(folder, Path(__file__).with_name("surface.py"), old.source))
     texts = settings_variants()

@@ -27,7 +27,10 @@ def commands(command, path="fedbucket"):
     yield path, False
     arguments = [each for each in command.params if isinstance(each, click.Argument)]
     for each in command.params:
-        names = [f"#{arguments.index(each)}"] if each in arguments else [*each.opts, *each.secondary_opts]
+        if each in arguments:
+            names = [f"#{arguments.index(each)}"]
+        else:
+            names = [*each.opts, *each.secondary_opts]
         for name in names:
             yield f"{path}/{name}", each.required
             yield from ((f"{path}/{name}/{choice}", False) for choice in getattr(each.type, "choices", ()))

@@ -76,10 +76,12 @@ def replace_in(path, pattern, replacement):
 def write_tables():
     random = np.random.default_rng(0)
     for site in SITES:
-        doses, routes = random.integers(5, 50, 500), random.choice(["oral", "injected"], 500)
+        doses = random.integers(5, 50, 500)
+        routes = random.choice(["oral", "injected"], 500)
         onsets = random.exponential(100 * np.exp((28 - doses) / 15 + 0.5 * (routes == "oral")))
         follow_up = random.uniform(50, 200, 500)
-        days, outcomes = np.ceil(np.minimum(onsets, follow_up)), np.where(onsets < follow_up, "ill", "well")
+        days = np.ceil(np.minimum(onsets, follow_up))
+        outcomes = np.where(onsets < follow_up, "ill", "well")
         rows = [f"{row[0]},{row[1]},{row[2]:.0f},{row[3]}\n" for row in zip(doses, routes, days, outcomes, strict=True)]
         Path(f"{site}.csv").write_text("dose,route,days,outcome\n" + "".join(rows))
     Path("new.csv").write_text("dose,route,days\n8,oral,150\n20,injected,90\n33,oral,60\n47,injected,15\n")
@@ -186,9 +188,11 @@ def finish(name):
 
 def read_state(name):
     """Return what `status`, `verify` and `privacy ledger` print."""
-    where, client = ["run"], ["study/clients/a.toml", "--run", "run"]
+    where = ["run"]
+    client = ["study/clients/a.toml", "--run", "run"]
     if name in CONSORTIUMS:
-        where, client = [parent_url(), "--federation", "grove.study"], ["a/client.toml"]
+        where = [parent_url(), "--federation", "grove.study"]
+        client = ["a/client.toml"]
     elif name in COUNTING:
         where = [next(Path("run").glob("study-counts-*/buckets/parent")).resolve().as_uri()]
     commands = {"status": ["status", *where], "verify": ["verify", *where]}
@@ -203,7 +207,10 @@ def read_results(name):
         return {key: value for key, value in finish(name).items() if key in ("baseline", "columns", "error", "counts")}
     if name.startswith("validation"):
         return {"validation": finish(name)["validation"]}
-    model = "a/models/grove.study/model.safetensors" if name in CONSORTIUMS else "run"
+    if name in CONSORTIUMS:
+        model = "a/models/grove.study/model.safetensors"
+    else:
+        model = "run"
     risks = ("--horizon", 60, "--client", "study/clients/a.toml") if name.startswith("survival") else ()
     rows = csv.DictReader(io.StringIO(fedbucket("predict", model, "new.csv", *risks)))
     results = {"predictions": [{column: number_or_text(cell) for column, cell in row.items()} for row in rows]}

@@ -40,7 +40,9 @@ class MixedConsortium:
 
     def __init__(self, root, parent, other, released, version):
         self.version = version
-        self.root, self.parent, self.released = root, parent, released
+        self.root = root
+        self.parent = parent
+        self.released = released
         self.url = (root / "parent").as_uri()
         self.members = dict(zip(SITES, (other, parent, other), strict=True))
         with chdir(root):
@@ -96,7 +98,10 @@ def consortium(request, tmp_path_factory):
     ):
         assert current_version == fedbucket.__version__
         assert released_version == version
-        parties = (released, current) if parent == "released parent" else (current, released)
+        if parent == "released parent":
+            parties = (released, current)
+        else:
+            parties = (current, released)
         yield MixedConsortium(root, *parties, released, version)
 
 

@@ -148,7 +148,10 @@ def list_combinations():
     columns = TABLE["columns"] | {"days": {"kind": "numeric", "range": [0, 30]}}
     for features in combinations_with_replacement(list_features(), 3):
         tables, others = zip(*features, strict=True)
-        table = None if None in tables else dict(ChainMap(*tables, TABLE | {"columns": columns}))
+        if None in tables:
+            table = None
+        else:
+            table = dict(ChainMap(*tables, TABLE | {"columns": columns}))
         try:
             yield settings_with(table=table, **ChainMap(*others))
         except SettingsError:

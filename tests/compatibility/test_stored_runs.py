@@ -89,7 +89,8 @@ def test_a_finished_run_gives_its_report_and_its_model(stored):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("stored", FINISHED, indirect=True)
 def test_rerunning_a_finished_run_changes_no_object_and_keeps_the_summarys_fields(stored):
-    before, summary = objects(), json.loads(Path("run/summary.json").read_text())
+    before = objects()
+    summary = json.loads(Path("run/summary.json").read_text())
     assert field_names(summary) - field_names(run()) == set()
     assert before.items() <= objects().items()
     assert_finished_with_one_charge_per_round()

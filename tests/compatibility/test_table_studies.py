@@ -104,13 +104,17 @@ def assert_same_state(current, earlier):
 
 
 def test_a_finished_study_verifies_and_gives_the_same_figures(commit, name, unpack):
-    earlier, before = unpack("finished"), stored_objects()
+    earlier = unpack("finished")
+    before = stored_objects()
     assert earlier["status"]["finished"]
     state = read_state(name)
     assert_same_state(state, earlier)
     assert field_names({key: earlier[key] for key in state}) - field_names(state) == set()
     is_corrected = (commit, name) == ("d0f592f", "statistics")
-    kept = without_corrected_figures(earlier["results"]) if is_corrected else earlier["results"]
+    if is_corrected:
+        kept = without_corrected_figures(earlier["results"])
+    else:
+        kept = earlier["results"]
     results = read_results(name)
     assert_contains(results, without_adjusted_counts(without_corrected_intervals(kept), results))
     assert before.items() <= stored_objects().items()
@@ -118,7 +122,8 @@ def test_a_finished_study_verifies_and_gives_the_same_figures(commit, name, unpa
 
 @pytest.mark.lengthy
 def test_an_unfinished_study_resumes_and_ends_like_the_finished_one(commit, name, unpack):
-    earlier, before = unpack("unfinished"), stored_objects()
+    earlier = unpack("unfinished")
+    before = stored_objects()
     assert earlier["status"]["finished"] is None
     assert_same_state(read_state(name), earlier)
     finish(name)
@@ -127,7 +132,8 @@ def test_an_unfinished_study_resumes_and_ends_like_the_finished_one(commit, name
 
     with open_fixture(f"{commit}/{name}-finished") as content:
         finished = json.loads(content.read("printed.json"))
-    state, results = read_state(name), read_results(name)
+    state = read_state(name)
+    results = read_results(name)
     assert_same_state(state, finished)
     assert results.keys() == finished["results"].keys()
     if name.endswith("-exact"):

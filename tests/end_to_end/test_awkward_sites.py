@@ -72,8 +72,10 @@ def test_an_exact_table_describes_all_rows_and_tells_missing_from_rare_values(cl
     cli(f"new study --no-privacy {write(a=insured())}")
     lines = json.loads(cli(f"statistics {DRAFTED} --json"))["baseline"]["lines"]
     counts = {(line["column"], line["level"]): line["cells"][0]["value"] for line in lines if line["level"]}
-    assert (counts["ward", "(other)"], counts["ward", "(missing)"]) == (7, 3)
-    assert (counts["insurer", "(other)"], counts["insurer", "(missing)"]) == (0, 300)
+    assert counts["ward", "(other)"] == 7
+    assert counts["ward", "(missing)"] == 3
+    assert counts["insurer", "(other)"] == 0
+    assert counts["insurer", "(missing)"] == 300
 
 
 @pytest.mark.lengthy
@@ -85,7 +87,9 @@ def test_a_per_site_count_is_proposed_from_a_masked_draft_without_an_outcome(tmp
     (tmp_path / "parent" / "federation.toml").write_text(draft + "[secure_aggregation]\n")
     parties.parent("start federation.toml --counts --per-site --name eligible --purpose Count --yes")
     count = read_settings(open_store(parties.url), "cardio.eligible")
-    assert (count.secure_aggregation, count.table.outcome, required_version(count)) == (None, None, "0.3.0")
+    assert count.secure_aggregation is None
+    assert count.table.outcome is None
+    assert required_version(count) == "0.3.0"
     parties.parent("start federation.toml --set table.holdout=inputs --name old --purpose Predict --yes")
     assert required_version(read_settings(open_store(parties.url), "cardio.old")) == "0.2.0"
 

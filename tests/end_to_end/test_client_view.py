@@ -53,7 +53,9 @@ def test_a_client_sees_the_round_and_only_its_own_answer():
 
 def test_a_clients_report_does_not_mistake_hidden_rounds_for_missing_ones():
     summary, rounds = read_bucket(view_of(new_federation().run(), "alder"), "orchard")
-    assert (summary["rounds"], summary["exit_status"], rounds) == (2, 0, [])
+    assert summary["rounds"] == 2
+    assert summary["exit_status"] == 0
+    assert rounds == []
     html = page.render(summary, rounds)
     assert "all 2 rounds" in html
     assert "cannot read rounds/" in html
@@ -88,7 +90,8 @@ def test_one_rejection_is_reported_but_does_not_fail_the_study_for_the_client(ca
 
 
 def test_a_crash_cannot_lose_a_rejection_notice():
-    federation, key = reject(new_federation(), "alder", [0]), str(keys.Rejection("orchard", "alder", 0))
+    federation = reject(new_federation(), "alder", [0])
+    key = str(keys.Rejection("orchard", "alder", 0))
     plan = Crash(f"create {key}", "before", Killed)
     federation.watch = lambda store: CrashingStore(store, plan)
     assert federation.run().parent_bucket.read(key)
@@ -132,7 +135,9 @@ def test_a_short_budget_is_announced_once_with_the_number_of_rounds_that_it_pays
     def client(name):
         own = unchanged(name)
         budget = own.settings.budget.model_copy(update={"epsilon": PRIVATE["epsilon"] * share})
-        return replace(own, settings=own.settings.model_copy(update={"budget": budget})) if name == "alder" else own
+        if name == "alder":
+            return replace(own, settings=own.settings.model_copy(update={"budget": budget}))
+        return own
 
     federation.client = client
     federation.run()

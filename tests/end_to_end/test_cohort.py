@@ -57,7 +57,8 @@ def test_the_baseline_table_of_a_regression_counts_all_included_rows_by_group(in
 def test_a_derived_study_changes_the_criteria_and_releases_an_exact_baseline_table(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
     caplog.set_level("WARNING", "fedbucket")
-    parties, clients = Parties(tmp_path), ("basel", "genoa")
+    parties = Parties(tmp_path)
+    clients = ("basel", "genoa")
     parties.invite()
     parties.admit(*clients)
     parties.parent("start federation.toml --purpose Audit --set table.include.days.at_least=3")

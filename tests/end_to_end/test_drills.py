@@ -96,7 +96,8 @@ def test_while_a_clients_bucket_is_gone_it_takes_part_by_its_timer():
 def test_a_client_whose_private_state_is_lost_stays_out_until_it_is_restored_and_spends_nothing_twice():
     federation = Private(federation_settings(rounds=4, privacy=PRIVATE))
     until(federation, 1)
-    whole, federation.states["birch"] = federation.states["birch"], Bucket(federation.clock)
+    whole = federation.states["birch"]
+    federation.states["birch"] = Bucket(federation.clock)
     with pytest.raises(LedgerError, match="restore the ledger: nothing is released without it"):
         federation.train("birch", 1)
     federation.offline = {"birch"}
@@ -213,7 +214,8 @@ def test_a_mistake_that_is_found_after_the_start_takes_a_new_name_and_what_nobod
     second = followed_by(wrong, federation_settings(rounds=2, name="orchard-2"), tmp_path).run()
     assert [second.summary(round_).averaged for round_ in range(2)] == [CLIENTS] * 2
     wrong.run()
-    assert (wrong.ending().reason, wrong.ending().round) == ("void", 3)
+    assert wrong.ending().reason == "void"
+    assert wrong.ending().round == 3
     assert wrong.clock.now - 1_700_000_000.0 < 6 * DEADLINE + 100
 
 
@@ -259,7 +261,8 @@ def test_an_extension_that_a_budget_does_not_bear_is_withdrawn_from_before_train
     first = Private(federation_settings(rounds=3, privacy=PRIVATE))
     first.run()
     second = followed_by(first, federation_settings(rounds=10, privacy=PRIVATE, name="orchard-2"), tmp_path).run()
-    assert (second.ending().reason, second.ending().round) == ("void", 3)
+    assert second.ending().reason == "void"
+    assert second.ending().round == 3
     assert [spent(second, client)[0] for client in CLIENTS] == [3] * 3
     assert all(learner.calls == [] for learner in second.learners.values())
 
@@ -267,7 +270,8 @@ def test_an_extension_that_a_budget_does_not_bear_is_withdrawn_from_before_train
 def test_a_lost_release_is_put_back_or_its_round_closes_without_the_client():
     federation = Private(agreed("example")).opened()
     federation.train()
-    state, uploads = federation.states["alder"], federation.uploads()
+    state = federation.states["alder"]
+    uploads = federation.uploads()
     backup = state.read(RELEASE)
     state.remove(RELEASE)
     federation.parent_bucket.remove(UPDATE)

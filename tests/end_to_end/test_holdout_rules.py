@@ -42,7 +42,8 @@ def open_ledger(nonce):
 
 
 def test_the_private_key_follows_from_the_ledger_and_the_settings_alone():
-    client, study = ClientSettings(id="a", data="", budget=BUDGET), study_of()
+    client = ClientSettings(id="a", data="", budget=BUDGET)
+    study = study_of()
     key = derive_holdout_key(study, client, open_ledger(b"1"))
     assert derive_holdout_key(study, client, open_ledger(b"1")) == key
     others = {
@@ -69,9 +70,11 @@ def test_identical_rows_are_held_out_independently_by_each_key(tmp_path):
 
 
 def test_one_more_row_changes_one_set_by_that_row_in_any_order(tmp_path):
-    study, generator = study_of(), np.random.default_rng(0)
+    study = study_of()
+    generator = np.random.default_rng(0)
     lines = [f"p,{age},{y}" for age, y in generator.integers([4, 2], size=(80, 2))]
-    before, moves = split_of(tmp_path, lines, study), set()
+    before = split_of(tmp_path, lines, study)
+    moves = set()
     for _ in range(30):
         lines = generator.permutation([*lines, f"p,{generator.integers(4)},1"]).tolist()
         after = split_of(tmp_path, lines, study)
@@ -94,10 +97,12 @@ def test_with_a_person_column_the_person_alone_decides(tmp_path):
 @pytest.mark.parametrize("person", [None, "id"])
 def test_a_late_outcome_costs_no_more_than_one_total(tmp_path, person):
     study = study_of(person=person)
-    learner, empty = kind_of(study).learner, split_of(tmp_path, [], study)
+    learner = kind_of(study).learner
+    empty = split_of(tmp_path, [], study)
     age = next(age for age in range(99) if len(split_of(tmp_path, [f"p{age},{age},1"], study).held_out))
     waiting, known = (split_of(tmp_path, [f"p{age},{age},{y}"], study) for y in ("", "1"))
-    state, cost = learner.initial_state(), 0.0
+    state = learner.initial_state()
+    cost = 0.0
     for round_, planned in enumerate(learner.plan):
         with_, without = (
             learner.row_sum(round_, state, each) for each in (known if planned.held_out else waiting, empty)
@@ -122,7 +127,8 @@ def test_the_parent_undoes_the_weights(tmp_path):
 @pytest.mark.parametrize("table", [{"holdout": "secret"}, {"holdout": "inputs"}, {"model": "counts"}], ids=str)
 def test_malformed_lines_move_no_private_sum(tmp_path, table):
     content = schema({"age": NUMERIC}, method=2, **table)
-    study, skipping = table_settings(table=content, rounds=1), FileFormat(skip_malformed=True)
+    study = table_settings(table=content, rounds=1)
+    skipping = FileFormat(skip_malformed=True)
     learner = kind_of(study).learner
     splits = [split_of(tmp_path, ["p,1,0", *["stray"] * lines], study, declared=skipping) for lines in (0, 40)]
     for round_ in range(len(learner.plan)):
@@ -188,7 +194,8 @@ def test_a_member_evaluates_and_checks_on_the_split_of_its_rounds(tmp_path):
     study = grove.start(privacy=privacy, table=TABLE | {"method": 2})
     grove.approve("alder"), grove.approve("birch")
     grove.step(7)
-    client, last = grove.file("alder"), study.total_rounds - 1
+    client = grove.file("alder")
+    last = study.total_rounds - 1
     key = derive_holdout_key(study, grove.member("alder").client.settings)
     held_out = read_split(tmp_path / "alder/rows.csv", study.table, holdout_key=key).held_out
     state = layout.load(grove.bucket.read(str(keys.Model(study.name, last))))

@@ -70,7 +70,8 @@ def test_a_function_is_not_ready_for_a_table_that_a_job_takes(network, root, mon
 
 @pytest.mark.parametrize("remaining", [900, 6])
 def test_erased_rows_leave_the_sums_and_the_disk(root, tmp_path, remaining):
-    settings, own = table_settings(table=schema({"age": NUMERIC})), client_with(write_parts(tmp_path / "a", visits()))
+    settings = table_settings(table=schema({"age": NUMERIC}))
+    own = client_with(write_parts(tmp_path / "a", visits()))
     learn = TableSums(own, tmp_path, None, is_deployed=True)
     sum_round(learn, settings)
     blocks = list_blocks(root, "study")
@@ -82,7 +83,8 @@ def test_erased_rows_leave_the_sums_and_the_disk(root, tmp_path, remaining):
 
 
 def test_blocks_do_not_outlive_a_removed_table(root, tmp_path):
-    settings, own = table_settings(table=schema({"age": NUMERIC})), client_with(write_parts(tmp_path / "a", visits()))
+    settings = table_settings(table=schema({"age": NUMERIC}))
+    own = client_with(write_parts(tmp_path / "a", visits()))
     learn = TableSums(own, tmp_path, None, is_deployed=True)
     sum_round(learn, settings)
     shutil.rmtree(tmp_path / "a")
@@ -92,7 +94,8 @@ def test_blocks_do_not_outlive_a_removed_table(root, tmp_path):
 
 
 def test_tables_that_are_large_only_together_use_blocks_in_a_shared_process(root, tmp_path, monkeypatch):
-    settings, own = table_settings(table=schema({"age": NUMERIC})), client_with(write_parts(tmp_path / "a", visits()))
+    settings = table_settings(table=schema({"age": NUMERIC}))
+    own = client_with(write_parts(tmp_path / "a", visits()))
     monkeypatch.setattr(limits, "LARGE_VALUES", 10**6)
     monkeypatch.setattr(limits, "CROWDED_VALUES", 4000)
     assert TableSums(own, tmp_path, None).read(settings).rows.sampled_share == 1

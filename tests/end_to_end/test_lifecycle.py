@@ -247,6 +247,7 @@ def test_a_member_logs_once_that_an_approval_waits_and_copies_the_result(caplog)
         consortium.approve(settings)
         consortium.settle()
     events = [getattr(record, "fields", {}).get("event_type") for record in caplog.records]
-    assert (events.count("approval_waiting"), events.count("study_closed")) == (3, 3)
+    assert events.count("approval_waiting") == 3
+    assert events.count("study_closed") == 3
     for key in (keys.Settings(settings.name), keys.Model(settings.name, 3), keys.Finished(settings.name)):
         assert consortium.states["alder"].read(str(key)) == consortium.bucket.read(str(key))

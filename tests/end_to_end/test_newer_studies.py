@@ -37,7 +37,8 @@ def test_a_member_is_told_to_upgrade_and_its_refusal_reaches_the_parent(tmp_path
     assert run("approve", grove.file(client), "later", "--decline", "declined", "--yes").exit_code == 0
     grove.sweep(client)
     decision = find(grove.bucket, str(keys.Decision(LATER, client)), Decision)
-    assert (decision.answer, decision.settings_sha256) == ("declined", digest)
+    assert decision.answer == "declined"
+    assert decision.settings_sha256 == digest
     assert grove.approve(client, "first").exit_code == 0
 
 

@@ -58,7 +58,8 @@ def grove(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def outputs(grove):
-    settings, client = grove.start("next"), grove.file("alder")
+    settings = grove.start("next")
+    client = grove.file("alder")
     summary, rounds = read_bucket(grove.bucket, "grove.first")
     summary |= store_notices(NOTICES)
     word = docx.Document(io.BytesIO(write_document(read_result(summary, rounds), "study")))

@@ -52,7 +52,8 @@ def test_an_accepted_study_is_answered_with_and_without_any_row(model, data, ext
         describe_noise_level(study, first_table_model(study))
     except (SettingsError, PrivacyError):
         reject()
-    learner, generator = kind_of(study).learner, np.random.default_rng(seed)
+    learner = kind_of(study).learner
+    generator = np.random.default_rng(seed)
     with np.errstate(all="ignore"):
         states = list(honest_states(learner, made_up_rows(study.table, 30, generator)))
     with TemporaryDirectory() as folder:
@@ -60,7 +61,8 @@ def test_an_accepted_study_is_answered_with_and_without_any_row(model, data, ext
         assert fits(study, paths[0]) == fits(study, paths[1])
         sites = [open_site(study, path) for path in paths]
         for round_, honest in enumerate(states):
-            mechanism, state = mechanism_of(study, "a", round_), layout.dump(hostile_state(honest, generator), {})
+            mechanism = mechanism_of(study, "a", round_)
+            state = layout.dump(hostile_state(honest, generator), {})
             assignment = Assignment(Agreement(federation="study", task="table"), study, round_, state, mechanism, None)
             without, with_ = (site.update(assignment).difference for site in sites)
             same_person = study.protects_persons and extra[4] == "p0"  # that person is replaced, not added
@@ -86,8 +88,10 @@ def test_a_number_or_format_that_could_fail_on_a_row_is_refused(column):
 
 def test_a_row_that_cannot_be_computed_counts_as_zero(monkeypatch):
     learner = learner_for(Study(table_of({"age": NUMERIC}), 2, 100, 1.0))
-    rows, sound = made_up_rows(learner.study.table, 21, np.random.default_rng(0)), learner.sum_rows
-    others, state = rows.take(np.arange(21) != 13), learner.initial_state()
+    rows = made_up_rows(learner.study.table, 21, np.random.default_rng(0))
+    sound = learner.sum_rows
+    others = rows.take(np.arange(21) != 13)
+    state = learner.initial_state()
     expected = learner.row_sum(0, state, Split(others, others))
     spoiled = lambda own: np.nan if rows.values["age"][13] in own.values["age"] else 0  # noqa: E731
     monkeypatch.setattr(learner, "sum_rows", lambda round_, state, own: sound(round_, state, own) + spoiled(own))
@@ -111,7 +115,8 @@ def test_a_class_that_is_spelled_otherwise_is_still_refused(tmp_path):
 
 @pytest.mark.parametrize(("holdout", "is_stable"), [("inputs", True), ("divided", False)])
 def test_a_row_keeps_its_set_while_other_rows_come_and_go(tmp_path, holdout, is_stable):
-    table, generator = table_of({"age": NUMERIC}, holdout=holdout), np.random.default_rng(0)
+    table = table_of({"age": NUMERIC}, holdout=holdout)
+    generator = np.random.default_rng(0)
     sets = {age: set() for age in range(12)}
 
     def sizes(rows):
@@ -142,7 +147,8 @@ def test_no_category_is_held_out_as_a_whole(tmp_path):
 
 @pytest.mark.parametrize(("inputs", "is_warned"), [({"age": NUMERIC}, True), ({"age": NUMERIC, "ph": NUMERIC}, False)])
 def test_an_evaluation_on_whole_groups_of_rows_says_so(inputs, is_warned):
-    study, generator = table_settings(table=schema(inputs, holdout="inputs")), np.random.default_rng(0)
+    study = table_settings(table=schema(inputs, holdout="inputs"))
+    generator = np.random.default_rng(0)
     kind = kind_of(study)
     state = run_in_memory(kind.learner, Split(patients(2400, generator), patients(600, generator)))
     model = kind.load(TableModelFile(study.table, state, ""), "test")

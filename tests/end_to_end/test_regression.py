@@ -67,7 +67,8 @@ def test_terminal_page_and_export_give_the_same_odds_ratio(cli):
     with Path("out/coefficients.csv").open(encoding="utf-8-sig") as file:
         exported = {row["term"]: row for row in csv.DictReader(file)}
     reference = smf.logit(f"y ~ {TERMS}", frame).fit(disp=False)
-    ratio, interval = np.exp(reference.params["C(stage)[T.3]"]), np.exp(reference.conf_int().loc["C(stage)[T.3]"])
+    ratio = np.exp(reference.params["C(stage)[T.3]"])
+    interval = np.exp(reference.conf_int().loc["C(stage)[T.3]"])
     found = [float(exported["stage: 3"][field]) for field in ("ratio", "ratio_low", "ratio_high")]
     assert found == pytest.approx([ratio, *interval])
     assert "Odds ratio (95" in printed
@@ -142,7 +143,8 @@ def test_survival_curves_need_no_input(cli, columns, options):
     frame = pool(simulate_sites("survival", (1500, 1500)))
     new(cli, frame[["site", *columns]], *SURVIVAL, *options)
     summary = json.loads(cli(*RUN, "--json"))
-    assert (summary["exit_status"], summary["regression"]["coefficients"]) == (0, [])
+    assert summary["exit_status"] == 0
+    assert summary["regression"]["coefficients"] == []
     assert len(summary["regression"]["curves"]) >= 4
     for point in summary["regression"]["curves"]:
         rows = frame[frame["sex"] == point["group"]] if point["group"] else frame

@@ -30,11 +30,13 @@ def study(parties, name="readmission"):
 def test_a_new_study_of_an_earlier_draft_gets_the_new_method_and_a_forecast(tmp_path):
     parties = consortium(tmp_path, PRIVATE)
     printed = parties.parent(f"{FIRST} --set privacy.epsilon=1")
-    assert (study(parties).table.glm.version, study(parties).rounds) == (2, 25)
+    assert study(parties).table.glm.version == 2
+    assert study(parties).rounds == 25
     assert "Intervals are likely to be withheld" in printed
     assert "secure aggregation with all sites required" in printed
     assert "method of version 1" in parties.parent(f"{FIRST} --name old --set table.glm.version=1")
-    assert (study(parties, "old").table.glm.version, study(parties, "old").rounds) == (1, 12)
+    assert study(parties, "old").table.glm.version == 1
+    assert study(parties, "old").rounds == 12
 
 
 @pytest.mark.parametrize(
@@ -51,7 +53,8 @@ def test_an_exact_regression_needs_all_sites_unless_the_user_chooses_otherwise(t
     parties = consortium(tmp_path, draft)
     parties.parent(f"{FIRST} {options}")
     parties.parent("start --from readmission --name next --allow-weaker")
-    assert (study(parties).round.quorum, study(parties, "next").round.quorum) == (quorum, 4)
+    assert study(parties).round.quorum == quorum
+    assert study(parties, "next").round.quorum == 4
 
 
 def test_start_gives_up_version_4_for_an_older_member_unless_it_is_set(tmp_path, monkeypatch):
@@ -66,7 +69,8 @@ def test_start_gives_up_version_4_for_an_older_member_unless_it_is_set(tmp_path,
         patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.3.0")
         parties.run("lyon", "client run client.toml --once")
     output, glm = start("reduced")
-    assert (glm.version, len(glm.site_effects)) == (2, 4)
+    assert glm.version == 2
+    assert len(glm.site_effects) == 4
     assert "inseparable from site, which lyon (0.3.0) cannot run" in output
     output, glm = start("insisted", "--set table.glm.version=4 --yes")
     assert glm.version == 4

@@ -132,6 +132,7 @@ def test_a_member_learns_before_approval_what_its_table_is_too_large_for(monkeyp
     monkeypatch.setattr(parsing, "MAX_VALUES", 3000)
     assert review("cox")["data"] == "unfit"
     checks = review("readmission")
-    assert (checks["data"], checks["concerns"]) == ("fits", [])
+    assert checks["data"] == "fits"
+    assert checks["concerns"] == []
     monkeypatch.setattr(local_checks, "is_deployed", lambda *_: True)
     assert "--job" in str(review("readmission")["concerns"])

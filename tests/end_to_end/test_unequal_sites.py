@@ -16,9 +16,11 @@ pytestmark = pytest.mark.lengthy
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    folder, generator = tmp_path_factory.mktemp("unequal"), np.random.default_rng(6)
+    folder = tmp_path_factory.mktemp("unequal")
+    generator = np.random.default_rng(6)
     for site, level in (("hill", -3.5), ("port", -0.5)):
-        age, is_marked = generator.normal(60, 10, 4000).round(1), generator.random(4000) < 0.5
+        age = generator.normal(60, 10, 4000).round(1)
+        is_marked = generator.random(4000) < 0.5
         died = level + np.where(is_marked, 0.1, -0.1) * (age - 60) + generator.logistic(size=4000) > 0
         columns = {"age": age, "ward": np.where(is_marked, "<b>", "a"), "died": np.where(died, "yes", "no")}
         pd.DataFrame(columns).to_csv(folder / f"{site}.csv", index=False)
@@ -43,7 +45,8 @@ def output(folder):
 
 
 def test_predict_and_onnx_use_the_site_s_effect_or_say_that_they_take_the_average(folder, output):
-    model, rows = folder / "default/out", pd.read_csv(folder / "hill.csv")
+    model = folder / "default/out"
+    rows = pd.read_csv(folder / "hill.csv")
     for client in ([], ["--client", folder / "default/clients/hill.toml"]):
         scored = run("predict", model, folder / "hill.csv", *client)
         exported = run("export", model, "--to", "onnx", "--out", folder / "model.onnx", *client)

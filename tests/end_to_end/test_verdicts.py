@@ -90,7 +90,9 @@ def observe(root, rows, table):
     status = grove.approve("alder").exit_code
     grove.step(2 if table["model"] == "encoder" else 1)  # the first poll loads the encoder, and sends the approval
     decision = str(keys.Decision(study.name, "alder"))
-    answer = json.loads(grove.bucket.read(decision))["answer"] if exists(grove.bucket, decision) else None
+    answer = None
+    if exists(grove.bucket, decision):
+        answer = json.loads(grove.bucket.read(decision))["answer"]
     return card, status, answer, exists(grove.bucket, str(keys.Answer(study.name, "alder", 0)))
 
 
@@ -120,9 +122,11 @@ def text_encoder(tmp_path_factory):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("model", PRIVATE_MODELS)
 def test_the_parent_sees_the_same_with_and_without_the_person_at_whom_it_aims(tmp_path, text_encoder, model):
-    others, seen = [line.encode() for line in OTHERS], {}
+    others = [line.encode() for line in OTHERS]
+    seen = {}
     for number, (name, aim) in enumerate(AIMS.items()):
-        if (table := aim_table(model, aim, text_encoder)) is not None:
+        table = aim_table(model, aim, text_encoder)
+        if table is not None:
             seen[name] = observe(tmp_path / f"{number}-without", others, table)
             assert observe(tmp_path / f"{number}-with", [*others, PERSON], table) == seen[name], name
     assert seen["a range that halves the rows"][1:] == (0, "ready", True)
@@ -173,7 +177,8 @@ def test_a_table_that_is_plainly_another_one_is_still_refused(tmp_path, columns)
 def open_site(folder, study, task=None):
     client = ClientSettings(id="a", data="rows.csv")
     site = kind_of(study, task).open_site(SiteAccess(client, folder))
-    model, agreement = first_model(BUILT_IN["table"], study), Agreement(federation="study", task="table")
+    model = first_model(BUILT_IN["table"], study)
+    agreement = Agreement(federation="study", task="table")
     return site, Assignment(agreement, study, 0, model, mechanism_of(study, "a"), NO_CHECKPOINTS)
 
 

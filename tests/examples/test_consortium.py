@@ -32,7 +32,8 @@ def test_five_studies_run_with_the_generated_policies(tmp_path):
         )
         with pytest.raises(ClientError, match="AccessDenied"):
             lyon.get_object(Bucket="shared", Key=str(keys.Decision(consortium.FIRST, "basel")))
-    assert (first.round, second.reason) == (8, "stopped")
+    assert first.round == 8
+    assert second.reason == "stopped"
     assert parties.commands["first study"].total() == 14
     assert parties.commands["second study"] == {"start": 1, "approve": 4}
     assert parties.edited == set()

@@ -8,7 +8,8 @@ from examples.demo import __main__ as demo
 
 def test_each_site_is_scored_on_test_images_in_its_own_class_mix():
     sites, test = demo.deal(0)
-    assert (len(sites), round(np.mean([len(own) for own in sites.values()]))) == (20, 67)
+    assert len(sites) == 20
+    assert round(np.mean([len(own) for own in sites.values()])) == 67
     for own in sites.values():
         held_out = demo.match_class_mix(test, own)
         shares = [np.bincount(part.targets, minlength=10) / len(part) for part in (own, held_out)]

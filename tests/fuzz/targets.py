@@ -50,7 +50,8 @@ def _announced(data: bytes) -> int:
 def key(data: bytes) -> None:
     """A key: what it parses to is written as it was, and any store takes it."""
     text = data.decode(errors="surrogateescape")
-    if (parsed := keys.parse(text)) is not None:
+    parsed = keys.parse(text)
+    if parsed is not None:
         assert str(parsed) == text
         assert is_key(text)
 

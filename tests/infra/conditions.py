@@ -5,7 +5,9 @@ import re
 from collections.abc import Callable
 
 BLOBS = "Microsoft.Storage/storageAccounts/blobServices/containers/blobs"
-READ, ADD, WRITE = f"{BLOBS}/read", f"{BLOBS}/add/action", f"{BLOBS}/write"
+READ = f"{BLOBS}/read"
+ADD = f"{BLOBS}/add/action"
+WRITE = f"{BLOBS}/write"
 
 _ABAC = re.compile(
     r"SubOperationMatches\{'(?P<sub>[^']*)'\}"
@@ -51,13 +53,16 @@ def iam_allows(condition: str, bucket: str, key: str) -> bool:
     name = f"projects/_/buckets/{bucket}/objects/{key}"
 
     def term(found: re.Match[str]) -> bool:
-        return name.startswith(found["value"]) if found["method"] == "startsWith" else name.endswith(found["value"])
+        if found["method"] == "startsWith":
+            return name.startswith(found["value"])
+        return name.endswith(found["value"])
 
     return _evaluate(_CEL, condition, term)
 
 
 def _evaluate(grammar: re.Pattern[str], condition: str, term: Callable[[re.Match[str]], bool]) -> bool:
-    parts, end = [], 0
+    parts = []
+    end = 0
     for found in grammar.finditer(condition):
         assert not condition[end : found.start()].strip(), f"not understood: {condition[end : found.start()]!r}"
         parts.append(_PYTHON[found["word"]] if found["word"] else str(term(found)))

@@ -24,7 +24,8 @@ def blocks(folder: Path, kind: str) -> dict[str, dict[str, Any]]:
     found: dict[str, dict[str, Any]] = {}
     for path in sorted(folder.glob("*.tf")):
         for block in _parsed(path).get(kind, []):
-            labels, body = [], block
+            labels = []
+            body = block
             while "__is_block__" not in body:
                 ((label, body),) = body.items()
                 labels.append(label.strip('"'))
@@ -42,7 +43,9 @@ def text_of(value: Any) -> str:
     """Return a string literal without its quotes, anything else as an expression."""
     text = str(value)
     quoted = text.startswith('"')
-    return json.loads(text) if quoted else text.removeprefix("${").removesuffix("}")
+    if quoted:
+        return json.loads(text)
+    return text.removeprefix("${").removesuffix("}")
 
 
 def apply(module: Path, folder: Path, variables: dict[str, Any]) -> dict[str, Any]:

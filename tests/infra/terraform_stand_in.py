@@ -24,8 +24,10 @@ def trust(own, other):
 
 
 def compute_outputs(root):
-    record, name = json.loads((root / "fedbucket.json").read_text()), root.resolve().parent.name
-    cloud, cards = record["cloud"], {path.stem: json.loads(path.read_text()) for path in root.glob("cards/*.json")}
+    record = json.loads((root / "fedbucket.json").read_text())
+    name = root.resolve().parent.name
+    cloud = record["cloud"]
+    cards = {path.stem: json.loads(path.read_text()) for path in root.glob("cards/*.json")}
     bucket = ("gs://" if cloud == "gcp" else f"az://{os.environ['STAND_IN_ACCOUNT']}/") + name
     own = identity(cloud, name)
     if record["side"] == "parent":
@@ -49,7 +51,8 @@ def compute_outputs(root):
 
 
 if __name__ == "__main__":
-    root, command = Path(sys.argv[1].removeprefix("-chdir=")), sys.argv[2]
+    root = Path(sys.argv[1].removeprefix("-chdir="))
+    command = sys.argv[2]
     state = root / "stand-in.state"
     if command == "apply":
         if "-auto-approve" not in sys.argv:

@@ -28,7 +28,8 @@ CONSORTIUM = "cardio"
 STUDIES = ("cardio.first", "cardio.s")
 GRANTED = (*FEDERATIONS, *STUDIES)
 CLIENT = "hospital-a"
-BUCKET, CONTAINER = "the-bucket", "the-container"
+BUCKET = "the-bucket"
+CONTAINER = "the-container"
 IDENTITIES = [
     {"trust": "gcp-to-azure", "bucket": "az://clinicb/inbox", "tenant": "t-1", "client": "c-1"},
     {"trust": "azure-to-gcp", "bucket": "gs://parent", "provider": "//iam.googleapis.com/p", "resource": "api://t/x"},
@@ -187,7 +188,8 @@ def test_what_expires_is_checkpoints_and_nothing_else(contract):
 
 
 def test_a_clients_checkpoints_expire_in_private_state_and_nothing_else_does():
-    folders, state = "values(module.contract.folders.checkpoints)", '"state/${folder}"'
+    folders = "values(module.contract.folders.checkpoints)"
+    state = '"state/${folder}"'
     asked = {"client-gcp": {"state": folders}, "client-azure": {"storage": f"[for folder in {folders} : {state}]"}}
     for module in MODULES:
         found = {
@@ -227,7 +229,8 @@ def test_an_approver_creates_ledger_entries_and_nothing_else_in_private_state(co
 @pytest.mark.parametrize("federation", ["readmission", "cardio.probe"])
 def test_a_probe_may_be_made_where_an_answer_or_a_ticket_may_be_and_nowhere_else(contract, federation):
     """Else `fedbucket doctor` would call a right missing that is there."""
-    updates, inbox = keys.updates(federation, CLIENT), keys.tickets(federation)
+    updates = keys.updates(federation, CLIENT)
+    inbox = keys.tickets(federation)
     for kind, own in (("updates", updates), ("inbox", inbox)):
         for folder in ("", keys.everything(federation), keys.models(federation), updates, inbox):
             probe = keys.probe(folder, "0123456789ab-timer-right")
@@ -239,7 +242,8 @@ def test_a_probe_may_be_made_where_an_answer_or_a_ticket_may_be_and_nowhere_else
 def test_a_probe_passes_the_filters_of_events(contract):
     places = {"parent": keys.models("readmission"), "client": keys.tickets("readmission")}
     for side, folder in places.items():
-        filters, subject = contract["event_filters"][side], keys.probe(folder, "0123456789ab")
+        filters = contract["event_filters"][side]
+        subject = keys.probe(folder, "0123456789ab")
         assert subject.endswith(filters["ends_with"])
         assert any(part in f"/{subject}" for part in filters["contains"])
 

@@ -121,7 +121,8 @@ def test_only_the_member_in_the_other_cloud_gets_a_reply_and_the_invitation_does
 
 @pytest.mark.parametrize("party", ["parent", "azure-parent", "lyon", "genoa"])
 def test_a_root_is_complete_and_sets_only_declared_variables(parties, party):
-    root, given = parties.root / party / "cloud", variables(parties, party)
+    root = parties.root / party / "cloud"
+    given = variables(parties, party)
     declared = blocks(root, "variable")
     assert {name for name, each in declared.items() if "default" not in each} <= given.keys() <= declared.keys()
     assert (root / given["package"]).is_file()
@@ -132,7 +133,8 @@ def test_a_root_is_complete_and_sets_only_declared_variables(parties, party):
 
 
 def test_a_new_task_changes_the_package_and_no_permission_and_keeps_its_earlier_version(parties, tmp_path):
-    before, sources = variables(parties, "lyon"), [b"# version 1\n", b"# version 2\n"]
+    before = variables(parties, "lyon")
+    sources = [b"# version 1\n", b"# version 2\n"]
     for source in sources:
         (tmp_path / "main.py").write_bytes(source)
         parties.run("lyon", f"join {parties.invitation} --task {tmp_path / 'main.py'} --examples 140 --auto-approve")
@@ -169,7 +171,8 @@ def test_a_wrong_option_changes_nothing(parties, folder, options, status, named)
 
 
 def test_a_job_and_its_further_settings_survive_the_next_join(parties):
-    image, root = "europe-west1-docker.pkg.dev/some-project/images/client", Root(parties.root / "job/cloud")
+    image = "europe-west1-docker.pkg.dev/some-project/images/client"
+    root = Root(parties.root / "job/cloud")
     join(parties, "lyon", f"{GCP} --job {image}:1", folder="job")
     root.write(root.read_record("client"), root.read_variables() | {"job": {"image": f"{image}:1", "gpu": True}})
     join(parties, "lyon", "", folder="job")
@@ -262,7 +265,9 @@ def test_the_guides_rehearsal_ends_with_a_report(parties, cloud, tmp_path):
     lines = [line for block in (first, google if cloud == "gcp" else azure, *rest) for line in block]
     prefix = "gs://" if cloud == "gcp" else f"az://{emulation.ACCOUNT}/"
     # The stand-in names buckets after the parties' folders, and the module's other tests have a parent and a lyon.
-    alone, party, parent = Parties(tmp_path), "office", f"{prefix}office"
+    alone = Parties(tmp_path)
+    party = "office"
+    parent = f"{prefix}office"
     data = f"{prefix}my-project-data" if cloud == "gcp" else f"{prefix}data"
     for url in (parent, data, *(f"{prefix}metz-{each}" for each in ("state", "inbox", "approvals", "masking-keys"))):
         make_bucket(url)

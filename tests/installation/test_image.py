@@ -96,7 +96,10 @@ class Image:
             if not (self.context / name).exists():
                 continue
             (place / name).parent.mkdir(exist_ok=True)
-            copy = partial(shutil.copytree, symlinks=True) if (self.context / name).is_dir() else shutil.copy
+            if (self.context / name).is_dir():
+                copy = partial(shutil.copytree, symlinks=True)
+            else:
+                copy = shutil.copy
             copy(self.context / name, place / name)
 
     def _placed(self, text: str) -> str:

@@ -86,7 +86,10 @@ def test_a_function_zip_imports_its_handlers_from_its_own_files(cloud, side, ins
     with ZipFile(install("").folder / f"zips/{cloud}-{side}.zip") as content:
         content.extractall(tmp_path)
     libraries = [path for path in sys.path if path.endswith("site-packages")]
-    handlers = "fedbucket.aggregator.rounds" if side == "parent" else "fedbucket.deployment.runtime.client_side"
+    if side == "parent":
+        handlers = "fedbucket.aggregator.rounds"
+    else:
+        handlers = "fedbucket.deployment.runtime.client_side"
     entry = "main" if cloud == "gcp" else "function_app"
     code = f"import sys; sys.path += {libraries!r}; import {entry}, {handlers} as handlers; print(handlers.__file__)"
     variables = {"FEDBUCKET_QUEUE": "objects", "FEDBUCKET_TIMER": "0 */5 * * * *"}

@@ -55,7 +55,8 @@ def test_a_loader_s_worker_runs_the_approved_modules_and_not_the_files(tmp_path)
     (tmp_path / "rows.py").write_text(ROWS)
     task, _ = (load_task(tmp_path, None, read_task_files(tmp_path).sha256) for _ in range(2))
     (tmp_path / "rows.py").write_text(ROWS.replace("7", "8"))
-    module, path = task.model(0), list(sys.path)
+    module = task.model(0)
+    path = list(sys.path)
     task.train(module, "", 0)
     assert module.bias.item() == 14
     assert sys.path == path

@@ -9,7 +9,8 @@ from fedbucket.learners.trees.binning import _count_cuts
 
 def test_a_rows_product_has_the_same_bits_at_any_position_and_among_any_number_of_rows():
     random = np.random.default_rng(0)
-    matrix, columns = random.normal(0, 1e12, (9, 31)), random.normal(size=(31, 2051))
+    matrix = random.normal(0, 1e12, (9, 31))
+    columns = random.normal(size=(31, 2051))
     product = _multiply(matrix, columns)
     np.testing.assert_allclose(product, matrix @ columns, atol=1)
     for dropped in (1, 2, 3, 7, 1024, 2050, 2051):

@@ -6,8 +6,11 @@ from fedbucket.learners.tasks.method_text import describe_training
 from fedbucket.protocol.settings import read_federation
 from fedbucket.studies.create import new_federation
 
-ONE_STEP, SHARED, FULL = "one gradient step on all", "any 9 sites together", "all of its noise before masking"
-SERVER, POISSON = "learning rate of 0.015, with β₁ = 0.8", "Poisson batches"
+ONE_STEP = "one gradient step on all"
+SHARED = "any 9 sites together"
+FULL = "all of its noise before masking"
+SERVER = "learning rate of 0.015, with β₁ = 0.8"
+POISSON = "Poisson batches"
 
 
 @pytest.mark.parametrize(

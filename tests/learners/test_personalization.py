@@ -33,7 +33,8 @@ def test_each_person_is_validated_once_with_all_rows(tmp_path):
     (tmp_path / "rows.csv").write_text("\n".join(["id,x,ward,y", *lines]))
     table = make_table({"kind": "numeric"}, version=2, person="id")
     rows, persons = read_training_rows(tmp_path / "rows.csv", table)
-    folds, person = split_folds(persons, 5), rows.values["x"]
+    folds = split_folds(persons, 5)
+    person = rows.values["x"]
     assert 100 < len(rows) < 200
     assert sorted(np.concatenate([held for _, held in folds])) == list(range(len(rows)))
     assert all(len(held) and set(person[fitted]).isdisjoint(person[held]) for fitted, held in folds)

@@ -52,7 +52,8 @@ def test_without_noise_every_row_is_counted_once(tmp_path, model):
 @pytest.mark.lengthy
 def test_noised_counts_have_the_stated_error(tmp_path):
     learner = learner_of("glm", 2 / gaussian_mu(4, 1e-5))
-    split, scores = read(tmp_path, learner, unusable(excluded=40, without_outcome=63, incomplete=30)), []
+    split = read(tmp_path, learner, unusable(excluded=40, without_outcome=63, incomplete=30))
+    scores = []
     for seed in range(80):
         flow = read_flow(run_in_memory(learner, split, np.random.default_rng(seed).standard_normal))
         exact = {"excluded": 40, "without_outcome": 63, "incomplete": 30, "used": 300}
@@ -88,7 +89,8 @@ def test_a_person_is_left_out_only_if_all_their_rows_are(tmp_path):
 
 def test_after_a_site_is_lost_the_counts_are_those_of_the_others(tmp_path):
     learner = learner_of("additive", 2.0)
-    split, state = read(tmp_path, learner, unusable(excluded=40)), learner.initial_state()
+    split = read(tmp_path, learner, unusable(excluded=40))
+    state = learner.initial_state()
     for round_ in range(len(learner.plan)):
         sites = 2 if round_ < 6 else 1
         state = learner.advance(round_, state, Total(sites * learner.row_sum(round_, state, split), 1.0, sites / 2))

@@ -45,7 +45,9 @@ def scored(used: Task, answers: torch.Tensor, targets: torch.Tensor) -> Scores:
 @pytest.mark.lengthy
 @pytest.mark.parametrize("rows", [20, 200])
 def test_of_two_equally_good_models_one_is_called_better_once_in_twenty_times_at_most(classes: Task, rows: int):
-    draw, called, trials = torch.Generator().manual_seed(0), 0, 100
+    draw = torch.Generator().manual_seed(0)
+    called = 0
+    trials = 100
     for _ in range(trials):
         targets = torch.randint(3, (rows,), generator=draw)
         both = torch.rand(rows, generator=draw) < 0.7  # what both get right, as models of one task do
@@ -80,24 +82,30 @@ def test_two_models_that_answer_alike_on_few_rows_are_not_known_to_be_equal(clas
 def test_a_difference_that_no_group_changes_has_no_interval(other):
     one, two = (Scores(rows=9, metrics={"auc": auc}, partial=({"auc": auc},) * 9) for auc in (1.0, other))
     gain = gains(one, two)["auc"]
-    assert (gain.gain, gain.low, gain.high) == (1 - other, None, None)
+    assert gain.gain == 1 - other
+    assert gain.low is None
+    assert gain.high is None
 
 
 def test_of_one_row_there_is_a_difference_and_no_interval(classes: Task):
     targets = torch.tensor([1])
     gain = gains(scored(classes, targets, targets), scored(classes, targets + 1, targets))["accuracy"]
-    assert (gain.gain, gain.low, gain.high) == (1.0, None, None)
+    assert gain.gain == 1.0
+    assert gain.low is None
+    assert gain.high is None
 
 
 def test_a_metric_that_parts_of_the_rows_lack_has_a_value_and_no_interval(tmp_path: Path):
     used = task(tmp_path, AUC)
     found = scored(used, torch.tensor([0, 0, 1]), torch.tensor([0, 0, 1]))
-    assert (found.metrics, found.partial) == ({"auc": 1.0}, ())
+    assert found.metrics == {"auc": 1.0}
+    assert found.partial == ()
 
 
 def test_the_mean_of_several_models_keeps_the_rows_paired(classes: Task):
     targets = torch.arange(60) % 3
-    one, other = scored(classes, targets, targets), scored(classes, (targets + 1) % 3, targets)
+    one = scored(classes, targets, targets)
+    other = scored(classes, (targets + 1) % 3, targets)
     both = average([one, other])
     assert both.metrics == {"accuracy": 0.5}
     assert len(both.partial) == len(one.partial)
@@ -119,14 +127,17 @@ def test_the_constant_answer_of_classes_is_the_majoritys_of_the_rows_that_were_t
     trained = TensorDataset(torch.zeros(5, 2), torch.tensor([2, 2, 0, 1, 2]))
     tested = TensorDataset(torch.zeros(4, 2), torch.tensor([0, 0, 0, 2]))
     found = score_constant(classes, classes.model(0), trained, tested)
-    assert (found.answer, found.metrics, found.rows) == ("majority class", {"accuracy": 0.25}, 4)
+    assert found.answer == "majority class"
+    assert found.metrics == {"accuracy": 0.25}
+    assert found.rows == 4
 
 
 def test_the_constant_answer_of_numbers_is_their_mean(tmp_path: Path):
     used = task(tmp_path, REGRESSION)
     rows = TensorDataset(torch.zeros(4, 1), torch.tensor([1.0, 2.0, 3.0, 6.0]))
     found = score_constant(used, used.model(0), rows, rows)
-    assert (found.answer, found.metrics) == ("mean", pytest.approx({"mae": 1.5, "r2": 0.0}))
+    assert found.answer == "mean"
+    assert found.metrics == pytest.approx({"mae": 1.5, "r2": 0.0})
 
 
 def test_one_output_for_yes_or_no_gets_a_logit(tmp_path: Path):
@@ -136,7 +147,8 @@ def test_one_output_for_yes_or_no_gets_a_logit(tmp_path: Path):
     inputs = torch.tensor([[-5.0, 0.0], [5.0, 0.0], [5.0, 0.0]])
     rows = TensorDataset(inputs, torch.tensor([0.0, 0.0, 1.0]))
     found = score_constant(used, torch.nn.Linear(2, 1), rows, rows)
-    assert (found.answer, found.metrics) == ("majority class", pytest.approx({"accuracy": 2 / 3}))
+    assert found.answer == "majority class"
+    assert found.metrics == pytest.approx({"accuracy": 2 / 3})
 
 
 @pytest.mark.parametrize("counts", [torch.tensor([1.0, 2.0, 6.0]), torch.tensor([1, 2, 6])], ids=["floats", "integers"])

@@ -26,7 +26,8 @@ def worker(folder: Path, more: str = "") -> LocalSites:
     for name, text in {"task.py": more, "local.toml": QUICKLY}.items():
         path = folder / "clinic" / name
         path.write_text(path.read_text() + text)
-    federation, run = read_folder(folder / "clinic" / "federation.toml"), RunFolder(folder / "run")
+    federation = read_folder(folder / "clinic" / "federation.toml")
+    run = RunFolder(folder / "run")
     found = LocalSites(federation, run)
     rounds.start(run.parent, federation.settings, found.first_model())
     return found
@@ -49,7 +50,8 @@ def test_each_client_is_measured_on_rows_that_it_holds_back(tmp_path: Path) -> N
         constant=tried.constant(), federated=tried.last_model(0), pooled={}, alone={"hospital-b": alone}
     )
     summary = in_summary(compared, ROSTER)
-    assert (summary["test_examples"], summary["constant"]) == (400, "majority class")
+    assert summary["test_examples"] == 400
+    assert summary["constant"] == "majority class"
     assert list(summary["by_client"]) == ROSTER
     assert all(found["own"] and 10 < found["rows"] < 50 for found in summary["by_client"].values())
     found = summary["by_client"]["hospital-b"]

@@ -60,7 +60,8 @@ def test_workers_start_wherever_temporary_files_lie(tmp_path: Path, monkeypatch:
 @pytest.mark.lengthy
 @pytest.mark.parametrize("reason", [KeyboardInterrupt, RunStopped])
 def test_what_ends_a_run_ends_its_trainings_and_nothing_else(tmp_path: Path, reason: type[BaseException]) -> None:
-    settings, trains = new_federation(tmp_path), tmp_path / "trains"
+    settings = new_federation(tmp_path)
+    trains = tmp_path / "trains"
     with (settings.parent / "task.py").open("a") as task:
         task.write(f"\nPath({str(trains)!r}).touch()\n__import__('time').sleep({PATIENCE})\n")
     other = multiprocessing.get_context("spawn").Process(target=time.sleep, args=(PATIENCE,))

@@ -12,7 +12,8 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.stores import ANY_SIZE
 from fedbucket.reports.runs.folder import RunFolder
 
-RELEASE, UPDATE = str(keys.Release("orchard", 0)), str(keys.Answer("orchard", "birch", 0))
+RELEASE = str(keys.Release("orchard", 0))
+UPDATE = str(keys.Answer("orchard", "birch", 0))
 DATA = bytes(range(251)) * 20_000
 
 
@@ -21,7 +22,8 @@ def xfs(tmp_path: Path) -> Iterator[Path]:
     """An empty file system that has reflinks."""
     if os.geteuid() or not shutil.which("mkfs.xfs"):
         pytest.skip("to mount XFS takes root, and xfsprogs")
-    image, folder = tmp_path / "image", tmp_path / "xfs"
+    image = tmp_path / "image"
+    folder = tmp_path / "xfs"
     folder.mkdir()
     subprocess.run(["mkfs.xfs", "-q", "-d", f"file,name={image},size=300m"], check=True)
     if subprocess.run(["mount", "-o", "loop", image, folder], check=False).returncode:

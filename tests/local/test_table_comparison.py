@@ -21,7 +21,8 @@ pytestmark = pytest.mark.lengthy
 
 def run_crossed(folder, sizes, *options):
     """Run a study of y = x₁·x₂, which trees learn and a sum of curves cannot."""
-    random, files = np.random.default_rng(0), [folder / f"{name}.csv" for name in ("test", *"abc"[: len(sizes)])]
+    random = np.random.default_rng(0)
+    files = [folder / f"{name}.csv" for name in ("test", *"abc"[: len(sizes)])]
     for file, size in zip(files, (50, *sizes), strict=True):
         x = random.uniform(-1, 1, (size, 2))
         np.savetxt(file, np.column_stack([x, 500 + 100 * x.prod(axis=1)]), "%.3f", ",", header="u,v,y", comments="")
@@ -54,7 +55,8 @@ def test_gains_are_judged_against_boosting_and_earlier_fields_keep_their_meaning
 def test_the_run_leads_with_what_it_measured_and_word_with_what_was_released(crossed):
     run, summary = crossed
     summary = summary | {"evaluation": {"withheld": "too few rows"}}
-    result, sites = read_result(summary, read_rounds(run.rounds)), summary["by_client"].values()
+    result = read_result(summary, read_rounds(run.rounds))
+    sites = summary["by_client"].values()
     mean = np.average([row["metrics"]["federated"]["r2"] for row in sites], weights=[row["rows"] for row in sites])
     assert metric("r2", mean) in str(result.answer)
     assert "not covered by ε" in str(result.answer)

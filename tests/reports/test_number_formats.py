@@ -9,5 +9,6 @@ def test_the_ends_of_a_narrow_interval_differ():
 
 
 def test_a_calibration_error_that_is_rounding_error_is_zero():
-    assert (metric("calibration_error", 3.7e-17), metric("calibration_error", 0.003)) == ("0", "0.003")
+    assert metric("calibration_error", 3.7e-17) == "0"
+    assert metric("calibration_error", 0.003) == "0.003"
     assert metric("mse", 3.7e-17) != "0"

@@ -40,7 +40,9 @@ class Import:
         """The layer or library that it belongs to: of `fedbucket.client.privacy`, client."""
         first, _, rest = self.module.partition(".")
         second = rest.partition(".")[0]
-        return second if first == "fedbucket" and second in INSTALLED else first
+        if first == "fedbucket" and second in INSTALLED:
+            return second
+        return first
 
     def __str__(self) -> str:
         return f"{self.path}:{self.line} imports {self.module}"
@@ -60,7 +62,10 @@ def production() -> list[Path]:
 def module_of(path: Path) -> str:
     """Return what a file of production code is imported as."""
     relative = path.relative_to(ROOT).with_suffix("")
-    parts = relative.parts if relative.parts[0] == "fedbucket" else ("fedbucket", *relative.parts)
+    if relative.parts[0] == "fedbucket":
+        parts = relative.parts
+    else:
+        parts = ("fedbucket", *relative.parts)
     return ".".join(parts).removesuffix(".__init__")
 
 
@@ -71,7 +76,8 @@ def imports() -> list[Import]:
 
 
 def _imports_of(path: Path) -> Iterator[Import]:
-    name, tree = path.relative_to(ROOT).as_posix(), ast.parse(path.read_bytes())
+    name = path.relative_to(ROOT).as_posix()
+    tree = ast.parse(path.read_bytes())
     pending = [(tree, False, False)]
     for node, lazy, typing in pending:
         for module in _modules(node):
@@ -122,7 +128,10 @@ def graph(lazy: bool = False) -> dict[str, set[str]]:
     found: dict[str, set[str]] = {module: set() for module in modules}
     for each in imports():
         if each.path.partition("/")[0] in PACKAGES and (lazy or not each.lazy) and not each.typing:
-            target = each.module if each.module in modules else each.module.rpartition(".")[0]
+            if each.module in modules:
+                target = each.module
+            else:
+                target = each.module.rpartition(".")[0]
             own = module_of(ROOT / each.path)
             if target in modules and target != own:
                 found[own].add(target)

@@ -312,7 +312,8 @@ def test_every_dependency_has_a_pin_that_it_allows() -> None:
     pins = read_constraints()
     for requirements in read_pyproject().values():
         for requirement in requirements:
-            if (name := canonicalize_name(requirement.name)) != "fedbucket":
+            name = canonicalize_name(requirement.name)
+            if name != "fedbucket":
                 assert name in pins, f"{name} has no pin in constraints.txt"
                 assert requirement.specifier.contains(pins[name]), f"{requirement} does not allow {pins[name]}"
 
@@ -418,7 +419,8 @@ def installed_with(extra: str) -> set[str]:
 
 def reached(module: str, modules: dict[str, set[str]]) -> set[str]:
     """All modules of ours that are imported with a module, itself among them."""
-    found, new = set(), {module}
+    found = set()
+    new = {module}
     while new:
         found |= new
         new = {target for each in new for target in modules[each]} - found
@@ -443,7 +445,8 @@ def libraries() -> dict[str, set[str]]:
 
 def test_every_module_starts_with_what_its_own_role_installs() -> None:
     """Also whatever it imports in its turn: `pip install .` must start the command line."""
-    needed, modules = libraries(), dict(graph())
+    needed = libraries()
+    modules = dict(graph())
     for copied in (
         "lora_text_task",
         "flower_task",
@@ -477,7 +480,8 @@ def drawn_tree() -> dict[str, str]:
     path: list[str] = []
     parents = {}
     for line in (errors.__doc__ or "").splitlines():
-        if match := re.match(r"    ((?:│   |    )*)(?:[├└]── )(\w+)", line):
+        match = re.match(r"    ((?:│   |    )*)(?:[├└]── )(\w+)", line)
+        if match:
             depth = len(match[1]) // 4 + 1
             path = [*path[:depth], match[2]]
             parents[match[2]] = path[depth - 1]

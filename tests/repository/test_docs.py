@@ -145,7 +145,9 @@ def failure(step: tuple[str, str], folder: Path) -> str | None:
     ours = ("MAKE", "MFLAGS", "PYTEST")  # what this test was itself started by
     environment = {name: value for name, value in os.environ.items() if not name.startswith(ours)}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=PATIENCE)
-    return f"{content}\n{done.stdout[-2000:]}\n{done.stderr[-2000:]}" if done.returncode else None
+    if done.returncode:
+        return f"{content}\n{done.stdout[-2000:]}\n{done.stderr[-2000:]}"
+    return None
 
 
 @pytest.mark.lengthy
@@ -161,7 +163,8 @@ def shorten_examples(copy: Path) -> None:
     for settings in copy.glob("examples/*/*.toml"):
         settings.write_text(re.sub(r"^rounds = \d+", "rounds = 2", settings.read_text(), flags=re.MULTILINE))
     prepare = copy / "examples" / "prepare.py"
-    source, local = prepare.read_text(encoding="utf-8"), 'test = "data/test.npz"'
+    source = prepare.read_text(encoding="utf-8")
+    local = 'test = "data/test.npz"'
     assert local in source
     prepare.write_text(source.replace(local, f"baselines = false\\n{local}"), encoding="utf-8")
 
@@ -179,7 +182,8 @@ def test_the_commands_that_are_shown_with_their_output_exist() -> None:
     lines = re.findall(r"^\$ fedbucket (\w.*)$", text, re.MULTILINE)
     assert lines
     for line in lines:
-        command, words = main, shlex.split(line, comments=True)
+        command = main
+        words = shlex.split(line, comments=True)
         while isinstance(command, click.Group):
             command = command.get_command(click.Context(command), words.pop(0))
         assert command is not None, line
@@ -225,7 +229,8 @@ def test_every_relative_link_leads_somewhere(path: Path) -> None:
 
 def test_every_page_is_in_the_navigation_or_linked_from_a_page_that_is() -> None:
     navigation = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:")[2]
-    found, new = set(), [ROOT / name for name in re.findall(r"[\w./-]+\.md", navigation)]
+    found = set()
+    new = [ROOT / name for name in re.findall(r"[\w./-]+\.md", navigation)]
     while new:
         path = new.pop()
         found.add(path)
@@ -250,7 +255,10 @@ def all_keys() -> Iterator[str]:
     values |= {"consortium": "cardio", "study": "readmission", "name": "readmission", "table": "births"}
     kinds = get_args(keys.Key)
     for kind in kinds:
-        of_study = {"federation": "cardio.readmission"} if kinds.index(kind) > kinds.index(keys.LedgerEntry) else {}
+        if kinds.index(kind) > kinds.index(keys.LedgerEntry):
+            of_study = {"federation": "cardio.readmission"}
+        else:
+            of_study = {}
         number = {"number": 3 if kind in (keys.Attempt, keys.Checkpoint) else 12}
         names = [field.name for field in fields(kind) if field.name != "withdrawn"]
         arguments = {name: (values | of_study | number | {"settings_sha256": "5e" * 32})[name] for name in names}
@@ -343,7 +351,8 @@ def test_an_update_written_as_the_format_says_is_accepted(tmp_path: Path) -> Non
     namespace: dict[str, Any] = {}
     exec(source, namespace)
     key = keys.Answer(settings.name, "alder", 0)
-    model, out = bucket.root / str(keys.Model(settings.name, 0)), tmp_path / "update.safetensors"
+    model = bucket.root / str(keys.Model(settings.name, 0))
+    out = tmp_path / "update.safetensors"
     namespace["write_update"](model, "alder", lambda weights: {name: w / 2 for name, w in weights.items()}, out)
     bucket.create(str(key), out.read_bytes())
     record(_parent(bucket), key)
@@ -471,7 +480,8 @@ def documented_settings(heading: str) -> dict[str, list[str]]:
     text = section(SETTINGS, heading)
     items = re.findall(r"^- `(\w+)`(?: \((required|`.*?`)\))?: (.*)$", text, re.MULTILINE)
     rows = {name: [shown or "none", meaning] for name, shown, meaning in items}
-    if form := re.search(r" with (\w+) = (.*)", heading):
+    form = re.search(r" with (\w+) = (.*)", heading)
+    if form:
         rows.setdefault(form[1], ["required", form[2]])
     for names, target in re.findall(r"takes (`[^.]*`)\s+as in \[.*?\]\(#([\w-]+)\)", text):
         (source,) = (each for each in headings(SETTINGS) if anchor(each) == target)
@@ -504,7 +514,9 @@ def words(annotation: Any) -> list[str]:
 def default(field: Any) -> str:
     if field.default is PydanticUndefined:
         return "required"
-    return "none" if field.default is None else json.dumps(field.default)
+    if field.default is None:
+        return "none"
+    return json.dumps(field.default)
 
 
 def test_the_documented_task_has_the_functions_that_a_task_may_have() -> None:

@@ -20,7 +20,8 @@ def draw_in_child(**environment):
 @pytest.mark.lengthy
 def test_a_child_process_continues_the_stream():
     with seed_noise("stream"):
-        first, second = system_bytes(16), system_bytes(16)
+        first = system_bytes(16)
+        second = system_bytes(16)
     with seed_noise("stream"):
         assert [system_bytes(16), draw_in_child()] == [first, second]
     assert first != second
@@ -36,7 +37,8 @@ def test_the_product_alone_ignores_the_seed():
 
 @pytest.mark.lengthy
 def test_a_private_run_in_worker_processes_repeats(tmp_path):
-    study, models = write_study(tmp_path / "study", "additive", "binary", 200), []
+    study = write_study(tmp_path / "study", "additive", "binary", 200)
+    models = []
     for index, name in enumerate(["one", "one", "other"]):
         with seed_noise(name):
             fedbucket.run(study, out=tmp_path / str(index), baselines=False)

@@ -155,7 +155,8 @@ def test_a_client_that_is_made_to_train_for_nothing_again_and_again_pays_nothing
         federation.sweep_client("alder")
         federation.parent_bucket.remove(newer)
     assert federation.learners["alder"].calls == [0] * 5
-    assert (federation.charges(), federation.uploads()) == ([], {})
+    assert federation.charges() == []
+    assert federation.uploads() == {}
 
 
 def test_a_withdrawal_that_is_removed_and_asked_for_again_is_a_withdrawal():
@@ -174,7 +175,8 @@ def test_a_parent_that_answers_for_a_client_gets_no_answer_of_the_client():
     federation.upload("alder", 0, update_file(FIRST, "alder", 0))
     federation.train()
     federation.sweep_client("alder")
-    assert (federation.charges(), federation.uploads()[UPDATE]) == ([], {sha256(update_file(FIRST, "alder", 0))})
+    assert federation.charges() == []
+    assert federation.uploads()[UPDATE] == {sha256(update_file(FIRST, "alder", 0))}
 
 
 def test_an_upload_that_is_forged_to_name_an_unknown_entry_stops_the_client_and_nothing_else():
@@ -202,12 +204,14 @@ def test_settings_that_are_changed_under_way_get_nothing(changes: dict[str, obje
     if round_:
         federation.train()
         publish(federation, 1)
-    before, uploads = answers(federation.states["alder"]), federation.uploads()
+    before = answers(federation.states["alder"])
+    uploads = federation.uploads()
     weaker = federation_settings(PAIR, **{"rounds": 2, "quorum": 2, "privacy": MECHANISMS["client"]} | changes)
     federation.parent_bucket.replace(str(keys.Settings("orchard")), weaker.to_bytes())
     with pytest.raises(ConsentRefused, match="settings_sha256 is pinned"):
         federation.train(round_=round_)
-    assert (answers(federation.states["alder"]), federation.uploads()) == (before, uploads)
+    assert answers(federation.states["alder"]) == before
+    assert federation.uploads() == uploads
 
 
 def test_settings_that_would_fill_a_functions_memory_are_not_parsed():
@@ -286,7 +290,8 @@ def test_a_model_that_is_not_the_tickets_is_refused_by_the_event_and_taken_by_th
         client_rounds.handle(
             federation.client("alder"), ObjectCreated("alder", "orchard/inbox/000000.json", "an event")
         )
-    assert (federation.charges(), federation.uploads()) == ([], {})
+    assert federation.charges() == []
+    assert federation.uploads() == {}
     federation.clock.advance(10_000)
     federation.sweep_client("alder")
     assert federation.charges() == [("orchard", 0)]
@@ -324,7 +329,8 @@ def test_a_model_that_is_not_finite_costs_nothing_and_gets_nothing(
     federation.clock.advance(10_000)
     with pytest.raises(ExceptionGroup):
         federation.sweep_client("alder")
-    assert (federation.charges(), federation.uploads()) == ([], {})
+    assert federation.charges() == []
+    assert federation.uploads() == {}
 
 
 LARGE = [1e10, -1e30, 3e38]
@@ -338,7 +344,8 @@ def test_weights_beside_which_several_steps_would_round_a_row_off_cost_nothing_a
     publish(federation, 0, linear(federation, weight))
     with pytest.raises(FedbucketError, match=r"weights have the norm .*: .*; nothing was learned"):
         federation.train()
-    assert (federation.charges(), federation.uploads()) == ([], {})
+    assert federation.charges() == []
+    assert federation.uploads() == {}
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,8 @@ HONEST = FIVE[1:]
 
 def complain(federation: MaskedFederation, about: str, round_: int) -> None:
     """Let alder say, once it is asked, that it was dealt nothing sound by another client."""
-    if (given := client_rounds.unmask(federation.client("alder"), "orchard", round_)) is None:
+    given = client_rounds.unmask(federation.client("alder"), "orchard", round_)
+    if given is None:
         return
     key = str(given)
     lie = json.loads(federation.parent_bucket.read(key))

@@ -194,14 +194,16 @@ def flooded() -> Federation:
 
 
 def test_a_flood_under_its_own_prefix_changes_no_byte_and_leaves_nothing_behind():
-    federation, undisturbed = flooded().run(), Federation().run()
+    federation = flooded().run()
+    undisturbed = Federation().run()
     assert federation.models == undisturbed.models
     found = contents(federation.parent_bucket).keys() - {*SOUND_NAMES, *OTHER_NAMES}
     assert found == contents(undisturbed.parent_bucket).keys()
 
 
 def test_after_a_flood_a_bucket_is_looked_at_and_pruned_as_ever():
-    federation, undisturbed = flooded().run(), Federation().run()
+    federation = flooded().run()
+    undisturbed = Federation().run()
     store = federation.parent_bucket
     assert [row.verdict for row in verify(store, "orchard")] == ["good"] * 3
     assert status(store, "orchard") == status(undisturbed.parent_bucket, "orchard")
@@ -259,7 +261,8 @@ def test_a_lie_about_a_shared_metric_can_end_a_run_early():
     lie = Federation(
         settings, metrics=lambda client, round_: {"accuracy": -1e6 * round_ if client == "birch" else 0.1 * round_}
     )
-    assert (lie.run().ending().reason, lie.ending().round) == ("patience", 3)
+    assert lie.run().ending().reason == "patience"
+    assert lie.ending().round == 3
 
 
 @pytest.mark.parametrize("value", [9.9e99, -9.9e99])
@@ -283,7 +286,8 @@ def test_a_client_without_whom_there_is_no_quorum_can_end_the_run():
     federation = Federation(federation_settings(quorum=3, rounds=9))
     for round_ in range(9):
         federation.instead[("birch", round_)] = lambda round_=round_: federation.upload("birch", round_, None)
-    assert (federation.run().ending().reason, federation.ending().round) == ("void", 3)
+    assert federation.run().ending().reason == "void"
+    assert federation.ending().round == 3
 
 
 def test_a_free_rider_is_averaged_like_everybody():

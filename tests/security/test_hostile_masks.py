@@ -46,7 +46,8 @@ def replaced(federation: MaskedFederation, key: keys.Key, data: bytes) -> None:
 
 @pytest.mark.parametrize("body", [None, "", "a" * 63, "A" * 64, "a" * 64 + "\n"])
 def test_an_update_that_names_no_body_is_rejected_and_stops_nobody(body: str | None) -> None:
-    federation, key = after_uploads(), keys.Answer("orchard", "alder", 0)
+    federation = after_uploads()
+    key = keys.Answer("orchard", "alder", 0)
     upload = federation.parent_bucket.read(str(key))
     metadata = {name: text for name, text in layout.layout_of(upload).metadata.items() if name != "body"}
     named = metadata if body is None else metadata | {"body": body}
@@ -63,10 +64,12 @@ def test_what_is_admitted_in_a_folder_is_what_was_checked(
 ) -> None:
     """The update is replaced before one of the parent's requests for it, and no time tells."""
     monkeypatch.setattr(os, "fsync", lambda file: None)  # what a loss of power leaves is no question here
-    bucket, key = FileStore(tmp_path), keys.Answer("orchard", "alder", 0)
+    bucket = FileStore(tmp_path)
+    key = keys.Answer("orchard", "alder", 0)
     for name, data in contents(after_uploads().parent_bucket).items():
         bucket.create(name, data)
-    sound, requests = bucket.read(str(key)), count()
+    sound = bucket.read(str(key))
+    requests = count()
     with mapped(tmp_path / str(key)) as write:
 
         def before(call: str) -> int:
@@ -84,7 +87,8 @@ def test_what_is_admitted_in_a_folder_is_what_was_checked(
 
 def test_a_spoiled_sum_leaves_a_model_that_can_be_trained() -> None:
     """Nobody sees which update spoils a sum. An infinity would be the last model that anyone trains."""
-    settings, first = masked_settings(rounds=1), {"layer.weight": np.zeros(3, np.float16)}
+    settings = masked_settings(rounds=1)
+    first = {"layer.weight": np.zeros(3, np.float16)}
     federation = MaskedFederation(settings)
     parent_rounds.start(federation.parent_bucket, settings, model_file(settings, 0, first))
     for client in FIVE:

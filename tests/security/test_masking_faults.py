@@ -130,9 +130,11 @@ def test_an_update_whose_shares_were_sealed_for_another_one_costs_a_round_and_it
     federation = MaskedFederation(masked_settings(rounds=3)).start()
 
     def deal() -> None:
-        if (uploaded := client_rounds.train(federation.client("alder"), "orchard", 1)) is not None:
+        uploaded = client_rounds.train(federation.client("alder"), "orchard", 1)
+        if uploaded is not None:
             data = federation.parent_bucket.read(str(uploaded))
-            tensors, metadata = dict(layout.load(data)), dict(layout.layout_of(data).metadata)
+            tensors = dict(layout.load(data))
+            metadata = dict(layout.layout_of(data).metadata)
             change(federation, tensors, metadata)
             replaced(federation, uploaded, layout.dump(tensors, metadata))
 
@@ -176,7 +178,8 @@ def test_without_noise_a_parent_that_has_the_same_weights_trained_twice_reads_wh
     federation.deliver(event)
     federation.run()
     examples = {entry.id: entry.examples for entry in federation.settings.client}
-    total, name = sum(examples.values()), next(iter(FIRST))
+    total = sum(examples.values())
+    name = next(iter(FIRST))
     third = layout.load(federation.models[2])
     of_all = total * (second[name] - first[name])
     of_others = (total - examples["elm"]) * (third[name] - first[name])

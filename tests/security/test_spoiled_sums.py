@@ -14,7 +14,8 @@ UNIFORM = {"name": "fedavg", "weights": "uniform"}
 
 def spoil(federation: MaskedFederation, client: str, round_: int) -> None:
     """Let a client upload random words in place of its masked difference, and then do what is asked of it."""
-    if (uploaded := client_rounds.train(federation.client(client), "orchard", round_)) is None:
+    uploaded = client_rounds.train(federation.client(client), "orchard", round_)
+    if uploaded is None:
         client_rounds.unmask(federation.client(client), "orchard", round_)
         return
     key = str(uploaded)
@@ -46,6 +47,7 @@ def test_who_spoils_every_sum_ends_the_run_after_three_rounds_for_which_the_othe
         federation.instead["alder", round_] = lambda round_=round_: spoil(federation, "alder", round_)
     federation.run()
     ending = federation.ending()
-    assert (ending.reason, ending.round) == ("void", 3)
+    assert ending.reason == "void"
+    assert ending.round == 3
     found = status(federation.parent_bucket, "orchard").last_void
     assert found == "the sum is larger than honest clients can make it: an update is corrupt, and masks hide whose"

@@ -20,7 +20,10 @@ def main() -> int:
         return _replay(options)
     if options.small_worlds:
         return _explore()
-    seed = options.first_seed if options.first_seed is not None else secrets.randbelow(2**40)
+    if options.first_seed is not None:
+        seed = options.first_seed
+    else:
+        seed = secrets.randbelow(2**40)
     print(f"{options.schedules} schedules from seed {seed}", flush=True)
     began = time.monotonic()
     tally = campaign.run_all(range(seed, seed + options.schedules), options.workers)

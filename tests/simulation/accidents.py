@@ -59,7 +59,9 @@ class Accidents:
 
     def _strike(self, client: str, round_: int, what: str) -> None:
         """Do it, if the client released that round and none of its functions runs: whoever sets it back stops them."""
-        world, state, release = self._world, self._world.states[client], str(keys.Release(self._name, round_))
+        world = self._world
+        state = self._world.states[client]
+        release = str(keys.Release(self._name, round_))
         update = str(keys.Answer(self._name, client, round_))
         own = state.has(release) and world.parent.has(update) and world.parent.read(update) == state.read(release)
         if world.faults.quiet or self.missing[client] or not own or world.scheduler.is_at_work(client):

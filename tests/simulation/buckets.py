@@ -63,7 +63,8 @@ class Bucket(MemoryStore):
         self._created = created
 
     def create(self, key: str, data: bytes) -> str:
-        scheduler, digest = self._scheduler, sha256(data)
+        scheduler = self._scheduler
+        digest = sha256(data)
         by, event_id = (scheduler.current.name, scheduler.current.event_id) if scheduler.current else ("", "")
         attempt = Creation(key, digest, bytes(data), by, event_id, scheduler.step, scheduler.now)
         self.attempts.append(attempt)
@@ -113,7 +114,11 @@ class Bucket(MemoryStore):
 
     @property
     def _task(self) -> str:
-        return self._scheduler.current.name if self._scheduler.current else ""
+        if self._scheduler.current:
+            return self._scheduler.current.name
+        return ""
 
     def _told(self, info: ObjectInfo) -> ObjectInfo:
-        return replace(info, now=float(floor(info.now))) if self._whole_seconds else info
+        if self._whole_seconds:
+            return replace(info, now=float(floor(info.now)))
+        return info

@@ -70,7 +70,8 @@ class Recorded:
         return found
 
     def departure(self, name: str, rate: float, options: Sequence[str]) -> str | None:
-        if (found := self._recorded.get(name)) not in options:
+        found = self._recorded.get(name)
+        if found not in options:
             return None
         self.made[name] = found
         return found

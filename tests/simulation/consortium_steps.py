@@ -16,7 +16,8 @@ def step(consortium, random):
                 consortium.deliver(event)
             return
         consortium.clock.advance(TIME_LIMIT)
-        if (party := random.choice([*CLIENTS, None])) is None:
+        party = random.choice([*CLIENTS, None])
+        if party is None:
             consortium.sweep_parent()
         elif party not in consortium.offline:
             relay.sweep(consortium.member(party))

@@ -67,7 +67,10 @@ def _check_failure(world: World, task: Task, wake: Wake, error: BaseException) -
         if isinstance(wake.key, keys.Receipt | keys.UnmaskAnswer):
             unmasking.owes_requests(world, task, wake.key.round, failed)
             return
-        round_ = wake.key.round if isinstance(wake.key, keys.Model) else world.newest(task.began)
+        if isinstance(wake.key, keys.Model):
+            round_ = wake.key.round
+        else:
+            round_ = world.newest(task.began)
         _owes_tickets(world, task, round_, failed | {client for client, at in world.others.rogue if at == round_})
 
 
@@ -109,14 +112,16 @@ def _excused(world: World, task: Task, wake: Wake, error: BaseException) -> bool
 
 
 def _owes_tickets(world: World, task: Task, round_: int, spared: set[str] | None = None) -> None:
-    name, parent = world.settings.name, world.parent
+    name = world.settings.name
+    parent = world.parent
     if parent.has(keys.Model(name, round_ + 1)):
         return
     if is_final(world, round_):
         if not parent.has(keys.Finished(name)):
             raise Violation("a final model ends the run", f"{task.name} left finished.json out")
         return
-    model, all_asked = parent.bytes_of(keys.Model(name, round_)), asked(world, round_)
+    model = parent.bytes_of(keys.Model(name, round_))
+    all_asked = asked(world, round_)
     for client, inbox in world.inboxes.items():
         key = keys.Ticket(name, round_)
         if client not in all_asked or client in (spared or ()):
@@ -128,7 +133,8 @@ def _owes_tickets(world: World, task: Task, round_: int, spared: set[str] | None
 
 
 def _owes_receipt(world: World, task: Task, key: keys.Answer) -> None:
-    parent, name = world.parent, world.settings.name
+    parent = world.parent
+    name = world.settings.name
     if parent.has(keys.Receipt(name, key.round, key.client)) or parent.has(keys.Model(name, key.round + 1)):
         return
     if not parent.had(keys.Model(name, key.round), task.began) or not parent.had(key, task.began):
@@ -139,7 +145,8 @@ def _owes_receipt(world: World, task: Task, key: keys.Answer) -> None:
 
 def _owes_model(world: World, task: Task, round_: int, event_id: str) -> None:
     """A round that could be closed when the function began is closed, or somebody else is at it."""
-    parent, name = world.parent, world.settings.name
+    parent = world.parent
+    name = world.settings.name
     if parent.has(keys.Model(name, round_ + 1)):
         return
     if not parent.has(cohort := keys.Cohort(name, round_)):
@@ -186,7 +193,8 @@ def _owes_successors(world: World, task: Task, event_id: str) -> None:
 
 
 def _owes_answer(world: World, task: Task, client: str, round_: int) -> None:
-    parent, name = world.parent, world.settings.name
+    parent = world.parent
+    name = world.settings.name
     if parent.has(keys.Model(name, round_ + 1)) or not parent.had(keys.Model(name, round_), task.began):
         return  # it is over; or it has not opened, and the ticket was somebody else's
     if parent.has(keys.UnmaskRequest(name, client, round_)):
@@ -200,7 +208,8 @@ def _owes_answer(world: World, task: Task, client: str, round_: int) -> None:
 
 def _owes_answer_to_the_newest(world: World, task: Task, client: str) -> None:
     """Unless an attempt is under way: one begun a short time ago, or meanwhile."""
-    state, round_ = world.states[client], world.newest(task.began)
+    state = world.states[client]
+    round_ = world.newest(task.began)
     begun = [key for key in state.first if key.startswith(marks_of_training(world, round_))]
     ages = [state.age(key, task.began_at) if state.had(key, task.began) else 0.0 for key in begun]
     if min(ages, default=float("inf")) > TIME_LIMIT + _SECOND:
@@ -212,10 +221,14 @@ def _owes_answer_to_the_newest(world: World, task: Task, client: str) -> None:
 
 def asked(world: World, round_: int) -> list[str]:
     """Return whom a round asks: all, or those with the smallest hashes of what came before, the round and their id."""
-    settings, name = world.settings, world.settings.name
+    settings = world.settings
+    name = world.settings.name
     if settings.round.sample is None:
         return settings.roster
-    before = sha256(world.parent.bytes_of(keys.Model(name, round_ - 1))) if round_ else settings.sha256
+    if round_:
+        before = sha256(world.parent.bytes_of(keys.Model(name, round_ - 1)))
+    else:
+        before = settings.sha256
     accused = layout.layout_of(world.parent.bytes_of(keys.Model(name, round_))).metadata.get("disputed", "").split(",")
     drawn = sorted((sha256(f"{before}/{round_}/{each}".encode()), each) for each in {*settings.roster} - {*accused})
     return sorted(client for _, client in drawn[: settings.round.sample])
@@ -224,7 +237,8 @@ def asked(world: World, round_: int) -> list[str]:
 def closes(world: World, round_: int, outcomes: list[str], age: float) -> tuple[bool, bool]:
     """Return whether a round with receipts of these outcomes closes at that age, and whether it is void then."""
     quorum = world.settings.round.quorum
-    accepted, unanswered = outcomes.count("accepted"), len(asked(world, round_)) - len(outcomes)
+    accepted = outcomes.count("accepted")
+    unanswered = len(asked(world, round_)) - len(outcomes)
     if accepted + unanswered < quorum or (accepted < quorum and age >= 2 * DEADLINE):
         return True, True
     return accepted >= quorum and (unanswered == 0 or age >= DEADLINE), False

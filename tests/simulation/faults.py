@@ -45,7 +45,8 @@ class Faults:
         self.unreachable.clear()
 
     def _before(self, call: str, bucket: str) -> int:
-        scheduler, task = self._scheduler, self._scheduler.current
+        scheduler = self._scheduler
+        task = self._scheduler.current
         if task is None:
             return -1
         scheduler.step += 1

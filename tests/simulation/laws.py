@@ -62,7 +62,8 @@ def _keys_are_written_once(world: World) -> None:
     for bucket in [world.parent, *world.inboxes.values(), *world.states.values()]:
         if bucket.twice:
             raise Violation("every key is written once", f"{bucket.twice[0]} in {bucket.name} was written again")
-        if foreign := [key for key in bucket.first if keys.parse(key) is None]:
+        foreign = [key for key in bucket.first if keys.parse(key) is None]
+        if foreign:
             raise Violation("no key is outside the grammar", f"{foreign[0]} in {bucket.name}")
 
 
@@ -71,7 +72,8 @@ def _made(world: World, key: keys.Key) -> Creation:
 
 
 def _cohort(world: World, round_: int) -> Cohort:
-    key, model = keys.Cohort(world.settings.name, round_), keys.Model(world.settings.name, round_ + 1)
+    key = keys.Cohort(world.settings.name, round_)
+    model = keys.Model(world.settings.name, round_ + 1)
     if not world.parent.had(key, _made(world, model).step - 1):
         raise Violation("a cohort is frozen before it is averaged", f"{model} was there before {key}")
     return Cohort.from_bytes(_made(world, key).data, str(key))
@@ -79,19 +81,27 @@ def _cohort(world: World, round_: int) -> Cohort:
 
 def _models_follow_from_their_cohorts(world: World, cohorts: list[Cohort]) -> None:
     """Compute all models anew, with NumPy, from the bytes that the cohorts name."""
-    settings, void_rounds, forgiven = world.settings, 0, 0
+    settings = world.settings
+    void_rounds = 0
+    forgiven = 0
     model = layout.load(world.parent.bytes_of(keys.Model(settings.name, 0)))
     for round_, cohort in enumerate(cohorts):
         members = unmasking.averaged(world, cohort)
         void_rounds = 0 if members else void_rounds + 1
-        forgiven, more = 0 if members else forgiven, {}
+        forgiven = 0 if members else forgiven
+        more = {}
         if world.scenario.masked:
             outcome = unmasking.outcome(world, round_)
             forgiven += outcome.forgiven
-            more = {"disputed": ",".join(sorted(left_out))} if (left_out := excluded(outcome, colluding=0)) else {}
-        final = (
-            "void" if void_rounds - forgiven >= _VOID_ROUNDS else "rounds" if round_ + 1 == settings.rounds else None
-        )
+            left_out = excluded(outcome, colluding=0)
+            if left_out:
+                more = {"disputed": ",".join(sorted(left_out))}
+            else:
+                more = {}
+        if void_rounds - forgiven >= _VOID_ROUNDS:
+            final = "void"
+        else:
+            final = "rounds" if round_ + 1 == settings.rounds else None
         model = _mean(world, members, model) if members else model
         found = world.parent.bytes_of(keys.Model(settings.name, round_ + 1))
         if settings.round.sample:
@@ -116,7 +126,8 @@ def _mean(world: World, members: Sequence[StoredUpdate], model: Arrays) -> Array
 
 
 def _summary(world: World, round_: int) -> Summary:
-    key, model = keys.Summary(world.settings.name, round_), keys.Model(world.settings.name, round_ + 1)
+    key = keys.Summary(world.settings.name, round_)
+    model = keys.Model(world.settings.name, round_ + 1)
     if not world.parent.had(key, _made(world, model).step - 1):
         raise Violation("no model is without its summary", f"{model} was there before {key}")
     return Summary.from_bytes(_made(world, key).data, str(key))
@@ -175,7 +186,10 @@ def _tickets_tell_how_it_ended(world: World, round_: int, cohort: Cohort) -> Non
 
 
 def _who_lost_left_the_work(world: World, round_: int, cohort: Cohort) -> None:
-    decided_by = unmasking.outcome(world, round_).frozen_by if world.scenario.masked else cohort.frozen_by
+    if world.scenario.masked:
+        decided_by = unmasking.outcome(world, round_).frozen_by
+    else:
+        decided_by = cohort.frozen_by
     frozen = _made(world, (keys.Outcome if world.scenario.masked else keys.Cohort)(world.settings.name, round_))
     model = str(keys.Model(world.settings.name, round_ + 1))
     for made in world.parent.attempts:
@@ -215,7 +229,8 @@ def _who_is_not_asked_is_left_alone(world: World) -> None:
 
 
 def _nothing_follows_the_final_model(world: World) -> None:
-    name, last = world.settings.name, world.newest()
+    name = world.settings.name
+    last = world.newest()
     for bucket in [world.parent, *world.inboxes.values(), *world.states.values()]:
         for key, made in bucket.first.items():
             parsed = keys.parse(key)

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from tests.simulation.masking import Masking
     from tests.simulation.world import World
 
-FOR_ONE, NO_SECRET = "deals what one client cannot open", "deals shares of no secret"
+FOR_ONE = "deals what one client cannot open"
+NO_SECRET = "deals shares of no secret"
 SPOILED = "uploads what spoils the sum"
 DEALERS = (FOR_ONE, "deals what nobody can open", NO_SECRET, SPOILED)
 GIVERS = (
@@ -37,9 +38,11 @@ _LATE, _RESTORED_AFTER = 130.0, 60.0  # seconds; the one is past the deadline
 
 def dealt(masking: Masking, client: str, round_: int, model_sha256: str, update: bytes, kind: str) -> bytes:
     """Return a masked update with the same words, whose shares are as `kind` says."""
-    arrays, metadata = dict(layout.load(update)), dict(layout.layout_of(update).metadata)
+    arrays = dict(layout.load(update))
+    metadata = dict(layout.layout_of(update).metadata)
     party = masking.party(client, round_, model_sha256)
-    roster, sealed = party.settings.roster, arrays["sealed"].copy()
+    roster = party.settings.roster
+    sealed = arrays["sealed"].copy()
     if kind == NO_SECRET:
         commitments = arrays["commit"].copy()
         commitments[0, 0] = 0  # to the secret that all shares are to give
@@ -71,7 +74,8 @@ class Liars:
         """Let a client that is asked for its shares answer with another tool."""
         world = self._world
         name = f"{client}, asked for its shares in round {round_},"
-        if (kind := world.choices.departure(name, world.scenario.behaviour, GIVERS)) is not None:
+        kind = world.choices.departure(name, world.scenario.behaviour, GIVERS)
+        if kind is not None:
             world.others.by_hand.add((client, round_))
             late = _LATE if "late" in kind else 0.0
             world.act(f"{name} {kind}", late, partial(self._give, client, round_, kind))
@@ -80,14 +84,16 @@ class Liars:
         """Let the parent ask a client for the masks of two cohorts, by which it could read single updates."""
         world = self._world
         name = f"the parent shows {client} in round {round_}"
-        if (kind := world.choices.departure(name, world.scenario.asking, _ASKINGS)) is not None:
+        kind = world.choices.departure(name, world.scenario.asking, _ASKINGS)
+        if kind is not None:
             self._askings[client, round_] = kind
             if kind == SMALLER_FIRST:
                 self._show(client, round_, all_but=max(set(world.scenario.clients) - {client}))
 
     def ask_again(self, client: str, round_: int) -> None:
         """Let the parent ask for the second cohort, as soon as the client has answered for the first."""
-        if (kind := self._askings.pop((client, round_), None)) is not None and not self._world.faults.quiet:
+        kind = self._askings.pop((client, round_), None)
+        if kind is not None and not self._world.faults.quiet:
             self._ask_again(client, round_, kind)
 
     def _request(self, client: str, round_: int) -> UnmaskRequest:
@@ -111,7 +117,8 @@ class Liars:
         self._world.others.upload(str(keys.UnmaskAnswer(self._name, client, round_)), data)
 
     def _ask_again(self, client: str, round_: int, kind: str) -> None:
-        world, note = self._world, str(keys.Unmasked(self._name, round_))
+        world = self._world
+        note = str(keys.Unmasked(self._name, round_))
         answer = str(keys.UnmaskAnswer(self._name, client, round_))
         if world.states[client].has(note):
             world.states[client].lose(note)  # by accident; the account has it as well
@@ -127,7 +134,8 @@ class Liars:
 
     def _show(self, client: str, round_: int, all_but: str) -> None:
         """Show a client another cohort than was frozen."""
-        first, key = self._request(client, round_), str(keys.UnmaskRequest(self._name, client, round_))
+        first = self._request(client, round_)
+        key = str(keys.UnmaskRequest(self._name, client, round_))
         members = tuple(member for member in first.members if member.client != all_but)
         self.asked_twice.add((client, round_))
         self._world.parent.replace(key, first.model_copy(update={"members": members}).to_bytes())

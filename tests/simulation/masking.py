@@ -79,7 +79,8 @@ class Masking:
     def upload(self, client: str, round_: int, model: bytes, difference: Difference) -> bytes:
         """Return a masked update that another tool made."""
         metadata = {"federation": self._settings.name, "round": str(round_), "client": client}
-        if (agreed := self._settings.guarantee) is not None:
+        agreed = self._settings.guarantee
+        if agreed is not None:
             said = {name: getattr(agreed, name) for name in ("mechanism", "unit", "adjacency", "clip_norm")}
             metadata["privacy"] = json.dumps(said)
         party = self.party(client, round_, sha256(model).hexdigest())
@@ -90,7 +91,8 @@ class Masking:
 
     def altered(self, data: bytes) -> bytes:
         """Return another sound update under the masks of `data`: one step more everywhere."""
-        arrays, before = layout.load(data), self.made[sha256(data).hexdigest()]
+        arrays = layout.load(data)
+        before = self.made[sha256(data).hexdigest()]
         arrays["masked"] = arrays["masked"] + arrays["masked"].dtype.type(1)
         found = layout.dump(arrays, layout.layout_of(data).metadata)
         more = {name: steps + 1 for name, steps in before.steps.items()}
@@ -110,7 +112,8 @@ class Masking:
         """
         summed = [self.made[member] for member in members]
         examples = [entry.examples for each in summed if (entry := self._settings.entry(each.client))]
-        step, weight = fixed_point_of(self._settings).step, sum(weight_of(self._settings, each) for each in examples)
+        step = fixed_point_of(self._settings).step
+        weight = sum(weight_of(self._settings, each) for each in examples)
         totals = {name: sum(each.steps[name] for each in summed) for name in summed[0].steps}
         length = step * np.linalg.norm(np.concatenate([np.ravel(total) for total in totals.values()]).astype(float))
         if length > largest_sum(self._settings, examples, sum(np.size(total) for total in totals.values())):
@@ -122,7 +125,8 @@ class Masking:
         self, party: Party, random_bytes: RandomBytes, difference: Difference, model: bytes, metadata: Mapping[str, str]
     ) -> bytes:
         made = masked_file(party, random_bytes, difference, model, metadata)
-        entry, settings = party.settings.entry(party.client), party.settings
+        entry = party.settings.entry(party.client)
+        settings = party.settings
         assert entry is not None
         scale = 1 if settings.guarantee else weight_of(settings, entry.examples)
         step = fixed_point_of(settings).step

@@ -76,8 +76,10 @@ def _mutant(name: str, *edits: tuple[str, str, str]) -> Mutant:
     return Mutant(name, tuple(Edit(*edit) for edit in edits))
 
 
-_PARENT, _CLIENT = "fedbucket.aggregator.rounds", "fedbucket.client.rounds"
-_CLOSE, _LEDGER = "fedbucket.aggregator.cohort:close", "fedbucket.client.ledger.ledger:Ledger"
+_PARENT = "fedbucket.aggregator.rounds"
+_CLIENT = "fedbucket.client.rounds"
+_CLOSE = "fedbucket.aggregator.cohort:close"
+_LEDGER = "fedbucket.client.ledger.ledger:Ledger"
 _ACCOUNT = "fedbucket.client.ledger.round_account:RoundAccount"
 _RELEASE = "fedbucket.client.release"
 _FALLS_TO = "fedbucket.aggregator.frozen:Frozen.falls_to"
@@ -94,7 +96,8 @@ _DIGEST = "__import__('hashlib').sha256(%s).hexdigest()"
 _THE_CHARGE = """Charge(previous=chain.last, federation=spending.federation, settings_sha256=spending.settings_sha256,
             round=spending.round, mechanism=spending.mechanism, events=events)"""
 
-_UNMASK, _SHARES = "fedbucket.client.masking.unmasking", "fedbucket.aggregator.shares:Unmasking"
+_UNMASK = "fedbucket.client.masking.unmasking"
+_SHARES = "fedbucket.aggregator.shares:Unmasking"
 _STREAM = "fedbucket.protocol.masking.streams:add_mask"
 _LATE_CHARGE = """\
 made = masks({**difference, **again}, model, metadata)

@@ -108,7 +108,9 @@ class Others:
         learned = difference(layout.load(model), f"{client} by hand", round_)
         size = 100 if kind == SPOILED else 0.1  # a clipped one is no longer than 1
         update = masking.upload(client, round_, model, {name: size * array for name, array in learned.items()})
-        return dealt(masking, client, round_, sha256(model), update, kind) if kind.startswith("deals") else update
+        if kind.startswith("deals"):
+            return dealt(masking, client, round_, sha256(model), update, kind)
+        return update
 
     def upload(self, key: str, data: bytes) -> None:
         """Create an object in the parent bucket, unless it is there."""
@@ -140,7 +142,8 @@ class Others:
             world.act(f"the {name} is {what}", 0 if "once" in what else 9, partial(self._tamper, key, what == "lost"))
 
     def _tamper(self, key: str, lost: bool) -> None:
-        parent, update = self._world.parent, keys.parse(key)
+        parent = self._world.parent
+        update = keys.parse(key)
         assert isinstance(update, keys.Answer | keys.UnmaskAnswer)
         # Who loses both what he released and what he uploaded, with the account of it, cannot know of either.
         if self._world.faults.quiet or not parent.has(key) or self.accidents.is_set_back(update.client):
@@ -155,7 +158,8 @@ class Others:
 
     def restore(self, key: str) -> None:
         """Put back what the receipt or the outcome recorded, or else what was first there."""
-        parent, wanted = self._world.parent, self._world.parent.first[key].sha256
+        parent = self._world.parent
+        wanted = self._world.parent.first[key].sha256
         match keys.parse(key):
             case keys.Answer(_, client, round_) if parent.has(receipt := keys.Receipt(self._name, round_, client)):
                 recorded = Receipt.from_bytes(parent.bytes_of(receipt), "receipt").update

@@ -43,7 +43,8 @@ def _ledger_was_listed_afresh(world: World, client: str) -> None:
 
 def _one_release_a_round(world: World, client: str, round_: int) -> None:
     """Hold what a client released against what it uploaded, and that against what it learned."""
-    state, name = world.states[client], world.settings.name
+    state = world.states[client]
+    name = world.settings.name
     kept = [key for withdrawn in (False, True) if str(key := keys.Release(name, round_, withdrawn)) in state.first]
     if len(kept) > 1:
         raise Violation("one release a client and round", f"{client} released and withdrew from round {round_}")
@@ -69,7 +70,8 @@ def _is_masked(world: World, made: Creation) -> None:
     """What leaves is under masks, and what is under them was learned."""
     if made.key.endswith(".withdrawn.json"):
         return
-    if (masked := world.masking.made.get(made.sha256)) is None:
+    masked = world.masking.made.get(made.sha256)
+    if masked is None:
         raise Violation("what leaves is masked", f"{made.key} is not")
     model = world.parent.bytes_of(keys.Model(world.settings.name, masked.round))
     learned = difference(layout.load(model), masked.client, masked.round)
@@ -85,11 +87,13 @@ def _uploads(world: World, client: str, round_: int) -> list[Creation]:
 
 def _training_was_due(world: World, client: str) -> None:
     """Training is for the newest round only, if that has no answer, and a sweep does not double what is under way."""
-    name, parent = world.settings.name, world.parent
+    name = world.settings.name
+    parent = world.parent
     for learning in world.learned:
         if learning.client != client:
             continue
-        task, round_ = learning.task, learning.round
+        task = learning.task
+        round_ = learning.round
         if parent.had(keys.Model(name, round_ + 1), task.began - 1):
             raise Violation("only the newest model is trained on", f"{task.name} trained for round {round_}")
         for answer in (keys.Answer(name, client, round_), keys.Answer(name, client, round_, withdrawn=True)):
@@ -101,7 +105,8 @@ def _training_was_due(world: World, client: str) -> None:
 
 def _is_under_way(world: World, learning: Learning) -> bool:
     """Return whether another attempt, begun before the task of `learning`, was young when that trained all the same."""
-    began, state = learning.task.began, world.states[learning.client]
+    began = learning.task.began
+    state = world.states[learning.client]
     marks = [key for key in state.first if key.startswith(marks_of_training(world, learning.round))]
     ages = [state.age(key, learning.began_at) for key in marks if state.had(key, began - 1)]
     trainings = [
@@ -114,7 +119,8 @@ def _is_under_way(world: World, learning: Learning) -> bool:
 
 def _account_is_true(world: World, client: str) -> None:
     """Hold an account against what was released, and ε against what is computed by other means."""
-    state, budget = world.states[client], granted(world.scenario, client)
+    state = world.states[client]
+    budget = granted(world.scenario, client)
     try:
         account = Ledger(state, "data").chain()
     except FedbucketError as error:
@@ -124,7 +130,8 @@ def _account_is_true(world: World, client: str) -> None:
     if len(paid) != len(set(paid)):
         raise Violation("a round is paid for once", f"{client} paid for rounds {paid}")
     assert budget is not None
-    if (spent := _epsilon(charges, budget.delta)) > budget.epsilon * (1 + 1e-9):
+    spent = _epsilon(charges, budget.delta)
+    if spent > budget.epsilon * (1 + 1e-9):
         raise Violation("no budget is exceeded", f"{client} spent ε = {spent} of {budget.epsilon}, {budget.unit}")
     entries = {made.sha256: made for key, made in state.first.items() if key.startswith(keys.LEDGERS)}
     for digest, charge in account.charges.items():
@@ -164,7 +171,8 @@ def _withdrawal_was_due(world: World, client: str, made: Creation, before: list[
         raise Violation("what is paid for is released", f"{made.by} withdrew all the same")
     if client in _left_out(world, made):
         return
-    budget, plan = granted(world.scenario, client), mechanism_of(world.settings, client)
+    budget = granted(world.scenario, client)
+    plan = mechanism_of(world.settings, client)
     assert budget is not None
     assert plan is not None
     one_more = [event.noise_multiplier for event in plan.events]
@@ -189,7 +197,8 @@ def _release_is_paid(world: World, round_: int, made: Creation, account: Chain, 
         raise Violation("a release names its entry", f"{made.key} names {entry}")
     if entries[entry].step >= made.step:
         raise Violation("a release is paid for before it is kept", made.key)
-    said, charges = json.loads(metadata["privacy"]), list(own.values())
+    said = json.loads(metadata["privacy"])
+    charges = list(own.values())
     upto = range(list(own).index(entry) + 1, len(own) + 1)  # others may have been charged since
     sums = [_epsilon(charges[:count], said["delta"]) for count in upto]
     if not any(abs(said["epsilon_federation"] - spent) < 1e-6 * spent for spent in sums):

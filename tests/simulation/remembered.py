@@ -36,7 +36,9 @@ def _copied(parse: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
 
     def loads(data: bytes) -> Any:
         found = known(data)
-        return dict(found) if isinstance(found, dict) else found
+        if isinstance(found, dict):
+            return dict(found)
+        return found
 
     return loads
 

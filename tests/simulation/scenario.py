@@ -135,11 +135,17 @@ def _settings(
     number = {"all": len(clients), "one": 1, "all but one": len(clients) - 1}[quorum]
     privacy = {"privacy": PRIVATE} if private else {}
     if not masked:
-        asked = {"round": {"quorum": number, "deadline": DEADLINE, "sample": number}} if sampled else {}
+        if sampled:
+            asked = {"round": {"quorum": number, "deadline": DEADLINE, "sample": number}}
+        else:
+            asked = {}
         return federation_settings(clients, rounds, number, inboxes, **privacy, **asked)
     secure = {"colluding": 0, "threshold": len(clients) // 2 + 1, "unmask_deadline": DEADLINE}
     fewest = max(number, len(clients) - 1)  # with fewer, one client's noise could be alone in a sum
-    more = {"strategy": {"name": "fedavg", "weights": "uniform"}} if private else {}
+    if private:
+        more = {"strategy": {"name": "fedavg", "weights": "uniform"}}
+    else:
+        more = {}
     more |= {"round": {"quorum": fewest, "deadline": DEADLINE, "sample": fewest}} if sampled else {}
     return masked_settings(clients, fewest, inboxes, rounds=rounds, secure_aggregation=secure, **privacy, **more)
 

@@ -34,7 +34,8 @@ def run(seed: int, departures: Mapping[str, str] | None = None) -> Outcome:
     """Return what comes of the schedule of a seed; of these departures only, if they are given."""
     choices: Choices = Drawn(seed) if departures is None else Recorded(departures)
     world = World(choices, seed, duties.check, laws.check_status)
-    law, detail = None, ""
+    law = None
+    detail = ""
     try:
         world.run()
         laws.check(world)
@@ -61,7 +62,8 @@ def shrink(failed: Outcome) -> Outcome:
         for fewer in _without_a_part(list(best.departures.items()), parts):
             found = run(failed.seed, fewer)
             if found.law == failed.law and len(found.departures) < size:
-                best, parts = found, max(2, parts - 1)
+                best = found
+                parts = max(2, parts - 1)
                 break
         else:
             if parts == size:

@@ -106,9 +106,8 @@ class Scheduler:
         """
         if self._ready:
             others = {task.name: task for task in self._ready}
-            if (
-                chosen := self._choices.departure(f"{name}: first comes", self.switching * heat, list(others))
-            ) is not None:
+            chosen = self._choices.departure(f"{name}: first comes", self.switching * heat, list(others))
+            if (chosen) is not None:
                 self._urged = others[chosen]
                 self.pause(0)
 
@@ -119,20 +118,24 @@ class Scheduler:
 
     def close(self) -> None:
         """Kill whatever still waits."""
-        tasks, self._ready, self._later = [*self._ready, *(entry[2] for entry in self._later)], [], []
+        tasks = [*self._ready, *(entry[2] for entry in self._later)]
+        self._ready = []
+        self._later = []
         for task in tasks:
             if task.context is not None:
                 task.context.throw(Killed("the schedule is over"))
 
     def _pick(self) -> Task:
-        chosen, self._urged = self._urged, None
+        chosen = self._urged
+        self._urged = None
         if chosen is None:
             chosen = self._ready[0]
             if len(self._ready) > 1:
                 chosen.turns += 1
                 others = {task.name: task for task in self._ready[1:]}
                 name = f"turn {chosen.turns} of {chosen.name}: first comes"
-                if (urged := self._choices.departure(name, self.switching, list(others))) is not None:
+                urged = self._choices.departure(name, self.switching, list(others))
+                if urged is not None:
                     chosen = others[urged]
         self._ready.remove(chosen)
         return chosen

@@ -71,7 +71,8 @@ def every_write(run: "Run") -> list[Path]:
     reads = [run.read_on(number) for number in (0, 1)]
     ways = []
     for writer, reader in ((0, 1), (1, 0)):
-        if (write := run.waiting[writer]) is not None:
+        write = run.waiting[writer]
+        if write is not None:
             early = [count for count, read in enumerate(reads[reader], 1) if read.finds(write)]
             up_to_it = before + [(writer, False)] * len(reads[writer])
             ways += [up_to_it + [(reader, False)] * count + [(writer, False)] for count in (0, *early)]
@@ -97,7 +98,8 @@ def explore(race: Race, ways_on: Callable[["Run"], list[Path]] = every_write) ->
         while paths and run.leads_to(paths[-1]):  # a path that only goes further needs no new start
             for step in paths.pop()[len(run.taken) :]:
                 run.go(*step)
-            if (state := run.state()) not in seen:
+            state = run.state()
+            if state not in seen:
                 seen.add(state)
                 paths += run.deaths()
                 paths += ways_on(run)
@@ -236,7 +238,8 @@ class Run:
                 self._switch(number, Killed("over"))
 
     def _switch(self, number: int, error: BaseException | None = None) -> None:
-        self._current, self.waiting[number] = number, None
+        self._current = number
+        self.waiting[number] = None
         context = self._contexts[number]
         context.parent = getcurrent()
         context.throw(error) if error is not None else context.switch()
@@ -299,7 +302,9 @@ def _without_versions(found: Any) -> Any:
     """Return a call's result without versions, which only tell in what order objects were created."""
     if isinstance(found, tuple):
         return tuple(map(_without_versions, found))
-    return found.key if isinstance(found, ObjectInfo) else found
+    if isinstance(found, ObjectInfo):
+        return found.key
+    return found
 
 
 def _buckets(federation: Federation) -> list[Bucket]:
@@ -309,11 +314,13 @@ def _buckets(federation: Federation) -> list[Bucket]:
 def _snapshot(federation: Federation) -> Callable[[], None]:
     """Return what puts the federation back to where it is now."""
     objects = [(bucket, dict(bucket._objects), bucket._versions) for bucket in _buckets(federation)]
-    now, firings = federation.clock.now, federation._firings
+    now = federation.clock.now
+    firings = federation._firings
 
     def restore() -> None:
         federation.events.clear()
-        federation.clock.now, federation._firings = now, firings
+        federation.clock.now = now
+        federation._firings = firings
         for bucket, found, versions in objects:
             bucket._objects, bucket._keys, bucket._versions = dict(found), sorted(found), versions
             bucket.attempts.clear()

@@ -49,7 +49,9 @@ class World:
     """Two studies, the people who decide on them, and what the invariants must remember."""
 
     def __init__(self, seed):
-        self.random, self.faults, self.seen = Random(seed), Flaky(seed, 0.003), Counter()
+        self.random = Random(seed)
+        self.faults = Flaky(seed, 0.003)
+        self.seen = Counter()
         self.consortium = consortium = Consortium(budget=BUDGET)
         for client, learn in consortium.learners.items():
             consortium.learners[client] = lambda assignment, learn=learn: learn_either(assignment, learn)
@@ -89,9 +91,10 @@ class World:
         def decide():
             free_reservations(consortium.member(client))
             rounds = estimate_cost(consortium.ledger(client), BUDGET, client, settings).affordable_rounds
-            fields = (
-                {"rounds": rounds} if 0 < rounds < settings.total_rounds else {} if rounds else {"answer": "budget"}
-            )
+            if 0 < rounds < settings.total_rounds:
+                fields = {"rounds": rounds}
+            else:
+                fields = {} if rounds else {"answer": "budget"}
             with suppress(ConsentRefused):  # the study has ended meanwhile
                 consortium.approve(settings, client, expires_at=int(consortium.clock()) + expires_in, **fields)
 
@@ -99,7 +102,8 @@ class World:
         self.insist(decide, lambda: self.approval(client, settings) or has_ended())
 
     def withdraw(self, client, settings):
-        if (approval := self.approval(client, settings)) and approval.answer == "ready":
+        approval = self.approval(client, settings)
+        if approval and approval.answer == "ready":
             action = lambda: record_withdrawal(self.consortium.member(client), settings.name, "tester")  # noqa: E731
             self.insist(action, lambda: self.is_revoked(client, settings))
 
@@ -133,7 +137,10 @@ def check_charges(world):
         for settings in world.studies:
             rounds = [charge.round for charge in charges if charge.federation == settings.name]
             approval = world.approval(client, settings)
-            approved = (approval.rounds or settings.total_rounds) if approval and approval.answer == "ready" else 0
+            if approval and approval.answer == "ready":
+                approved = approval.rounds or settings.total_rounds
+            else:
+                approved = 0
             assert all(round_ < approved for round_ in rounds), "charged beyond the approval"
             assert world.charged_at_end.get((client, settings.name), rounds) == rounds, "charged beyond the approval"
 
@@ -154,7 +161,9 @@ def check_keys(world):
 def simulate(seed):
     """Run one schedule, and return a count of what happened in it."""
     world = World(seed)
-    consortium, random, (first, second) = world.consortium, world.random, world.studies
+    consortium = world.consortium
+    random = world.random
+    (first, second) = world.studies
     accident = ("stop", "expiry", "withdrawal", "none", "stop")[seed % 5]
     for settings in world.studies:  # a budget that has reserved the first pays for only a part of the second
         if settings is second and accident == "none":

@@ -26,7 +26,8 @@ ENDINGS = {"absence": {"rounds"}, "stop": {"stopped", "rounds"}, "withdrawal": {
 
 
 def simulate(seed, accident):
-    random, faults = Random(seed), Flaky(seed, 0.004)
+    random = Random(seed)
+    faults = Flaky(seed, 0.004)
     consortium = Consortium()
     settings = consortium.start(rounds=2, **MASKED)
 
@@ -60,7 +61,8 @@ def simulate(seed, accident):
 
 
 def check_invariants(consortium, settings, accident, before):
-    ending, charged = consortium.ending(settings), consortium.charged_rounds(settings)
+    ending = consortium.ending(settings)
+    charged = consortium.charged_rounds(settings)
     assert ending is not None, f"stuck at model {newest_model(consortium.bucket, settings.name)}"
     assert ending[0] in ENDINGS[accident]
     assert {verdict.verdict for verdict in inspection.verify(consortium.bucket, settings.name)} <= {"good"}

@@ -37,7 +37,8 @@ def test_every_way_through_a_race_ends_well(race: Race):
     ["an aggregate and its redelivery in round 1", PAST_THE_DEADLINE.name, "train and its redelivery in round 1"],
 )
 def test_the_reduction_finds_the_ends_of_all_interleavings(name: str):
-    reduced, full = explore(RACES[name]), explore(RACES[name], every_call)
+    reduced = explore(RACES[name])
+    full = explore(RACES[name], every_call)
     assert reduced.ends == full.ends
     assert reduced.states < full.states
 

@@ -20,7 +20,10 @@ PATIENT = {"quorum": 3, "deadline": 10**6}  # so that no crash makes a client mi
 
 
 def study(folder, plan, masked=False, **sections):
-    masks = {"secure_aggregation": {"unmask_deadline": 10**6}} if masked else {}
+    if masked:
+        masks = {"secure_aggregation": {"unmask_deadline": 10**6}}
+    else:
+        masks = {}
     settings = table_settings(rounds=2, masked=masked, examples=80, round=PATIENT, **masks, **sections)
     federation = TableFederation(folder, settings, rows=100)
     federation.watch = lambda store: CrashingStore(store, plan)
@@ -28,9 +31,11 @@ def study(folder, plan, masked=False, **sections):
 
 
 def assert_one_charged_release_per_round(federation):
-    settings, uploads = federation.settings, contents(federation.parent_bucket)
+    settings = federation.settings
+    uploads = contents(federation.parent_bucket)
     for client in settings.roster:
-        charges, kept = charges_of(federation, client), contents(federation.states[client])
+        charges = charges_of(federation, client)
+        kept = contents(federation.states[client])
         assert [charge.round for charge in charges] == list(range(settings.total_rounds))
         assert 3.999 < epsilon(events_of(charges), 1e-5) <= 4
         ledger = b"".join(data for key, data in kept.items() if key.startswith(keys.LEDGERS))

@@ -26,7 +26,8 @@ _SECOND = 1.0  # stores tell ages in whole seconds
 
 def owes_shares(world: World, task: Task, client: str, round_: int) -> None:
     """Whoever is asked for its shares gives them, while the round is open."""
-    parent, name = world.parent, world.settings.name
+    parent = world.parent
+    name = world.settings.name
     answer = keys.UnmaskAnswer(name, client, round_)
     if not parent.had(keys.UnmaskRequest(name, client, round_), task.began) or world.newest() != round_:
         return
@@ -49,7 +50,8 @@ def owes_requests(world: World, task: Task, round_: int, spared: set[str]) -> No
 
 def owes_outcome(world: World, task: Task, round_: int) -> None:
     """A sum that can be unmasked is, and one that nobody helps to unmask is given up."""
-    name, parent = world.settings.name, world.parent
+    name = world.settings.name
+    parent = world.parent
     key = keys.Cohort(name, round_)
     if parent.has(keys.Outcome(name, round_)) or not parent.had(key, task.began):
         return
@@ -68,7 +70,8 @@ def owes_outcome(world: World, task: Task, round_: int) -> None:
 
 def outcome(world: World, round_: int) -> Outcome:
     """Return the decision on a round's masks."""
-    key, model = keys.Outcome(world.settings.name, round_), keys.Model(world.settings.name, round_ + 1)
+    key = keys.Outcome(world.settings.name, round_)
+    model = keys.Model(world.settings.name, round_ + 1)
     if not world.parent.had(key, world.parent.first[str(model)].step - 1):
         raise Violation("it is decided whose shares count before the mean", f"{model} was there before {key}")
     return Outcome.from_bytes(world.parent.bytes_of(key), str(key))
@@ -78,7 +81,8 @@ def averaged(world: World, cohort: Cohort) -> tuple[StoredUpdate, ...]:
     """Return the members whose mean a round took."""
     if not world.scenario.masked:
         return cohort.members
-    members, model = [member.sha256 for member in cohort.members], keys.Model(world.settings.name, cohort.round)
+    members = [member.sha256 for member in cohort.members]
+    model = keys.Model(world.settings.name, cohort.round)
     if (
         outcome(world, cohort.round).void
         or world.masking.mean(members, layout.load(world.parent.bytes_of(model))) is None
@@ -114,10 +118,12 @@ def _given(world: World, client: str, round_: int) -> list[tuple[Creation, Unmas
 
 def _one_cohort_a_round(world: World, client: str, round_: int) -> None:
     """A client decides once, durably, for which cohort it gives shares away, and gives nothing else."""
-    state, given = world.states[client], _given(world, client, round_)
+    state = world.states[client]
+    given = _given(world, client, round_)
     own = {dealer for _, answer in given for dealer, shares in answer.shares.items() if shares}
     pairs = {other for _, answer in given for shares in answer.shares.values() if shares for other in shares.pairs}
-    if both := own & pairs:
+    both = own & pairs
+    if both:
         raise Violation(
             "nobody's own mask is given away beside its pairs'", f"{client}, round {round_}: {sorted(both)}"
         )
@@ -170,7 +176,8 @@ def _outcome_is_legal(world: World, cohort: Cohort, found: Outcome) -> None:
 
 def _silence_cost_the_round(world: World, round_: int, asked: set[str]) -> None:
     """A sum is given up past the deadline, or once too many have lied; and not if enough of those asked are there."""
-    name, first = world.settings.name, world.parent.first
+    name = world.settings.name
+    first = world.parent.first
     frozen, decided = (first[str(key(name, round_))] for key in (keys.Cohort, keys.Outcome))
     answers = [first.get(str(keys.UnmaskAnswer(name, client, round_))) for client in asked]
     lies = [made for made in answers if made is not None and made.sha256 in world.others.liars.lies]

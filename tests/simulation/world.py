@@ -154,7 +154,8 @@ class World:
 
     def _start(self) -> None:
         for client, state in self.states.items():
-            if (budget := granted(self.scenario, client)) is not None:
+            budget = granted(self.scenario, client)
+            if budget is not None:
                 Ledger(state, "data").open(budget.unit, budget.adjacency, bytes(32))
         self.others.plant_tickets()
         model = _MASKED_MODEL if self.scenario.masked else _MODEL
@@ -198,7 +199,10 @@ class World:
             self.others.tempt(bucket, keys.parse(key))
         if bucket.startswith("state of"):
             return
-        astray = None if self.faults.quiet else self.choices.departure(name, self.scenario.delivery, _DELIVERY)
+        if self.faults.quiet:
+            astray = None
+        else:
+            astray = self.choices.departure(name, self.scenario.delivery, _DELIVERY)
         words = (astray or "").replace(",", "").split()
         event = ObjectCreated(bucket, key, f"{bucket}: {key}")
         if astray != "lost":
@@ -233,12 +237,14 @@ class World:
 
     def _fire(self, actor: str) -> None:
         """Fire a timer, and set it anew."""
-        period, firing = self.scenario.period, self._count(f"firing of {actor}")
+        period = self.scenario.period
+        firing = self._count(f"firing of {actor}")
         astray = ""
         if not self.faults.quiet:
             astray = self.choices.departure(f"timer {firing} of {actor}", self.scenario.delivery, _TIMER) or ""
         self._set_timer(actor, 0.3 * period if astray == "next one early" else period)
-        wake, late = Wake(actor, None, f"timer:{firing}"), period if astray == "late" else 0.0
+        wake = Wake(actor, None, f"timer:{firing}")
+        late = period if astray == "late" else 0.0
         for _ in range({"twice": 2, "left out": 0}.get(astray, 1)):
             self.begin(f"sweep of {actor}", wake.event_id, partial(self._sweep, wake), partial(self._swept, wake), late)
 
@@ -327,10 +333,12 @@ class World:
     def _learn(self, client: str, assignment: Assignment, /) -> Learned:
         task = self.scheduler.current
         assert task is not None
-        round_, model = assignment.round, assignment.model
+        round_ = assignment.round
+        model = assignment.model
         if model != self.parent.bytes_of(keys.Model(assignment.settings.name, round_)):
             raise Violation("training starts from the round's model", f"{task.name} trained on another one")
-        began, began_at = self.scheduler.step, self.scheduler.now
+        began = self.scheduler.step
+        began_at = self.scheduler.now
         self._train(assignment.saves)
         self.learned.append(Learning(task, client, round_, began, began_at, self.scheduler.step))
         return Learned(_difference(model, client, round_))

@@ -78,5 +78,6 @@ def troubles(seed: int, victims: Victims, scale: float = 1.0) -> Iterator[Distur
 
 def _drawn(random: Random, kind: Kind, victims: Victims, longest_pause: float, scale: float = 1.0) -> Disturbance:
     shortest, longest = _LASTS[kind]
-    whom, after = random.choice(victims.of(kind)), scale * random.uniform(0.2, longest_pause)
+    whom = random.choice(victims.of(kind))
+    after = scale * random.uniform(0.2, longest_pause)
     return Disturbance(kind, whom, round(after, 2), round(scale * random.uniform(shortest, longest), 2))

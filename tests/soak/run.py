@@ -53,7 +53,8 @@ def undisturbed(folder: Path, rounds_: int) -> Setup:
     settings = folder / NAME / "federation.toml"
     settings.write_text(settings.read_text().replace("rounds = 20", f"rounds = {rounds_}"))
     (folder / NAME / "local.toml").write_text("baselines = false\n")
-    federation, run = read_folder(settings), RunFolder(folder / "undisturbed")
+    federation = read_folder(settings)
+    run = RunFolder(folder / "undisturbed")
     run.path.mkdir()
     with lock_run(run), Pool(federation, run) as pool:
         first = pool.call("first_model")
@@ -73,11 +74,13 @@ def disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float
     """
     folder.mkdir()
     done: list[dict[str, Any]] = []
-    began, over = time.monotonic(), Event()
+    began = time.monotonic()
+    over = Event()
     with small_disk(folder / "disk") as disk:
         placement = OwnDisk(setup.federation, parent, disk / "state")
         with world(placement, folder, seed) as running, ThreadPoolExecutor(2) as lanes:
-            victims, store = running.victims, open_store(placement.parent_bucket)
+            victims = running.victims
+            store = open_store(placement.parent_bucket)
             rounds.start(store, placement.settings(), setup.first)
             plans = (kills(seed, victims, scale), troubles(seed, victims, scale))
             lanes_ = [lanes.submit(_disturb, running, plan, over, began, done) for plan in plans]
@@ -114,10 +117,12 @@ def _disturb(
 
 def _wait_for_end(store: Store) -> int:
     """Wait until the run is over, or for long too nothing new comes of it; return the number of its newest model."""
-    newest, since = -1, time.monotonic()
+    newest = -1
+    since = time.monotonic()
     while time.monotonic() - since < _PATIENCE:
         with suppress(StoreUnavailable):
-            if (found := newest_model(store, NAME)) is not None and found > newest:
+            found = newest_model(store, NAME)
+            if found is not None and found > newest:
                 newest, since = found, time.monotonic()
             if exists(store, str(keys.Finished(NAME))):
                 break

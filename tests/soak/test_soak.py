@@ -39,7 +39,8 @@ def test_every_kind_befalls_a_long_run_and_a_missing_disk_is_not_filled() -> Non
 
 
 def test_another_model_a_foreign_key_and_a_run_that_stands_still_are_wrong() -> None:
-    store, other = MemoryStore(Clock()), MemoryStore(Clock())
+    store = MemoryStore(Clock())
+    other = MemoryStore(Clock())
     for each, data in ((store, b"model 1"), (other, b"model one")):
         each.create(str(keys.Model(NAME, 0)), b"model 0")
         each.create(str(keys.Model(NAME, 1)), data)

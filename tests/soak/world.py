@@ -38,7 +38,9 @@ class OwnDisk(Placement):
     disk: Path
 
     def state(self, client: str) -> str:
-        return self.disk.as_uri() if self.places[client] == "own hardware" else super().state(client)
+        if self.places[client] == "own hardware":
+            return self.disk.as_uri()
+        return super().state(client)
 
     def buckets(self) -> Iterator[str]:
         return (url for url in super().buckets() if not url.startswith("file:"))

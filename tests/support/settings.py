@@ -30,7 +30,10 @@ def federation_settings(
         inboxes: whether clients have inboxes, or which.
         sections: go over what is here, table by table.
     """
-    with_inbox = inboxes if not isinstance(inboxes, bool) else clients if inboxes else ()
+    if not isinstance(inboxes, bool):
+        with_inbox = inboxes
+    else:
+        with_inbox = clients if inboxes else ()
     content: dict[str, Any] = {
         "name": "orchard",
         "rounds": rounds,

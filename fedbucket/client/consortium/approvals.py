@@ -122,9 +122,13 @@ def check_approval(member: Member, settings: FederationSettings, approval: Appro
 
 def check_mechanism(member: Member, settings: FederationSettings) -> None:
     """Raise ConsentRefused unless the member accepts the study's mechanism, and its ε if secure aggregation fails."""
-    accepted, mechanism = member.membership(settings.name).mechanisms, settings.privacy.mechanism
+    accepted = member.membership(settings.name).mechanisms
+    mechanism = settings.privacy.mechanism
     if accepted is not None and mechanism not in accepted:
-        found = f"uses the mechanism {mechanism!r}" if settings.guarantee else "has no differential privacy"
+        if settings.guarantee:
+            found = f"uses the mechanism {mechanism!r}"
+        else:
+            found = "has no differential privacy"
         raise ConsentRefused(
             f"{settings.name} {found}, and {member.id} accepts only {list(accepted)} (`mechanisms` in [[consortium]] "
             "of client.toml). Nothing was sent: decline the study with the code `privacy`, or change that setting"
@@ -139,7 +143,8 @@ def check_mechanism(member: Member, settings: FederationSettings) -> None:
 
 
 def _check_fallback(member: Member, settings: FederationSettings) -> None:
-    limit, guarantee = member.membership(settings.name).max_epsilon_if_masks_fail, settings.guarantee
+    limit = member.membership(settings.name).max_epsilon_if_masks_fail
+    guarantee = settings.guarantee
     total = None if limit is None else state_total_epsilon(settings)
     if limit is None or guarantee is None or total is None or total.if_masks_fail is None:
         return
@@ -162,7 +167,8 @@ def check_members(member: Member, settings: FederationSettings, members: Members
     from fedbucket.client.consortium.private_keys import read_signing_key  # both need the extra "secure"
     from fedbucket.protocol.consortium.signatures import verifying_key
 
-    membership, problem = member.membership(settings.name), None
+    membership = member.membership(settings.name)
+    problem = None
     if settings.study is None or members.sha256 != settings.study.members_sha256:
         problem = f"it names another member list than the one with the fingerprint {members.fingerprint}"
     elif (members.consortium, members.id) != (membership.name, membership.id):

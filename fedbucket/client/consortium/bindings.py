@@ -93,7 +93,8 @@ def complete_bound_table(member: Member, settings: FederationSettings) -> BoundT
 
     That is the query of a table that the approver could not read, or all of it for an approval of an earlier version.
     """
-    if (released := _find_released(member, settings.name)) is not None:
+    released = _find_released(member, settings.name)
+    if released is not None:
         return released
     number = _count_records(member, settings.name)
     bound = _find_reviewed(member, settings.name, number)
@@ -112,7 +113,8 @@ def require_bound_table(member: Member, settings: FederationSettings, is_releasi
     Args:
         is_releasing: whether a release follows, after which nobody can confirm a change.
     """
-    bound, current = complete_bound_table(member, settings), observe_table(member, settings)
+    bound = complete_bound_table(member, settings)
+    current = observe_table(member, settings)
     changes = list_changes(bound, current, member.folder)
     if not changes and is_releasing:
         bound = _fix_table(member, settings.name, bound)
@@ -180,7 +182,9 @@ def _observe(member: Member, client: ClientSettings, settings: FederationSetting
         ledger=ledger_for(client, settings),
         declarations=read_declarations(client.file, settings.table),
     )
-    return _add_query(member, table) if with_query else table
+    if with_query:
+        return _add_query(member, table)
+    return table
 
 
 def _add_query(member: Member, table: BoundTable) -> BoundTable:

@@ -61,13 +61,18 @@ def list_unit_ledgers(dataset: str) -> set[str]:
 
 
 def _name_unit_ledger(dataset: str, unit: str, adjacency: str) -> str:
-    stem = dataset if len(dataset) <= _LONGEST_STEM else sha256(dataset.encode())[:16]
+    if len(dataset) <= _LONGEST_STEM:
+        stem = dataset
+    else:
+        stem = sha256(dataset.encode())[:16]
     return f"{stem}-{unit}" + ("-replace-one" if adjacency == "replace-one" else "")
 
 
 def ledger_for(client: ClientSettings, settings: FederationSettings) -> str:
     """Return the ledger that pays for a study on the selected table or, without privacy, the one that notes it."""
-    return dataset_for(client, settings.guarantee) if settings.guarantee else client.dataset
+    if settings.guarantee:
+        return dataset_for(client, settings.guarantee)
+    return client.dataset
 
 
 def paying_settings(client: ClientSettings, settings: FederationSettings, other: Budget | None) -> ClientSettings:
@@ -80,7 +85,8 @@ def paying_settings(client: ClientSettings, settings: FederationSettings, other:
         ConsentRefused: no table answers to the study, or no budget was granted for its unit.
     """
     client = select_table(client, settings)
-    if (guarantee := settings.guarantee) is None or is_same_unit(client.budget, guarantee):
+    guarantee = settings.guarantee
+    if guarantee is None or is_same_unit(client.budget, guarantee):
         return client
     if not is_same_unit(other, guarantee):
         raise ConsentRefused(
@@ -97,7 +103,10 @@ def plan_spending(client: str, settings: FederationSettings, chain: Chain | None
     """
     mechanisms = ((mechanism_of(settings, client, round_), round_) for round_ in range(settings.total_rounds))
     spendings = [spending_of(mechanism, round_) for mechanism, round_ in mechanisms if mechanism]
-    earlier = [*chain.charges.values(), *chain.reserved_charges()] if chain else []
+    if chain:
+        earlier = [*chain.charges.values(), *chain.reserved_charges()]
+    else:
+        earlier = []
     has_one_total = any(charge.held_out for charge in earlier if charge.settings_sha256 == settings.sha256)
     if has_one_total or not can_cost_both_totals(settings):
         return spendings
@@ -114,7 +123,10 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
     """Return a study's effect on a ledger, or on a new one if `ledger` is None. Nothing is written."""
     chain = ledger.chain() if ledger else None
     charges = list(chain.charges.values()) if chain else []
-    others = [each for each in chain.reserved_charges() if each.settings_sha256 != settings.sha256] if chain else []
+    if chain:
+        others = [each for each in chain.reserved_charges() if each.settings_sha256 != settings.sha256]
+    else:
+        others = []
     paid = {charge.round for charge in charges if charge.settings_sha256 == settings.sha256}
     planned = [charge_for(spending, settings.sha256) for spending in plan_spending(client, settings, chain)]
 
@@ -125,11 +137,15 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
     def epsilon_after(rounds: int) -> float:
         return epsilon(events_after(rounds), budget.delta)
 
-    after, affordable = epsilon_after(len(planned)), len(planned)
+    after = epsilon_after(len(planned))
+    affordable = len(planned)
     if after > budget.epsilon:
         affordable = bisect_right(range(1, len(planned)), budget.epsilon, key=epsilon_after)
     share_after = share_of_events(events_after(len(planned)), budget)
-    share = None if share_after is None else share_of_events(events_of(planned), budget)
+    if share_after is None:
+        share = None
+    else:
+        share = share_of_events(events_of(planned), budget)
     return Cost(epsilon(events_of(charges), budget.delta), epsilon_after(0), after, affordable, share, share_after)
 
 
@@ -137,7 +153,8 @@ def reserve_cost(member: Member, settings: FederationSettings, approval: Approva
     """Reserve the approved rounds of a study in the ledger that pays; raises BudgetExceeded, LedgerError."""
     payer = paying_settings(member.client.settings, settings, approval.other_budget)
     if settings.guarantee is not None and payer.budget is not None:
-        planned, same_persons = plan_spending(member.id, settings)[: approval.rounds], list_same_persons(payer)
+        planned = plan_spending(member.id, settings)[: approval.rounds]
+        same_persons = list_same_persons(payer)
         spendings = [replace(spending, same_persons=same_persons) for spending in planned]
         Ledger(member.state, payer.dataset, member.client.entries).reserve(payer.budget, spendings)
 

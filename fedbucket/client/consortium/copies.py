@@ -38,9 +38,11 @@ def copy_proposal(member: Member, federation: str) -> FederationSettings:
         return read_copied_proposal(member, federation)
     parent = member.open_parent(federation)
     try:  # validates them before the copy
-        is_asked, advice = _read_study_settings(parent, federation).entry(member.id) is not None, "run"
+        is_asked = _read_study_settings(parent, federation).entry(member.id) is not None
+        advice = "run"
     except UpgradeNeeded as error:
-        is_asked, advice = error.concerns(member.id), "upgrade fedbucket, or decline it with"
+        is_asked = error.concerns(member.id)
+        advice = "upgrade fedbucket, or decline it with"
     for key in [*list_member_lists(parent, member.membership(federation).name), keys.Settings(federation)]:
         _copy(parent, member.state, str(key))
     with suppress(NotFound):  # 0.2.0 states no version
@@ -77,7 +79,8 @@ def copy_ending(member: Member, finished: Finished, federation: str) -> None:
 
     Only model 0 shows whether any round has changed the weights.
     """
-    parent, key = member.open_parent(federation), str(keys.Model(federation, finished.round))
+    parent = member.open_parent(federation)
+    key = str(keys.Model(federation, finished.round))
     if not exists(member.state, key):
         if sha256(model := parent.read(key, limit=ANY_SIZE)) != finished.sha256:
             raise DifferentContent(f"{key} in {parent.url} does not have the SHA-256 that finished.json names")

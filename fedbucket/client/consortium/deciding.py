@@ -79,7 +79,8 @@ def record_withdrawal(member: Member, federation: str, approver: str) -> None:
     Raises:
         ConsentRefused: the study was not approved.
     """
-    if (approval := find_approval(member, federation)) is None or approval.answer != "ready":
+    approval = find_approval(member, federation)
+    if approval is None or approval.answer != "ready":
         raise ConsentRefused(
             f"{member.id} has not approved {federation}, so there is nothing to withdraw. To refuse a waiting study, "
             "run `fedbucket approve --decline`"

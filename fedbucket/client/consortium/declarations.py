@@ -26,7 +26,8 @@ def read_declarations(declared: FileFormat | None, table: Table | None) -> Decla
         return Declarations(columns={})
     columns = {}
     for name in table.read_columns:
-        own, kind = declared.column(name), getattr(table.columns.get(name), "kind", "")
+        own = declared.column(name)
+        kind = getattr(table.columns.get(name), "kind", "")
         settings = declared.model_dump(include=_OF_FILE | _BY_KIND.get(kind, set()), exclude_defaults=True)
         settings |= own.model_dump(exclude={"accept"}, exclude_defaults=True)
         if declared.missing or own.missing:
@@ -39,12 +40,16 @@ def read_declarations(declared: FileFormat | None, table: Table | None) -> Decla
 def compare_declarations(bound: Declarations, current: Declarations) -> Iterator[str]:
     """Yield each difference in words."""
     for name in sorted({*bound.columns, *current.columns}):
-        before, after = bound.columns.get(name, {}), current.columns.get(name, {})
+        before = bound.columns.get(name, {})
+        after = current.columns.get(name, {})
         for setting in sorted({*before, *after}):
             if before.get(setting) != after.get(setting):
-                old, new = _quote(before.get(setting)), _quote(after.get(setting))
+                old = _quote(before.get(setting))
+                new = _quote(after.get(setting))
                 yield f"in [file], `{setting}` of {name!r} was {old} and is {new}"
 
 
 def _quote(value: object) -> str:
-    return "not set" if value is None else json.dumps(value, ensure_ascii=False)
+    if value is None:
+        return "not set"
+    return json.dumps(value, ensure_ascii=False)

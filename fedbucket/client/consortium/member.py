@@ -56,7 +56,8 @@ class Member:
     def membership(self, federation: str) -> Membership:
         """Return the membership for a study or a consortium's name; raises ConsentRefused if there is none."""
         consortium = keys.consortium_of(federation) or federation
-        if (membership := self.client.settings.membership_of(consortium)) is None:
+        membership = self.client.settings.membership_of(consortium)
+        if membership is None:
             raise ConsentRefused(f"{self.id} has not joined the consortium {consortium!r}; nothing was sent")
         return membership
 

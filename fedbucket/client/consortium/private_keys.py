@@ -48,7 +48,8 @@ def read_masking_key(store: Store, federation: str) -> X25519PrivateKey:
     """Return a study's masking key; raises ConsentRefused if it was deleted or is damaged."""
     key = str(keys.MaskingKey(federation))
     with suppress(NotFound):
-        if (private := parse_key(store.read(key).decode("ascii", "replace"))) is not None:
+        private = parse_key(store.read(key).decode("ascii", "replace"))
+        if private is not None:
             return private
     raise ConsentRefused(
         f"{key} in {store.url} is missing or damaged, and a masking key is never recreated. Nothing was sent: run "

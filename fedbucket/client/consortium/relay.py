@@ -104,7 +104,9 @@ def sweep(
 def _advance_study(member: Member, federation: str, on_ready: Callable[[], None] = lambda: None) -> Client | None:
     """Close a study, or prepare it. One that needs a later version is reported, and is no failure of the sweep."""
     try:
-        return None if close_if_finished(member, federation) else prepare_study(member, federation, on_ready=on_ready)
+        if close_if_finished(member, federation):
+            return None
+        return prepare_study(member, federation, on_ready=on_ready)
     except UpgradeNeeded as error:
         log.warning("%s", error, extra={"fields": {"event_type": "upgrade_needed", "federation": federation}})
         return None
@@ -218,7 +220,8 @@ def _is_on_roster(member: Member, federation: str) -> bool:
 
 def close_if_finished(member: Member, federation: str) -> bool:
     """If a study has ended, delete its key, free its reservation and copy its result; return whether it has."""
-    if (finished := find(member.open_parent(federation), str(keys.Finished(federation)), Finished)) is None:
+    finished = find(member.open_parent(federation), str(keys.Finished(federation)), Finished)
+    if finished is None:
         return False
     member.masking_keys.remove(str(keys.MaskingKey(federation)))  # first, so that no error below can preserve the key
     if _is_on_roster(member, federation):
@@ -254,7 +257,8 @@ def _send_decision(member: Member, federation: str, decide: Callable[[], Decisio
 
     It is stored first, so that every attempt uploads the same one.
     """
-    parent, key = member.open_parent(federation), str(keys.Decision(federation, member.id))
+    parent = member.open_parent(federation)
+    key = str(keys.Decision(federation, member.id))
     if exists(parent, key):
         return None
     kept = str(keys.KeptDecision(federation))
@@ -271,7 +275,8 @@ def _send_decision(member: Member, federation: str, decide: Callable[[], Decisio
 def _decide(member: Member, settings: FederationSettings, approval: Approval) -> Decision:
     """Return the signed decision. Before "ready", table and encoder are checked, the cost reserved and a key made."""
     check_approval(member, settings, approval)
-    answer, masking_key = approval.answer, None
+    answer = approval.answer
+    masking_key = None
     if answer == "ready" and departure_reason(member, settings.name, approval):
         answer = "declined"
     if answer == "ready":

@@ -87,7 +87,10 @@ def find_task(installed: Installed, settings: FederationSettings) -> str:
             "these from the parent and review them. Then put them in tasks/ beside client.toml, or upload a package "
             "that `fedbucket package --task` has built with them"
         )
-    needs_torch = digest not in installed.array_tasks if digest else find_kind(settings).needs_torch
+    if digest:
+        needs_torch = digest not in installed.array_tasks
+    else:
+        needs_torch = find_kind(settings).needs_torch
     if runs_encoder(settings) and (installed.lacks_encoders or not installed.has_torch):
         raise ConsentRefused(
             f"{settings.name} runs a pretrained encoder with PyTorch and transformers, which this client lacks: "
@@ -98,13 +101,16 @@ def find_task(installed: Installed, settings: FederationSettings) -> str:
             f"{settings.name} trains with PyTorch, which this client lacks: install 'fedbucket[client]', or build the "
             "function with `fedbucket package --task` instead of --tables"
         )
-    return installed.tasks[digest] if digest else BUILT_IN_TASK
+    if digest:
+        return installed.tasks[digest]
+    return BUILT_IN_TASK
 
 
 def record_installed(member: Member, consortium: str) -> None:
     """Record in private state what this deployment can run, if that has changed."""
     count, last = _read_last(member.state, consortium)
-    if (current := installed_here(member)) != last:
+    current = installed_here(member)
+    if current != last:
         with suppress(AlreadyExists):  # another instance wrote first; the next sweep compares again
             member.state.create(str(keys.Installed(consortium, count)), current.to_bytes())
 
@@ -117,4 +123,6 @@ def read_installed(state: Store, consortium: str) -> Installed | None:
 def _read_last(state: Store, consortium: str) -> tuple[int, Installed | None]:
     listed = [keys.parse(info.key) for info in state.list(keys.Installed.prefix(consortium=consortium))]
     last = max((key for key in listed if isinstance(key, keys.Installed)), default=None)
-    return (last.number + 1, find(state, str(last), Installed)) if last else (0, None)
+    if last:
+        return (last.number + 1, find(state, str(last), Installed))
+    return (0, None)

@@ -72,7 +72,8 @@ def require_complete_ledger(client: Client, study: str, *, in_round: bool = Fals
         except (StoreError, OSError):
             if membership.name == keys.consortium_of(study):
                 raise
-    if problem := describe_uncharged(list_uncharged(client)):
+    problem = describe_uncharged(list_uncharged(client))
+    if problem:
         raise LedgerError(problem)
 
 
@@ -200,7 +201,10 @@ def _examine(
         opening = find(parent, str(keys.Opening(study)), Opening)
         if opening is None or client.settings.id not in opening.ready:
             return None
-    approved = decision.rounds if decision and decision.rounds else settings.total_rounds
+    if decision and decision.rounds:
+        approved = decision.rounds
+    else:
+        approved = settings.total_rounds
     rounds = max(approved, max(uploaded, default=0) + 1)
     return Uncharged(federation=study, settings_sha256=digest, approved_rounds=rounds, uploaded_rounds=uploaded)
 
@@ -225,4 +229,6 @@ def _read_own_decision(client: Client, parent: Store, study: str) -> Decision | 
     public = verifying_key(read_signing_key(client.state, keys.consortium_of(study) or ""))
     if decision is None or decision.federation != study:
         return None
-    return decision if is_signed(public, decision.signed_text, decision.signature) else None
+    if is_signed(public, decision.signed_text, decision.signature):
+        return decision
+    return None

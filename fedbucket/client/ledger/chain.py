@@ -259,7 +259,8 @@ class Chain:
 
     def add(self, data: bytes, source: str) -> None:
         """Add the next entry; raises InvalidDocument if it does not follow from those before it."""
-        entry, digest = _parse(data, source), sha256(data)
+        entry = _parse(data, source)
+        digest = sha256(data)
         if entry.previous != self.last:
             raise InvalidDocument(f"{source} does not follow the entry before it")
         match entry:

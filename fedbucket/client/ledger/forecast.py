@@ -38,14 +38,16 @@ def describe_shortfall(
     client: ClientSettings, federation: FederationSettings, genesis: Genesis, charges: Sequence[Charge], first: int
 ) -> str | None:
     """Return a warning if the budget cannot pay for every round from `first` on; None if it can."""
-    if (budget := client.budget) is None:
+    budget = client.budget
+    if budget is None:
         return None
     rounds = range(first, federation.total_rounds)
 
     def epsilon_after(count: int) -> float:
         return epsilon(_events_after(client.id, federation, genesis, charges, rounds[:count]), budget.delta)
 
-    if (needed := epsilon_after(len(rounds))) <= budget.epsilon:
+    needed = epsilon_after(len(rounds))
+    if needed <= budget.epsilon:
         return None
     affordable = bisect_right(range(1, len(rounds)), budget.epsilon, key=epsilon_after)
     return (

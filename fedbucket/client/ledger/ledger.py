@@ -193,7 +193,9 @@ class Ledger:
         def decide(chain: Chain) -> Entry | str:
             self._refuse_unknown(charges, chain)
             new = tuple(charge for charge in charges if charge not in chain.pruned)
-            return PrunedReleases(previous=chain.last, charges=new) if new else chain.last
+            if new:
+                return PrunedReleases(previous=chain.last, charges=new)
+            return chain.last
 
         self._append(decide)
 
@@ -278,7 +280,8 @@ class Ledger:
         refuse_other_unit(chain.genesis, "the budget", budget)
         refuse_other_person(chain, spending)
         events = tuple(map(charged, spending.events))
-        if (hash_ := chain.charge_of(spending.settings_sha256, spending.round)) is not None:
+        hash_ = chain.charge_of(spending.settings_sha256, spending.round)
+        if hash_ is not None:
             refuse_other_release(chain.charges[hash_], spending, events)
             return hash_
         if spending.held_out and chain.reserves_both_totals(spending.settings_sha256):
@@ -289,7 +292,8 @@ class Ledger:
         return charge
 
     def _refuse_unknown(self, charges: Collection[str], chain: Chain) -> None:
-        if unknown := [charge for charge in charges if charge not in chain.charges]:
+        unknown = [charge for charge in charges if charge not in chain.charges]
+        if unknown:
             raise LedgerError(
                 f"{unknown[0]} is not a charge in the privacy ledger of {self._dataset!r}; restore the ledger"
             )

@@ -34,7 +34,9 @@ def select_open_metrics(chain: Chain, releases: Iterable[ReleaseHeader]) -> set[
 
 def describe_open_metrics(names: Sequence[str]) -> str | None:
     """Return what a total of ε leaves out; None without such federations."""
-    return f"no ε covers the metrics that {', '.join(names)} shared without noise" if names else None
+    if names:
+        return f"no ε covers the metrics that {', '.join(names)} shared without noise"
+    return None
 
 
 def shares_open_metrics(settings: FederationSettings) -> bool:

@@ -118,7 +118,10 @@ def list_upload_witnesses(parent: Store, federation: str, client: str, last_clos
         last_closed: the newest round that can have an upload. Much earlier rounds are then listed only if necessary.
     """
     prefix = keys.updates(federation, client)
-    listed = list(parent.list(prefix)) if last_closed is None else list_ten_rounds(parent, prefix, last_closed)
+    if last_closed is None:
+        listed = list(parent.list(prefix))
+    else:
+        listed = list_ten_rounds(parent, prefix, last_closed)
     for file in _open_in_reverse(parent, [info.key for info in listed]):
         if ENTRY in file.layout.metadata:
             return [Witness(parent.url, file.key, file.layout.metadata[ENTRY])]
@@ -136,7 +139,8 @@ def record_release(ledger: Ledger, release: keys.Release, data: bytes) -> None:
     Raises:
         LedgerError: `data` is not what the round's charge has paid for.
     """
-    chain, where = ledger.chain(), f"{release} in {ledger.state.url}"
+    chain = ledger.chain()
+    where = f"{release} in {ledger.state.url}"
     try:
         header = _parse_header(str(release), layout.layout_of(data).metadata)
     except InvalidTensorFile as error:
@@ -158,8 +162,10 @@ def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256
     released. Charges of versions that recorded no digests name no model either, and their releases must be assumed to
     have been uploaded.
     """
-    chain, where = ledger.chain(), f"{release} in {ledger.state.url}"
-    if (charge := chain.charge_of(settings_sha256, release.round)) is None:
+    chain = ledger.chain()
+    where = f"{release} in {ledger.state.url}"
+    charge = chain.charge_of(settings_sha256, release.round)
+    if charge is None:
         return
     if charge in chain.pruned:
         raise LedgerError(f"{where} was pruned, since its round had closed; the parent asks for that round again")

@@ -134,6 +134,9 @@ class RoundAccount:
 
 def spending_of(mechanism: Mechanism, round_: int) -> Spending:
     """Return what a round costs, given the client's mechanism for that round."""
-    settings, name = mechanism.settings, mechanism.privacy.mechanism
-    person = settings.table.person if settings.table and mechanism.privacy.unit == "person" else None
+    settings = mechanism.settings
+    name = mechanism.privacy.mechanism
+    person = None
+    if settings.table and mechanism.privacy.unit == "person":
+        person = settings.table.person
     return Spending(settings.name, settings.sha256, round_, name, mechanism.events, None, mechanism.held_out, person)

@@ -31,7 +31,9 @@ class WithoutDp(Document):
 def has_begun_earlier(state: Store, dataset: str, federation: str) -> bool:
     """Return whether the client answered a round of a federation before it kept these records."""
     record = find(state, str(keys.WithoutDp(dataset, federation)), WithoutDp)
-    return _has_released(state, federation) if record is None else record.began_earlier
+    if record is None:
+        return _has_released(state, federation)
+    return record.began_earlier
 
 
 def record_without_dp(state: Store, dataset: str, settings: FederationSettings) -> None:

@@ -31,7 +31,8 @@ def check_cohort(party: Party, request: UnmaskRequest, own_body: str | None) -> 
     Args:
         own_body: the body digest of the client's own upload for the round; None if it uploaded nothing.
     """
-    settings, members = party.settings, [member.client for member in request.members]
+    settings = party.settings
+    members = [member.client for member in request.members]
     asked = next((member.body_sha256 for member in request.members if member.client == party.client), None)
     problem = None
     if members != sorted(set(members)) or not set(members) <= set(settings.roster):

@@ -47,8 +47,11 @@ def read_key(agreement: Agreement, folder: Path, environment: Mapping[str, str])
         text = environment.get(where.removeprefix(_VARIABLE), "")
     else:
         path = folder / where
-        text = path.read_text(encoding="ascii", errors="replace") if path.is_file() else ""
-    if (key := parse_key(text)) is None:
+        text = ""
+        if path.is_file():
+            text = path.read_text(encoding="ascii", errors="replace")
+    key = parse_key(text)
+    if key is None:
         problem = f"key: expected the private key that `fedbucket keygen` wrote in {where}, found none"
         raise SettingsError(f"agreement on {agreement.federation}", [problem])
     return key
@@ -57,4 +60,6 @@ def read_key(agreement: Agreement, folder: Path, environment: Mapping[str, str])
 def parse_key(text: str) -> X25519PrivateKey | None:
     """Return the private key in a line that `new_key` made; None for any other text."""
     match = _LINE.fullmatch(text)
-    return X25519PrivateKey.from_private_bytes(bytes.fromhex(match[1])) if match else None
+    if match:
+        return X25519PrivateKey.from_private_bytes(bytes.fromhex(match[1]))
+    return None

@@ -101,7 +101,8 @@ def _read_fresh_ledger(client: Client, settings: FederationSettings) -> Ledger:
 
 def _refuse_lost_state(client: Client, parent: Store, settings: FederationSettings, round_: int) -> None:
     """Raise LedgerError if the client's upload for the round is missing from its private state."""
-    update, release = keys.Answer(settings.name, client.settings.id, round_), keys.Release(settings.name, round_)
+    update = keys.Answer(settings.name, client.settings.id, round_)
+    release = keys.Release(settings.name, round_)
     if exists(client.state, str(release)):
         return
     # Look for the release again: another process may have stored and uploaded it in between.
@@ -122,4 +123,6 @@ def _party(client: Client, agreement: Agreement, settings: FederationSettings, r
 
 def _own_body(state: Store, federation: str, round_: int) -> str | None:
     key = str(keys.Release(federation, round_))
-    return open_weights(state, key).layout.metadata.get(BODY) if exists(state, key) else None
+    if exists(state, key):
+        return open_weights(state, key).layout.metadata.get(BODY)
+    return None

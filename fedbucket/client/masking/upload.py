@@ -46,15 +46,20 @@ def masked_file(
         TaskError: a value is too large to be summed.
     """
     settings = party.settings
-    if planned := planned_round(settings, party.binding.round):
+    planned = planned_round(settings, party.binding.round)
+    if planned:
         words = _words(settings, sum_fixed_point(settings, planned), difference, 1, {SUM: planned.size})
     else:
-        scale = 1 if settings.guarantee else weight_of(settings, settings.declared(party.client).examples)
+        if settings.guarantee:
+            scale = 1
+        else:
+            scale = weight_of(settings, settings.declared(party.client).examples)
         ordered = layout.written_order(layout.layout_of(model))
         counts = {tensor.name: tensor.count for tensor in ordered if tensor.floating}
         words = _words(settings, fixed_point_of(settings), difference, scale, counts)
     own = int.from_bytes(random_bytes(SECRET_BYTES))
-    roster, place = party.settings.roster, party.settings.roster.index(party.client)
+    roster = party.settings.roster
+    place = party.settings.roster.index(party.client)
     pairs = [0 if client == party.client else party.pair_secret(client) for client in roster]
     add_mask(words, OWN, own, 0, +1)
     for other, secret in enumerate(pairs):
@@ -84,7 +89,10 @@ def _words(
     largest = 2.0**62 / len(settings.client)
     start = 0
     for name, count in counts.items():
-        moved = difference[name].reshape(-1) if name in difference else np.empty(0)
+        if name in difference:
+            moved = difference[name].reshape(-1)
+        else:
+            moved = np.empty(0)
         for first in range(0, len(moved), _BLOCK):  # in blocks, to avoid model-sized temporaries
             steps = np.floor(moved[first : first + _BLOCK] * (scale / numbers.step) + 0.5)
             if not np.abs(steps).max() < largest:  # a NaN fails every comparison
@@ -101,7 +109,8 @@ def deal(party: Party, secrets: Sequence[int], random_bytes: RandomBytes) -> tup
         secrets: the seed b of the own mask, then the pair secret with each client on the roster (0 for the client
             itself).
     """
-    clients, own = len(party.settings.client), party.settings.roster.index(party.client) + 1
+    clients = len(party.settings.client)
+    own = party.settings.roster.index(party.client) + 1
     commitments = np.zeros((clients + 1, clients + 1, 32), np.uint8)
     rows = [bytearray() for _ in range(clients)]
     for number, secret in enumerate(secrets):

@@ -81,7 +81,8 @@ def audited_epsilon(
     """
     tail = (1 - inside_unit_interval("confidence", confidence)) / 2
     inside_unit_interval("delta", delta)
-    (try_in, judge_in), (try_out, judge_out) = _halves("scores_in", scores_in), _halves("scores_out", scores_out)
+    (try_in, judge_in) = _halves("scores_in", scores_in)
+    (try_out, judge_out) = _halves("scores_out", scores_out)
     threshold = _best_threshold(try_in, try_out)
     true_positive = float(_lower_bound((judge_in > threshold).sum(), len(judge_in), tail))
     false_positive = float(_upper_bound((judge_out > threshold).sum(), len(judge_out), tail))
@@ -97,7 +98,9 @@ def audited_epsilon(
 
 def _epsilon_from_rates(likely: float, unlikely: float, delta: float) -> float:
     """Return the least ε ≥ 0 at which `likely` ≤ e^ε·`unlikely` + δ."""
-    return max(0.0, math.log((likely - delta) / unlikely)) if likely > delta else 0.0
+    if likely > delta:
+        return max(0.0, math.log((likely - delta) / unlikely))
+    return 0.0
 
 
 def _halves(name: str, scores: NDArray[np.float64]) -> list[NDArray[np.float64]]:

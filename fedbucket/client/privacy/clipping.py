@@ -43,7 +43,8 @@ def clip_l2(difference: Mapping[str, NDArray[Any]], clip_norm: float) -> Clipped
     if not math.isfinite(peak):
         return Clipped({name: np.zeros_like(array) for name, array in arrays.items()}, 0.0, finite=False)
     relative_norm = math.sqrt(math.fsum(_relative_square(array, peak) for array in arrays.values()))
-    if (norm := peak * relative_norm) > target:
+    norm = peak * relative_norm
+    if norm > target:
         for array in arrays.values():
             array /= peak
             array *= target / relative_norm
@@ -52,7 +53,9 @@ def clip_l2(difference: Mapping[str, NDArray[Any]], clip_norm: float) -> Clipped
 
 def _relative_square(array: NDArray[np.float64], peak: float) -> float:
     # Dividing by the peak prevents overflow, and only negligible squares underflow.
-    return float(np.square(array / peak).sum()) if peak else 0.0
+    if peak:
+        return float(np.square(array / peak).sum())
+    return 0.0
 
 
 def _peak(arrays: Mapping[str, NDArray[np.float64]]) -> float:

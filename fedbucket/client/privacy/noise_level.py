@@ -41,15 +41,23 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
     """Return the noise level on `dimension` weights; None without DP, or if it is not known in advance."""
     if settings.guarantee is None or not settings.guarantee.knows_noise or settings.uses_sums:
         return None
-    squares, total, signal = 0.0, 0, 0.0
+    squares = 0.0
+    total = 0
+    signal = 0.0
     for entry in settings.client:
         mechanism = mechanism_of(settings, entry.id)
         assert mechanism is not None, "a federation with a guarantee has a mechanism"
-        noise_sd, bound = mechanism.noise_sd(dimension), mechanism.update_bound
+        noise_sd = mechanism.noise_sd(dimension)
+        bound = mechanism.update_bound
         assert noise_sd is not None, "the guarantee says that its noise is known"
         assert bound is not None, "the guarantee says that its noise is known"
-        weight = 1 if getattr(settings.strategy, "weights", None) == "uniform" else entry.examples
-        squares, total, signal = squares + (weight * noise_sd) ** 2, total + weight, bound
+        if getattr(settings.strategy, "weights", None) == "uniform":
+            weight = 1
+        else:
+            weight = entry.examples
+        squares = squares + (weight * noise_sd) ** 2
+        total = total + weight
+        signal = bound
     few = len(settings.client) / settings.asked
     return NoiseLevel(math.sqrt(few * dimension * squares) / total, signal * settings.guarantee.round_share)
 
@@ -107,7 +115,10 @@ def judge_noise(settings: FederationSettings, dimension: int) -> list[Notice]:
     """Return the warnings of `list_noise_warnings`, worded for a model that has been trained."""
     level = estimate_noise_level(settings, dimension)
     is_drowned = level is not None and not _can_learn(settings, level)
-    verdict = "The training added almost only noise." if is_drowned else "The model is noisy: test it before use."
+    if is_drowned:
+        verdict = "The training added almost only noise."
+    else:
+        verdict = "The model is noisy: test it before use."
     notices = list_noise_warnings(settings, dimension)
     if notices and _submits_weights(settings):
         return [Notice("excess-noise", verdict, describe_site_noise(settings, dimension))]
@@ -129,7 +140,9 @@ def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Noti
     assert guarantee is not None, "there is noise"
     for epsilon in (digit * 10.0**power for power in range(-3, 12) for digit in (1, 2, 5)):
         relaxed = settings.model_copy(update={"privacy": guarantee.model_copy(update={"epsilon": epsilon})})
-        found = estimate_noise_level(relaxed, dimension) if epsilon > guarantee.epsilon else None
+        found = None
+        if epsilon > guarantee.epsilon:
+            found = estimate_noise_level(relaxed, dimension)
         if found is not None and _can_learn(relaxed, found):
             alone = if_masks_fail(epsilon_if_masks_fail(relaxed), guarantee.in_words)
             remedy = f"Learning may be possible from about ε = {epsilon:g} ({guarantee.in_words}){alone}."
@@ -146,10 +159,12 @@ def refuse_unreachable_tolerance(settings: FederationSettings, model: Mapping[st
     Args:
         model: global model 0.
     """
-    tolerance, guarantee = settings.stop.tolerance, settings.guarantee
+    tolerance = settings.stop.tolerance
+    guarantee = settings.guarantee
     if tolerance is None or guarantee is None or settings.uses_sums:
         return
-    if (found := estimate_noise_level(settings, layout.count_floating(model))) is None:
+    found = estimate_noise_level(settings, layout.count_floating(model))
+    if found is None:
         raise SettingsError(
             settings.name,
             [

@@ -46,7 +46,9 @@ class StepNoise:
     @property
     def drift(self) -> float | None:
         """The standard deviation by which the noise of all steps moves a weight, if no gradient pulls it back."""
-        return None if self.step_size is None else self.step_size * self.sd * math.sqrt(self.steps)
+        if self.step_size is None:
+            return None
+        return self.step_size * self.sd * math.sqrt(self.steps)
 
     def signal_to_noise(self, dimension: int) -> float:
         """Return the largest possible norm of all steps' gradients, TC, over that of their noise, sd·√(Td)."""
@@ -62,7 +64,8 @@ class StepNoise:
 
     def list_notices(self, dimension: int | None) -> list[Notice]:
         """Return why the noise will probably spoil the model."""
-        notices, swamped = [], "The noise will probably swamp the signal."
+        notices = []
+        swamped = "The noise will probably swamp the signal."
         ratio = self.signal_to_noise(dimension) if dimension else math.inf
         if ratio < _MIN_SIGNAL_TO_NOISE:
             detail = f"Over all steps it is at least {1 / ratio:.2g} times as large."
@@ -87,7 +90,8 @@ def find_step_noise(settings: FederationSettings) -> StepNoise | None:
     """Return the noise of a federation that trains with DP-SGD; None for any other."""
     if settings.uses_sums or not isinstance(mechanism := mechanism_of(settings, settings.roster[0]), DpSgdMechanism):
         return None
-    event, train = mechanism.event, settings.train
+    event = mechanism.event
+    train = settings.train
     examples = sum(entry.examples for entry in settings.client) * settings.asked / len(settings.client)
     rates = [train.for_round(round_, settings.rounds).learning_rate for round_ in range(settings.rounds)]
     typical_rate = math.hypot(*rates) / math.sqrt(len(rates))

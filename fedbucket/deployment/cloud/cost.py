@@ -217,8 +217,11 @@ class _Total:
         job: Job | None,
     ) -> None:
         self._requests = requests
-        self._job, self._price_job = job, prices.price_job
-        self._parent, self._clouds, self._timed = parent, clouds, timed
+        self._job = job
+        self._price_job = prices.price_job
+        self._parent = parent
+        self._clouds = clouds
+        self._timed = timed
         self._prices: Mapping[str, Cloud] = {"gcp": prices.gcp, "azure": prices.azure}
         self._sums: dict[tuple[str, str, str], tuple[float, float]] = {}
 
@@ -233,7 +236,8 @@ class _Total:
             cloud = self._prices[self._clouds[client]]
             self._note("clients", "requests", "", sum(self._requests.own.values()), cloud.requests(self._requests.own))
         for client in uploaded:
-            if (there := self._clouds[client]) != self._parent:
+            there = self._clouds[client]
+            if there != self._parent:
                 down, up = (line["bytes"][way] / len(uploaded) / _GB for way in ("model_down", "updates_up"))
                 self._note("parent", f"egress to {there}", "GB", down, down * home.egress)
                 self._note("clients", f"egress to {self._parent}", "GB", up, up * self._prices[there].egress)
@@ -254,7 +258,8 @@ class _Total:
     def _add_seconds(self, spans: Sequence[Any], home: Cloud) -> None:
         for step, client, start, end in spans:
             if step in _STEPS["parent"]:
-                memory, dollars = home.parent.gib, home.seconds(home.parent, end - start)
+                memory = home.parent.gib
+                dollars = home.seconds(home.parent, end - start)
                 self._note("parent", step, "GiB-seconds", memory * (end - start), dollars)
             elif step in _STEPS["client"] and self._job is not None:
                 _, per_second = self._price_job(self._clouds[client], self._job)
@@ -262,7 +267,8 @@ class _Total:
                 self._note("clients", step, "job-seconds", seconds, seconds * per_second)
             elif step in _STEPS["client"]:
                 cloud = self._prices[self._clouds[client]]
-                memory, dollars = cloud.client.gib, cloud.seconds(cloud.client, end - start)
+                memory = cloud.client.gib
+                dollars = cloud.seconds(cloud.client, end - start)
                 self._note("clients", step, "GiB-seconds", memory * (end - start), dollars)
 
     def items(self, rounds: int) -> Iterator[Item]:

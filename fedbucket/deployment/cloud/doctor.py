@@ -187,14 +187,18 @@ def _clocks(visit: Visit) -> Iterator[Finding]:
     for trigger, answer in visit.answers.items():
         off[f"the {trigger} function"] = answer.time - visit.home.stat(answer_key(visit.probe, trigger)).created
     for whose, seconds in off.items():
-        todo = "" if abs(seconds) < _CLOCK else "synchronize the clock: `timedatectl set-ntp true`"
+        if abs(seconds) < _CLOCK:
+            todo = ""
+        else:
+            todo = "synchronize the clock: `timedatectl set-ntp true`"
         yield Finding(check=f"clock of {whose}", sound=not todo, came=f"{seconds:+.0f} s from the bucket's", todo=todo)
 
 
 def _versions(visit: Visit) -> Iterator[Finding]:
     if not isinstance(visit.home, CloudStore):
         return
-    tried, todo = f"versioning in {visit.home.url}", visit.look("versions")
+    tried = f"versioning in {visit.home.url}"
+    todo = visit.look("versions")
     try:
         found = visit.home.protection(keys.probe("", visit.probe))
     except AccessDenied as error:
@@ -202,7 +206,10 @@ def _versions(visit: Visit) -> Iterator[Finding]:
         return
     came = {"versions": found.versions, "days of soft delete": found.soft_delete, "of retention": found.retention}
     said = ", ".join(f"{name}: {value}" for name, value in came.items() if value is not None)
-    sound = None if found.versions is None else found.versions or bool(found.retention)
+    if found.versions is None:
+        sound = None
+    else:
+        sound = found.versions or bool(found.retention)
     yield Finding(check=tried, sound=sound, came=said or "not reported", todo="" if sound else todo)
 
 
@@ -220,9 +227,11 @@ def _woken(visit: Visit) -> Iterator[Finding]:
             )
             continue
         missing = _missing(visit) if trigger == "event" else None
-        why, todo = f"no answer within {visit.wait} s", visit.look(trigger)
+        why = f"no answer within {visit.wait} s"
+        todo = visit.look(trigger)
         if missing:
-            why, todo = f"{why}: {missing}", "run `terraform apply` to create the missing resources"
+            why = f"{why}: {missing}"
+            todo = "run `terraform apply` to create the missing resources"
         elif trigger == "event":
             why = f"{why}: {_EITHER if missing is None else _FAILS}"
         yield Finding(check=tried, sound=False, came=why, todo=todo)
@@ -232,20 +241,25 @@ def _missing(visit: Visit) -> str | None:
     """Return what is missing between a new object and the functions; "" if nothing is, None where nobody tells."""
     store, prefix = visit.wakes[0]
     with suppress(StoreError):
-        return store.find_missing_trigger(keys.probe(prefix, visit.probe)) if isinstance(store, CloudStore) else None
+        if isinstance(store, CloudStore):
+            return store.find_missing_trigger(keys.probe(prefix, visit.probe))
+        return None
     return None
 
 
 def _packages(visit: Visit) -> Iterator[Finding]:
     for trigger, answer in visit.answers.items():
         same = answer.package == visit.package
-        todo = (
-            ""
-            if same
-            else "run `fedbucket package`, then `terraform apply`; or use the fedbucket version that built the "
-            "functions"
-        )
-        came = answer.package if same else f"{answer.package}, but the installed fedbucket builds {visit.package}"
+        if same:
+            todo = ""
+        else:
+            todo = (
+                "run `fedbucket package`, then `terraform apply`; or use the fedbucket version that built the functions"
+            )
+        if same:
+            came = answer.package
+        else:
+            came = f"{answer.package}, but the installed fedbucket builds {visit.package}"
         yield Finding(check=f"package of the {trigger} function", sound=same, came=came, todo=todo)
 
 

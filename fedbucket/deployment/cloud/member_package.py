@@ -16,13 +16,15 @@ from fedbucket.tables.blocks.scratch import staging_folder
 
 # In a root's requirements.txt, these lines mark a deployment with encoders, and install them in a job's image. The
 # pins are those of the package's own requirements, or of the image's constraints.
-_ENCODERS, _EARLIER_ENCODERS = "pillow>=10.3\ntransformers>=5,<6\n", "pillow>=10.1\ntransformers>=5,<6\n"
+_ENCODERS = "pillow>=10.3\ntransformers>=5,<6\n"
+_EARLIER_ENCODERS = "pillow>=10.1\ntransformers>=5,<6\n"
 
 
 @contextmanager
 def undoing_on_error(folder: Path) -> Iterator[None]:
     """Restore a root's tasks and requirements if this context fails, so that a refused one blocks no later `join`."""
-    tasks, requirements = set(folder.glob("tasks/*")), folder / "requirements.txt"
+    tasks = set(folder.glob("tasks/*"))
+    requirements = folder / "requirements.txt"
     content = requirements.read_bytes() if requirements.exists() else None
     try:
         yield
@@ -46,7 +48,8 @@ def add_tasks(folder: Path, tasks: Sequence[Path], requirements: Path | None) ->
         requirements: what the tasks import besides PyTorch, NumPy and SciPy; None keeps the root's file.
     """
     all_files = read_tasks(tasks)
-    if clashing := [files.path for files in all_files if MAIN_MODULE in files.others]:
+    clashing = [files.path for files in all_files if MAIN_MODULE in files.others]
+    if clashing:
         raise SettingsError(str(clashing[0]), [f"imports {MAIN_MODULE}, the name that it gets in a root: rename that"])
     (folder / "tasks").mkdir(parents=True, exist_ok=True)
     for files in all_files:
@@ -98,7 +101,10 @@ def build_package(
     constraints = folder.with_name("constraints.txt")  # the Dockerfile's, in the checkout in which a job is built
     refuse_conflicts(cloud, constraints if has_job and constraints.is_file() else pin_file(cloud, variant), declared)
     if has_job and cloud == "azure":
-        tasks, imported, declared, variant = [], None, [], "tables"
+        tasks = []
+        imported = None
+        declared = []
+        variant = "tables"
     if cloud == "azure":
         imported = None
         if libraries is None:

@@ -106,7 +106,9 @@ def choose_variant(tasks: Sequence[Path], *, tables: bool = False, encoders: boo
     """Return which of the pinned requirements a client's package gets. Arguments as for `package`."""
     if encoders:
         return "encoders"
-    return "torch" if not tables and needs_torch(tasks) else "tables"
+    if not tables and needs_torch(tasks):
+        return "torch"
+    return "tables"
 
 
 def unpacked(path: Path) -> tuple[int, bool]:
@@ -123,7 +125,10 @@ def describe_excess(path: Path) -> str | None:
         return None
     with ZipFile(path) as zip_:
         has_cuda = any("libtorch_cuda" in name for name in zip_.namelist())
-    remedy = "Install PyTorch's build for CPUs: this one has CUDA. Or train" if has_cuda else "Train"
+    if has_cuda:
+        remedy = "Install PyTorch's build for CPUs: this one has CUDA. Or train"
+    else:
+        remedy = "Train"
     return (
         f"{path.name} has {size / 1e6:.0f} MB when it is unpacked, and Azure's functions have room for "
         f"{ROOM / 1e6:.0f} MB. {remedy} in a container job instead (`fedbucket join --job IMAGE`), or on a machine of "
@@ -133,7 +138,8 @@ def describe_excess(path: Path) -> str | None:
 
 def read_tasks(tasks: Sequence[Path]) -> list[TaskFiles]:
     """Return the files of each task; raises SettingsError for a path that is none."""
-    if others := [task for task in tasks if not is_task(task)]:
+    others = [task for task in tasks if not is_task(task)]
+    if others:
         expected = f"expected a task, which is a Python module: NAME.py, or a folder with {MAIN_MODULE}"
         raise SettingsError(str(others[0]), [expected])
     return [read_task_files(task) for task in tasks]
@@ -141,7 +147,8 @@ def read_tasks(tasks: Sequence[Path]) -> list[TaskFiles]:
 
 def _task_entries(tasks: Sequence[Path]) -> list[tuple[str, bytes]]:
     """Return (name in the zip, content) of all files of the tasks. A module that several import is there once."""
-    mains, others = [], set()
+    mains = []
+    others = set()
     for task, files in zip(tasks, read_tasks(tasks), strict=True):
         folder = f"{task.resolve().name}/" if task.is_dir() else ""
         if folder == "fedbucket/":
@@ -152,7 +159,8 @@ def _task_entries(tasks: Sequence[Path]) -> list[tuple[str, bytes]]:
 
 
 def _refuse_twice(path: Path, names: list[str]) -> None:
-    if twice := sorted({name for name in names if names.count(name) > 1}):
+    twice = sorted({name for name in names if names.count(name) > 1})
+    if twice:
         raise SettingsError(str(path), [f"{name}: more than one file of this name" for name in twice])
 
 
@@ -185,7 +193,10 @@ def _write(path: Path, files: list[_Entry], imported: bytes) -> None:
         for name, file in sorted(files, key=lambda entry: entry[0]):
             info = ZipInfo(name, _EPOCH)
             info.external_attr = _MODE
-            content = file if isinstance(file, bytes) else strip_symbols(name, file.read_bytes())
+            if isinstance(file, bytes):
+                content = file
+            else:
+                content = strip_symbols(name, file.read_bytes())
             content += imported if name == REQUIREMENTS else b""
             # Ours are not compressed: zlib's output is not the same everywhere.
             zip_.writestr(info, content, ZIP_DEFLATED if name.startswith(PLACE) else ZIP_STORED)

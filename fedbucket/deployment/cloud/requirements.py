@@ -163,7 +163,10 @@ def _list_candidates(specifiers: SpecifierSet) -> Iterator[Version]:
 
 
 def _describe(first: _Line, second: _Line) -> str:
-    other = "fedbucket pins" if first.path is None else f"{first.path} requires"
+    if first.path is None:
+        other = "fedbucket pins"
+    else:
+        other = f"{first.path} requires"
     return f"{second.path} requires {_show(second.requirement)}, but {other} {_show(first.requirement)}"
 
 

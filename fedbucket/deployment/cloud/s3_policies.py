@@ -9,7 +9,8 @@ from fedbucket.protocol.stores import urls
 
 def s3_policies(parent: str, members: Members) -> dict[str, str]:
     """Return each party's policy by its file name; empty unless the URL `parent` is an S3 bucket."""
-    if (found := urls.split(parent)) is None or found[0].name != "s3":
+    found = urls.split(parent)
+    if found is None or found[0].name != "s3":
         return {}
     _, bucket, prefix = found
     names = {"BUCKET": bucket, "FEDERATION": f"{prefix}/{members.consortium}".lstrip("/")}

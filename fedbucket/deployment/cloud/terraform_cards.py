@@ -86,16 +86,20 @@ def check_parent_card(invitation: Invitation, client: str, known: dict[str, Any]
     if card.client not in (None, client):
         raise SettingsError(source, [f"is the reply to {card.client}: ask the parent for the one to {client}"])
     content = card.model_dump(mode="json")
-    return known if known and content == known | {"access": None, "client": None} else content
+    if known and content == known | {"access": None, "client": None}:
+        return known
+    return content
 
 
 def check_client_card(card: Card) -> dict[str, Any]:
     """Return the Terraform card in a member's card; raises SettingsError if it is invalid or contradicts the rest."""
-    member, source = card.member, f"the card of {card.member.id}"
+    member = card.member
+    source = f"the card of {card.member.id}"
     cloud = validate(ClientCard, card.cloud or {}, source)
     if cloud.client not in (None, member.id):
         raise SettingsError(source, [f"cloud.client: expected {member.id}, got {cloud.client}"])
-    if (inbox := cloud.inbox.bucket if cloud.inbox else None) != member.inbox:
+    inbox = cloud.inbox.bucket if cloud.inbox else None
+    if inbox != member.inbox:
         raise SettingsError(source, [f"cloud.inbox: expected {member.inbox or 'none'}, got {inbox or 'none'}"])
     return cloud.model_dump(mode="json")
 

@@ -31,7 +31,8 @@ Side = Literal["parent", "client"]
 
 FOLDER = "cloud"
 _INFRA = Path(__file__).with_name("terraform")  # symbolic links in a checkout, copies in a wheel
-_RECORD, _VARIABLES = "fedbucket.json", "fedbucket.auto.tfvars.json"
+_RECORD = "fedbucket.json"
+_VARIABLES = "fedbucket.auto.tfvars.json"
 _BACKEND = re.compile(r'\bbackend\s+"|\bcloud\s*\{')
 _STORAGE = ("google_storage_bucket", "azurerm_storage_account")
 _HEADING = "# Written by fedbucket, which replaces this file. Put your own changes into override.tf.\n"
@@ -61,8 +62,12 @@ class Root:
     def read_record(self, side: Side) -> Record | None:
         """Return what the root was written for; None if fedbucket has not written one for that side."""
         path = self.folder / _RECORD
-        record = Record.from_bytes(path.read_bytes(), str(path)) if path.exists() else None
-        return record if record and record.side == side else None
+        record = None
+        if path.exists():
+            record = Record.from_bytes(path.read_bytes(), str(path))
+        if record and record.side == side:
+            return record
+        return None
 
     def is_in_azure(self) -> bool:
         """Return whether the root was written for Azure."""

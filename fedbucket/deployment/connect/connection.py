@@ -236,7 +236,8 @@ class Connection:
         """Return the client for the study's rounds, by today's client.toml; None if it has none to answer yet."""
         if self._file.has_changed():
             changed = WatchedFile(self._file.path)
-            self._participant, self._file = Participant(changed.path), changed
+            self._participant = Participant(changed.path)
+            self._file = changed
         if self._participant.find_settings(self.study) is None:
             return None
         client = self._participant.prepare(self.study)
@@ -259,7 +260,8 @@ class Connection:
         """Yield at once, and then after each pause, until the time is up."""
         end = time.monotonic() + (float("inf") if timeout is None else timeout)
         is_free = self._parent.url.endswith(f"/{EMULATED_BUCKET}")  # a real cloud bills every request
-        pacing, is_first = Pacing(SHORTEST_PAUSE if is_free else None), True
+        pacing = Pacing(SHORTEST_PAUSE if is_free else None)
+        is_first = True
         yield
         while time.monotonic() < end:
             if is_first:
@@ -295,7 +297,9 @@ class Connection:
             self._report(f"{self._name_round(answer.round)}: uploaded the update that was submitted earlier")
         if number is None or has_answered(client, self._parent, self.study, number):
             return None
-        return number if is_round_open(client, self._parent, self.settings, number) else None
+        if is_round_open(client, self._parent, self.settings, number):
+            return number
+        return None
 
     def _owes_shares(self) -> bool:
         if self._submitted is None or self._finished is not None or self.settings.secure_aggregation is None:
@@ -337,7 +341,8 @@ class Connection:
 
     def _report_ending(self) -> None:
         assert self._finished is not None, "the wait has ended with the study"
-        last, reason = self._finished.round, self._finished.reason
+        last = self._finished.round
+        reason = self._finished.reason
         outcome = public_outcome(self._parent, self.settings, last, reason, [self.id])
         if outcome.exit_status != AS_INTENDED:
             raise RunStopped(f"{self.study}: {ending(last, reason)}. {outcome.warning or ''}".strip())

@@ -76,7 +76,10 @@ def _refuse_stale_file(
     names_study = metadata.get("federation") == fetched.federation
     names_other_round = names_study and metadata.get("round") not in (None, str(fetched.round))
     if names_other_round or (len(records) > 1 and _is_older(path, records[-1])):
-        evidence = "its metadata name another round" if names_other_round else "it is older than the last fetch"
+        if names_other_round:
+            evidence = "its metadata name another round"
+        else:
+            evidence = "it is older than the last fetch"
         raise RoundClosed(
             f"{path} is stale: {evidence}. Expected weights that were trained from global model {fetched.round}: "
             "train the fetched model, and write the file again. Nothing was charged or sent"

@@ -25,7 +25,8 @@ class Participant:
     """The client of a client.toml, in its stand-alone federations and its consortiums."""
 
     def __init__(self, path: Path) -> None:
-        self._source, folder = str(path), path.resolve().parent
+        self._source = str(path)
+        folder = path.resolve().parent
         if {"trainer", "client"} <= read_toml(path).keys():
             problem = (
                 "is the study's federation.toml: expected one site's settings file, as `emulate` or `join` writes it"
@@ -51,7 +52,10 @@ class Participant:
         if wanted is None:
             candidates = list(filter(self._is_external, agreed))
         else:
-            candidates = [wanted] if wanted in agreed else [name for name in agreed if name.endswith(f".{wanted}")]
+            if wanted in agreed:
+                candidates = [wanted]
+            else:
+                candidates = [name for name in agreed if name.endswith(f".{wanted}")]
         if not candidates:
             expected = repr(wanted) if wanted else f'a study with trainer = "{EXTERNAL}"'
             problem = (
@@ -63,7 +67,9 @@ class Participant:
         unfinished = [name for name, ended in endings.items() if ended is None]
         if len(unfinished) > 1:
             raise SettingsError(self._source, [f"takes part in {some(unfinished, 8)}: name the study to answer"])
-        return unfinished[0] if unfinished else max(endings, key=lambda name: endings[name] or 0.0)
+        if unfinished:
+            return unfinished[0]
+        return max(endings, key=lambda name: endings[name] or 0.0)
 
     def find_settings(self, study: str) -> FederationSettings | None:
         """Return a study's settings, or None before they are published; raises ConsentRefused for another trainer."""

@@ -78,4 +78,6 @@ def _to_array(tensor: Any, name: str) -> NDArray[Any]:
         array = np.asarray(tensor)
     except (TypeError, ValueError, RuntimeError) as error:
         raise TaskError(f"tensor {name!r}: expected a dense array ({error}); nothing was sent") from error
-    return array.astype(np.float32) if is_bfloat16 else array
+    if is_bfloat16:
+        return array.astype(np.float32)
+    return array

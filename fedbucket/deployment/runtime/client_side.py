@@ -151,7 +151,8 @@ def job(
         SettingsError: as for `side`.
         StoreError: the messages could not be removed.
     """
-    if queue := environment.get("FEDBUCKET_QUEUE_URL"):
+    queue = environment.get("FEDBUCKET_QUEUE_URL")
+    if queue:
         from fedbucket.protocol.stores.azure import clear_queue  # imported lazily: only Azure has this queue
 
         clear_queue(queue)

@@ -36,7 +36,8 @@ class JobPolling:
         limit = environment.get(_LIMIT, str(LONG_WAIT if is_in_cloud else 0))
         if not limit.isdecimal():
             raise SettingsError(_LIMIT, [f"expected whole seconds, such as {LONG_WAIT}, got {limit!r}"])
-        self._clock, self._sleep = clock, sleep
+        self._clock = clock
+        self._sleep = sleep
         self._wait_after_answer = SHORT_WAIT if environment.get("FEDBUCKET_QUEUE_URL") else LONG_WAIT
         self._active_at = clock()
         self._ends_at = self._active_at + int(limit)
@@ -51,8 +52,12 @@ class JobPolling:
             self._is_running = True
             self._start_expected_until = -inf
             return
-        parent, name = client.open_parent(agreement), agreement.federation
-        round_ = None if exists(parent, str(keys.Finished(name))) else newest_model(parent, name)
+        parent = client.open_parent(agreement)
+        name = agreement.federation
+        if exists(parent, str(keys.Finished(name))):
+            round_ = None
+        else:
+            round_ = newest_model(parent, name)
         if round_ is None:
             return
         self._is_running = True
@@ -87,7 +92,10 @@ class JobPolling:
         """Sleep until the next poll; return False if the execution ends instead."""
         now = self._clock()
         pause = min(LONGEST_PAUSE, ceil(1 + (now - self._active_at) / 4))
-        waits_until = self._active_at + self._wait if self._is_running else self._start_expected_until
+        if self._is_running:
+            waits_until = self._active_at + self._wait
+        else:
+            waits_until = self._start_expected_until
         if now + pause > min(self._ends_at, waits_until):
             return False
         for _ in range(pause):

@@ -70,7 +70,8 @@ class SiteUpdates:
 
     def __call__(self, assignment: Assignment, /) -> Learned:
         task = task_file(self._access.folder, assignment.agreement.task)
-        key, client = (assignment.settings.sha256, task), assignment.client or self._access.client
+        key = (assignment.settings.sha256, task)
+        client = assignment.client or self._access.client
         site = self._sites.get(key)  # a concurrent call for another study may replace the dict
         if site is None or site.access.client != client:
             site = open_site(assignment.settings, replace(self._access, client=client), task)

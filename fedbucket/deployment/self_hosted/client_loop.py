@@ -121,7 +121,8 @@ class Participation:
 
     def take_progress(self) -> bool:
         """Return whether a round has opened, or an answer was uploaded, since the last call."""
-        has_progressed, self._has_progressed = self._has_progressed, False
+        has_progressed = self._has_progressed
+        self._has_progressed = False
         return has_progressed
 
     @property
@@ -163,9 +164,12 @@ class Participation:
         federations = list(self._active)
         if not self.poll():
             return FAILED
-        if status := self._status or self._outcome_status:
+        status = self._status or self._outcome_status
+        if status:
             return status
-        return NOT_AVERAGED if any(map(self._was_not_averaged, federations)) else AS_INTENDED
+        if any(map(self._was_not_averaged, federations)):
+            return NOT_AVERAGED
+        return AS_INTENDED
 
     def poll(self) -> bool:
         """Do the work that is due in each federation; return whether nothing failed."""
@@ -210,7 +214,8 @@ class Participation:
 
     def _find_delay(self, name: str) -> float:
         """Return the seconds until a failure is retried: one during training waits for the time limit."""
-        newest, limit = self._newest.get(name), self._client.time_limit
+        newest = self._newest.get(name)
+        limit = self._client.time_limit
         with suppress(FedbucketError):
             if newest is not None and is_attempt_running(self._client.state, name, newest, limit):
                 return limit
@@ -227,7 +232,8 @@ class Participation:
 
     def _answer_newest(self, agreement: Agreement) -> bool:
         """Answer the newest model if an answer is due; return whether the federation has finished."""
-        name, parent = agreement.federation, self._client.open_parent(agreement)
+        name = agreement.federation
+        parent = self._client.open_parent(agreement)
         self._require_ledger(agreement)
         finished = find(parent, str(keys.Finished(name)), Finished)
         newest = self._client.models.find_newest(parent, name)
@@ -250,8 +256,14 @@ class Participation:
         # A failure in this process is retried only after the time limit, or it would recur at every poll.
         # A new process retries at once: the cause may be fixed, and otherwise it must be reported again.
         retries_at_once = name not in self._failed and (self._is_sole_process or self._failed_earlier(name, newest))
-        client = replace(self._client, time_limit=0) if retries_at_once else self._client
-        update = None if newest is None else sweep_federation(client, agreement, logs_waiting=name not in self._failed)
+        if retries_at_once:
+            client = replace(self._client, time_limit=0)
+        else:
+            client = self._client
+        if newest is None:
+            update = None
+        else:
+            update = sweep_federation(client, agreement, logs_waiting=name not in self._failed)
         self._has_progressed |= update is not None
         self._table_errors.pop(name, None)
         if isinstance(update, keys.UnmaskAnswer):
@@ -260,7 +272,10 @@ class Participation:
         elif update is not None:
             self._failed.discard(name)
             is_unapproved = is_beyond_approval(client, update.round)
-            reason = "this round was not approved" if is_unapproved else "the privacy budget is spent"
+            if is_unapproved:
+                reason = "this round was not approved"
+            else:
+                reason = "the privacy budget is spent"
             answer = f"skipped: {reason}" if update.withdrawn else "update uploaded"
             log.info(
                 "%s: %s: %s%s",
@@ -278,7 +293,8 @@ class Participation:
 
     def _report_rejections(self, parent: Store, name: str) -> None:
         """Log each rejection of this client's updates once."""
-        client_id, reported = self._client.settings.id, self._rejected.setdefault(name, set())
+        client_id = self._client.settings.id
+        reported = self._rejected.setdefault(name, set())
         for round_, code in read_rejections(parent, name, client_id, skip=reported).items():
             log.warning(
                 "%s: round %d ended for %s: rejected: %s; the update was not averaged", name, round_, client_id, code
@@ -332,7 +348,10 @@ class Participation:
         if last is not None and {last.round - 1, last.round} & rejected:  # the newest answer may have no receipt yet
             return True
         inbox = self._client.inbox
-        listed = [info.key for info in inbox.list(keys.tickets(name))] if inbox else []
+        if inbox:
+            listed = [info.key for info in inbox.list(keys.tickets(name))]
+        else:
+            listed = []
         tickets = [key for key in listed if isinstance(keys.parse(key), keys.Ticket)]
         if not inbox or not tickets:
             return False
@@ -382,7 +401,8 @@ def _format_round(parent: Store, federation: str, round_: int) -> str:
 
 def _with_logging(learn: Learn) -> Learn:
     def log_and_learn(assignment: Assignment, /) -> Learned:
-        settings, round_ = assignment.settings, assignment.round
+        settings = assignment.settings
+        round_ = assignment.round
         log.info("%s: round %d/%d: training", settings.name, round_ + 1, settings.total_rounds)
         return learn(assignment)
 

@@ -45,7 +45,8 @@ def save_final_model(client: ClientSettings, folder: Path, parent: Store, finish
 
 
 def _save_best(folder: Path, parent: Store, federation: str) -> None:
-    if (best := find(parent, str(keys.Best(federation)), Best)) is None:
+    best = find(parent, str(keys.Best(federation)), Best)
+    if best is None:
         return
     data = parent.read(str(keys.Model(federation, best.round)), limit=ANY_SIZE)
     path = folder / "best.safetensors"
@@ -58,12 +59,16 @@ def _save_best(folder: Path, parent: Store, federation: str) -> None:
 
 
 def _save_final(settings: FederationSettings, folder: Path, parent: Store, finished: Finished) -> None:
-    kind, digest = kind_of(settings), finished.sha256
+    kind = kind_of(settings)
+    digest = finished.sha256
     key = str(keys.Model(settings.name, finished.round))
     path = folder / "model.safetensors"
     if path.is_file() and sha256(path.read_bytes()) != digest:  # of an earlier federation with this name
         path = folder / digest[:12] / path.name
-    data = path.read_bytes() if path.is_file() else parent.read(key, limit=ANY_SIZE)
+    if path.is_file():
+        data = path.read_bytes()
+    else:
+        data = parent.read(key, limit=ANY_SIZE)
     if sha256(data) != digest:
         raise InvalidTensorFile("its SHA-256 is not the one in finished.json")
     if not path.is_file():

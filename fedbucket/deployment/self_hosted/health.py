@@ -126,7 +126,8 @@ class Pauses:
     """
 
     def __init__(self, folder: HealthFolder, files: Sequence[Path]) -> None:
-        self._folder, self._files = folder, files
+        self._folder = folder
+        self._files = files
         self._tried = self._seen = self._read_stamps()
         folder.clear_request()
         folder.write(Health())
@@ -156,7 +157,8 @@ class Pauses:
         while seconds > 0:
             time.sleep(min(seconds, SHORTEST_PAUSE))
             seconds -= SHORTEST_PAUSE
-            earlier, self._seen = self._seen, self._read_stamps()
+            earlier = self._seen
+            self._seen = self._read_stamps()
             has_settled = earlier == self._seen  # a table that is still being copied must not be read
             if self._folder.is_retry_requested() or (has_settled and self._seen != self._tried):
                 return True
@@ -178,7 +180,9 @@ def _list_children(path: Path) -> list[Path]:
         children = list(islice(path.iterdir(), _MOST_CHILDREN + 1))
     except (OSError, ValueError):
         return []
-    return sorted(children) if len(children) <= _MOST_CHILDREN else []
+    if len(children) <= _MOST_CHILDREN:
+        return sorted(children)
+    return []
 
 
 def _read_stamp(path: Path) -> tuple[int, int, int] | None:

@@ -58,7 +58,8 @@ class _StrayScan:
     """Logs misnamed uploads, which no event reports here. That lists all updates, so it is not part of every poll."""
 
     def __init__(self, store: Store) -> None:
-        self._log, self._due = StrayLog(store), time.monotonic()
+        self._log = StrayLog(store)
+        self._due = time.monotonic()
 
     def run_if_due(self, federations: Collection[str]) -> None:
         start = time.monotonic()
@@ -89,7 +90,9 @@ def run_parent(
     Raises:
         FedbucketError: every unfinished federation is blocked by an error that a retry cannot fix.
     """
-    cache, pacing, strays = _PollCache(), Pacing(every), _StrayScan(parent.store)
+    cache = _PollCache()
+    pacing = Pacing(every)
+    strays = _StrayScan(parent.store)
     while True:
         before = cache.progress
         try:
@@ -124,7 +127,10 @@ def finish_stopped(parent: Parent, name: str) -> None:
 def find_study(store: Store, study: str) -> str | None:
     """Return the federation that `study` names, with or without its consortium; None if there is none yet."""
     names = list_federations(store)
-    matches = [study] if study in names else [name for name in names if name.partition(".")[2] == study]
+    if study in names:
+        matches = [study]
+    else:
+        matches = [name for name in names if name.partition(".")[2] == study]
     if len(matches) > 1:
         raise SettingsError(study, [f"expected one study, got {' and '.join(matches)}: give its full name"])
     return matches[0] if matches else None
@@ -175,7 +181,8 @@ def _describe_failure(outcome: Outcome) -> str:
 
 def _poll(parent: Parent, cache: _PollCache) -> dict[str, list[Failure]]:
     """Advance every federation, and log new models; return the failures of each federation that is not done."""
-    store, unfinished = parent.store, {}
+    store = parent.store
+    unfinished = {}
     names = _list_unfinished(store, cache)
     for consortium in filter(cache.is_consortium.get, cache.is_consortium):
         parent.heartbeats.send(store, consortium, None, time.time())
@@ -183,7 +190,10 @@ def _poll(parent: Parent, cache: _PollCache) -> dict[str, list[Failure]]:
         failures = _sweep_federation(parent, name)
         newest = parent.models.find_newest(store, name)
         if cache.newest.get(name, -1) != newest:
-            waiting = "waiting for approvals" if keys.consortium_of(name) else "not started yet"
+            if keys.consortium_of(name):
+                waiting = "waiting for approvals"
+            else:
+                waiting = "not started yet"
             log.info("%s: %s", name, waiting if newest is None else f"model {newest} is published")
         cache.newest[name] = newest
         if not failures and exists(store, str(keys.Finished(name))):

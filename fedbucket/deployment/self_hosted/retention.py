@@ -42,7 +42,10 @@ def list_removable_updates(store: Store, federation: str, before: int) -> dict[i
             case keys.Answer(name, client, round_, withdrawn=False) if name == federation:
                 by_round[round_].append(info)
                 newest[client] = max(round_, newest.get(client, 0))
-    kept = set() if exists(store, str(keys.Finished(federation))) else set(newest.values())
+    if exists(store, str(keys.Finished(federation))):
+        kept = set()
+    else:
+        kept = set(newest.values())
     models = {keys.parse(info.key) for info in store.list(keys.models(federation))}
     closed = [round_ for round_ in sorted(by_round) if round_ < before and keys.Model(federation, round_ + 1) in models]
     selected = {
@@ -143,7 +146,10 @@ def _warn_once(state: str, federation: str) -> None:
 
 def _select_recorded(store: Store, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> list[ObjectInfo]:
     record = read_pruned(store, federation, round_)
-    names = {removed.key for removed in record.removed} if record else {update.key for update in updates}
+    if record:
+        names = {removed.key for removed in record.removed}
+    else:
+        names = {update.key for update in updates}
     return [update for update in updates if update.key in names]
 
 

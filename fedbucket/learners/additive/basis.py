@@ -57,11 +57,13 @@ def list_closed_categories(table: Table, is_active: Floats) -> frozenset[str]:
 
 
 def _blocks(table: Table, waves: int) -> Iterator[Block]:
-    feature, stored = 1, 0
+    feature = 1
+    stored = 0
     for term in terms_of(table)[:-1]:
         width = term.size - 1 if isinstance(term.column, Category) else waves + 1
         yield Block(term, slice(feature, feature + width), slice(stored, stored + width * term.size))
-        feature, stored = feature + width, stored + width * term.size
+        feature = feature + width
+        stored = stored + width * term.size
 
 
 def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_sd: float) -> Floats:
@@ -73,7 +75,8 @@ def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_
         mass: the estimated rows at the term's nodes.
         noise_sd: of those estimates.
     """
-    term, matrix = block.term, np.zeros((block.term.size, block.features.stop - block.features.start))
+    term = block.term
+    matrix = np.zeros((block.term.size, block.features.stop - block.features.start))
     if term.is_offset:
         return matrix
     uses_last_node = mass[-1] > _SIGNIFICANT * noise_sd + 0.01
@@ -101,7 +104,8 @@ def rank_knots(knots: Floats, mass: Floats) -> Floats:
 
 def _contrasts(levels: int) -> Floats:
     """Return orthonormal Helmert contrasts, shape (levels, levels − 1): indicators without the redundant one."""
-    level, contrast = np.arange(levels)[:, None], np.arange(1, levels)
+    level = np.arange(levels)[:, None]
+    contrast = np.arange(1, levels)
     return np.asarray(
         ((level < contrast) - contrast * (level == contrast)) / np.sqrt(contrast * (contrast + 1)), np.float64
     )

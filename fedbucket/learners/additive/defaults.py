@@ -44,7 +44,10 @@ def divide_budget(study: Study) -> Budget:
         budget = replace(budget, magnitudes=magnitudes, level=_LEVEL * fitting, fit=(1 - _LEVEL) * fitting)
     if not study.pair_rounds:
         return budget
-    share = _DOUBTFUL_PAIRS if study.table.classes and study.rows < MANY_ROWS else _PAIRS
+    if study.table.classes and study.rows < MANY_ROWS:
+        share = _DOUBTFUL_PAIRS
+    else:
+        share = _PAIRS
     return replace(budget, fit=(1 - share) * budget.fit, pairs=share * budget.fit)
 
 
@@ -67,7 +70,8 @@ def count_features(table: Table, waves: int = _WAVES[0]) -> int:
 
 def refuse_too_wide(table: Table) -> None:
     """Raise SettingsError for a table with too many columns and levels."""
-    if (features := count_features(table)) > MAX_FEATURES:
+    features = count_features(table)
+    if features > MAX_FEATURES:
         raise SettingsError(
             "table",
             [
@@ -79,7 +83,8 @@ def refuse_too_wide(table: Table) -> None:
 
 def choose_waves(study: Study) -> int:
     """Return how many cosines a numeric column gets: more where rows are many and noise is low."""
-    table, (fewest, most) = study.table, _WAVES
+    table = study.table
+    (fewest, most) = _WAVES
     rows_per_noise = study.rows / (study.noise_sd + 0.3) / len(table.columns)
     supported = min(most, int(1.5 * math.log2(max(rows_per_noise, 1)) - 2))
     fitting = (waves for waves in range(supported, fewest, -1) if count_features(table, waves) <= _COMFORTABLE_FEATURES)

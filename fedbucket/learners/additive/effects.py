@@ -31,7 +31,8 @@ def list_pair_effects(model: AdditiveModel) -> list[PairEffect]:
 
 
 def _pair_effect(model: AdditiveModel, pair: Pair) -> PairEffect:
-    first, second = _choose_points(model, pair.first), _choose_points(model, pair.second)
+    first = _choose_points(model, pair.first)
+    second = _choose_points(model, pair.second)
     grid = {pair.first.name: np.repeat(first, len(second)), pair.second.name: np.tile(second, len(first))}
     return PairEffect(
         columns=(pair.first.name, pair.second.name),
@@ -90,7 +91,8 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
 
     Noise spreads some mass far beyond the data. So a tail of few rows is drawn only up to Tukey's fence.
     """
-    knots, mass = term.knots(model.knots), np.maximum(model.mass[term.nodes][:KNOTS], 1e-9)
+    knots = term.knots(model.knots)
+    mass = np.maximum(model.mass[term.nodes][:KNOTS], 1e-9)
     below = (np.cumsum(mass) - mass / 2) / mass.sum()
     doubtful = np.clip(_DOUBTFUL_ROWS / mass.sum(), _TAIL, 0.25)
     shares = [_TAIL, doubtful, 0.25, 0.75, 1 - doubtful, 1 - _TAIL]
@@ -99,7 +101,8 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
         [lower - 1.5 * (upper - lower), upper + 1.5 * (upper - lower)], [least, sure_high], [sure_low, most]
     )
     if high - low <= 1e-6 * (most - least):  # most rows have one value
-        low, high = least, most
+        low = least
+        high = most
     first, last = model.ranges[model.terms.index(term)]
     points = np.unique(np.clip(np.clip(knots, low, high), first, last))
     return points if len(points) > 1 else np.unique(knots)

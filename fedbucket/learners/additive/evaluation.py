@@ -24,7 +24,9 @@ def read_evaluation(table: Table, state: State) -> Evaluation:
     if not state["evaluation.completed"][0] or not state["model.fitted_rounds"][0]:
         return Evaluation(withheld="the model has not been evaluated on held-out rows")
     evaluation = read_figures(table, state)
-    return evaluation.model_copy(update={"withheld": _TOO_FEW}) if evaluation.withheld == TOO_FEW else evaluation
+    if evaluation.withheld == TOO_FEW:
+        return evaluation.model_copy(update={"withheld": _TOO_FEW})
+    return evaluation
 
 
 def list_notices(table: Table, state: State) -> list[Notice]:

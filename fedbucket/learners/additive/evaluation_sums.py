@@ -28,7 +28,8 @@ class EvaluationSums:
         targets = rows.values[self._table.target]
         if self._table.classes:
             return self._sums.sum_rows(index, state, outputs, targets, rows.weights)
-        predicted, observed = standardize(outputs[:, 0], state), standardize(targets, state)
+        predicted = standardize(outputs[:, 0], state)
+        observed = standardize(targets, state)
         return self._sums.sum_rows(index, state, predicted, observed, rows.weights)
 
     def step(self, index: int, state: State, total: Total) -> State:

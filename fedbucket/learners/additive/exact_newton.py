@@ -26,7 +26,10 @@ class ExactNewton(Newton):
     """Fits from exact sums. Every round has the gradient, the loss and the curvature."""
 
     def layout(self, index: int) -> tuple[FitLayout, float]:
-        matrices = self.outputs if self.outputs * self.features**2 <= _MOST_ELEMENTS else 1
+        if self.outputs * self.features**2 <= _MOST_ELEMENTS:
+            matrices = self.outputs
+        else:
+            matrices = 1
         return FitLayout(self.features, self.outputs, matrices, 1.0, 1.0, 1.0), 1 / self.study.rounds
 
     def own_state(self, start: State) -> State:
@@ -39,8 +42,11 @@ class ExactNewton(Newton):
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
         gradient, loss, curvature = layout.unpack(total.extrapolated.values)
-        weights, penalties, accepted = state["fit.weights"], state["fit.penalties"], state["fit.accepted"]
-        earlier, is_complete = float(state["fit.accepted_loss"][0]), total.coverage == 1
+        weights = state["fit.weights"]
+        penalties = state["fit.penalties"]
+        accepted = state["fit.accepted"]
+        earlier = float(state["fit.accepted_loss"][0])
+        is_complete = total.coverage == 1
         increase = loss - earlier + penalties @ (weights**2 - accepted**2).sum(axis=1) / 2
         if is_complete and earlier and increase > 1e-3 * earlier:
             return {"fit.weights": (weights + accepted) / 2, "fit.average": accepted}
@@ -51,7 +57,10 @@ class ExactNewton(Newton):
         rows = float(state["fit.rows"][0])
         for _ in range(_PENALTY_UPDATES if state["model.fitted_rounds"][0] else 0):
             proposed, freedom = _solve(curvature, gradient, weights, penalties)
-            variance = 1.0 if self.study.table.classes else 2 * loss / max(rows - freedom.sum(), rows / 10)
+            if self.study.table.classes:
+                variance = 1.0
+            else:
+                variance = 2 * loss / max(rows - freedom.sum(), rows / 10)
             if self.study.table.has_log_link:  # the deviance understates the variance of a long tail
                 variance *= Amounts.from_state(state).dispersion
             penalties = self._estimate_penalties(proposed, freedom, max(variance, 1e-6))
@@ -68,7 +77,8 @@ class ExactNewton(Newton):
 
     def _estimate_penalties(self, weights: Floats, freedom: Floats, residual_variance: float) -> Floats:
         groups = self._groups
-        squares, degrees = np.bincount(groups, (weights[1:] ** 2).sum(axis=1)), np.bincount(groups, freedom[1:])
+        squares = np.bincount(groups, (weights[1:] ** 2).sum(axis=1))
+        degrees = np.bincount(groups, freedom[1:])
         kinds = np.arange(len(squares)) % 2
         typical = (np.bincount(kinds, squares) + 0.1 * residual_variance) / (np.bincount(kinds, degrees) + 1)
         variances = (squares + _POOLING * typical[kinds]) / (degrees + _POOLING)
@@ -87,7 +97,8 @@ class ExactNewton(Newton):
 
 def _solve(curvature: Floats, gradient: Floats, weights: Floats, penalties: Floats) -> tuple[Floats, Floats]:
     """Return the weights after a Newton step, and each feature's effective degrees of freedom."""
-    proposed, freedom = np.empty_like(weights), np.zeros(len(weights))
+    proposed = np.empty_like(weights)
+    freedom = np.zeros(len(weights))
     for output, matrix in enumerate(curvature):
         inverse = _invert(matrix, penalties + 1e-6)
         proposed[:, output] = weights[:, output] - inverse @ (gradient[:, output] + penalties * weights[:, output])

@@ -67,7 +67,10 @@ class FitLayout:
             rows, columns, scale = self._triangle
             triangles = values[count + 1 :].reshape(self.matrices, -1) / (self.curvature_weight * scale)
             curvature[:, rows, columns] = curvature[:, columns, rows] = triangles
-        statistic = float(values[count]) / self.statistic_weight if self.statistic_weight else 0.0
+        if self.statistic_weight:
+            statistic = float(values[count]) / self.statistic_weight
+        else:
+            statistic = 0.0
         return values[:count].reshape(self.features, -1) / self.gradient_weight, statistic, curvature
 
     @property
@@ -84,7 +87,8 @@ class Design:
         self._parts = [
             (each, each.matrix(basis), each.term.locate(state["model.knots"], rows.values)) for each in blocks
         ]
-        self._rows, self._features = len(rows), int(blocks[-1].features.stop)
+        self._rows = len(rows)
+        self._features = int(blocks[-1].features.stop)
 
     @property
     def positions(self) -> list[Position]:
@@ -109,7 +113,8 @@ class Design:
             if at.lower is at.upper:
                 squares += diagonal.take(at.lower)
                 continue
-            upper, lower = at.fraction, 1 - at.fraction
+            upper = at.fraction
+            lower = 1 - at.fraction
             with_next_node = np.append(gram.diagonal(1), 0)
             squares += lower**2 * diagonal.take(at.lower) + upper**2 * diagonal.take(at.upper)
             squares += 2 * lower * upper * with_next_node.take(at.lower)
@@ -177,20 +182,25 @@ def fit_sum(
     Args:
         table: the schema, which only the log link needs.
     """
-    scores, targets = design.scores(state["fit.weights"]), rows.values[target]
+    scores = design.scores(state["fit.weights"])
+    targets = rows.values[target]
     if np.issubdtype(targets.dtype, np.integer):
         found = _softmax_derivatives(scores, targets)
     elif table is not None and table.has_log_link:
         found = _tweedie_derivatives(scores + centre_offsets(table, rows, state), targets, state, private)
     else:
         found = _huber_derivatives(scores, targets, state)
-    curvatures = found.curvatures if layout.matrices > 1 else found.curvatures.sum(axis=1, keepdims=True)
+    if layout.matrices > 1:
+        curvatures = found.curvatures
+    else:
+        curvatures = found.curvatures.sum(axis=1, keepdims=True)
     curvatures = curvatures[:, : layout.matrices]
     if not private:
         weights = rows.weights[:, None]
         gradient = design.gradient(weights * found.residuals)
         return layout.pack(gradient, float(rows.weights @ found.loss), design.curvature(weights * curvatures))
-    lengths, weights = design.lengths[:, None], rows.weights[:, None]
+    lengths = design.lengths[:, None]
+    weights = rows.weights[:, None]
     gradient = design.gradient(weights * found.residuals / (lengths * found.bound[:, None]))
     cap = max(float(state["fit.curvature_cap"][0]), 1e-6)
     if np.issubdtype(targets.dtype, np.integer):
@@ -228,7 +238,8 @@ def _softmax_derivatives(scores: Floats, classes: np.ndarray) -> _Derivatives:
     loss = -np.log(probabilities[observed])
     if scores.shape[1] == 1:
         bound = probabilities.max(axis=1)
-        probabilities, observed = probabilities[:, 1:], observed[:, 1:]
+        probabilities = probabilities[:, 1:]
+        observed = observed[:, 1:]
     else:
         bound = np.sqrt((probabilities**2).sum(axis=1) + 1 - 2 * probabilities.min(axis=1))
     return _Derivatives(loss, probabilities - observed, probabilities * (1 - probabilities), bound)

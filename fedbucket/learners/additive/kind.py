@@ -73,11 +73,16 @@ class AdditiveKind(SumKind):
 
     @property
     def calibration_remedy(self) -> str:
-        refit = "" if self.table.site_effects else ", or fit again with table.site_effects = true"
+        if self.table.site_effects:
+            refit = ""
+        else:
+            refit = ", or fit again with table.site_effects = true"
         return f"Run `fedbucket client personalize` there{refit}."
 
     def localize(self, model: Predictor, client: str) -> Predictor:
-        return model.at_site(client) if isinstance(model, AdditiveModel) else model
+        if isinstance(model, AdditiveModel):
+            return model.at_site(client)
+        return model
 
     def describe(self) -> Description:
         description = super().describe()
@@ -96,7 +101,9 @@ class AdditiveKind(SumKind):
     def describe_fit(self, names: Names) -> str:
         target = names.phrase(self.table.target)
         residuals = "" if self.table.classes else ", and large residuals were clipped"
-        bounded = f" Each record's influence was bounded{residuals}." if self.settings.guarantee else ""
+        bounded = ""
+        if self.settings.guarantee:
+            bounded = f" Each record's influence was bounded{residuals}."
         return (
             f"We fitted an additive model of {target} on {names.list_inputs()}, with one smooth curve or "
             "one effect per "
@@ -107,7 +114,9 @@ class AdditiveKind(SumKind):
     def _describe_link(self, names: Names) -> str:
         table = self.table
         if not table.has_log_link:
-            return " Negative predictions were raised to 0." if table.never_negative else ""
+            if table.never_negative:
+                return " Negative predictions were raised to 0."
+            return ""
         text = " The model had a log link and Tweedie's loss (power 1.5), and was scaled to the capped total."
         if table.exposure_column is not None:
             text += f" The logarithm of {names.phrase(table.exposure_column)} was an offset, and had no curve."

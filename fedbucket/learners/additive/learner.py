@@ -74,7 +74,10 @@ class AdditiveLearner(SumLearner):
         self._sites = SiteEffects(study, self._blocks[-1]) if study.table.has_site_effects(len(study.sites)) else None
         self._site_count = self._sites.count if self._sites else 0
         self._pairs = PairFit(study, terms[:-1], self._site_count, self._budget.pairs) if study.pair_rounds else None
-        fitted = [*self._blocks, self._sites.block] if self._sites else self._blocks
+        if self._sites:
+            fitted = [*self._blocks, self._sites.block]
+        else:
+            fitted = self._blocks
         self._newton = _choose_newton(study)(study, fitted, terms[-1])
         self._evaluation = evaluation or EvaluationSums(study.table, study.noise_sd > 0)
         self._amounts: AmountRounds | None = None
@@ -128,7 +131,9 @@ class AdditiveLearner(SumLearner):
                 return self._ranges.sum_rows(state, rows)
             case "marginals":
                 counts = self._marginals.sum_rows(state, rows)
-                return self._sites.append_counts(counts, rows) if self._sites else counts
+                if self._sites:
+                    return self._sites.append_counts(counts, rows)
+                return counts
             case "evaluation":
                 model = AdditiveModel.from_state(self.study.table, state).at_site(self._client)
                 state = {**state, "model.intercept": model.site_intercept}
@@ -137,7 +142,10 @@ class AdditiveLearner(SumLearner):
             state = self._amounts.localize(state, self._client)
         design = Design(self._newton.blocks, state, rows)
         if self._pairs and kind in (SCREENING, PAIRS):
-            sum_pairs = self._pairs.sums.screen if kind == SCREENING else self._pairs.sums.fit
+            if kind == SCREENING:
+                sum_pairs = self._pairs.sums.screen
+            else:
+                sum_pairs = self._pairs.sums.fit
             return sum_pairs(state, rows, design.positions, design.scores(state["fit.average"])[:, 0])
         layout, _ = self._newton.layout(round_ - self._first_fit)
         return fit_sum(layout, design, state, rows, table.target, private=self.study.noise_sd > 0, table=table)
@@ -153,7 +161,9 @@ class AdditiveLearner(SumLearner):
             case "marginals":
                 return self._step_marginals(state, total)
             case "evaluation":
-                return self._evaluation.step(round_ - self._first_evaluation, state, total) if total else {}
+                if total:
+                    return self._evaluation.step(round_ - self._first_evaluation, state, total)
+                return {}
         if total is None:
             return {}
         if self._amounts and kind == MAGNITUDES:
@@ -186,7 +196,10 @@ class AdditiveLearner(SumLearner):
 
     def _start_fit(self, state: State, marginals: Total | None) -> dict[str, Floats]:
         # Little is known without the marginal counts.
-        noise_sd = marginals.extrapolated.noise_sd if marginals else self.study.rows / 30
+        if marginals:
+            noise_sd = marginals.extrapolated.noise_sd
+        else:
+            noise_sd = self.study.rows / 30
         start = dict(self._newton.start(state, noise_sd / self._marginals.weights))
         if self._amounts:
             start |= self._amounts.start({**state, **start})
@@ -196,8 +209,10 @@ class AdditiveLearner(SumLearner):
 
     def _publish(self, state: State) -> State:
         """Return the averaged weights as effects in the target's own unit, which is all that prediction reads."""
-        (centre, scale), average = state["fit.target"], state["fit.average"]
-        effects, levels = np.zeros((self._marginals.size, average.shape[1])), np.zeros(self._site_count + 1)
+        (centre, scale) = state["fit.target"]
+        average = state["fit.average"]
+        effects = np.zeros((self._marginals.size, average.shape[1]))
+        levels = np.zeros(self._site_count + 1)
         for block in self._blocks:
             effects[block.term.nodes] = block.matrix(state["fit.basis"]) @ average[block.features]
         published: dict[str, Floats] = {}
@@ -209,7 +224,8 @@ class AdditiveLearner(SumLearner):
         intercept = centre + scale * (average[0] + levels[-1])
         if self._sites:
             level, tensors = self._sites.publish(state, levels[:-1, None])
-            intercept, published = intercept + level, {**published, **tensors}
+            intercept = intercept + level
+            published = {**published, **tensors}
         return published | {"model.effects": scale * effects, "model.intercept": intercept}
 
 

@@ -23,7 +23,8 @@ class Marginals:
     """
 
     def __init__(self, terms: list[Term], rows: int) -> None:
-        self._terms, self._rows = terms, rows
+        self._terms = terms
+        self._rows = rows
         weights = np.ones(len(terms))
         weights[-1] = TARGET_WEIGHT
         self.weights: Floats = weights / np.linalg.norm(weights)
@@ -31,7 +32,8 @@ class Marginals:
 
     def prepare(self, distributions: dict[str, Distribution]) -> State:
         """Return the knots to count at, and the rows that the range rounds lead to expect at each node."""
-        knots, mass = np.zeros(self.size), np.zeros(self.size)
+        knots = np.zeros(self.size)
+        mass = np.zeros(self.size)
         ranges = np.zeros((len(self._terms), 2))
         for index, term in enumerate(self._terms):
             if isinstance(term.column, Category):
@@ -52,9 +54,12 @@ class Marginals:
 
     def step(self, state: State, total: Total) -> State:
         """Return the estimated rows at each node, and the learned ranges."""
-        total, mass, ranges = total.extrapolated, state["model.mass"].copy(), state["model.ranges"].copy()
+        total = total.extrapolated
+        mass = state["model.mass"].copy()
+        ranges = state["model.ranges"].copy()
         for index, (term, weight) in enumerate(zip(self._terms, self.weights, strict=True)):
-            counts, noise_sd = total.values[term.nodes] / weight, total.noise_sd / weight
+            counts = total.values[term.nodes] / weight
+            noise_sd = total.noise_sd / weight
             expected = mass[term.nodes].copy()
             expected[-1] = self._rows / 20 if getattr(term.column, "missing", None) == "column" else noise_sd / 20
             mass[term.nodes] = denoise_counts(counts, expected, noise_sd)

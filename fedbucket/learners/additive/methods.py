@@ -35,6 +35,9 @@ def read_figures(table: Table, state: State) -> Evaluation:
 
 def estimate_study_noise(table: Table, state: State) -> float:
     """Return about `Study.noise_sd`, from the noise that the evaluation has recorded; 0 before the evaluation."""
-    parts = MOMENTS if table.method == 1 and not table.classes else count_outputs(table)
+    if table.method == 1 and not table.classes:
+        parts = MOMENTS
+    else:
+        parts = count_outputs(table)
     weight = PART_WEIGHT if table.has_log_link else 1.0
     return weight * float(state["evaluation.noise_sd"][0]) * math.sqrt(SHARES[-1] / parts)

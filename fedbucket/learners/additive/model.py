@@ -99,14 +99,17 @@ class AdditiveModel:
     @property
     def site_intercept(self) -> Floats:
         """The intercept with the effect of `site`."""
-        return self.intercept if self.site is None else self.intercept + self.site_effects[self.site]
+        if self.site is None:
+            return self.intercept
+        return self.intercept + self.site_effects[self.site]
 
     @cached_property
     def pairs(self) -> list[Pair]:
         """The fitted interactions."""
         if not self.pair_tensors:
             return []
-        basis, pairs = np.clip(self.pair_tensors["model.pair_basis"], -_LARGEST_FEATURE, _LARGEST_FEATURE), []
+        basis = np.clip(self.pair_tensors["model.pair_basis"], -_LARGEST_FEATURE, _LARGEST_FEATURE)
+        pairs = []
         columns = read_pairs(self.pair_tensors, len(self.terms))
         for indices, weights in zip(columns, self.pair_tensors["model.pair_weights"], strict=True):
             first, second = (self.terms[index] for index in indices)
@@ -140,7 +143,9 @@ class AdditiveModel:
             total = total + term.locate(self.knots, rows).interpolate(self.effects[term.nodes])
         for pair in self.pairs:
             total = total + self.score_pair(pair, rows)[:, None]
-        return total if self.ceiling is None else np.minimum(total, self.ceiling)
+        if self.ceiling is None:
+            return total
+        return np.minimum(total, self.ceiling)
 
     def score_pair(self, pair: Pair, rows: Parsed) -> Floats:
         """Return what an interaction adds to the scores of parsed rows, shape (n,)."""
@@ -149,7 +154,9 @@ class AdditiveModel:
     def outputs(self, rows: Parsed) -> Floats:
         """Return class probabilities, shape (n, classes), or the predicted values of a regression, shape (n, 1)."""
         scores = self.scores(rows)
-        return class_probabilities(scores) if self.table.classes else predict_values(self.table, scores, rows)
+        if self.table.classes:
+            return class_probabilities(scores)
+        return predict_values(self.table, scores, rows)
 
     def importance(self, term: Term) -> float:
         """Return the standard deviation of a column's effect over the training rows, averaged over the outputs."""

@@ -23,8 +23,11 @@ class Newton(ABC):
     """
 
     def __init__(self, study: Study, blocks: list[Block], target: Term) -> None:
-        self.study, self.blocks, self.target = study, blocks, target
-        self.features, self.outputs = int(blocks[-1].features.stop), count_outputs(study.table)
+        self.study = study
+        self.blocks = blocks
+        self.target = target
+        self.features = int(blocks[-1].features.stop)
+        self.outputs = count_outputs(study.table)
 
     @abstractmethod
     def layout(self, index: int) -> tuple[FitLayout, float]:
@@ -48,8 +51,10 @@ class Newton(ABC):
         Args:
             noise_sds: of the marginal counts, for each term.
         """
-        knots, mass = state["model.knots"], state["model.mass"]
-        matrices, squared_length = [], 1.0
+        knots = state["model.knots"]
+        mass = state["model.mass"]
+        matrices = []
+        squared_length = 1.0
         for index, block in enumerate(self.blocks):
             if block.fixed is not None:
                 matrices.append(block.fixed)
@@ -58,8 +63,10 @@ class Newton(ABC):
             own = mass[block.term.nodes]
             matrices.append(matrix := build_matrix(block, knots, state["model.ranges"][index], own, noise_sds[index]))
             squared_length += own @ (matrix**2).sum(axis=1) / own.sum()
-        counts, weights = mass[self.target.nodes][:-1], np.zeros((self.features, self.outputs))
-        scaling, output_shares = np.array([0.0, 1.0]), np.ones(1)
+        counts = mass[self.target.nodes][:-1]
+        weights = np.zeros((self.features, self.outputs))
+        scaling = np.array([0.0, 1.0])
+        output_shares = np.ones(1)
         if self.study.table.classes:
             shares = (counts + 0.5) / (counts + 0.5).sum()
             weights[0] = np.log(shares) if self.outputs > 1 else np.log(shares[1] / shares[0])
@@ -83,7 +90,8 @@ class Newton(ABC):
 
     def _estimate_rows(self, counts: Floats, noise_sd: float) -> float:
         """Return the training rows: the counted ones, drawn towards the declared ones as far as noise demands."""
-        doubt, declared = noise_sd**2 * len(counts), float(self.study.rows)
+        doubt = noise_sd**2 * len(counts)
+        declared = float(self.study.rows)
         trust = (declared / 5) ** 2 / ((declared / 5) ** 2 + doubt)
         return max(1.0, trust * float(counts.sum()) + (1 - trust) * declared)
 
@@ -93,6 +101,9 @@ def _centre_and_scale(knots: Floats, counts: Floats, noise_sd: float) -> Floats:
     shares = counts / counts.sum()
     tail = float(np.clip(3 * noise_sd / counts.sum(), 0.001, 0.25))
     ends = np.minimum(np.searchsorted(np.cumsum(shares), [tail, 1 - tail]), KNOTS - 1)
-    values = np.clip(knots, *knots[ends]) if knots[ends[0]] < knots[ends[1]] else knots
+    if knots[ends[0]] < knots[ends[1]]:
+        values = np.clip(knots, *knots[ends])
+    else:
+        values = knots
     centre = float(shares @ values)
     return np.array([centre, math.sqrt(shares @ (values - centre) ** 2) or max(abs(centre), 1.0)])

@@ -104,14 +104,16 @@ class Term:
         if isinstance(self.column, Category):
             levels = rows[self.name]
             return Position(levels, levels, np.zeros(len(levels)))
-        knots, values = self.knots(all_knots), within_agreed_range(self.column, rows[self.name])
+        knots = self.knots(all_knots)
+        values = within_agreed_range(self.column, rows[self.name])
         missing = np.flatnonzero(np.isnan(values))
         values = np.clip(values, knots[0], knots[-1])
         values[missing] = knots[0]
         # Counting the knots below each value is faster than a binary search, which mispredicts its branches.
         is_above = values > knots[1:-1, None]
         lower = is_above.view(np.uint8).sum(axis=0, dtype=np.uint8).astype(np.intp)
-        upper, widths = lower + 1, np.diff(knots)
+        upper = lower + 1
+        widths = np.diff(knots)
         values -= knots.take(lower)
         values /= np.where(widths > 0, widths, np.inf).take(lower)
         lower[missing] = upper[missing] = KNOTS
@@ -127,11 +129,16 @@ def _terms(table: Table) -> Iterator[Term]:
     start = 0
     for name in (*table.features, table.target):
         column = table.columns[name]
-        size = len(column.levels) + 1 if isinstance(column, Category) else KNOTS + 1
+        if isinstance(column, Category):
+            size = len(column.levels) + 1
+        else:
+            size = KNOTS + 1
         yield Term(name, column, slice(start, start + size), is_offset=name == table.exposure_column)
         start += size
 
 
 def count_outputs(table: Table) -> int:
     """Return how many scores a row has: one for a regression or two classes, else one per class."""
-    return len(table.classes) if len(table.classes) > 2 else 1
+    if len(table.classes) > 2:
+        return len(table.classes)
+    return 1

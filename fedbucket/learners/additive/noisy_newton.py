@@ -32,7 +32,9 @@ class NoisyNewton(Newton):
     @property
     def statistic_share(self) -> float:
         """The share of the fit's budget for the statistic of `fit_sum`."""
-        return 0.0 if self.study.table.classes else _THRESHOLD_SHARE
+        if self.study.table.classes:
+            return 0.0
+        return _THRESHOLD_SHARE
 
     def layout(self, index: int) -> tuple[FitLayout, float]:
         rounds = self.study.rounds
@@ -58,7 +60,8 @@ class NoisyNewton(Newton):
         }
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
-        total, done = total.extrapolated, int(state["model.fitted_rounds"][0])
+        total = total.extrapolated
+        done = int(state["model.fitted_rounds"][0])
         gradient, statistic, curvature = layout.unpack(total.values)
         changed: dict[str, Floats] = {}
         if layout.matrices:
@@ -107,7 +110,8 @@ class NoisyNewton(Newton):
             rates: for each output, the divisor of its curvature.
         """
         active = state["fit.active"] > 0
-        length, floor = float(state["fit.length"][0]), float(state["fit.curvature_floor"][0])
+        length = float(state["fit.length"][0])
+        floor = float(state["fit.curvature_floor"][0])
         penalty = self._choose_penalty(state, threshold)
         gradient = gradient[active]
         values, vectors = np.linalg.eigh(state["fit.curvature"][np.ix_(active, active)])

@@ -58,7 +58,8 @@ def _interpolate(graph: Graph, values: str, knots: Floats, effects: Floats) -> s
     """Return the curve's values, shape (n, outputs), as `Term.locate` and `Position.interpolate` compute them."""
     values = graph.op("Clip", values, knots[0], knots[-1])
     passed = graph.op("Cast", graph.op("Less", knots[1:], graph.as_column(values)), to=TensorProto.INT64)
-    segment, widths = graph.op("ReduceSum", passed, [1], keepdims=0), np.diff(knots)
+    segment = graph.op("ReduceSum", passed, [1], keepdims=0)
+    widths = np.diff(knots)
     offset = graph.op("Sub", values, graph.op("Gather", knots, segment))
     fraction = graph.op("Div", offset, graph.op("Gather", np.where(widths > 0, widths, 1.0), segment))
     rise = graph.op("Mul", graph.op("Gather", np.diff(effects, axis=0), segment), graph.as_column(fraction))

@@ -77,7 +77,8 @@ def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[
 def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats]:
     """Do what `_weigh_scores` does by least squares, which stays exact if one model is off by orders of magnitude."""
     means = scores.mean(axis=1)
-    centred, deviations = scores[:, :, 0] - means, targets - targets.mean()
+    centred = scores[:, :, 0] - means
+    deviations = targets - targets.mean()
     error = max((deviations - centred).std(axis=1).min(), 1e-6 * deviations.std()) or 1.0  # that of the best model
     root = np.sqrt(_WEIGHT_PENALTY)
     design = np.vstack([centred.T / error, root * np.eye(len(_PRIOR))])
@@ -102,7 +103,8 @@ def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Float
     def objective(parameters: Floats) -> tuple[float, Floats]:
         stacked = np.tensordot(parameters[:models], centred, 1) + level + parameters[models:]
         loss, residuals = measure(stacked)
-        gradient, pull = np.append(np.tensordot(centred, residuals), residuals.sum(axis=0)), parameters - prior
+        gradient = np.append(np.tensordot(centred, residuals), residuals.sum(axis=0))
+        pull = parameters - prior
         return loss + float(penalties @ pull**2) / 2, gradient + penalties * pull
 
     bounds = [*[(0.0, np.inf)] * models, *[(-np.inf, np.inf)] * outputs]

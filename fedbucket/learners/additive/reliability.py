@@ -31,17 +31,21 @@ def warn_of_noise(table: Table, rows: float, noise_sd: float) -> list[Notice]:
     """
     learns_ranges = any(not isinstance(each, Category) and each.range is None for each in table.columns.values())
     needed = _ROWS_FOR_RANGES * noise_sd * math.sqrt(len(table.columns))
-    return [_EXCESS_NOISE] if learns_ranges and rows < needed else []
+    if learns_ranges and rows < needed:
+        return [_EXCESS_NOISE]
+    return []
 
 
 def warn_of_distortion(table: Table, state: State) -> list[Notice]:
     """Return the warnings of a finished private model, which has recorded its noise with its evaluation."""
-    rows, noise_sd = float(state["fit.rows"][0]), estimate_study_noise(table, state)
+    rows = float(state["fit.rows"][0])
+    noise_sd = estimate_study_noise(table, state)
     notices = warn_of_noise(table, rows, noise_sd)
     if table.classes or table.has_log_link or not noise_sd or rows < _ROWS_FOR_SHAPE * noise_sd:
         return notices
     threshold = float(state["fit.threshold"][0] * state["fit.target"][1])
-    if side := _find_clipped_tail(AdditiveModel.from_state(table, state), threshold):
+    side = _find_clipped_tail(AdditiveModel.from_state(table, state), threshold)
+    if side:
         notices.append(
             Notice(
                 "clipped-values",
@@ -59,11 +63,14 @@ def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:
     Args:
         threshold: at which residuals were clipped, in the target's unit.
     """
-    (values, shares), (mean, deviation) = model.target_distribution, model.target_moments
+    (values, shares) = model.target_distribution
+    (mean, deviation) = model.target_moments
     median = values[np.searchsorted(np.cumsum(shares), 0.5)]
     distance = shares @ np.abs(values - median)
     if abs(mean - median) <= _SKEWED * distance or deviation < _DISPERSED * abs(mean):
         return 0
     # The threshold is small where the inputs explain the tail, but also where most rows have one value.
     stays_near_median = abs(model.intercept[0] - median) < abs(model.intercept[0] - mean)
-    return int(np.sign(mean - median)) if stays_near_median or threshold > _UNEXPLAINED * distance else 0
+    if stays_near_median or threshold > _UNEXPLAINED * distance:
+        return int(np.sign(mean - median))
+    return 0

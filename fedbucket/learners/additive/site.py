@@ -31,7 +31,9 @@ class AdditiveSite(SumSite):
             rows = site.table_rows.sample_share(share).training
             if len(rows):
                 sites[site.id] = Columns(rows.values, np.ones(len(rows)))
-        return fit_sites_without_noise(self.table, sites) if sites else None
+        if sites:
+            return fit_sites_without_noise(self.table, sites)
+        return None
 
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Predictor]:
         from fedbucket.learners.additive.personalization import personalize_additive  # imports SciPy's optimizers

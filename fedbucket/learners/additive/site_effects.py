@@ -28,7 +28,8 @@ class SiteEffects:
     """
 
     def __init__(self, study: Study, last: Block) -> None:
-        self._study, self.count = study, len(study.sites)
+        self._study = study
+        self.count = len(study.sites)
         matrix = _HEIGHT * np.eye(self.count + 1, self.count)
         term = Term(SITE, Category(kind="category", levels=study.sites), slice(0, self.count + 1))
         features = slice(last.features.stop, last.features.stop + self.count)
@@ -72,7 +73,8 @@ class SiteEffects:
         if not total.absent:
             return total
         gradient, statistic, curvature = layout.unpack(total.values)
-        first, is_private = self.block.features.start, self._study.noise_sd > 0
+        first = self.block.features.start
+        is_private = self._study.noise_sd > 0
         if is_private:
             curvature[:, 1:first, 1:first] /= total.coverage
         for place in np.flatnonzero(self.find_absent(total)):
@@ -94,7 +96,8 @@ class SiteEffects:
         rows = state["fit.site_rows"] * (state["fit.site_rounds"] > 0)
         levels = _HEIGHT * state["fit.average"][self.block.features] + corrections
         average = rows @ levels / max(rows.sum(), 1e-12)
-        effects, is_known = np.zeros_like(levels), rows > 0
+        effects = np.zeros_like(levels)
+        is_known = rows > 0
         effects[is_known] = levels[is_known] - average
         if effects.shape[1] > 1:  # a shift of all logits means nothing
             effects -= effects.mean(axis=1, keepdims=True)
@@ -107,13 +110,15 @@ class SiteEffects:
 
     def _estimate_errors(self, state: State, rows: Floats) -> Floats:
         """Return the approximate standard error of each effect from sampling and noise, shape (sites, 1)."""
-        table, threshold = self._study.table, float(state["fit.threshold"][0])
+        table = self._study.table
+        threshold = float(state["fit.threshold"][0])
         if table.classes:
             counts = state["model.mass"][terms_of(table)[-1].nodes][:-1] + 0.5
             shares = counts / counts.sum()
             slope = variance = max(float(np.mean(shares * (1 - shares))), 1e-6)
         else:
-            slope, variance = 1.0, min(threshold / 2, 1.0) ** 2
+            slope = 1.0
+            variance = min(threshold / 2, 1.0) ** 2
         noise_sd = self._study.noise_sd * threshold * state["fit.length"][0] / _HEIGHT
         rows = np.maximum(rows, 1.0)
         return np.asarray(np.sqrt(rows * variance + noise_sd**2) / (rows * slope))[:, None]

@@ -69,7 +69,10 @@ class AdditiveTableModel(TableModel):
 
     @property
     def results(self) -> dict[str, Any]:
-        effects = list_effects(self.predictor, self.closed_categories) if self.is_fitted else []
+        if self.is_fitted:
+            effects = list_effects(self.predictor, self.closed_categories)
+        else:
+            effects = []
         optional = {
             "pair_effects": [effect.model_dump(mode="json") for effect in list_pair_effects(self.predictor)],
             "site_effects": [
@@ -114,7 +117,9 @@ class AdditiveTableModel(TableModel):
             return (float(self.predictor.intercept[0]),)  # every column's mean effect is about 0
         rows = self.predictor.mass[terms_of(self.table)[-1].nodes][:-1]
         is_counted = rows.min() < rows.max()  # after a void round, all classes still have the same prior count
-        return tuple(self.order_outputs(rows / rows.sum()).tolist()) if is_counted else None
+        if is_counted:
+            return tuple(self.order_outputs(rows / rows.sum()).tolist())
+        return None
 
     def explain_row(self, row: Parsed) -> Explanation:
         model = self.predictor
@@ -140,7 +145,8 @@ class AdditiveTableModel(TableModel):
 
 def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
     """Return the model in a file; raises InvalidTensorFile if it is damaged."""
-    table, state = file.table, file.state
+    table = file.table
+    state = file.state
     check_tensors(file, _list_shapes(table) | _list_optional_shapes(file), source)
     model = AdditiveModel.from_state(table, state)
     if file.is_personalized:
@@ -170,8 +176,12 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
 
 def _describe_average_site(model: AdditiveModel, state: State) -> Notice:
     """Return that no site is chosen: a warning if that clearly makes a large difference, and otherwise a note."""
-    unit = 1.0 if model.table.classes or model.table.has_log_link else model.target_moments[1]
-    sentence, remedy = "The predictions are for the average site.", "Choose yours with --client or at_site."
+    if model.table.classes or model.table.has_log_link:
+        unit = 1.0
+    else:
+        unit = model.target_moments[1]
+    sentence = "The predictions are for the average site."
+    remedy = "Choose yours with --client or at_site."
     sizes = ((abs(effect).max(), state[SITE_TENSOR + site][1]) for site, effect in model.site_effects.items())
     if all(size < max(_LARGE_SITE_EFFECT * unit, _CLEAR_SITE_EFFECT * error) for size, error in sizes):
         return Notice("average-site", sentence, remedy=remedy)
@@ -187,7 +197,8 @@ def _holds_out_groups(table: Table) -> bool:
 
 
 def _list_shapes(table: Table) -> dict[str, tuple[int, ...]]:
-    terms, outputs = terms_of(table), count_outputs(table)
+    terms = terms_of(table)
+    outputs = count_outputs(table)
     nodes = int(terms[-1].nodes.stop)
     return {
         "model.knots": (nodes,),
@@ -201,7 +212,8 @@ def _list_shapes(table: Table) -> dict[str, tuple[int, ...]]:
 
 def _list_optional_shapes(file: TableModelFile) -> dict[str, tuple[int, ...]]:
     """Return the shapes for the site effects, interactions and ceiling of a file that has any."""
-    inputs, outputs = terms_of(file.table)[:-1], count_outputs(file.table)
+    inputs = terms_of(file.table)[:-1]
+    outputs = count_outputs(file.table)
     shapes: dict[str, tuple[int, ...]] = {name: (2 + outputs,) for name in file.state if name.startswith(SITE_TENSOR)}
     if file.table.has_log_link:
         shapes[CEILING] = (1,)

@@ -41,4 +41,6 @@ class ArrayKind(TaskKind):
 
 
 def _open_task(task: TaskCode, table: Table | None, approved: str | None = None) -> ArrayTask:
-    return load_array_task(task, table, approved) if isinstance(task, Path) else array_task_of(task)
+    if isinstance(task, Path):
+        return load_array_task(task, table, approved)
+    return array_task_of(task)

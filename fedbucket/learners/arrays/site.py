@@ -54,7 +54,8 @@ class ArraySite(Site[Weights]):
         return self._task.score(model, test, "test")
 
     def measure(self, model: Weights, test: str) -> Metrics:
-        if (result := self._task.evaluate(model, test, "test")) is None:
+        result = self._task.evaluate(model, test, "test")
+        if result is None:
             raise TaskError(
                 f"{self._task.path}: expected an evaluate() that returns metrics for the split 'test', since "
                 "local.toml names a test set: add one, or remove `test` from local.toml"
@@ -67,11 +68,16 @@ class ArraySite(Site[Weights]):
         """Return the weights after all of the federation's rounds; the last finite ones if training diverges."""
         if others:
             return None
-        settings, source, end = self.settings, self.source, self.access.clock() + seconds
+        settings = self.settings
+        source = self.source
+        end = self.access.clock() + seconds
         weights = self._task.initial_weights(settings.train.seed)
         for round_ in range(settings.rounds):
             is_late = self.access.clock() >= end
-            trained = None if is_late else self._task.train(weights, source, settings, self.id, round_)
+            if is_late:
+                trained = None
+            else:
+                trained = self._task.train(weights, source, settings, self.id, round_)
             if trained is None or list_non_finite(trained):
                 log.warning(
                     "the local-only model of %s stopped after %d of %d rounds", self.id, round_, settings.rounds

@@ -31,7 +31,8 @@ from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.protocol.weights import layout
 
-_REQUIRED, _OPTIONAL = ("initial_weights", "train"), ("evaluate", "load_model")
+_REQUIRED = ("initial_weights", "train")
+_OPTIONAL = ("evaluate", "load_model")
 _SEEDS = 2**32  # the range that NumPy's global generator and scikit-learn accept
 
 
@@ -55,7 +56,8 @@ class ArrayTask:
             weights = as_weights(self.module.initial_weights(), f"{self.path}: initial_weights()")
         if not layout.count_floating(weights):
             raise TaskError(f"{self.path}: initial_weights() has nothing to train: expected a floating-point array")
-        if unfit := list_non_finite(weights):
+        unfit = list_non_finite(weights)
+        if unfit:
             raise TaskError(f"{self.path}: initial_weights() returned NaN or infinity in {unfit}")
         return weights
 
@@ -111,7 +113,8 @@ class ArrayTask:
 
     def score(self, weights: Weights, source: str, split: str) -> Scores | None:
         """Return the finite metrics of `evaluate`. They have no intervals, as only the task sees single rows."""
-        if (result := self.evaluate(weights, source, split)) is None:
+        result = self.evaluate(weights, source, split)
+        if result is None:
             return None
         metrics, rows = result
         return Scores(rows=rows, metrics={name: value for name, value in metrics.items() if isfinite(value)})
@@ -120,7 +123,9 @@ class ArrayTask:
         """Return what the task's load_model() makes of a model file; without one, the arrays by name."""
         weights = _copy(self.read_weights(model))
         with self.running("load_model()"):
-            return self.module.load_model(weights) if hasattr(self.module, "load_model") else weights
+            if hasattr(self.module, "load_model"):
+                return self.module.load_model(weights)
+            return weights
 
     def refuse_unsupported(self, settings: FederationSettings) -> None:
         """Raise UnsupportedModel for settings that need a bound on the effect of one row."""
@@ -145,7 +150,8 @@ def load_array_task(path: Path, table: Table | None = None, approved_sha256: str
     task = ArrayTask(source.path, module)
     with task.running("importing it"):
         source.run(module)
-    if missing := [name for name in _REQUIRED if not callable(getattr(module, name, None))]:
+    missing = [name for name in _REQUIRED if not callable(getattr(module, name, None))]
+    if missing:
         raise TaskError(f"{path}: expected functions initial_weights() and train(); {' and '.join(missing)} missing")
     return replace(task, imported=record_import(source, table, module))
 
@@ -178,7 +184,8 @@ def dump_initial_model(task: ArrayTask, settings: FederationSettings, given: Wei
             given = {name: given[number] for number, name in numbered.items()}
         problem = f"the given weights are not those of initial_weights() in {task.path}"
         weights = conform_weights(given, weights, problem, "expected a file with the same names and shapes")
-        if unfit := list_non_finite(weights):
+        unfit = list_non_finite(weights)
+        if unfit:
             raise TaskError(f"{problem}: {unfit} are too large for their dtype")
     buffers = name_buffers(settings, list_untrained(settings, weights))
     return layout.dump(weights, {"federation": settings.name, "round": "0"} | buffers)

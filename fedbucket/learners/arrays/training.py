@@ -57,7 +57,8 @@ class ArrayTraining:
         task = self._task(assignment.agreement, settings)
         task.refuse_unsupported(settings)
         before = task.read_weights(assignment.model)
-        if unfit := list_non_finite(before):
+        unfit = list_non_finite(before)
+        if unfit:
             raise InvalidTensorFile(f"the global model has values that are not finite in {unfit}; nothing was learned")
         source = client_source(self._folder, self._settings, self._cache)
         try:
@@ -93,7 +94,8 @@ class ArrayTraining:
         source = client_source(self._folder, self._settings, self._cache)
         before = task.initial_weights(settings.train.seed)
         after = task.train(before, source, settings, self._settings.id, 0)
-        if unfit := list_non_finite(after):
+        unfit = list_non_finite(after)
+        if unfit:
             raise TaskError(
                 f"{task.path}: train() returned NaN or infinity in {unfit}: look for NaN in the data, or use a smaller "
                 "learning rate; nothing was charged"
@@ -126,7 +128,8 @@ class ArrayTraining:
         log.error("%s: round %d: %s: %s", self._settings.id, assignment.round, consequence, visible(str(error)))
 
     def _task(self, agreement: Agreement, settings: FederationSettings) -> ArrayTask:
-        if (key := (settings.name, agreement.task)) not in self._tasks:
+        key = (settings.name, agreement.task)
+        if key not in self._tasks:
             self._tasks[key] = self._load(task_file(self._folder, agreement.task), settings.table)
         return self._tasks[key]
 

@@ -19,7 +19,8 @@ def as_weights(value: Any, call: str) -> Weights:
     if not isinstance(value, Mapping) or not all(isinstance(name, str) for name in value):
         raise TaskError(f'{call} returned {type(value).__name__}, expected arrays by name: {{"coef": array}}')
     weights = {name: np.array(each) for name, each in value.items()}
-    if unfit := [name for name, each in weights.items() if each.dtype.kind not in "biuf" or each.itemsize > _WIDEST]:
+    unfit = [name for name, each in weights.items() if each.dtype.kind not in "biuf" or each.itemsize > _WIDEST]
+    if unfit:
         raise TaskError(f"{call} returned something other than real numbers of at most 64 bits in {unfit}")
     return weights
 
@@ -30,7 +31,8 @@ def conform_weights(weights: Weights, like: Weights, problem: str, remedy: str) 
     Raises:
         TaskError: names, shapes or kinds of number differ. The message lists them between `problem` and `remedy`.
     """
-    if differences := list(_describe_differences(weights, like)):
+    differences = list(_describe_differences(weights, like))
+    if differences:
         raise TaskError("\n".join([f"{problem}:", *differences, remedy]))
     with np.errstate(all="ignore"):
         return {name: weights[name].astype(each.dtype, copy=False) for name, each in like.items()}

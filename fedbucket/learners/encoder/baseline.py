@@ -24,12 +24,11 @@ def fit_baseline(table: Table, rows: Columns) -> Head | None:
     if not len(rows):
         return None
     head = _prepare(table, rows)
-    features, targets = (
-        head.features(rows.values[encoder_of(table).column].astype(np.float64)),
-        rows.values[table.target],
-    )
+    features = head.features(rows.values[encoder_of(table).column].astype(np.float64))
+    targets = rows.values[table.target]
     is_validated = np.arange(len(rows)) % _VALIDATED == _VALIDATED - 1
-    best, weights = (np.inf, _RIDGES[0], head.weights), head.weights
+    best = (np.inf, _RIDGES[0], head.weights)
+    weights = head.weights
     for ridge in _RIDGES:
         weights = _minimize(features[~is_validated], targets[~is_validated], ridge, weights)
         loss, _ = _loss(weights, features[is_validated], targets[is_validated], 0.0)
@@ -62,7 +61,8 @@ def _minimize(features: Floats, targets: NDArray[Any], ridge: float, start: Floa
 
 def _loss(weights: Floats, features: Floats, targets: NDArray[Any], ridge: float) -> tuple[float, Floats]:
     """Return the summed log loss with its penalty, and the gradient. The intercept is hardly penalised."""
-    scores, rows = features @ weights, np.arange(len(targets))
+    scores = features @ weights
+    rows = np.arange(len(targets))
     scores -= scores.max(axis=1, keepdims=True)
     log_risks = scores - np.log(np.exp(scores).sum(axis=1, keepdims=True))
     residuals = np.exp(log_risks)

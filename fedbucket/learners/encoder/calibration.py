@@ -14,7 +14,9 @@ from fedbucket.protocol.sums import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
 # Weights in a row's vector. Its gap has a square of at most 1, its residual of 2, and its slopes of 1/8.
-_GAP, _RESIDUAL, _SLOPE = math.sqrt(0.3), math.sqrt(0.55 / 2), math.sqrt(0.15 * 8)
+_GAP = math.sqrt(0.3)
+_RESIDUAL = math.sqrt(0.55 / 2)
+_SLOPE = math.sqrt(0.15 * 8)
 _FIRST_SCALE = 0.6
 _FIRST_VARIANCE, _DRIFT = 0.25, 0.02  # of the factor's logarithm
 _BIAS_VARIANCE = 0.25
@@ -45,8 +47,10 @@ def sum_rows(risks: Floats, targets: NDArray[Any], weights: Floats) -> Floats:
 
 def step(state: State, total: Total, rows: float) -> State:
     """Return the factor and the biases after a round over about so many rows."""
-    gap, (residuals, slopes) = total.values[0] / _GAP, total.values[1:].reshape(2, -1) / [[_RESIDUAL], [_SLOPE]]
-    classes, variance = len(slopes), max(float(state["calibrate.variance"][0]), _DRIFT)
+    gap = total.values[0] / _GAP
+    (residuals, slopes) = total.values[1:].reshape(2, -1) / [[_RESIDUAL], [_SLOPE]]
+    classes = len(slopes)
+    variance = max(float(state["calibrate.variance"][0]), _DRIFT)
     slopes = np.maximum(slopes, 0) + total.noise_sd / _SLOPE + 1
     noise = (total.noise_sd / _RESIDUAL) ** 2 + slopes  # the second term is the sampling variance
     shifts = (residuals - residuals.mean()) * slopes / (slopes**2 + noise / _BIAS_VARIANCE) * (classes - 1) / classes

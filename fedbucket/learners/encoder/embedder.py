@@ -55,7 +55,11 @@ class Embedder:
     def __init__(
         self, encoder: Encoder, folder: Folder | None, cache: EmbeddingCache, label: str, device: str = "cpu"
     ) -> None:
-        self._encoder, self._folder, self._cache, self._label, self._device = encoder, folder, cache, label, device
+        self._encoder = encoder
+        self._folder = folder
+        self._cache = cache
+        self._label = label
+        self._device = device
         self._missing = np.full(encoder.width, np.nan, np.float32)
 
     def load_network(self) -> "Network":
@@ -77,7 +81,8 @@ class Embedder:
             after_row: is called after each new embedding. If it raises, the embeddings so far stay in the cache.
         """
         self.prepare()
-        embeddings, computed = np.empty((len(cells), self._encoder.width), np.float32), 0
+        embeddings = np.empty((len(cells), self._encoder.width), np.float32)
+        computed = 0
         try:
             for row, cell in enumerate(cells):
                 embeddings[row], is_new = self._embed_cell(cell, base)
@@ -106,7 +111,10 @@ class Embedder:
         """Return a cell's embedding, and whether it had to be computed or downloaded."""
         stamp = None
         if self._encoder.reads == "image":
-            stamp = _stamp_file(base / cell) if isinstance(base, Path) else base.stamp(cell)
+            if isinstance(base, Path):
+                stamp = _stamp_file(base / cell)
+            else:
+                stamp = base.stamp(cell)
         if stamp is not None and (known := self._cache.get(stamp)) is not None:
             return known, False
         try:
@@ -116,7 +124,8 @@ class Embedder:
         if stamp is not None and not isinstance(base, Path):
             return self.add_downloaded(stamp, content), True
         digest = _digest_content(content)
-        if (known := self._cache.get(digest)) is not None:
+        known = self._cache.get(digest)
+        if known is not None:
             self._cache.remember(stamp or digest, known)
             return known, False
         embedding = self._compute(content)
@@ -142,7 +151,9 @@ def _read_content(encoder: Encoder, cell: str, base: Path | RemoteImages) -> byt
         raise UnreadableInput("is empty")
     if encoder.reads == "text":
         return cell.encode(errors="replace")
-    return read_image_file(base / cell) if isinstance(base, Path) else base.read(cell)
+    if isinstance(base, Path):
+        return read_image_file(base / cell)
+    return base.read(cell)
 
 
 def _stamp_file(path: Path) -> bytes | None:

@@ -10,7 +10,8 @@ import numpy as np
 from fedbucket.tables.rows.encoding import Floats
 
 _STEP = 2.0**-20
-_WEIGHT_STEP, _LARGEST_WEIGHT = 2.0**-16, 2.0**10
+_WEIGHT_STEP = 2.0**-16
+_LARGEST_WEIGHT = 2.0**10
 
 
 def to_grid(values: Floats) -> Floats:

@@ -28,11 +28,15 @@ ARCHITECTURES = {
     "text": ("bert", "distilbert", "roberta", "xlm-roberta", "camembert", "mpnet", "albert", "electra"),
 }
 # A model's own instructions for texts. They are read once, into the settings.
-_POOLING, _SENTENCES = "1_Pooling/config.json", "sentence_bert_config.json"
-_PROMPTS, _TOKENIZER_SETTINGS = "config_sentence_transformers.json", "tokenizer_config.json"
+_POOLING = "1_Pooling/config.json"
+_SENTENCES = "sentence_bert_config.json"
+_PROMPTS = "config_sentence_transformers.json"
+_TOKENIZER_SETTINGS = "tokenizer_config.json"
 _INSTRUCTIONS = (_POOLING, _SENTENCES, _PROMPTS, _TOKENIZER_SETTINGS)
 _FULL_POSITIONS = ("bert", "distilbert", "albert", "electra")  # the others reserve two positions
-_TOKENS, _MOST_TOKENS, _PIXELS = 256, 2048, 224
+_TOKENS = 256
+_MOST_TOKENS = 2048
+_PIXELS = 224
 _SMALL_SIDES = (84, 112, 168)  # DINOv2 takes any multiple of 14 pixels, and its time grows with the area
 
 
@@ -47,7 +51,8 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
     """
     if Path(name).is_dir():
         folder = Path(name).resolve()
-        name, revision = folder.as_posix(), None
+        name = folder.as_posix()
+        revision = None
     elif is_hub_name(name):
         _read_config(name, reads, _read_files(_download(name, None, (CONFIG,)), (CONFIG,), name))  # before the weights
         folder = _download(name, None, (*ENCODER_FILES[reads], *_INSTRUCTIONS))
@@ -59,7 +64,9 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
     prefix = None
     if reads == "text":
         stated = {file: _read_optional(name, folder / file) for file in _INSTRUCTIONS}
-        size, prefix, pooling = _choose_tokens(config, stated), _choose_prefix(stated[_PROMPTS]), stated[_POOLING]
+        size = _choose_tokens(config, stated)
+        prefix = _choose_prefix(stated[_PROMPTS])
+        pooling = stated[_POOLING]
         is_first = pooling.get("pooling_mode_cls_token") or pooling.get("pooling_mode") == "cls"
     else:
         size = _choose_pixels(config, _read_json(name, files[PREPROCESSOR]), image_side)
@@ -114,7 +121,9 @@ def read_tokenizer(encoder: Encoder, folder: Folder | None = None) -> dict[str, 
 def _find_folder(encoder: Encoder, own_copy: Folder | None, names: tuple[str, ...]) -> Folder:
     if own_copy is not None:
         return select_folder(own_copy, encoder)
-    return _download(encoder.name, encoder.revision, names) if encoder.is_on_hub else Path(encoder.name)
+    if encoder.is_on_hub:
+        return _download(encoder.name, encoder.revision, names)
+    return Path(encoder.name)
 
 
 def _check_limits(encoder: Encoder, files: Mapping[str, bytes]) -> None:
@@ -135,7 +144,10 @@ def _download(name: str, revision: str | None, files: tuple[str, ...]) -> Path:
     from huggingface_hub import snapshot_download, try_to_load_from_cache
 
     try:
-        cached = [try_to_load_from_cache(name, file, revision=revision) for file in files] if revision else [None]
+        if revision:
+            cached = [try_to_load_from_cache(name, file, revision=revision) for file in files]
+        else:
+            cached = [None]
         if all(isinstance(path, str) for path in cached):
             return Path(str(cached[0])).parent
         return Path(snapshot_download(name, revision=revision, allow_patterns=[*files]))
@@ -166,7 +178,8 @@ def _explain_hub_error(error: BaseException) -> str:
 
 
 def _read_files(folder: Folder, names: tuple[str, ...], source: str) -> dict[str, bytes]:
-    if missing := [name for name in names if not (folder / name).is_file()]:
+    missing = [name for name in names if not (folder / name).is_file()]
+    if missing:
         raise TaskError(
             f"{source}: expected an encoder with {', '.join(names)}, found no {missing[0]}. Weights are read from one "
             "safetensors file only. A copy elsewhere is named by `encoder` in client.toml, or by --encoder"
@@ -185,7 +198,9 @@ def _read_json(source: str, data: bytes) -> dict[str, Any]:
 
 
 def _read_optional(source: str, file: Path) -> dict[str, Any]:
-    return _read_json(f"{source}, {file.name}", file.read_bytes()) if file.is_file() else {}
+    if file.is_file():
+        return _read_json(f"{source}, {file.name}", file.read_bytes())
+    return {}
 
 
 def _read_config(source: str, reads: str, files: Mapping[str, bytes]) -> dict[str, Any]:
@@ -214,7 +229,10 @@ def _choose_tokens(config: Mapping[str, Any], stated: Mapping[str, Mapping[str, 
 def _choose_prefix(settings: Mapping[str, Any]) -> Any:
     """Return the default prompt, else that for classification, else the query's if documents have a prompt too (E5)."""
     given = settings.get("prompts")
-    prompts = {name.lower(): text for name, text in given.items()} if isinstance(given, dict) else {}
+    if isinstance(given, dict):
+        prompts = {name.lower(): text for name, text in given.items()}
+    else:
+        prompts = {}
     names = [str(settings.get("default_prompt_name")).lower(), "classification"]
     if prompts.get("document") or prompts.get("passage"):
         names.append("query")

@@ -25,7 +25,9 @@ def encoder_of(table: Table) -> Encoder:
 def embedded_rows(table: Table, rows: Columns) -> Columns:
     """Return the rows that have an embedding. That of a missing or unreadable input is not finite."""
     is_embedded = np.asarray(np.isfinite(rows.values[encoder_of(table).column]).all(axis=1))
-    return rows if is_embedded.all() else rows.take(is_embedded)
+    if is_embedded.all():
+        return rows
+    return rows.take(is_embedded)
 
 
 @dataclass(frozen=True)

@@ -74,8 +74,14 @@ class EncoderKind(SumKind):
 
     def describe_fit(self, names: Names) -> str:
         encoder = encoder_of(self.table)
-        name = encoder.name if encoder.is_on_hub else PurePosixPath(encoder.name).name
-        cut = f"resized to {encoder.size} pixels" if encoder.reads == "image" else f"cut after {encoder.size} tokens"
+        if encoder.is_on_hub:
+            name = encoder.name
+        else:
+            name = PurePosixPath(encoder.name).name
+        if encoder.reads == "image":
+            cut = f"resized to {encoder.size} pixels"
+        else:
+            cut = f"cut after {encoder.size} tokens"
         return (
             f"Each site embedded its {encoder.reads}s, {cut}, with the frozen encoder {name}. We fitted and "
             "calibrated a "
@@ -106,7 +112,8 @@ class EncoderKind(SumKind):
 
     def forecast(self, event_rate: float | None = None) -> Forecast:
         """Return a warning if the settings alone predict a poor model."""
-        study, classes = self.learner.study, len(self.table.classes)
+        study = self.learner.study
+        classes = len(self.table.classes)
         needed = math.ceil(study.noise_sd * classes / _POOR)
         if study.rows >= needed:
             return Forecast()

@@ -37,7 +37,8 @@ _MOMENTUM = 0.7
 _SCORE_NOISE = 1.3  # about the standard deviation that the noise of all steps leaves in a score
 _SAMPLING_NOISE = 0.7  # counts like privacy noise, so that a fit without privacy does not overfit
 _LARGEST_STEP = 150.0  # per mean gradient
-_USUAL_MISFIT, _LARGEST_BOOST = 0.7, 8.0
+_USUAL_MISFIT = 0.7
+_LARGEST_BOOST = 8.0
 _CHUNK = 256  # rows: their intermediate arrays stay in the CPU cache
 
 
@@ -50,18 +51,22 @@ class HeadLearner(SumLearner):
 
     def __init__(self, study: Study) -> None:
         super().__init__(study)
-        self._width, self._classes = encoder_of(study.table).width, len(study.table.classes)
+        self._width = encoder_of(study.table).width
+        self._classes = len(study.table.classes)
         if self._classes > MOST_CLASSES:
             raise SettingsError("table.columns", [f"expected at most {MOST_CLASSES} classes, got {self._classes}"])
         self._whitens = self._width <= _WIDEST_WHITENED
         self._rank = min(_RANK, self._width) * self._whitens
         self._fit_share = 1 - _CENTRE_SHARE - _WHITEN_SHARE * self._whitens - _CALIBRATE_SHARE
-        self._weight_count, self._is_exact = (self._width + 1) * self._classes, not study.noise_sd
+        self._weight_count = (self._width + 1) * self._classes
+        self._is_exact = not study.noise_sd
         self._evaluation = RiskSums(self._classes, is_noised=not self._is_exact)
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        width, rounds, calibrations = self._width, self.study.rounds, CALIBRATION_ROUNDS + (not self._whitens)
+        width = self._width
+        rounds = self.study.rounds
+        calibrations = CALIBRATION_ROUNDS + (not self._whitens)
         fit_size = self._weight_count + 2 * self._classes * self._is_exact
         return (
             SumRound("centre", width + 1, _CENTRE_SHARE),
@@ -89,10 +94,13 @@ class HeadLearner(SumLearner):
         return rows.chunks(_CHUNK)
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
-        table, kind = self.study.table, self.plan[round_].kind
-        rows, head = embedded_rows(table, rows), Head.from_state(table, state)
+        table = self.study.table
+        kind = self.plan[round_].kind
+        rows = embedded_rows(table, rows)
+        head = Head.from_state(table, state)
         embeddings = rows.values[encoder_of(table).column].astype(np.float64)
-        targets, weights = rows.values[table.target], rows.weights
+        targets = rows.values[table.target]
+        weights = rows.weights
         if kind == "centre":
             return np.append(math.sqrt(1 - _COUNT**2) * (weights @ normalize(embeddings)), _COUNT * weights.sum())
         if kind == "whiten":
@@ -115,7 +123,8 @@ class HeadLearner(SumLearner):
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Return the tensors that a round changes. After a void round, the next one works with what is known."""
-        kind, rows = self.plan[round_].kind, max(float(state["fit.rows"][0]), 1.0)
+        kind = self.plan[round_].kind
+        rows = max(float(state["fit.rows"][0]), 1.0)
         if total is None:
             return {}
         if kind == "evaluation":
@@ -133,8 +142,10 @@ class HeadLearner(SumLearner):
 
     def _centre(self, total: Total) -> State:
         """Return the number of rows, and their mean shrunk by the part of it that is noise (James and Stein)."""
-        declared, prior = self.study.rows, (_DECLARED_ERROR * self.study.rows) ** 2
-        surprise, noise = total.values[-1] / _COUNT - declared, (total.noise_sd / _COUNT) ** 2
+        declared = self.study.rows
+        prior = (_DECLARED_ERROR * self.study.rows) ** 2
+        surprise = total.values[-1] / _COUNT - declared
+        noise = (total.noise_sd / _COUNT) ** 2
         prior = max(prior, surprise**2 - 4 * noise)  # a declaration may be far off
         rows = max(declared + surprise * prior / (prior + noise), 1.0)
         sums = total.values[:-1]
@@ -144,7 +155,8 @@ class HeadLearner(SumLearner):
     def _whiten(self, total: Total, rows: float) -> State:
         """Return the directions whose variance stands out from the noise, and how much to damp each."""
         values, vectors = np.linalg.eigh(_unpack(total.values, self._width))
-        values, vectors = values[-self._rank :], vectors[:, -self._rank :]
+        values = values[-self._rank :]
+        vectors = vectors[:, -self._rank :]
         edge = total.noise_sd * math.sqrt(2 * self._width)  # the largest eigenvalue of noise alone
         signal = np.sqrt(np.maximum(values, edge) ** 2 - edge**2)
         ridge = _NOISE_RIDGE * edge + _ROW_RIDGE * rows / self._width
@@ -171,7 +183,10 @@ def _choose_boost(misfits: Floats, counts: Floats) -> float:
     Curvature and sampling noise come from the rows that do not fit yet, so well separated classes allow longer steps.
     """
     is_present = counts > 1e-3
-    misfit = np.mean(misfits[is_present] / counts[is_present]) if is_present.any() else 1.0
+    if is_present.any():
+        misfit = np.mean(misfits[is_present] / counts[is_present])
+    else:
+        misfit = 1.0
     return float(np.clip(_USUAL_MISFIT / max(misfit, 1e-3), 1, _LARGEST_BOOST))
 
 

@@ -32,7 +32,8 @@ class Network:
     """
 
     def __init__(self, encoder: Encoder, files: Mapping[str, bytes], device: str = "cpu") -> None:
-        self._encoder, self._device = encoder, device
+        self._encoder = encoder
+        self._device = device
         try:
             self._model = _build_model(files).to(device)
             if encoder.reads == "text":
@@ -72,7 +73,8 @@ class Network:
         return {"input_ids": torch.tensor([ids[: self._encoder.size]], device=self._device)}
 
     def _standardize(self, pixels: NDArray[np.uint8]) -> dict[str, torch.Tensor]:
-        settings, values = self._preprocessor, pixels.astype(np.float64)
+        settings = self._preprocessor
+        values = pixels.astype(np.float64)
         if settings.get("do_rescale", True):
             values = values * settings.get("rescale_factor", 1 / 255)
         if settings.get("do_normalize", True):
@@ -85,7 +87,10 @@ class Network:
         outputs = self._model(**inputs, return_dict=True).last_hidden_state[0]
         if outputs.ndim == 3:  # a convolutional network's channels, rows and columns
             outputs = outputs.flatten(1).T
-        pooled = outputs[0] if self._encoder.pooling == "first" else outputs.mean(dim=0)
+        if self._encoder.pooling == "first":
+            pooled = outputs[0]
+        else:
+            pooled = outputs.mean(dim=0)
         return np.array(pooled.cpu().numpy(), np.float32)
 
 
@@ -107,7 +112,8 @@ def _build_model(files: Mapping[str, bytes]) -> Any:
             output_loading_info=True,
         )
     # These would be random, and differ between the sites. The pooler's output is not used.
-    if missing := sorted(name for name in loaded["missing_keys"] if not name.startswith("pooler.")):
+    missing = sorted(name for name in loaded["missing_keys"] if not name.startswith("pooler."))
+    if missing:
         raise ValueError(f"{WEIGHTS} lacks {missing[0]}")
     return model.eval()
 
@@ -126,7 +132,8 @@ def _build_tokenizer(data: bytes, tokens: int) -> Tokenizer:
 def _quiet() -> Iterator[None]:
     """Hide the progress bar and the report on a checkpoint's unused classifier."""
     logging: Any = transformers.utils.logging
-    verbosity, has_bar = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    verbosity = logging.get_verbosity()
+    has_bar = logging.is_progress_bar_enabled()
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     try:

@@ -53,10 +53,14 @@ def locate_own_copy(client: ClientSettings, base: Path) -> Folder | None:
     if not client.encoder:
         return None
     location = in_bucket(client.encoder)
-    return base / client.encoder if location is None else BucketPath(*location, tuple(client.identity))
+    if location is None:
+        return base / client.encoder
+    return BucketPath(*location, tuple(client.identity))
 
 
 def select_folder(copy: Folder, encoder: Encoder) -> Folder:
     """Return the folder with an encoder's files. A copy of several has a subfolder for each, as `dinov2-small`."""
     subfolder = copy / PurePosixPath(encoder.name).name
-    return subfolder if (subfolder / CONFIG).is_file() else copy
+    if (subfolder / CONFIG).is_file():
+        return subfolder
+    return copy

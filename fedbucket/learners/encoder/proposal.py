@@ -91,12 +91,18 @@ def propose_encoder(
         TaskError: there is no such input or no classes, or the encoder cannot be used.
     """
     reads: Literal["image", "text"] = "image" if request.text is None else "text"
-    column = _find_image_column(sites) if request.text is None else match_name(request.text, sites.names)
+    if request.text is None:
+        column = _find_image_column(sites)
+    else:
+        column = match_name(request.text, sites.names)
     others = [name for name in sites.names if name != column]
     if column not in sites.names or not others:
         raise TaskError(f"{sites.files[0]}: expected a column {column!r} and a target in every file: {sites.names}")
     target = choose_target(Path(sites.files[0]), others, target)
-    persons = None if person == "" else find_persons(sites, [name for name in others if name != target], person)
+    if person == "":
+        persons = None
+    else:
+        persons = find_persons(sites, [name for name in others if name != target], person)
     person = persons.column if persons and (person or persons.most_rows > 1) else None
     classes = count_values(sites, target, person)[target]
     levels = _choose_classes(sites, target, classes)
@@ -115,7 +121,9 @@ def propose_encoder(
         "columns": columns | {target: {"kind": "category", "levels": levels}},
     }
     rare = sorted(classes.words.keys() - levels)
-    doubt = next(sites.list_doubts(target, "category"), None) if request.text is not None else None
+    doubt = None
+    if request.text is not None:
+        doubt = next(sites.list_doubts(target, "category"), None)
     doubtful = {target: doubt} if doubt else {}
     if reads == "text":
         warning = warn_of_script(encoder.name, read_tokenizer(encoder), map(list, sites.values(column)))

@@ -18,7 +18,8 @@ _SCRIPTS = {"CJK": _HAN, "HIRAGANA": "Japanese", "KATAKANA": "Japanese", "HANGUL
 _SHORTEST_WORD = 2  # letters
 _ENOUGH_WORDS, _ENOUGH_CHARACTERS = 100, 1500  # English BERT has a few words of other scripts, and 244 characters
 _ENOUGH_SHARE = 0.05  # of a small vocabulary
-_SAMPLED_TEXTS, _SAMPLED_CHARACTERS = 1000, 200
+_SAMPLED_TEXTS = 1000
+_SAMPLED_CHARACTERS = 200
 _MANY_TEXTS = 0.1  # the share of a site's texts from which a warning is given
 
 
@@ -34,7 +35,10 @@ def warn_of_script(encoder: str, tokenizer: Mapping[str, Any], sites: Iterable[S
     share, script = max((_measure_unknown(texts, known) for texts in sites), default=(0.0, ""))
     if share < _MANY_TEXTS:
         return None
-    example = "" if encoder == MULTILINGUAL_ENCODER else f", such as the multilingual --encoder {MULTILINGUAL_ENCODER}"
+    if encoder == MULTILINGUAL_ENCODER:
+        example = ""
+    else:
+        example = f", such as the multilingual --encoder {MULTILINGUAL_ENCODER}"
     return (
         f"has {percent(share)} of a site's texts in {script} script, for which {encoder} has almost no words, so the "
         f"model will be poor. Create the study with an encoder for their language{example}"
@@ -65,7 +69,9 @@ def _measure_unknown(texts: Sequence[str], known: set[str]) -> tuple[float, str]
         unknown = Counter({script: number for script, number in letters.items() if script not in known})
         if 2 * unknown.total() > letters.total():
             affected[unknown.most_common(1)[0][0]] += 1
-    return (affected.total() / len(sample), affected.most_common(1)[0][0]) if affected else (0.0, "")
+    if affected:
+        return (affected.total() / len(sample), affected.most_common(1)[0][0])
+    return (0.0, "")
 
 
 @cache

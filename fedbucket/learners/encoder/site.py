@@ -65,7 +65,8 @@ class EncoderSite(SumSite):
     def check(self) -> PreflightResult:
         self._embedder.load_network()
         notes = super().check().notes + list_warning_texts(self.list_input_warnings())
-        if unreadable := self.list_unreadable_files():
+        unreadable = self.list_unreadable_files()
+        if unreadable:
             path, reason = next(iter(unreadable.items()))
             notes.append(
                 f"left out: {count(len(unreadable), 'image')}, such as {path!r}, which {reason}. "
@@ -93,7 +94,8 @@ class EncoderSite(SumSite):
         return [Notice("data-doubt", "The encoder does not suit these texts.", f"{self._encoder.column!r} {warning}")]
 
     def list_missing_requirements(self) -> list[str]:
-        if missing := [library for library in LIBRARIES if find_spec(library) is None]:
+        missing = [library for library in LIBRARIES if find_spec(library) is None]
+        if missing:
             return [f"the rounds need {missing[0]}, which is not installed here: pip install 'fedbucket[encoders]'"]
         try:
             read_pinned(self._encoder, self._folder)

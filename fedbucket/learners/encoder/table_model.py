@@ -49,7 +49,8 @@ class EncoderTableModel(TableModel):
 
     def prepare_scoring(self, path: str | Path, keep: Sequence[str]) -> tuple[TableModel, str | Path, Sequence[str]]:
         """Return the model for the file's own folder. The rows of a folder of images are named by their paths."""
-        column, model = encoder_of(self.table).column, replace(self, image_folder=folder_of(path))
+        column = encoder_of(self.table).column
+        model = replace(self, image_folder=folder_of(path))
         if not list_shards(Path(path))[0].is_dir():
             return model, path, keep
         declared = declaration_of(path)

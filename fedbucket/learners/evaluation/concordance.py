@@ -15,11 +15,14 @@ def count_concordant(risks: Floats, times: Floats, events: NDArray[Any]) -> tupl
     squared number of pairs.
     """
     order = np.lexsort((events == 0, times))  # at one time, events come first
-    risks, times, is_event = risks[order], times[order], events[order] != 0
+    risks = risks[order]
+    times = times[order]
+    is_event = events[order] != 0
     # An event is compared with the rows after all events at its time.
     first_at_time = np.searchsorted(times, times)
     first_later = first_at_time + np.bincount(first_at_time, is_event)[first_at_time]
-    agreeing, pairs = np.zeros(len(risks)), np.zeros(len(risks))
+    agreeing = np.zeros(len(risks))
+    pairs = np.zeros(len(risks))
     for row in np.flatnonzero(is_event).tolist():
         start = int(first_later[row])
         wins = (1 + np.sign(risks[row] - risks[start:])) / 2

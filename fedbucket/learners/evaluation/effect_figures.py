@@ -69,7 +69,8 @@ def present_sites(effects: Sequence[SiteEffect], table: Table, names: Names) -> 
 
 
 def _map_pair(pair: PairEffect, limit: float, table: Table, names: Names) -> HeatMap:
-    (down, across), values = pair.columns, pair.values
+    (down, across) = pair.columns
+    values = pair.values
     rows, columns = (
         _label_points(table.columns[name].kind, at) for name, at in zip(pair.columns, pair.at, strict=True)
     )

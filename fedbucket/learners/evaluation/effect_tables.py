@@ -52,7 +52,9 @@ def _list_pair(table: Table, pair: PairEffect) -> Iterator[tuple[Any, ...]]:
 
 def _write_point(table: Table, name: str, point: Any) -> Any:
     column = table.columns[name]
-    return format_value(column, point) if column.kind == "date" else point
+    if column.kind == "date":
+        return format_value(column, point)
+    return point
 
 
 def _list_outputs(table: Table, values: Sequence[float]) -> list[tuple[str, float, str]]:

@@ -53,13 +53,19 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     mean = deviations / rows
     spread = squares - deviations * mean
     spread_variance = float(np.square(total.noise_sds[:3] * [mean**2, 2 * mean, 1]).sum())
-    sums, variances = np.array([errors, spread]), np.array([total.noise_sds[3] ** 2, spread_variance])
+    sums = np.array([errors, spread])
+    variances = np.array([total.noise_sds[3] ** 2, spread_variance])
     # A far outcome adds about the same to both sums, which matters less the closer their ratio is to 1.
-    imbalance = max(abs(1 - errors / spread), _LEAST_IMBALANCE) if spread > 0 else 1.0
+    if spread > 0:
+        imbalance = max(abs(1 - errors / spread), _LEAST_IMBALANCE)
+    else:
+        imbalance = 1.0
     clipping = _CLIPPED_SQUARES * imbalance * math.hypot(clipped, total.noise_sds[4])
     sampling = around(0.0, math.hypot(2 * errors / math.sqrt(rows), clipping))
     unexplained = estimate_ratio(np.array([1.0, 0]), np.array([0.0, 1]), sums, variances, sampling)
     if unexplained is None:
         return TOO_FEW
     r2 = between(1 - unexplained.value, 1 - unexplained.ends[1], 1 - unexplained.ends[0])
-    return r2.within(most=1) if r2.ends[1] - r2.ends[0] <= 4 * largest_error else TOO_WIDE
+    if r2.ends[1] - r2.ends[0] <= 4 * largest_error:
+        return r2.within(most=1)
+    return TOO_WIDE

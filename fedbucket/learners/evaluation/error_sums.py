@@ -62,7 +62,8 @@ class ErrorSums:
         if index == 0:
             return np.bincount(np.searchsorted(_SIZES, sizes), weights, self.size).astype(np.float64)
         limit = max(float(state["evaluation.threshold"][0]), 1e-6)
-        deviations, errors = np.clip(deviations / limit, -1, 1), np.clip(errors / limit, -1, 1)
+        deviations = np.clip(deviations / limit, -1, 1)
+        errors = np.clip(errors / limit, -1, 1)
         sums = np.array([np.ones(len(sizes)), deviations, deviations**2, errors**2, sizes > limit]) @ weights
         return np.pad(sums * _WEIGHTS, (0, self.size - len(sums)))
 

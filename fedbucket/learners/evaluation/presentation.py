@@ -37,7 +37,8 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
     Args:
         method: the sentences on how the model was fitted.
     """
-    names, table = Names(settings), settings.table
+    names = Names(settings)
+    table = settings.table
     assert table is not None, "only a table model has an evaluation"
     evaluation, exact = (_read_evaluation(summary, field) for field in ("evaluation", "exact_curves"))
     stored = [exhibit for each in tables_in(summary) if each.name not in FLOW_TABLES for exhibit in each.present()]
@@ -72,11 +73,15 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
 
 def describe_outcome(table: Table, names: Names) -> str:
     """Return what a model predicts: "readmitted = yes", or the target's label."""
-    return names.condition(table.target, table.classes[1]) if len(table.classes) == 2 else names.phrase(table.target)
+    if len(table.classes) == 2:
+        return names.condition(table.target, table.classes[1])
+    return names.phrase(table.target)
 
 
 def _read_evaluation(summary: Mapping[str, Any], field: str) -> Evaluation | None:
-    return parse_field(Evaluation, summary[field], field) if summary.get(field) else None
+    if summary.get(field):
+        return parse_field(Evaluation, summary[field], field)
+    return None
 
 
 def _describe_rows(evaluation: Evaluation, names: Names) -> str:
@@ -93,7 +98,10 @@ def _answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
     if leading not in evaluation.metrics:
         return Answer(f"A model of {outcome} was fitted, but ", "its quality is not known", ".")
     value, interval = format_ratio(evaluation.metrics[leading], CI).split(" ", 1)
-    figure = f"a mean AUC of {value}" if len(table.classes) > 2 else f"an {label(leading)} of {value}"
+    if len(table.classes) > 2:
+        figure = f"a mean AUC of {value}"
+    else:
+        figure = f"an {label(leading)} of {value}"
     rows = _describe_rows(evaluation, names)
     if _includes_site(names):
         rows += ", including the effect of the site"
@@ -128,7 +136,8 @@ def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
     rows = []
     for name in metric_order([*evaluation.metrics, *evaluation.withheld_metrics]):
         heading = label(name) if name == "r2" else sentence(label(name))
-        if (estimate := evaluation.metrics.get(name)) is None:
+        estimate = evaluation.metrics.get(name)
+        if estimate is None:
             rows.append(Row(heading, (WITHHELD, "")))
         elif name == SHARE_ABOVE_CAP or (name == RATIO and evaluation.capping and evaluation.capping.is_cut):
             rows.append(Row(heading, (_format_metric(evaluation, name), "")))
@@ -153,7 +162,8 @@ def _describe_clipping(evaluation: Evaluation) -> Iterator[str]:
             f"For predicted over observed, amounts were capped at {format_significant(evaluation.capping.cap)}. "
             "Even a few far larger ones would make the true ratio lower."
         )
-    if (clipping := evaluation.clipping) is not None:
+    clipping = evaluation.clipping
+    if clipping is not None:
         low, high = (100 * end for end in clipping.share_beyond.ends)
         yield (
             f"Errors and deviations from the centre were clipped at {format_significant(clipping.limit)}, which "

@@ -64,7 +64,8 @@ class RiskBins:
 
     def _spread(self, lower_tail: float, upper_tail: float) -> Floats:
         """Return log-odds, shape (k + 1, points): uniform in an inner bin, and exponential in an outer one."""
-        logits, tail = logit(self.edges), -np.log(_POINTS)
+        logits = logit(self.edges)
+        tail = -np.log(_POINTS)
         inner = logits[:-1, None] + np.diff(logits)[:, None] * _POINTS
         return np.vstack([logits[0] - lower_tail * tail, inner, logits[-1] + upper_tail * tail])
 
@@ -78,7 +79,8 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
     """
     limits = np.linspace(GRID[0] - 1, GRID[-1] + 1, _CELLS * (len(GRID) + 1) + 1)
     middles = (limits[1:] + limits[:-1]) / 2
-    pooled, pooled_sd = counts.sum(axis=(0, 1)), noise_sd * math.sqrt(2 * len(counts))
+    pooled = counts.sum(axis=(0, 1))
+    pooled_sd = noise_sd * math.sqrt(2 * len(counts))
     smooth = _fit_normal(middles, pooled, pooled_sd).reshape(-1, _CELLS)
     expected = smooth.sum(axis=1)
     rows = (smooth * (denoise_counts(pooled, expected, pooled_sd) / expected)[:, None]).ravel() + 1e-9

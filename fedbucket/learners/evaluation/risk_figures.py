@@ -28,7 +28,8 @@ _WIDEST_LOSS = 0.9  # interval of a log loss up to 1, and relative to a larger o
 _LARGEST_RATIO_ERROR = 0.35  # relative
 _USUAL_BINNING = 0.35  # of the binning error that an interval allows for
 _WIDEST_SHARE = 0.8  # of the interval of an observed share
-_CALIBRATION_GROUPS, _ROC_POINTS = 10, 100
+_CALIBRATION_GROUPS = 10
+_ROC_POINTS = 100
 _POSITIVES = np.array([[0.0], [1.0]])
 
 
@@ -39,7 +40,8 @@ def evaluate_risks(total: RiskCounts, largest_error: float = LARGEST_ERROR) -> E
         largest_error: the standard error beyond which the AUC is withheld.
     """
     is_binary = len(total.counts) == 1
-    pooled, noise = total.counts.sum(axis=0), len(total.counts) * total.noise_sd**2
+    pooled = total.counts.sum(axis=0)
+    noise = len(total.counts) * total.noise_sd**2
     is_row = np.array([[is_binary], [True]]) * np.ones(pooled.shape)  # with more classes, a row is positive once
     rows = around(float((is_row * pooled).sum()), math.sqrt(is_row.sum() * noise))
     area = _mean_area(total, largest_error)
@@ -70,7 +72,8 @@ def count_expected(total: RiskCounts) -> Estimate:
 
 def _mean_area(total: RiskCounts, largest_error: float) -> Estimate | str:
     """Return the mean AUC over the outputs. That of a class which noise hides may be anything from 0 to 1."""
-    counts, least = total.counts, _SIGNIFICANT * total.noise_sd * math.sqrt(total.counts.shape[2])
+    counts = total.counts
+    least = _SIGNIFICANT * total.noise_sd * math.sqrt(total.counts.shape[2])
     known = (counts.sum(axis=2) > max(least, 1e-3)).all(axis=1)
     if 2 * known.sum() <= len(known):
         return TOO_FEW
@@ -80,7 +83,9 @@ def _mean_area(total: RiskCounts, largest_error: float) -> Estimate | str:
     low, high = mean.ends
     widened = between(mean.value, (1 - hidden) * low, (1 - hidden) * high + hidden)
     error = max(mean.error, widened.error)
-    return widened.model_copy(update={"error": error}) if error <= largest_error else TOO_WIDE
+    if error <= largest_error:
+        return widened.model_copy(update={"error": error})
+    return TOO_WIDE
 
 
 def _area(counts: Floats, total: RiskCounts) -> tuple[float, float, float]:
@@ -94,7 +99,8 @@ def _area(counts: Floats, total: RiskCounts) -> tuple[float, float, float]:
     wins = np.array([1 - np.cumsum(positives) + positives / 2, np.cumsum(negatives) - negatives / 2])
     binned = float(positives @ wins[1])
     variance = float((np.square((wins - binned) / sizes) * (total.noise_sd**2 + np.maximum(counts, 0))).sum())
-    tied, shares = np.clip(positives * negatives, 0, 1), np.clip((positives + negatives) / 2, 0, 1)
+    tied = np.clip(positives * negatives, 0, 1)
+    shares = np.clip((positives + negatives) / 2, 0, 1)
     gamma = float(np.clip((2 * binned - 1) / max(1 - tied.sum(), 1e-9), -1, 1))
     within = np.sign(gamma) * np.minimum(abs(gamma) * shares, np.tanh(total.bins.widths / 6))
     doubt = np.minimum(np.maximum(shares, 0.1), np.tanh(total.bins.widths / 2))
@@ -122,7 +128,9 @@ def _predicted_over_observed(total: RiskCounts, counts: Floats, noise: float) ->
     ratio = estimate_ratio(total.bins.risks, _POSITIVES, counts, np.full(counts.shape, noise), offset, sampled=True)
     if ratio is None:
         return TOO_FEW
-    return ratio.within(0) if ratio.error <= _LARGEST_RATIO_ERROR * max(ratio.value, 1) else TOO_WIDE
+    if ratio.error <= _LARGEST_RATIO_ERROR * max(ratio.value, 1):
+        return ratio.within(0)
+    return TOO_WIDE
 
 
 def _weigh_offset(measured: Estimate | None, binning_sd: float) -> Estimate:

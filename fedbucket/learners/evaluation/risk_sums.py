@@ -19,7 +19,8 @@ from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.ranges import pad
 from fedbucket.tables.rows.encoding import Floats
 
-_NOISED_EDGES, _EXACT_EDGES = 31, 511
+_NOISED_EDGES = 31
+_EXACT_EDGES = 511
 _HISTOGRAM, _LOSS, _RISK = np.sqrt([0.92, 0.06, 0.02])  # weights in a row's vector, whose squares add up to 1
 _LARGEST_LOSS = -math.log(LEAST_PROBABILITY)
 _LEAST_REACH = 2.5  # of a log loss from the typical one of its bin, beyond which it is clipped
@@ -81,14 +82,19 @@ class RiskSums:
             outcomes: shape (n,), the index of each row's class.
             weights: shape (n,). Those of one protected unit add up to at most 1.
         """
-        bins, risks = _read_bins(state["evaluation.edges"]), np.clip(np.nan_to_num(risks), 0, 1)
-        places, first = np.searchsorted(bins.edges, risks, "right"), risks.shape[1] - self._outputs
+        bins = _read_bins(state["evaluation.edges"])
+        risks = np.clip(np.nan_to_num(risks), 0, 1)
+        places = np.searchsorted(bins.edges, risks, "right")
+        first = risks.shape[1] - self._outputs
         histograms = [
             np.bincount(places[:, own] + (self._edges + 1) * (outcomes == own), weights, 2 * (self._edges + 1))
             for own in range(first, risks.shape[1])
         ]
         rows = np.arange(len(risks))
-        typical = bins.losses[outcomes, places[:, 1]] if first else bins.losses[1, places[rows, outcomes]]
+        if first:
+            typical = bins.losses[outcomes, places[:, 1]]
+        else:
+            typical = bins.losses[1, places[rows, outcomes]]
         losses = -np.log(np.maximum(risks[rows, outcomes], LEAST_PROBABILITY)) - typical
         offsets = np.array([losses, (risks[:, 1] - bins.risks[places[:, 1]]) * first])
         clipped = np.clip(offsets / _reaches(state, bins)[:, None], -1, 1) @ weights
@@ -97,7 +103,8 @@ class RiskSums:
     def step(self, index: int, state: State, total: Total) -> State:
         """Return the result of round `index`, and after the first one what the second needs."""
         scale = math.sqrt(self._outputs) / _HISTOGRAM
-        counts, noise_sd = scale * total.values[:-2].reshape(self._shape), scale * total.noise_sd
+        counts = scale * total.values[:-2].reshape(self._shape)
+        noise_sd = scale * total.noise_sd
         units = _reaches(state, _read_bins(state["evaluation.edges"])) / [_LOSS, _RISK]
         result = {
             "evaluation.counted_at": state["evaluation.edges"],

@@ -70,19 +70,28 @@ def _pool_deviations(parts: list[tuple[int, float, float]]) -> float:
 
 
 def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibration | None:
-    units, sums, lowest, of_errors, of_targets = 0.0, np.zeros(2), math.inf, [], []
+    units = 0.0
+    sums = np.zeros(2)
+    lowest = math.inf
+    of_errors = []
+    of_targets = []
     for values, targets, weights in parts:
-        units, lowest, errors = units + weights.sum(), min(lowest, targets.min()), values - targets
+        units = units + weights.sum()
+        lowest = min(lowest, targets.min())
+        errors = values - targets
         sums += [weights @ values, weights @ targets]
         of_errors.append((len(errors), float(errors.mean()), float(errors.var())))
         of_targets.append((len(targets), float(targets.mean()), float(targets.var())))
     if units < _FEWEST_ROWS:
         return None
     predicted, observed = (sums / units).tolist()
-    gap, error = abs(predicted - observed), _pool_deviations(of_errors) / math.sqrt(units)
+    gap = abs(predicted - observed)
+    error = _pool_deviations(of_errors) / math.sqrt(units)
     is_far_amount = lowest >= 0 and not observed / _RATIO <= predicted <= observed * _RATIO  # such as costs
     is_large = is_far_amount or gap > _DEVIATIONS * _pool_deviations(of_targets)
-    return Miscalibration(None, predicted, observed) if is_large and gap > _SIGNIFICANT * error else None
+    if is_large and gap > _SIGNIFICANT * error:
+        return Miscalibration(None, predicted, observed)
+    return None
 
 
 def warn_of_miscalibration(
@@ -95,4 +104,6 @@ def warn_of_miscalibration(
     """
     sites = [found.describe(site, with_figures) for site, found in by_site.items() if found]
     detail = "" if with_figures else "This was checked without noise."
-    return [Notice("miscalibrated", f"The model is miscalibrated at {series(sites)}.", detail, remedy)] if sites else []
+    if sites:
+        return [Notice("miscalibrated", f"The model is miscalibrated at {series(sites)}.", detail, remedy)]
+    return []

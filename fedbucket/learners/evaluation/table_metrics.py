@@ -29,10 +29,15 @@ def measure(outputs: Floats, targets: NDArray[Any]) -> Metrics:
     if not len(targets):
         return {}
     if outputs.shape[1] == 1:
-        errors, variance = targets - outputs[:, 0], float(targets.var())
-        r2 = {"r2": 1 - float(np.mean(errors**2)) / variance} if variance > 0 else {}
+        errors = targets - outputs[:, 0]
+        variance = float(targets.var())
+        if variance > 0:
+            r2 = {"r2": 1 - float(np.mean(errors**2)) / variance}
+        else:
+            r2 = {}
         return r2 | {"mae": float(np.abs(errors).mean())}
-    is_binary, predicted = outputs.shape[1] == 2, outputs.argmax(axis=1)
+    is_binary = outputs.shape[1] == 2
+    predicted = outputs.argmax(axis=1)
     classes = [1] if is_binary else range(outputs.shape[1])
     areas = [area for each in classes if (area := auc(outputs[:, each], targets == each)) is not None]
     stated, happened = (outputs[:, 1], targets == 1) if is_binary else (outputs.max(axis=1), predicted == targets)
@@ -45,7 +50,8 @@ def measure(outputs: Floats, targets: NDArray[Any]) -> Metrics:
 
 def auc(scores: Floats, positive: NDArray[np.bool_]) -> float | None:
     """Return the area under the ROC curve; None without rows of both kinds. A tie counts half."""
-    negatives, positives = np.sort(scores[~positive]), scores[positive]
+    negatives = np.sort(scores[~positive])
+    positives = scores[positive]
     if not len(negatives) or not len(positives):
         return None
     below = np.searchsorted(negatives, positives, "left") + np.searchsorted(negatives, positives, "right")

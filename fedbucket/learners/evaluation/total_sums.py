@@ -50,7 +50,10 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
         return errors
     has_large_amounts, has_large_predictions = sums[4:] > _CLEARLY_ABOVE * noise_sds[4:] + 1e-3
     is_cut = bool(has_large_amounts or lost_share > _CUT)
-    ratio = _LARGE_PREDICTIONS if has_large_predictions else _estimate_ratio(sums, noise_sds, is_cut)
+    if has_large_predictions:
+        ratio = _LARGE_PREDICTIONS
+    else:
+        ratio = _estimate_ratio(sums, noise_sds, is_cut)
     metrics = {
         "r2": errors.metrics.get("r2") or _NO_R2,
         RATIO: ratio,
@@ -68,7 +71,9 @@ def _estimate_ratio(sums: Floats, noise_sds: Floats, is_cut: bool) -> Estimate |
     if ratio is None:
         return TOO_FEW
     ratio = ratio.within(0)
-    return between(ratio.value, 0.0, ratio.ends[1]) if is_cut else ratio
+    if is_cut:
+        return between(ratio.value, 0.0, ratio.ends[1])
+    return ratio
 
 
 def _divide(pair: Floats, deviations: Floats) -> Estimate | None:

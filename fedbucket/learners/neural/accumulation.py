@@ -36,7 +36,8 @@ def accumulate_gradient(
 
     At most `settings.micro_batch` examples are loaded and computed at a time.
     """
-    total, terms = 0.0, 0
+    total = 0.0
+    terms = 0
     for parts in _load_pieces(task, dataset, rows, settings.micro_batch or len(rows)):
         weight = sum(_count_terms(task, module, part) for part in parts)
         if not weight:
@@ -44,7 +45,8 @@ def accumulate_gradient(
         with use_precision(settings, device):
             loss = compute_loss(task, module, parts, device)
         torch.autograd.backward(loss * (weight / len(rows)))
-        total, terms = total + loss.item() * weight, terms + weight
+        total = total + loss.item() * weight
+        terms = terms + weight
     for parameter in module.parameters():
         if parameter.grad is not None:
             parameter.grad *= len(rows) / terms

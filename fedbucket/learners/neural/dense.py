@@ -23,7 +23,8 @@ _HIDDEN = 16
 
 def dense_shapes(table: Table) -> dict[str, tuple[int, ...]]:
     """Return the shapes of the model's tensors by name, layer by layer, each weight before its bias."""
-    inputs, outputs = width(table), len(table.classes) or 1
+    inputs = width(table)
+    outputs = len(table.classes) or 1
     if table.model == "mlp":
         hidden = {"0.weight": (_HIDDEN, inputs), "0.bias": (_HIDDEN,)}
         return {**hidden, "2.weight": (outputs, _HIDDEN), "2.bias": (outputs,)}
@@ -88,7 +89,9 @@ def load_dense(file: TableModelFile, source: str) -> DenseTableModel:
 
 
 def _count_inputs(column: Numeric | Category | Date) -> int:
-    return len(column.levels) + 1 if isinstance(column, Category) else 1 + (column.missing == "column")
+    if isinstance(column, Category):
+        return len(column.levels) + 1
+    return 1 + (column.missing == "column")
 
 
 def _encode(column: Numeric | Category | Date, values: Floats) -> Floats:

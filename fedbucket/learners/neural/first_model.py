@@ -20,7 +20,9 @@ def first_model_of(task: Task, settings: FederationSettings, given: Path | None 
     model = _build_first_model(task, settings, given)
     treatments = count_treatments(layout.layout_of(model).tensors, keeps_statistics=settings.guarantee is not None)
     if treatments:
-        advice = " Load the result with fedbucket.load, which converts the model." if "group" in treatments else ""
+        advice = ""
+        if "group" in treatments:
+            advice = " Load the result with fedbucket.load, which converts the model."
         log.warning("note: %s%s", describe_treatments(treatments), advice)
     return model
 
@@ -28,7 +30,8 @@ def first_model_of(task: Task, settings: FederationSettings, given: Path | None 
 def _build_first_model(task: Task, settings: FederationSettings, given: Path | None) -> bytes:
     if given is None:
         return initial_model(task, settings)
-    if (adapter := find_adapter(given)) is not None:
+    adapter = find_adapter(given)
+    if adapter is not None:
         model = initial_model(task, settings, load=lambda module: load_adapter(task, module, adapter))
         if settings.guarantee is not None and is_personalized(adapter):
             raise InvalidTensorFile(

@@ -38,7 +38,8 @@ def base_of(task: Task, module: Module, other_seed: int) -> dict[str, Tensor]:
     Args:
         other_seed: another than that of `module`.
     """
-    if not (found := frozen(module)):
+    found = frozen(module)
+    if not found:
         return {}
     again = frozen(task.model(other_seed))
     return {name: tensor for name, tensor in found.items() if name in again and torch.equal(tensor, again[name])}
@@ -46,7 +47,8 @@ def base_of(task: Task, module: Module, other_seed: int) -> dict[str, Tensor]:
 
 def refuse_other_base(base: Mapping[str, Tensor], expected: str, where: Path | str) -> None:
     """Raise TaskError unless `base`, of what is at `where`, has the digest that the global model names."""
-    if (found := digest_of(base)) != expected:
+    found = digest_of(base)
+    if found != expected:
         raise TaskError(
             f"{where} freezes different weights than the federation started with: expected SHA-256 {expected[:16]}…, "
             f"got {found[:16]}…; model() must load the same base everywhere: the same file, or version of its package"
@@ -67,7 +69,8 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
         return
     given = layout.load(model)
     base = {name: tensor for name, tensor in base_of(task, module, other_seed=1).items() if name in given}
-    if others := [name for name, own in base.items() if not has_values(own, given[name])]:
+    others = [name for name, own in base.items() if not has_values(own, given[name])]
+    if others:
         raise TaskError(
             f"the global model has different values for {visible(others[0])}, which the task freezes: expected only "
             "the trainable weights; nothing was learned. Contact the parent's operator"
@@ -91,7 +94,8 @@ def watch_frozen(task: Task, module: Module) -> Iterator[None]:
                 "weights are not uploaded, so the change would be lost. To train it in any round, leave it unfrozen in "
                 "model(); otherwise make it a buffer with register_buffer(), or keep its layer in evaluation mode"
             )
-    if added := [name for name, each in after.items() if name not in names and each.requires_grad]:
+    added = [name for name, each in after.items() if name not in names and each.requires_grad]
+    if added:
         log.warning(
             "%s: training added the weight %s, which model() lacks: it is not uploaded, and is lost after each round",
             task.path,

@@ -20,7 +20,9 @@ _UNUSED_STATE = torch.Generator().get_state().numpy().view(np.int64)
 @contextmanager
 def keep_generators() -> Iterator[None]:
     """Put the global generators back into their present states afterwards."""
-    python_state, numpy_state, torch_state = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
+    torch_state = torch.get_rng_state()
     gpu_states = torch.cuda.get_rng_state_all() if _uses_gpu() else []
     try:
         yield

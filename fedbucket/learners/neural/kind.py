@@ -92,4 +92,6 @@ class NeuralKind(TaskKind):
 def _open_task(task: TaskCode, table: Table | None, version: str, approved: str | None = None) -> "Task":
     from fedbucket.learners.neural.task import load_task, task_of
 
-    return load_task(task, table, approved) if isinstance(task, Path) else task_of(task, version=version)
+    if isinstance(task, Path):
+        return load_task(task, table, approved)
+    return task_of(task, version=version)

@@ -107,7 +107,8 @@ def initial_model(
     if given is not None:
         fitted(module, given, task.path, base)
     left_out = set(base)
-    if (mechanism := mechanism_of(settings, settings.roster[0])) is not None:
+    mechanism = mechanism_of(settings, settings.roster[0])
+    if mechanism is not None:
         convert_batch_norms(module, settings.train.batch_norm)
         refuse_unfit_model(task, module, mechanism)
         left_out |= list_spectral_vectors(module)  # no round would update them, and stale ones give a wrong model
@@ -170,7 +171,8 @@ class LocalTraining:
             UnsupportedModel: the mechanism has no proof for the task's model.
             TrainingPaused, RoundClosed: from `assignment.saves`.
         """
-        task, source = self._task(assignment.agreement, assignment.settings), self._source()
+        task = self._task(assignment.agreement, assignment.settings)
+        source = self._source()
         if task.trains_itself:
             return self._learn(task, source, None, assignment)
         if self._ranks is None:
@@ -196,7 +198,8 @@ class LocalTraining:
             raise
         except TaskError as error:
             with suppress(RuntimeError):  # a GPU that has failed once fails at everything that follows
-                if told := misfit(task, task.model(0), dataset, self._settings.device, failed=True):
+                told = misfit(task, task.model(0), dataset, self._settings.device, failed=True)
+                if told:
                     raise TaskError(f"{told}\n({error})") from error
             raise
 
@@ -208,9 +211,13 @@ class LocalTraining:
             TaskError: the task, its data or its model could not be trained on.
         """
         check_device(self._settings.device, self._settings.id)
-        task, source = self._task(agreed(self._settings, settings.name), settings), self._source()
+        task = self._task(agreed(self._settings, settings.name), settings)
+        source = self._source()
         refuse_rows_out_of_sight(task, settings)
-        everything = None if task.trains_itself else self._everything(task, source, settings)
+        if task.trains_itself:
+            everything = None
+        else:
+            everything = self._everything(task, source, settings)
         if everything is not None:
             check_order(task, everything, settings, self._settings.device)
         module = task.model(0)
@@ -230,13 +237,15 @@ class LocalTraining:
     def _look_at_rows(
         self, task: Task, module: Module, source: str, everything: Dataset[Any], settings: FederationSettings
     ) -> list[str]:
-        if told := misfit(task, module, everything, self._settings.device):
+        told = misfit(task, module, everything, self._settings.device)
+        if told:
             raise TaskError(told)
         if not isinstance(everything, NoExamples):
             refuse_leaking_split(task, source, everything)
         refuse_undeclared_rows(task, len(cast(Sized, everything)), settings, self._settings.id)
         found = notes(task, source, everything, settings, settings.declared(self._settings.id))
-        if (mechanism := mechanism_of(settings, self._settings.id)) is not None:
+        mechanism = mechanism_of(settings, self._settings.id)
+        if mechanism is not None:
             convert_batch_norms(module, settings.train.batch_norm)
             refuse_unfit_model(task, module, mechanism)
         return found
@@ -250,7 +259,8 @@ class LocalTraining:
 
     def _learn(self, task: Task, source: str, dataset: Dataset[Any] | None, assignment: Assignment) -> Learned:
         """Train on `dataset`; None where the task trains itself."""
-        settings, mechanism = assignment.settings, assignment.mechanism
+        settings = assignment.settings
+        mechanism = assignment.mechanism
         refuse_rows_out_of_sight(task, settings)
         metrics, correct = self._evaluate(task, source, settings, assignment.model)
         module, own = self._models.build(task, settings, assignment.model)  # only now: one base is in memory at a time
@@ -266,14 +276,16 @@ class LocalTraining:
             return Learned(difference, metrics, correct, tied(module), unshown(self._settings.device))
         # Noise on weights that training leaves alone would change them all the same, and hide nothing.
         trained = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
-        moving, hidden = list(floating(module)), mechanism is not None or settings.secure_aggregation is not None
+        moving = list(floating(module))
+        hidden = mechanism is not None or settings.secure_aggregation is not None
         before = arrays_of(floating(module)) if hidden else {}
         with watch_frozen(task, module), quietly() if mechanism is not None else nullcontext():
             if dataset is None:
                 seed_torch(derive_seed(settings.train.seed, self._settings.id, assignment.round))
                 task.train(module, source, assignment.round)
             else:
-                train, device = settings.train.for_round(assignment.round, settings.rounds), self._settings.device
+                train = settings.train.for_round(assignment.round, settings.rounds)
+                device = self._settings.device
                 train = limit_micro_batch(train, self._settings.micro_batch)
                 seed = derive_seed(train.seed, self._settings.id, assignment.round)
                 fit(task, module, dataset, train, seed, train.local_epochs, device, saves, mechanism is not None)
@@ -331,7 +343,8 @@ class LocalTraining:
         """Return the difference of a training that is private to one example, or that the release makes so."""
         if self._settings.device == "mps":
             raise UnsupportedModel('device: "mps" lacks float64, in which gradients are clipped and summed; use "cpu"')
-        if kind := unshown(self._settings.device):
+        kind = unshown(self._settings.device)
+        if kind:
             log.warning(
                 'device: on "%s" it is not verified that a row\'s rounding is independent of the other rows, which '
                 'unit "example" assumes; test it (python -m tests.places --device %s, in a checkout), or use "cpu"',
@@ -343,7 +356,8 @@ class LocalTraining:
         # row less would change it for all rows after it. Drawn from a secret, it goes with the row.
         seed_secretly(self._uniforms)
         with task.blamed("training"):
-            micro_batch, draws = self._settings.micro_batch, (self._normals, self._uniforms)
+            micro_batch = self._settings.micro_batch
+            draws = (self._normals, self._uniforms)
             rows = private_rows(task, dataset, self._settings.device, micro_batch)
             examples = Examples(*rows, task.loss, micro_batch, *draws, saves, round_, own)
             if self._ranks is not None:
@@ -370,6 +384,7 @@ class LocalTraining:
         return client_source(self._folder, self._settings, self._cache)
 
     def _task(self, agreement: Agreement, settings: FederationSettings) -> Task:
-        if (key := (settings.name, agreement.task)) not in self._tasks:
+        key = (settings.name, agreement.task)
+        if key not in self._tasks:
             self._tasks[key] = self._load(task_file(self._folder, agreement.task), settings.table)
         return self._tasks[key]

@@ -24,7 +24,8 @@ from fedbucket.protocol.weights import layout
 
 def build_trial_model(task: Task, settings: FederationSettings, device: str) -> tuple[Module, OwnModel]:
     """Return the task's initial model in training mode, as the federation would train it."""
-    seed, is_private = derive_seed(settings.train.seed, "initial weights"), settings.guarantee is not None
+    seed = derive_seed(settings.train.seed, "initial weights")
+    is_private = settings.guarantee is not None
     module = task.model(seed)
     if is_private:
         with task.blamed("model()"):
@@ -43,7 +44,8 @@ def build_global_model(
         verdicts: those of earlier rounds, if paths will be chosen. What the file replaces is then returned too.
         checks_base: as for `load_into`.
     """
-    module, own = task.model(0), None
+    module = task.model(0)
+    own = None
     refuse_replaced_base(task, module, model)
     if verdicts is not None:
         replaced = {*layout.layout_of(model).tensors, *list_derived_buffers(module)}
@@ -67,7 +69,9 @@ class GlobalModels:
         is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
         # A parent that changed the conversions would otherwise make a verdict depend on the round that first needed it.
         conversions = [(name, each.tobytes()) for name, each in layout.load(model).items() if name.endswith(GROUPS)]
-        verdicts = self._verdicts[settings.name, task, *conversions] if is_per_example else None
+        verdicts = None
+        if is_per_example:
+            verdicts = self._verdicts[settings.name, task, *conversions]
         return build_global_model(task, model, verdicts, checks_base)
 
 

@@ -37,7 +37,9 @@ class LocalOptimizer:
         weight_decay: float = 0.0,
     ) -> None:
         self._parameters = list(parameters)
-        self._kind, self._learning_rate, self._momentum = kind, learning_rate, momentum
+        self._kind = kind
+        self._learning_rate = learning_rate
+        self._momentum = momentum
         self._weight_decay = weight_decay
         self.state: dict[int, dict[str, Tensor]] = {}
 

@@ -82,7 +82,9 @@ class NeuralSite(Site[Module]):
 
     @property
     def schema(self) -> Table | None:
-        return self.settings.table if self._kind.task == BUILT_IN["table"] else None
+        if self._kind.task == BUILT_IN["table"]:
+            return self.settings.table
+        return None
 
     def update(self, assignment: Assignment, /) -> Learned:
         return self._training(assignment)
@@ -111,9 +113,12 @@ class NeuralSite(Site[Module]):
         evaluate(self._task, self._kind.open_module(), self._test_set(test), "cpu")
 
     def find_row_dependence(self) -> Notice | None:
-        notice, guarantee = find_dependence(self._task, self.source), self.settings.guarantee
+        notice = find_dependence(self._task, self.source)
+        guarantee = self.settings.guarantee
         protects_examples = guarantee is not None and guarantee.unit == "example"
-        return notice if protects_examples or notice != POSITIONAL_SPLIT else None
+        if protects_examples or notice != POSITIONAL_SPLIT:
+            return notice
+        return None
 
     def list_model_notices(self) -> list[Notice]:
         if self.settings.guarantee is None or self.schema is not None or self._task.trains_itself:
@@ -131,13 +136,19 @@ class NeuralSite(Site[Module]):
 
     def score(self, model: Module, test: str | None = None) -> Scores | None:
         rows = self._rows(test)
-        return None if rows is None else score(self._task, model, rows, self._device)
+        if rows is None:
+            return None
+        return score(self._task, model, rows, self._device)
 
     def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
-        dataset, table = self._rows(test), self.schema
+        dataset = self._rows(test)
+        table = self.schema
         if dataset is None or table is None:
             return None
-        rows = read_all_rows(test, table) if test else read_split(self.source, table).held_out
+        if test:
+            rows = read_all_rows(test, table)
+        else:
+            rows = read_split(self.source, table).held_out
         outputs = model.outputs(rows.values)[: len(cast(Sized, dataset))]  # the declared number may be lower
         if table.classes:
             return score_output(self._task, dataset, np.log(np.maximum(outputs, np.finfo(np.float64).tiny)))
@@ -149,7 +160,8 @@ class NeuralSite(Site[Module]):
         return metrics if is_finite else dict.fromkeys(metrics, nan)  # it has diverged
 
     def score_constant(self, others: Sequence[Self] = (), test: str | None = None) -> ConstantScores | None:
-        if (rows := self._rows(test)) is None:
+        rows = self._rows(test)
+        if rows is None:
             return None
         trained: Dataset[Any] = ConcatDataset([site._training_rows() for site in (self, *others)])
         return score_constant(self._task, self._kind.open_module(), trained, rows)
@@ -167,7 +179,8 @@ class NeuralSite(Site[Module]):
         if train is None and not others:
             candidates.append(ADAM.model_copy(update=candidates[0].model_dump(include={"micro_batch", "precision"})))
         candidates = [limit_micro_batch(each, self.access.client.micro_batch) for each in candidates]
-        datasets, end = [site._training_rows() for site in sites], self.access.clock() + seconds
+        datasets = [site._training_rows() for site in sites]
+        end = self.access.clock() + seconds
         fitted = []
         for done, candidate in enumerate(candidates):
             limit = TimeLimit((end - self.access.clock()) / (len(candidates) - done), self.access.clock)
@@ -188,7 +201,8 @@ class NeuralSite(Site[Module]):
         module = self._task.model(0)
         load_into(module, data)
         hold_statistics(module, self.settings.train.batch_norm)
-        rows, load_base = self._training_rows(), bind_base(self._task, 0, data)
+        rows = self._training_rows()
+        load_base = bind_base(self._task, 0, data)
         return measure_gradient_norms(self._task, module, rows, most, self._device, load_base=load_base)
 
     def _training_loss(self, module: Module, rows: Dataset[Any]) -> float:
@@ -196,7 +210,8 @@ class NeuralSite(Site[Module]):
         return inf if isnan(loss) else loss
 
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Module]:
-        module, half_time = self._task.model(0), self.access.clock() + seconds / 2
+        module = self._task.model(0)
+        half_time = self.access.clock() + seconds / 2
         train = limit_micro_batch(self.settings.train, self.access.client.micro_batch)
         personalized = personalize_module(
             self._task,

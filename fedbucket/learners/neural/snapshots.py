@@ -40,7 +40,8 @@ def resume(saves: Checkpointer, tensors: Mapping[str, Tensor], optimizer: LocalO
     Returns:
         How far training had come; empty if there is no checkpoint, and then nothing is changed.
     """
-    if (checkpoint := saves.latest()) is None:
+    checkpoint = saves.latest()
+    if checkpoint is None:
         return {}
     found = {name: torch.from_numpy(array.copy()) for name, array in checkpoint.arrays.items()}
     with torch.no_grad():

@@ -43,7 +43,8 @@ if TABLE.task == "regression":
 def metrics(output: torch.Tensor, target: torch.Tensor) -> dict[str, float]:
     """Return accuracy, and of two classes the AUC; of a regression r², and the mean error in the target's unit."""
     if TABLE.task == "regression":
-        errors, spread = target - output[:, 0], target - target.mean()
+        errors = target - output[:, 0]
+        spread = target - target.mean()
         low, high = ends(TABLE.columns[TABLE.target])
         mae = errors.abs().mean() * (high - low) / 2
         found = {"r2": float(1 - errors.square().sum() / spread.square().sum()), "mae": float(mae)}
@@ -60,4 +61,6 @@ def _auc(scores: torch.Tensor, target: torch.Tensor) -> float:
     ranks = np.cumsum(ties) - (ties - 1) / 2
     ones = target.numpy() == 1
     pairs = ones.sum() * (~ones).sum()
-    return float((ranks[order][ones].sum() - ones.sum() * (ones.sum() + 1) / 2) / pairs) if pairs else float("nan")
+    if pairs:
+        return float((ranks[order][ones].sum() - ones.sum() * (ones.sum() + 1) / 2) / pairs)
+    return float("nan")

@@ -76,7 +76,8 @@ class Task:
             raise TaskError(f"{self.path}: model() uses Keras on another backend than PyTorch: set KERAS_BACKEND=torch")
         if not isinstance(model, Module):
             raise TaskError(f"{self.path}: model() returned {type(model).__name__}, expected a torch.nn.Module")
-        if lazy := [name for name, each in (*model.named_parameters(), *model.named_buffers()) if is_lazy(each)]:
+        lazy = [name for name, each in (*model.named_parameters(), *model.named_buffers()) if is_lazy(each)]
+        if lazy:
             raise TaskError(
                 f"{self.path}: model() has a lazy layer, whose weights {lazy[0]!r} have no size yet: specify its "
                 "input size, as in Linear(64, 10) for LazyLinear(10)"
@@ -110,7 +111,10 @@ class Task:
                     "tensors: use layers that are not quantised, and keep extra state in buffers"
                 )
             if value.requires_grad and (reason := describe_unsupported(value)):
-                remedy = "store torch.view_as_real() of it" if value.is_complex() else "convert it to one of these"
+                if value.is_complex():
+                    remedy = "store torch.view_as_real() of it"
+                else:
+                    remedy = "convert it to one of these"
                 raise TaskError(
                     f"{self.path}: the weight {visible(name)} of model() {reason}, expected a dense tensor of "
                     f"bfloat16, float16, float32 or float64: {remedy}"
@@ -121,7 +125,8 @@ class Task:
         stored = model.state_dict(keep_vars=True)
         buffers = [(name, each) for name, each in model.named_buffers() if name in stored]
         for name, tensor in (*frozen, *buffers):
-            if reason := describe_unsupported(tensor):
+            reason = describe_unsupported(tensor)
+            if reason:
                 raise TaskError(
                     f"{self.path}: the frozen weight {visible(name)} of model() {reason}, expected a dense tensor of "
                     "bfloat16, float16, float32, float64, integers or booleans: load the base in one of these"
@@ -192,7 +197,8 @@ class Task:
 
     def align_classes(self, output: Any, target: Any, predicts_next: bool = False) -> tuple[torch.Tensor, torch.Tensor]:
         """Return what `classes.align_classes` does. Other outputs are refused, as their accuracy would mean nothing."""
-        if (aligned := align_classes(output, target, predicts_next)) is None:
+        aligned = align_classes(output, target, predicts_next)
+        if aligned is None:
             raise TaskError(
                 f"{self.path}: has no metrics(), and accuracy, the default, takes outputs of shape (n, classes) and "
                 f"targets of shape (n,); got {_form(output)} and {_form(target)}: add metrics(output, target), which "
@@ -254,7 +260,9 @@ def seed_torch(seed: int) -> None:
 
 def first(dataset: Dataset[Any], limit: int | None) -> Dataset[Any]:
     """Return at most the first `limit` examples."""
-    return Subset(dataset, range(limit)) if limit is not None and len(cast(Sized, dataset)) > limit else dataset
+    if limit is not None and len(cast(Sized, dataset)) > limit:
+        return Subset(dataset, range(limit))
+    return dataset
 
 
 def load_task(path: Path, table: Table | None = None, approved_sha256: str | None = None) -> Task:
@@ -273,7 +281,8 @@ def load_task(path: Path, table: Table | None = None, approved_sha256: str | Non
     task = Task(source.path, module, source.sha256)
     with task.blamed("importing it"):
         source.run(module)
-    if missing := [name for name in ("model", "data") if not callable(getattr(module, name, None))]:
+    missing = [name for name in ("model", "data") if not callable(getattr(module, name, None))]
+    if missing:
         raise TaskError(f"{path}: expected functions model() and data(); {' and '.join(missing)} missing")
     return replace(task, imported=record_import(source, table, module))
 
@@ -289,7 +298,8 @@ def task_of(functions: Mapping[str, Callable[..., Any]], version: str) -> Task:
             'tasks: expected the functions "model" and "data" and, where the defaults do not fit, "loss", "metrics", '
             f'"collate" or "train", got {sorted(functions)}'
         )
-    if strays := [name for name, function in functions.items() if not callable(function)]:
+    strays = [name for name, function in functions.items() if not callable(function)]
+    if strays:
         raise TaskError(f"tasks: expected functions, got {_form(functions[strays[0]])} as {strays[0]!r}")
     module = ModuleType("tasks")
     module.__dict__.update(functions)

@@ -36,7 +36,9 @@ def describe_unsupported(tensor: Tensor) -> str | None:
         return f"has the dtype {str(tensor.dtype).removeprefix('torch.')}"
     if tensor.layout != torch.strided:
         return "is sparse"
-    return "has no values (it is on the meta device)" if tensor.is_meta else None
+    if tensor.is_meta:
+        return "has no values (it is on the meta device)"
+    return None
 
 
 def digest_of(base: Mapping[str, Tensor]) -> str:
@@ -61,7 +63,8 @@ def has_values(tensor: Tensor, array: NDArray[Any]) -> bool:
     """Return whether a tensor has the shape and the values of an array."""
     if tuple(tensor.shape) != array.shape:
         return False
-    flat, start = array.reshape(-1), 0
+    flat = array.reshape(-1)
+    start = 0
     for piece in _split(tensor):
         if not np.array_equal(_to_array(piece), flat[start : start + len(piece)]):
             return False

@@ -37,7 +37,9 @@ def find_tensor_hooks(tensor: Tensor) -> list[dict[int, Any]]:
     """Return the dictionaries that hold hooks on a tensor's gradient. Without them, the preflight finds new hooks."""
     on_gradient = getattr(tensor, "_backward_hooks", None)
     on_sum = getattr(tensor, "_post_accumulate_grad_hooks", None)
-    return [on_gradient or {}, on_sum or {}] if on_gradient or on_sum else []
+    if on_gradient or on_sum:
+        return [on_gradient or {}, on_sum or {}]
+    return []
 
 
 def find_tensor_registries(layer: nn.Module) -> list[dict[str, Any]]:

@@ -58,11 +58,15 @@ def fit(
     """
     seed_torch(seed)
     start_training(module.to(device), private)
-    anchor = [parameter.detach().clone() for parameter in _list_trained(module)] if settings.proximal_mu else []
+    if settings.proximal_mu:
+        anchor = [parameter.detach().clone() for parameter in _list_trained(module)]
+    else:
+        anchor = []
     optimizer = LocalOptimizer(
         module.parameters(), settings.optimizer, settings.learning_rate, settings.momentum, settings.weight_decay
     )
-    if (tensors := tensors_of_task(task, dataset)) is not None:
+    tensors = tensors_of_task(task, dataset)
+    if tensors is not None:
         dataset = TensorDataset(*tensors)  # a part of another data set would be copied in every epoch
     size: int = len(dataset)  # type: ignore[arg-type]
     batch_size = settings.batch_size or size
@@ -71,7 +75,8 @@ def fit(
     steps_each = size // batch_size if drop_last else -(-size // batch_size)
     order = torch.Generator().manual_seed(seed)
     begun = resume(saves, tensors_of(module), optimizer)
-    steps, totals = begun.get("steps", 0), begun.get("totals", [0.0] * epochs)
+    steps = begun.get("steps", 0)
+    totals = begun.get("totals", [0.0] * epochs)
     with task.blamed("training"):
         for epoch in range(epochs):
             done = steps - epoch * steps_each
@@ -81,7 +86,8 @@ def fit(
                 if settings.gradient_clip is not None:
                     torch.nn.utils.clip_grad_norm_(module.parameters(), settings.gradient_clip)
                 optimizer.step()
-                steps, totals[epoch] = steps + 1, totals[epoch] + loss * rows
+                steps = steps + 1
+                totals[epoch] = totals[epoch] + loss * rows
                 saves.step_done(partial(_checkpoint, module, optimizer, {"steps": steps, "totals": totals}))
     return [total / (size - drop_last) for total in totals]
 
@@ -121,7 +127,8 @@ class _Remaining(BatchSampler):
         self, dataset: Dataset[Any], batch_size: int, order: torch.Generator, skip: int, drop_last: bool
     ) -> None:
         super().__init__(RandomSampler(dataset, generator=order), batch_size, drop_last)  # type: ignore[arg-type]
-        self.order, self._skip = order, skip
+        self.order = order
+        self._skip = skip
 
     def __iter__(self) -> Iterator[list[int]]:
         return islice(super().__iter__(), self._skip, None)

@@ -59,16 +59,22 @@ def fitted(
     given = _with_spectral_vectors(module, given)
     refuse_changed_base(task, [name for name in base.keys() & given.keys() if not has_values(base[name], given[name])])
     given = {name: array for name, array in given.items() if name not in base}
-    state, first = {name: each for name, each in module.state_dict().items() if name not in base}, tied(module)
+    state = {name: each for name, each in module.state_dict().items() if name not in base}
+    first = tied(module)
     known: dict[str, NDArray[Any]] = {}
     for name, array in given.items():
         if not np.array_equal(known.setdefault(its := first.get(name, name), array), array):
             raise TaskError(f"the given weights have two values of one weight: {task} ties {name} and {its}")
     aliases = {name: known[first.get(name, name)] for name in state if first.get(name, name) in known}
     found = {**aliases, **given}
-    if differences := _differences(found, state):
-        beyond, missing = sorted(found.keys() - state.keys()), sorted(state.keys() - found.keys())
-        told = [f"only in the file: {beyond}", f"only in the model: {missing}"] if beyond or missing else differences
+    differences = _differences(found, state)
+    if differences:
+        beyond = sorted(found.keys() - state.keys())
+        missing = sorted(state.keys() - found.keys())
+        if beyond or missing:
+            told = [f"only in the file: {beyond}", f"only in the model: {missing}"]
+        else:
+            told = differences
         lines = "\n".join(f"  {line}" for line in told)
         raise TaskError(
             f"the given weights are not those of model() in {task}:\n{lines}\n"
@@ -102,7 +108,8 @@ def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
             changed.
         InvalidTensorFile: the file is unsound.
     """
-    arrays, base = layout.load(data), layout.layout_of(data).metadata.get(BASE)
+    arrays = layout.load(data)
+    base = layout.layout_of(data).metadata.get(BASE)
     apply_recorded_conversion(module, arrays)
     arrays = _with_spectral_vectors(module, arrays)
     state = module.state_dict()
@@ -111,7 +118,8 @@ def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
         if checks_base:
             refuse_other_base(kept, base, "the task's model()")
         state = {name: tensor for name, tensor in state.items() if name not in kept}
-    if differences := _differences(arrays, state):
+    differences = _differences(arrays, state)
+    if differences:
         lines = "\n".join(f"  {line}" for line in differences)
         raise TaskError(
             f"the task's model() is not the federation's global model:\n{lines}\na federation's architecture cannot "

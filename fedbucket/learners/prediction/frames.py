@@ -69,14 +69,15 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
         raise TaskError(f"expected a data frame or a dict of columns, got {type(frame).__name__}")
     labels = list(frame.keys())
     names = _name_columns(table, labels)
-    if missing := [name for name in table.inputs if name not in names]:
+    missing = [name for name in table.inputs if name not in names]
+    if missing:
         raise TaskError(f"the data frame lacks columns that the model needs: {', '.join(map(repr, missing))}")
-    if twice := [name for name in table.inputs if names.count(name) > 1]:
+    twice = [name for name in table.inputs if names.count(name) > 1]
+    if twice:
         raise TaskError(f"expected each column once in the data frame, got {twice[0]!r} more than once")
     columns = {name: frame[labels[names.index(name)]] for name in table.inputs}
-    if single := [
-        name for name, values in columns.items() if isinstance(values, str) or not hasattr(values, "__len__")
-    ]:
+    single = [name for name, values in columns.items() if isinstance(values, str) or not hasattr(values, "__len__")]
+    if single:
         raise TaskError(f"expected a sequence of values for {single[0]!r}, got a single value: put it in a list")
     return {name: _list_values(values) for name, values in columns.items()}
 
@@ -97,7 +98,10 @@ def _list_values(values: Any) -> Any:
         return values
     import pyarrow
 
-    column = pyarrow.chunked_array(values) if is_stream else pyarrow.array(values)
+    if is_stream:
+        column = pyarrow.chunked_array(values)
+    else:
+        column = pyarrow.array(values)
     if pyarrow.types.is_float32(column.type):  # as in a study's files, 1.3 stays 1.3 and does not become 1.29999995
         column = column.cast(pyarrow.string()).cast(pyarrow.float64())
     return column.to_pylist()
@@ -124,7 +128,9 @@ def _text(value: Any, date_format: str | None) -> str:
     if isinstance(value, np.datetime64):
         value = value.astype("datetime64[us]").item()
     if not isinstance(value, date):
-        return "" if value is None else str(value).removesuffix(".0" if _is_number(value) else "")
+        if value is None:
+            return ""
+        return str(value).removesuffix(".0" if _is_number(value) else "")
     if value != value:  # pandas' NaT
         return ""
     if date_format:

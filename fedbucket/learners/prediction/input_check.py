@@ -30,7 +30,8 @@ class InputCheck:
     """
 
     def __init__(self, table: Table, ranges: Mapping[str, tuple[float, float]]) -> None:
-        self._table, self._ranges = table, ranges
+        self._table = table
+        self._ranges = ranges
         self._is_learned = table.uses_sums
         self._counts: Counter[tuple[str, str]] = Counter()  # by column and kind of cell
         self._examples: dict[str, str] = {}
@@ -44,7 +45,8 @@ class InputCheck:
         self.rows += rows
         self._excluded += rows - int(meets_criteria(self._table, parsed, rows).sum())
         for name, column in self._table.features.items():
-            cells, is_category = block[name], isinstance(column, Category)
+            cells = block[name]
+            is_category = isinstance(column, Category)
             if isinstance(column, Category):
                 unused = np.flatnonzero(parsed[name] == len(column.levels))
             else:
@@ -72,7 +74,10 @@ class InputCheck:
         if self._unscored:
             notes.append(f"{len(self._unscored)} of {self.rows} rows have no prediction, such as {self._unscored[0]}")
         if self._excluded:
-            excluded = "This case does" if self.rows == 1 else f"{self._excluded} of {self.rows} rows do"
+            if self.rows == 1:
+                excluded = "This case does"
+            else:
+                excluded = f"{self._excluded} of {self.rows} rows do"
             notes.append(
                 f"{excluded} not meet the study's inclusion criteria "
                 f"({describe_criteria(self._table.include)}): the model was not fitted on such rows"
@@ -91,7 +96,10 @@ class InputCheck:
             return
         problems = []
         for name, (low, high) in self._ranges.items():
-            kinds = ("unknown",) if self._is_learned and high - low < _NO_WIDTH else ("outside", "unknown")
+            if self._is_learned and high - low < _NO_WIDTH:
+                kinds = ("unknown",)
+            else:
+                kinds = ("outside", "unknown")
             counts = {kind: self._counts[name, kind] for kind in kinds}
             if 2 * sum(counts.values()) > max(self.rows - self._counts[name, "missing"], FEWEST_ROWS):
                 problems += [f"  {self._describe(name, kind)}" for kind, count in counts.items() if count]
@@ -119,13 +127,17 @@ class InputCheck:
         return int(np.count_nonzero((values < low - margin) | (values > high + margin)))
 
     def _describe(self, name: str, kind: str) -> str:
-        column, counted = self._table.columns[name], f"{name!r}: {self._counts[name, kind]} of {self.rows} values"
+        column = self._table.columns[name]
+        counted = f"{name!r}: {self._counts[name, kind]} of {self.rows} values"
         if self.rows == 1:
             counted = f"{name!r} is"
         if kind == "later":
             last = format_value(column, self._ranges[name][1])
             is_extrapolated = self._table.is_regression and getattr(column, "range", None) is None
-            effect = "its trend is extrapolated" if is_extrapolated else "changes since then are not predicted"
+            if is_extrapolated:
+                effect = "its trend is extrapolated"
+            else:
+                effect = "changes since then are not predicted"
             return f"{counted} later than the model's range (up to {last}): {effect}"
         if kind == "missing" and name == self._table.exposure_column:
             return f"{counted} missing: without an exposure there is no prediction"
@@ -137,7 +149,10 @@ class InputCheck:
         example = f"(such as {self._examples[name]!r})"
         if isinstance(column, Category):
             return f"{counted} in an unknown category {example}"
-        expected = f"a date ({column.format or '%Y-%m-%d'})" if isinstance(column, Date) else "a number"
+        if isinstance(column, Date):
+            expected = f"a date ({column.format or '%Y-%m-%d'})"
+        else:
+            expected = "a number"
         return f"{counted} not readable as {expected} and treated as missing {example}"
 
 

@@ -78,24 +78,29 @@ def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) 
         text, rest = graph.partition(rest, separator) if separator else (rest, rest)
         if _DATE_PART.search(field):
             numbers |= _read_field(graph, text, field)
-    months, day = _count_months(graph, numbers), numbers.get("%d", 1)
+    months = _count_months(graph, numbers)
+    day = numbers.get("%d", 1)
     ordinal = graph.op("Add", _days_before(graph, months), day)
     exists = graph.op("LessOrEqual", ordinal, _days_before(graph, graph.op("Add", months, 1)))
     return graph.op("Where", graph.op("And", matches, exists), graph.op("Cast", ordinal, to=TensorProto.DOUBLE), np.nan)
 
 
 def _pattern(piece: str, is_padded: bool) -> str:
-    if not (directives := re.findall("%.", piece)):
+    directives = re.findall("%.", piece)
+    if not directives:
         return " +".join(map(re.escape, piece.split(" ")))
     is_padded = is_padded or (len(directives) > 1 and bool(_DATE_PART.search(piece)))
     patterns = "".join(f"(?:{_PATTERNS[directive]})" for directive in directives)
-    return patterns.replace("0?", "0").replace("]?", "]") if is_padded else patterns
+    if is_padded:
+        return patterns.replace("0?", "0").replace("]?", "]")
+    return patterns
 
 
 def _read_field(graph: Graph, text: str, field: str) -> dict[str, str]:
     if field in _MONTHS:
         return {"%m": graph.look_up(text, _MONTHS[field], 1)}
-    digits, numbers = graph.op("Cast", text, to=TensorProto.INT64), {}
+    digits = graph.op("Cast", text, to=TensorProto.INT64)
+    numbers = {}
     for directive in reversed(re.findall("%.", field)):
         numbers[directive] = graph.op("Mod", digits, 10 ** _WIDTHS[directive])
         digits = graph.op("Div", digits, 10 ** _WIDTHS[directive])

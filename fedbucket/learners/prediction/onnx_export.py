@@ -37,7 +37,9 @@ def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
     Args:
         declared: a site's `[file]` section, whose units, codes, category maps and date formats the graph then applies.
     """
-    graph, table, declared = Graph(), model.table, _effective(model, declared)
+    graph = Graph()
+    table = model.table
+    declared = _effective(model, declared)
     parsed = {name: _parse(graph, name, column, table.version, declared) for name, column in table.features.items()}
     scores = model.add_onnx_scores(graph, parsed)
     inputs = [
@@ -68,9 +70,11 @@ def oldest_runtime(content: bytes) -> str:
 
 def describe_inputs(model: TableModel, declared: FileFormat | None = None) -> Iterator[str]:
     """Yield one line per input of the graph: what it accepts, and what becomes of anything else."""
-    declared, version = _effective(model, declared), model.table.version
+    declared = _effective(model, declared)
+    version = model.table.version
     for name, column in model.table.features.items():
-        own, codes = declared.column(name), _list_codes(declared, name)
+        own = declared.column(name)
+        codes = _list_codes(declared, name)
         if isinstance(column, Numeric):
             unit = f" in {column.unit}" if column.unit else ""
             if (own.factor, own.offset) != (1, 0):
@@ -90,7 +94,9 @@ def describe_inputs(model: TableModel, declared: FileFormat | None = None) -> It
 
 def _effective(model: TableModel, declared: FileFormat | None) -> FileFormat:
     """Return the declaration that `predict` applies: version 1 has none."""
-    return declared if declared is not None and model.table.version > 1 else FileFormat()
+    if declared is not None and model.table.version > 1:
+        return declared
+    return FileFormat()
 
 
 def _list_codes(declared: FileFormat, name: str) -> list[str]:
@@ -105,7 +111,8 @@ def _parse(graph: Graph, name: str, column: Numeric | Category | Date, version: 
     """Return a column as `tables.columns.Parsed` has it."""
     if isinstance(column, Category):
         return graph.look_up(graph.strip(name), _list_spellings(name, column, version, declared), len(column.levels))
-    own, codes = declared.column(name), _list_codes(declared, name)
+    own = declared.column(name)
+    codes = _list_codes(declared, name)
     if isinstance(column, Numeric):
         values = _drop_codes(graph, name, [parse_number(level_key(code), "") for code in codes])
         if (own.factor, own.offset) != (1, 0):

@@ -19,13 +19,17 @@ class Graph:
         """Add a node and return its output. An input that is not a `str` becomes a constant."""
         names = [each if isinstance(each, str) else self.constant(each) for each in inputs]
         output = f"fedbucket/node{len(self.nodes)}"
-        outputs = [output, f"{output}/counts"] if kind == "StringSplit" else [output]
+        if kind == "StringSplit":
+            outputs = [output, f"{output}/counts"]
+        else:
+            outputs = [output]
         self.nodes.append(helper.make_node(kind, names, outputs, **attributes))
         return output
 
     def constant(self, value: Any) -> str:
         """Add a constant of float64, int64 or strings, and return its name."""
-        array, name = np.asarray(value), f"fedbucket/constant{len(self.constants)}"
+        array = np.asarray(value)
+        name = f"fedbucket/constant{len(self.constants)}"
         self.constants.append(numpy_helper.from_array(array.astype(object) if array.dtype.kind == "U" else array, name))
         return name
 
@@ -35,7 +39,8 @@ class Graph:
 
     def look_up(self, texts: str, numbers: Mapping[str, int], default: int) -> str:
         """Return the int64 that `numbers` gives each text."""
-        keys, values = list(numbers), list(numbers.values())
+        keys = list(numbers)
+        values = list(numbers.values())
         return self.op(
             "LabelEncoder", texts, domain="ai.onnx.ml", keys_strings=keys, values_int64s=values, default_int64=default
         )

@@ -34,14 +34,20 @@ def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], 
         TaskError: the file is not a table, or lacks a column.
     """
     model, path, keep = model.prepare_scoring(path, keep)
-    keep, names = list(dict.fromkeys(keep)), [model.prediction_name, *(f"probability_{name}" for name in model.classes)]
-    if clashing := [name for name in keep if name in names]:
+    keep = list(dict.fromkeys(keep))
+    names = [model.prediction_name, *(f"probability_{name}" for name in model.classes)]
+    clashing = [name for name in keep if name in names]
+    if clashing:
         raise TaskError(f"cannot keep {clashing[0]!r}: the output has a column of that name. Rename it in {path}")
-    writer, check = csv.writer(_LineFeeds(out)), InputCheck(model.table, model.ranges)
+    writer = csv.writer(_LineFeeds(out))
+    check = InputCheck(model.table, model.ranges)
     writer.writerow(escape_formulas([*keep, *names]))
     for block, kept in read_blocks_to_score(path, model.table, keep):
         outputs = model.score_block(block, check)
         labels = [escape_formulas(model.decide(outputs))] if model.classes else []
-        figures = np.where(np.isnan(outputs), "", outputs.astype(object)) if model.table.encoder else outputs
+        if model.table.encoder:
+            figures = np.where(np.isnan(outputs), "", outputs.astype(object))
+        else:
+            figures = outputs
         writer.writerows(zip(*map(escape_formulas, kept.values()), *labels, *figures.T.tolist(), strict=True))
     return check

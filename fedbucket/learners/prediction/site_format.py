@@ -51,5 +51,7 @@ def complete_declaration(source: Source, table: Table) -> tuple[Source, str | No
                 f"{source}: {name!r} {reason}: pass --client with a client.toml that declares "
                 f"`{setting} = {toml_value(guess)}`, or the other reading, in {column_heading(name)}"
             )
-    note = f"detected how the table is written:\n{format_declaration(found.declared)}" if found.is_needed else None
+    note = None
+    if found.is_needed:
+        note = f"detected how the table is written:\n{format_declaration(found.declared)}"
     return found.source, note

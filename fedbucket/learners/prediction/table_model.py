@@ -87,7 +87,9 @@ class TableModel:
         """The class, of two, whose probability is a row's risk; None for any other target."""
         if len(self.table.classes) != 2:
             return None
-        return self.table.positive_class if self.table.is_regression else self.table.classes[1]
+        if self.table.is_regression:
+            return self.table.positive_class
+        return self.table.classes[1]
 
     @property
     def averages(self) -> tuple[float, ...] | None:
@@ -156,7 +158,9 @@ class TableModel:
     @property
     def sites(self) -> tuple[str, ...]:
         """The clients that have an effect of their own in the model."""
-        return tuple(self.table.regression.site_effects) if self.table.is_regression else ()
+        if self.table.is_regression:
+            return tuple(self.table.regression.site_effects)
+        return ()
 
     def at_site(self, client: str) -> "TableModel":
         """Return the model that predicts for a client's rows. It differs only for a model with site effects.
@@ -245,11 +249,15 @@ class TableModel:
 
     def order_outputs(self, outputs: Floats) -> Floats:
         """Return the predictor's outputs with the last axis in the order of `classes`."""
-        return outputs[..., ::-1] if self.table.reverses_outputs else outputs
+        if self.table.reverses_outputs:
+            return outputs[..., ::-1]
+        return outputs
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
         """Return the predictions for the outputs of `score_block`."""
-        return np.array(self.classes, object)[outputs.argmax(axis=1)] if self.classes else outputs[:, 0]
+        if self.classes:
+            return np.array(self.classes, object)[outputs.argmax(axis=1)]
+        return outputs[:, 0]
 
     def require_fitted(self, source: str) -> None:
         """Raise TaskError unless a fitting round was completed, and the fit has estimates."""

@@ -30,12 +30,16 @@ def choose_epsilon(model: str, source_model: str | None = None, inherited: float
         return entry.default_epsilon
     if model == "counts":
         return min(inherited, entry.default_epsilon)
-    return entry.default_epsilon if entry.is_report or MODELS[source_model].is_report else inherited
+    if entry.is_report or MODELS[source_model].is_report:
+        return entry.default_epsilon
+    return inherited
 
 
 def choose_unit(has_person: bool, model: str) -> str:
     """Return what ε protects: a person, wherever the table names one and the model can."""
-    return "person" if has_person and MODELS[model].uses_sums else "example"
+    if has_person and MODELS[model].uses_sums:
+        return "person"
+    return "example"
 
 
 def propose_privacy(epsilon: float, unit: str) -> dict[str, Any]:

@@ -33,7 +33,10 @@ class CurveLearner(SumLearner):
             return {}
         life_table = LifeTable(self.study.table)
         rows, events = life_table.count(total.values)
-        status = Status.CONVERGED if self.study.noise_sd or rows > 0 else Status.TOO_FEW_ROWS
+        if self.study.noise_sd or rows > 0:
+            status = Status.CONVERGED
+        else:
+            status = Status.TOO_FEW_ROWS
         return life_table.step(total) | {
             "model.counts": np.array([rows, events, 0.0, 0.0]),
             "model.status": np.array([float(status)]),

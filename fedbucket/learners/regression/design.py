@@ -20,7 +20,8 @@ from fedbucket.tables.rows.encoding import Floats
 MAX_TERMS = 200  # a round's sum grows with their square
 _LARGEST = 1e12  # of a standardised value, so that products stay finite
 _SMALLEST_SCALE = 1e-100
-_VALUE, _IS_MISSING = -1, -2
+_VALUE = -1
+_IS_MISSING = -2
 _MISSING_SHARE = 0.25  # a public guess, by which `balanced_matrix` centres the indicator of a missing number
 SITE = ""  # the key of each row's place in `site_effects` among the parsed columns. No column has this name
 
@@ -149,7 +150,9 @@ class Design:
         column = self.table.columns[source]
         assert not isinstance(column, Category), "a category has no values"
         values = within_agreed_range(column, parsed[source])
-        return values if source == name else np.log(np.where(values > 0, values, np.nan))
+        if source == name:
+            return values
+        return np.log(np.where(values > 0, values, np.nan))
 
     def lacks_logarithm(self, parsed: Parsed) -> NDArray[np.bool_]:
         """Return which rows have a number of 0 or less where a term takes its logarithm."""
@@ -164,7 +167,10 @@ class Design:
         table = self.table
         inputs = [name for name, column in self.inputs.items() if getattr(column, "missing", None) is None]
         logarithms = self.inputs.keys() - table.columns.keys()
-        group = [table.survival.group] if table.survival and table.survival.group else []
+        if table.survival and table.survival.group:
+            group = [table.survival.group]
+        else:
+            group = []
         return sorted({*map(self.source, [*inputs, *logarithms]), *table.non_negative, *group})
 
     def complete_rows(self, rows: Columns) -> Columns:
@@ -217,7 +223,10 @@ class Design:
             for factor in term:
                 is_unplaced = factor.column == SITE and SITE not in parsed
                 centre, scale = standardise(factor)
-                cells = 1 / len(self.sites) if is_unplaced else _evaluate(factor, parsed, standard)
+                if is_unplaced:
+                    cells = 1 / len(self.sites)
+                else:
+                    cells = _evaluate(factor, parsed, standard)
                 matrix[index] *= (cells - centre) / scale
         return matrix
 
@@ -240,7 +249,10 @@ class Design:
         if factor.level == _IS_MISSING:
             share = _MISSING_SHARE
         else:
-            levels = self.sites if factor.column == SITE else self.table.included_levels(factor.column)
+            if factor.column == SITE:
+                levels = self.sites
+            else:
+                levels = self.table.included_levels(factor.column)
             share = 1 / len(levels)
         return share, math.sqrt(share * (1 - share))
 
@@ -268,7 +280,9 @@ class Design:
         column = self.inputs.get(factor.column)
         if isinstance(column, Category):
             return f"{factor.column}: {column.levels[factor.level] or '(empty)'}"
-        return factor.column if factor.level == _VALUE else f"{factor.column}: (missing)"
+        if factor.level == _VALUE:
+            return factor.column
+        return f"{factor.column}: (missing)"
 
 
 def _evaluate(factor: Factor, parsed: Parsed, standard: Mapping[str, Floats]) -> NDArray[Any]:

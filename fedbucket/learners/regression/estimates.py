@@ -36,7 +36,8 @@ _LATE_REFRESH = "If a table changed in the last rounds, that can be the cause: r
 
 def estimate(model: RegressionModel) -> Estimates:
     """Return the results of a model at any round."""
-    table, problem = model.table, describe_problem(model)
+    table = model.table
+    problem = describe_problem(model)
     rows, cases = (max(0, round(float(each))) for each in model.state["model.counts"][:2])
     if model.is_noised and (flow := read_flow(model.state)):  # it is less noisy, and is printed beside this one
         rows = round(flow["used"].value)
@@ -89,7 +90,8 @@ def describe_problem(model: RegressionModel) -> str | None:
 
 
 def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
-    (centre, scale), design = model.state["design.target"], model.design
+    (centre, scale) = model.state["design.target"]
+    design = model.design
     transform = scale * design.to_own_units(model.state)
     estimates = transform @ model.state["model.coefficients"] + centre * np.eye(len(transform))[0]
     errors = np.sqrt(np.maximum(np.einsum("ij,jk,ik->i", transform, model.state["model.covariance"], transform), 0))
@@ -117,12 +119,15 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
 
 def _exp(value: float | None) -> float | None:
     """Return None for a ratio that no float holds, as per unit of a column of tiny numbers."""
-    return math.exp(value) if value is not None and abs(value) < 700 else None
+    if value is not None and abs(value) < 700:
+        return math.exp(value)
+    return None
 
 
 def _describe_model(model: RegressionModel) -> str:
     table = model.table
-    if (survival := table.survival) is not None:
+    survival = table.survival
+    if survival is not None:
         outcome = f"{table.target} = {survival.event} over {survival.time}"
         if table.has_only_curves:
             return f"Survival curves of {outcome}"

@@ -60,7 +60,8 @@ class ExactLearner(SumLearner):
 
     def __init__(self, study: Study) -> None:
         super().__init__(study)
-        self._table, self._design = study.table, Design(study.table)
+        self._table = study.table
+        self._design = Design(study.table)
         self.adds_up = study.table.survival is None
         self._terms = len(self._design.terms)
         self._free = slice(1 if study.table.survival else 0, self._terms)  # Cox's model has no intercept
@@ -124,7 +125,8 @@ class ExactLearner(SumLearner):
 
     def _sum_moments(self, state: State, rows: Columns) -> Floats:
         """Return each column's count, and its sum until its mean is known, and then its squared deviations."""
-        sums, is_centred = [], bool(state["fit.is_centred"][0])
+        sums = []
+        is_centred = bool(state["fit.is_centred"][0])
         for name, centre in zip(self._standardised, self._centres(state), strict=True):
             values = self._design.values_of(name, rows.values)
             known = values[~np.isnan(values)]
@@ -134,7 +136,8 @@ class ExactLearner(SumLearner):
     def _standardise(self, state: State, total: Floats) -> State:
         counts, sums = total[:-1].reshape(-1, 2).T
         means = sums / np.maximum(counts, 1)
-        inputs, target = len(self._design.numbers), state["design.target"].copy()
+        inputs = len(self._design.numbers)
+        target = state["design.target"].copy()
         if not state["fit.is_centred"][0]:
             target[: len(means) - inputs] = means[inputs:]
             return {"design.centres": means[:inputs], "design.target": target, "fit.is_centred": np.ones(1)}
@@ -144,11 +147,17 @@ class ExactLearner(SumLearner):
 
     def _sum_likelihood(self, state: State, rows: Columns, incomplete: int) -> Floats:
         """Return the counts, the log-likelihood, its gradient, the information, Σ score·scoreᵀ and the goodness."""
-        persons = np.unique(rows.persons, return_inverse=True)[1] if rows.persons is not None else np.arange(len(rows))
+        if rows.persons is not None:
+            persons = np.unique(rows.persons, return_inverse=True)[1]
+        else:
+            persons = np.arange(len(rows))
         person_count = persons.max(initial=-1) + 1 if self._table.person else 0
         by_person = np.zeros((person_count, self._terms))
         responses = families.response_of(self._design, state, rows.values)
-        value, gradient, goodness, start = 0.0, np.zeros(self._terms), np.zeros(_GOODNESS), 0
+        value = 0.0
+        gradient = np.zeros(self._terms)
+        goodness = np.zeros(_GOODNESS)
+        start = 0
         information, meat = np.zeros((2, self._terms, self._terms))
         for chunk in self._divide(rows, responses):
             span = slice(start, start + len(chunk))
@@ -162,7 +171,10 @@ class ExactLearner(SumLearner):
                 np.add.at(by_person, persons[span], scores)
             elif self._has_meat:
                 meat += scores.T @ scores
-        matrices = [information, meat + by_person.T @ by_person] if self._has_meat else [information]
+        if self._has_meat:
+            matrices = [information, meat + by_person.T @ by_person]
+        else:
+            matrices = [information]
         counts = _Counts(len(rows), responses.sum(), incomplete, len(by_person))
         packed = map(pack_symmetric, matrices)
         return np.concatenate([counts, [value], gradient, *packed, goodness[: self._goodness]])
@@ -186,15 +198,19 @@ class ExactLearner(SumLearner):
         )
 
     def _likelihood(self, state: State, rows: Columns, response: Floats) -> tuple[float, Floats, Floats]:
-        matrix, coefficients = self._design.matrix(state, rows.values), state["model.coefficients"]
-        if (survival := self._table.survival) is not None:
+        matrix = self._design.matrix(state, rows.values)
+        coefficients = state["model.coefficients"]
+        survival = self._table.survival
+        if survival is not None:
             times = rows.values[survival.time]
             return partial_likelihood(matrix, times, response, coefficients, efron=survival.ties == "efron")
-        family, offset = self._table.family, families.offset_of(self._design, rows.values)
+        family = self._table.family
+        offset = families.offset_of(self._design, rows.values)
         assert family is not None
         if state["model.fitted_rounds"][0]:
             linear = matrix @ coefficients + offset
-            mean, behind = families.mean_of(family, linear), np.zeros(len(rows))
+            mean = families.mean_of(family, linear)
+            behind = np.zeros(len(rows))
         else:  # iteratively reweighted least squares starts at means near the responses, which saves several rounds
             mean = {"binomial": (response + 0.5) / 2, "poisson": response + 0.1, "gaussian": response}[family]
             linear = families.link_of(family, mean)
@@ -206,7 +222,8 @@ class ExactLearner(SumLearner):
     def _take_step(self, state: State, total: Floats) -> State:
         ends = [_COUNTS, _COUNTS + self._terms, len(total) - self._goodness]
         head, gradient, matrices, goodness = np.split(total, ends)
-        counts, value = _Counts(*head[:-1]), head[-1]
+        counts = _Counts(*head[:-1])
+        value = head[-1]
         information, *meat = (
             unpack_symmetric(each, self._terms) for each in matrices.reshape(-1, packed_size(self._terms))
         )
@@ -226,7 +243,8 @@ class ExactLearner(SumLearner):
             aliased = np.zeros_like(aliased)
         if self._goodness:
             changed["model.goodness"] = goodness
-        is_first, last = not state["model.fitted_rounds"][0], _LastStep(*state["fit.last"])
+        is_first = not state["model.fitted_rounds"][0]
+        last = _LastStep(*state["fit.last"])
         if aliased.any() and (is_first or state["model.status"][0] == Status.COLLINEAR):
             return changed | _status(Status.COLLINEAR) | {"model.flagged": aliased.astype(np.float64)}
         objective = value - ridge @ np.square(coefficients) / 2
@@ -254,7 +272,10 @@ class ExactLearner(SumLearner):
         """Return a `Withheld` for each term. One that loses its information later, on the same rows, is separated."""
         if state["model.fitted_rounds"][0] and _Counts(*state["model.counts"]).rows == counts.rows:
             return state["model.withheld"]
-        reason = Withheld.INSEPARABLE if (aliased & ~self._design.is_intercept).any() else Withheld.NOT_ESTIMABLE
+        if (aliased & ~self._design.is_intercept).any():
+            reason = Withheld.INSEPARABLE
+        else:
+            reason = Withheld.NOT_ESTIMABLE
         return np.where(aliased, float(reason), float(Withheld.GIVEN))
 
     def _invert(self, information: Floats) -> tuple[Floats, NDArray[np.bool_], int]:
@@ -263,7 +284,8 @@ class ExactLearner(SumLearner):
         diagonal = np.diag(free)
         scales = np.where(diagonal > _SINGULAR * max(diagonal.max(), 1.0), np.abs(diagonal) ** -0.5, 0.0)
         values, vectors = np.linalg.eigh(np.nan_to_num(scales[:, None] * free * scales, posinf=0.0, neginf=0.0))
-        inverse, aliased = np.zeros_like(information), np.zeros(self._terms, np.bool_)
+        inverse = np.zeros_like(information)
+        aliased = np.zeros(self._terms, np.bool_)
         regular = values > _SINGULAR
         kept = scales[:, None] * vectors[:, regular]
         inverse[self._free, self._free] = kept / values[regular] @ kept.T
@@ -274,13 +296,17 @@ class ExactLearner(SumLearner):
         self, inverse: Floats, meat: list[Floats], counts: _Counts, value: float, parameters: int
     ) -> Floats:
         """Return the covariance; a sandwich has the small-sample factors of Stata and statsmodels for persons."""
-        rows, persons = counts.rows, counts.persons
+        rows = counts.rows
+        persons = counts.persons
         if meat:
             factor = 1.0
             if self._table.person and not self._table.survival:
                 factor = persons / max(persons - 1, 1) * (rows - 1) / (rows - parameters)
             return np.asarray(factor * inverse @ meat[0] @ inverse)
-        dispersion = -2 * value / (rows - parameters) if self._table.family == "gaussian" else 1.0
+        if self._table.family == "gaussian":
+            dispersion = -2 * value / (rows - parameters)
+        else:
+            dispersion = 1.0
         return inverse * dispersion
 
 

@@ -34,7 +34,9 @@ def mean_of(family: Family, linear: Floats) -> Floats:
     """Return the inverse link of linear predictors."""
     if family == "binomial":
         return np.asarray(np.exp(-np.logaddexp(0, -linear)))
-    return np.exp(np.minimum(linear, LARGEST_LOG)) if family == "poisson" else linear
+    if family == "poisson":
+        return np.exp(np.minimum(linear, LARGEST_LOG))
+    return linear
 
 
 def link_of(family: Family, mean: Floats) -> Floats:
@@ -48,7 +50,9 @@ def variance_of(family: Family, mean: Floats) -> Floats:
     """Return the variance function, which for a canonical link is also the derivative of the mean."""
     if family == "binomial":
         return mean * (1 - mean)
-    return mean if family == "poisson" else np.ones_like(mean)
+    if family == "poisson":
+        return mean
+    return np.ones_like(mean)
 
 
 def log_likelihood(family: Family, response: Floats, linear: Floats) -> float:
@@ -62,7 +66,8 @@ def log_likelihood(family: Family, response: Floats, linear: Floats) -> float:
 
 def sum_goodness(family: Family, response: Floats, linear: Floats) -> Floats:
     """Return the log-likelihood, the deviance and Pearson's χ². For "gaussian", only the latter two are complete."""
-    mean, value = mean_of(family, linear), log_likelihood(family, response, linear)
+    mean = mean_of(family, linear)
+    value = log_likelihood(family, response, linear)
     pearson = (np.square(response - mean) / np.maximum(variance_of(family, mean), 1e-15)).sum()
     if family != "poisson":
         return np.array([value, -2 * value, pearson])

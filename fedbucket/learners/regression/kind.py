@@ -60,7 +60,10 @@ class RegressionKind(SumKind):
 
     def describe(self) -> Description:
         table = self.table
-        model = "Survival curves" if table.has_only_curves else METHOD_NAMES[table.family][0]
+        if table.has_only_curves:
+            model = "Survival curves"
+        else:
+            model = METHOD_NAMES[table.family][0]
         notices = [*self.reconstruction_notices, *warn_of_event_times(self.settings)]
         if table.per_site:
             notices.append(describe_own_fits(table))
@@ -70,7 +73,10 @@ class RegressionKind(SumKind):
 
     def list_splits(self) -> list[SplitBy]:
         table = self.table
-        groups = [SplitBy((table.survival.group,))] if table.survival and table.survival.group else []
+        if table.survival and table.survival.group:
+            groups = [SplitBy((table.survival.group,))]
+        else:
+            groups = []
         groups += [SplitBy((*group.columns, table.target), is_binding=False) for group in groups]
         terms = [(table.target,), *((name,) for name in table.features), *table.regression.interactions]
         categorical = (term for term in terms if all(isinstance(table.columns.get(name), Category) for name in term))
@@ -111,7 +117,9 @@ class RegressionKind(SumKind):
         return replace(rows, values={**rows.values, OUTCOME_VARIES: np.ones(len(rows), np.bool_)})
 
     def find_problem(self, store: Store, round_: int) -> str | None:
-        return self.read_model(store, round_).problem if round_ else None
+        if round_:
+            return self.read_model(store, round_).problem
+        return None
 
     @classmethod
     def usable_rows(cls, table: Table, rows: Columns) -> Columns:

@@ -43,8 +43,12 @@ class LifeTable:
     @property
     def groups(self) -> tuple[str, ...]:
         """The levels that get a curve; one empty name for all rows together."""
-        column = self.table.columns.get(self.table.survival.group or "") if self.table.survival else None
-        return column.levels if isinstance(column, Category) else ("",)
+        column = None
+        if self.table.survival:
+            column = self.table.columns.get(self.table.survival.group or "")
+        if isinstance(column, Category):
+            return column.levels
+        return ("",)
 
     @property
     def size(self) -> int:
@@ -57,11 +61,16 @@ class LifeTable:
 
     def sum_rows(self, rows: Columns) -> Floats:
         """Return the counts of all rows with a valid time and group, whatever other values they lack."""
-        survival, grid = self.table.survival, self.grid
+        survival = self.table.survival
+        grid = self.grid
         assert survival is not None
-        groups = rows.values[survival.group] if survival.group else np.zeros(len(rows), np.int64)
+        if survival.group:
+            groups = rows.values[survival.group]
+        else:
+            groups = np.zeros(len(rows), np.int64)
         valid = (rows.values[survival.time] >= 0) & (groups < len(self.groups))
-        times, weights = rows.values[survival.time][valid], rows.weights[valid]
+        times = rows.values[survival.time][valid]
+        weights = rows.weights[valid]
         start = groups[valid] * (2 * len(grid) - 1)  # of the group's cells
         has_event = rows.values[self.table.target][valid] == self.table.classes.index(survival.event)
         died = has_event & (times <= grid[-1])
@@ -97,12 +106,16 @@ class LifeTable:
 
     def _curve(self, counts: Floats, noise_sd: float) -> list[CurvePoint]:
         """The variance of log S is by the delta method. Without noise it is Greenwood's formula."""
-        intervals, points = len(self.grid) - 1, list[CurvePoint]()
-        hazard, gradient, cells = 0.0, np.zeros(len(counts)), np.arange(len(counts))
+        intervals = len(self.grid) - 1
+        points = list[CurvePoint]()
+        hazard = 0.0
+        gradient = np.zeros(len(counts))
+        cells = np.arange(len(counts))
         for interval, time in enumerate(self.grid[1:].tolist()):
             survivors = ((cells > interval) & (cells < intervals)) | (cells > intervals + interval)
             at_risk = survivors | (cells == interval)
-            entered, remaining = counts[at_risk].sum(), counts[survivors].sum()
+            entered = counts[at_risk].sum()
+            remaining = counts[survivors].sum()
             if entered <= max(1e-9, _SIGNIFICANT * noise_sd * np.sqrt(at_risk.sum())):
                 break
             if remaining <= 1e-9:

@@ -13,4 +13,6 @@ def choose_method(study: Study) -> SumLearner:
         return CurveLearner(study)
     if not study.noise_sd:
         return ExactLearner(study)
-    return PrivateLearner(study) if study.table.regression.version == 1 else ClippedLearner(study)
+    if study.table.regression.version == 1:
+        return PrivateLearner(study)
+    return ClippedLearner(study)

@@ -20,7 +20,8 @@ from fedbucket.tables.rows.columns import Columns, Parsed
 from fedbucket.tables.rows.encoding import Floats, ends
 
 # Shares of `_explain_by_sites`: from which an interval is withheld, and from which site is why it was withheld.
-_INSEPARABLE, _NEARLY_INSEPARABLE = 0.99, 0.95
+_INSEPARABLE = 0.99
+_NEARLY_INSEPARABLE = 0.95
 _LEAST_INFORMATION = 0.1  # of that which the whitening expects
 _PLAUSIBLE = 6  # scales from the centre, beyond which a value is reported as unusual
 
@@ -88,7 +89,8 @@ class RegressionModel:
 
         Noise hides that the information is singular. It then shows as model-based errors that move together.
         """
-        state, is_site = self.state, self.design.is_intercept[1:]
+        state = self.state
+        is_site = self.design.is_intercept[1:]
         expected = LateTally(*state["late.tally"]).rounds * FitScale(*state["fit.scale"]).rows
         values, vectors = np.linalg.eigh(state["late.information"] / max(expected, 1.0))
         errors = state["fit.whitening"].T[: len(is_site)] @ vectors / np.sqrt(np.maximum(values, _LEAST_INFORMATION))
@@ -103,7 +105,8 @@ class RegressionModel:
             return None
         has_all_terms = Withheld.INSEPARABLE not in self.withheld
         value, deviance, pearson = self.state["model.goodness"].tolist()
-        rows, parameters = float(self.state["model.counts"][0]), len(self.design.terms)
+        rows = float(self.state["model.counts"][0])
+        parameters = len(self.design.terms)
         if self.table.survival:
             parameters -= 1  # Cox's model has no intercept
         if self.table.family == "gaussian":
@@ -111,7 +114,9 @@ class RegressionModel:
             if not 0 < deviance < math.inf:
                 return None
             value = -rows / 2 * (math.log(2 * math.pi * deviance / max(rows, 1)) + 1)
-        aic = 2 * (parameters - value) if has_all_terms and not self.table.regression.ridge else None
+        aic = None
+        if has_all_terms and not self.table.regression.ridge:
+            aic = 2 * (parameters - value)
         if self.table.survival:
             return Goodness(value, None, aic, None)
         return Goodness(value, deviance, aic, pearson / max(rows - parameters, 1))
@@ -124,10 +129,12 @@ class RegressionModel:
         )
         ranges = {}
         for (name, column), centre, scale in columns:
-            low, high = centre - _PLAUSIBLE * scale, centre + _PLAUSIBLE * scale
+            low = centre - _PLAUSIBLE * scale
+            high = centre + _PLAUSIBLE * scale
             source = self.design.source(name)
             if source != name:
-                low, high = math.exp(min(low, 700)), math.exp(min(high, 700))
+                low = math.exp(min(low, 700))
+                high = math.exp(min(high, 700))
             ranges[source] = ends(column) if column.range else (low, high)
         return ranges
 
@@ -144,7 +151,8 @@ class RegressionModel:
 
     def split_linear(self, row: Parsed) -> dict[tuple[str, ...], float]:
         """Return the terms of one row's linear predictor, without the intercept, added up by the columns they read."""
-        design, parts = self.design, defaultdict[tuple[str, ...], float](float)
+        design = self.design
+        parts = defaultdict[tuple[str, ...], float](float)
         effects = design.matrix(self.state, self._at_site(row))[0] * self.state["model.coefficients"]
         for term, effect in zip(design.terms[1:], effects[1:].tolist(), strict=True):
             columns = dict.fromkeys(design.source(factor.column) for factor in term if factor.column != SITE)
@@ -197,7 +205,8 @@ class RegressionModel:
                 "client.toml with --client, or your table as `own_rows`"
             )
         rows = self.design.complete_rows(own_rows).values
-        times, events = rows[survival.time], families.response_of(self.design, self.state, rows)
+        times = rows[survival.time]
+        events = families.response_of(self.design, self.state, rows)
         if not events.any():
             raise TaskError("your site has no complete row with an event, so it has no baseline hazard")
         _check_horizon(horizon, float(times.max()), "your site's longest follow-up")

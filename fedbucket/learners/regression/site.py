@@ -25,7 +25,8 @@ class RegressionSite(SumSite):
         return [*self._warn_of_dependence(), *self._warn_of_logarithms(), *self._warn_of_event_rate()]
 
     def _warn_of_logarithms(self) -> list[Notice]:
-        design, rows = Design(self.table), self.table_rows
+        design = Design(self.table)
+        rows = self.table_rows
         notices = []
         for term in sorted(design.inputs.keys() - self.table.columns.keys()):
             arguments = (design.values_of(design.source(term), part.training.values) for part in rows.parts())
@@ -58,7 +59,9 @@ class RegressionSite(SumSite):
             return Scores(rows=len(rows), metrics=measure(outputs, rows.values[self.table.target]))
         events = response_of(model.design, model.state, rows.values)
         index = concordance(outputs[:, 0], rows.values[survival.time], events)
-        return None if math.isnan(index) else Scores(rows=len(rows), metrics={"concordance": float(index)})
+        if math.isnan(index):
+            return None
+        return Scores(rows=len(rows), metrics={"concordance": float(index)})
 
     def score_own_rows(self, model: Predictor) -> Scores | None:
         assert isinstance(model, RegressionModel), "this kind opened it"

@@ -14,16 +14,19 @@ _LARGEST_ERROR = 5.0  # of such a term. A larger one has lost its information wi
 
 def estimate_by_site(model: RegressionModel) -> Iterator[SiteEstimate]:
     """Yield every site's estimate, or why it has none, for one term of the main input after the other."""
-    design, states = model.design, read_sites(model.state, list_sites(model.state))
+    design = model.design
+    states = read_sites(model.state, list_sites(model.state))
     if design.main_input is None or not any(states.values()):
         return
     for factor in design.factors_of(design.main_input):
-        index, term = design.terms.index((factor,)), design.name_term((factor,))
+        index = design.terms.index((factor,))
+        term = design.name_term((factor,))
         for site, state in states.items():
             if state is None:
                 yield SiteEstimate(site=site, term=term, rows=None, problem="no answer")
                 continue
-            rows, problem = round(state["model.counts"][0]), _find_problem(RegressionModel(model.table, state), index)
+            rows = round(state["model.counts"][0])
+            problem = _find_problem(RegressionModel(model.table, state), index)
             if problem is not None:
                 yield SiteEstimate(site=site, term=term, rows=rows, problem=problem)
                 continue
@@ -50,4 +53,6 @@ def _find_problem(own: RegressionModel, index: int) -> str | None:
     has_settled = step < _SETTLED and variance < _LARGEST_ERROR**2 and not own.state["model.flagged"][index]
     if own.status == Status.CONVERGED or has_settled:
         return None
-    return "separation" if own.status == Status.SEPARATED else "not converged"
+    if own.status == Status.SEPARATED:
+        return "separation"
+    return "not converged"

@@ -47,7 +47,8 @@ def model_tensors(design: Design, is_noised: bool) -> dict[str, Floats]:
     From version 2 on, `model.withheld` has each term's `Withheld`, and `model.goodness` an exact fit's log-likelihood,
     deviance and Pearson's χ².
     """
-    terms, survival = len(design.terms), design.table.survival
+    terms = len(design.terms)
+    survival = design.table.survival
     tensors = design.initial_state() | {
         "model.coefficients": np.zeros(terms),
         "model.covariance": np.zeros((terms, terms)),

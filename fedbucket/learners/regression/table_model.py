@@ -57,13 +57,17 @@ class RegressionTableModel(TableModel):
 
     @property
     def classes(self) -> tuple[str, ...]:
-        return () if self.table.survival else self.table.output_classes
+        if self.table.survival:
+            return ()
+        return self.table.output_classes
 
     @property
     def prediction_name(self) -> str:
         if self.table.survival is None:
             return "prediction"
-        return "hazard_ratio" if self.predictor.cumulative_hazard is None else "risk"
+        if self.predictor.cumulative_hazard is None:
+            return "hazard_ratio"
+        return "risk"
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
@@ -75,7 +79,9 @@ class RegressionTableModel(TableModel):
 
     @property
     def problem(self) -> str | None:
-        return describe_problem(self.predictor) if self.is_fitted else None
+        if self.is_fitted:
+            return describe_problem(self.predictor)
+        return None
 
     @property
     def results(self) -> dict[str, Any]:
@@ -102,7 +108,10 @@ class RegressionTableModel(TableModel):
 
     def explain_row(self, row: Parsed) -> Explanation:
         family = self.table.family
-        unit = float(self.predictor.state["design.target"][1]) if family == "gaussian" else 1.0
+        if family == "gaussian":
+            unit = float(self.predictor.state["design.target"][1])
+        else:
+            unit = 1.0
         terms = {columns: (unit * effect,) for columns, effect in self.predictor.split_linear(row).items()}
         return Explanation(_SCALES[family], "a typical number, or the reference level", terms)
 
@@ -125,7 +134,9 @@ class RegressionTableModel(TableModel):
     def decide(self, outputs: Floats) -> NDArray[Any]:
         """Return the predictions. A row that has no probabilities, for lack of a logarithm, gets an empty class."""
         decided = super().decide(outputs)
-        return np.where(np.isnan(outputs[:, 0]), "", decided) if self.classes else decided
+        if self.classes:
+            return np.where(np.isnan(outputs[:, 0]), "", decided)
+        return decided
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
         raise TaskError(f'a "{self.table.model}" model has no ONNX form: `export --to csv` writes its coefficients')

@@ -76,13 +76,16 @@ def client_result(client: str, found: Mapping[str, Any]) -> ClientResult:
     results = results_of(mapping(found.get("metrics")), gains)
     stated = mapping(found.get("personalized_gains_over_best_alone", found.get("personalized_gains")))
     personalized = {name: gain for name in results if (gain := _gain(stated.get(name)))}
-    rows, chosen = int(number(found.get("rows")) or 0), text(found.get("best_alone_model"))
+    rows = int(number(found.get("rows")) or 0)
+    chosen = text(found.get("best_alone_model"))
     return ClientResult(client, rows, bool(found.get("own")), results, personalized, chosen)
 
 
 def _gain(found: object) -> Gain | None:
     known = numbers(found)
-    return Gain(gain=known["gain"], low=known.get("low"), high=known.get("high")) if "gain" in known else None
+    if "gain" in known:
+        return Gain(gain=known["gain"], low=known.get("low"), high=known.get("high"))
+    return None
 
 
 def mean_of(by_client: Mapping[str, Any]) -> dict[str, float]:

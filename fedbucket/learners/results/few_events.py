@@ -29,16 +29,20 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     The errors are those of independent noise, whose variance the score test adds to the binomial one. Up to three
     rows from either end, the limit is Poisson's, as Brown, Cai and DasGupta (2001) advise.
     """
-    rows, noise_sd = counted.value + others.value, math.hypot(counted.error, others.error)
+    rows = counted.value + others.value
+    noise_sd = math.hypot(counted.error, others.error)
     if rows < 0.5 or rows <= LEAST_CLARITY * noise_sd:
         return None
     guard = guard_selection(rows / noise_sd) if noise_sd else 1.0
-    own, both, hits = (guard * counted.error) ** 2, (guard * noise_sd) ** 2, min(max(counted.value, 0.0), rows)
+    own = (guard * counted.error) ** 2
+    both = (guard * noise_sd) ** 2
+    hits = min(max(counted.value, 0.0), rows)
     # The roots of (hits − p·rows)² = Z² (p(1 − p)·rows + (1 − p)²·own + p²·(both − own))
     leading = rows**2 + Z**2 * (rows - both)
     centre = (hits * rows + Z**2 * (rows / 2 - own)) / leading
     reach = math.sqrt(max(centre**2 - (hits**2 - Z**2 * own) / leading, 0.0))
-    low, high = centre - reach, centre + reach
+    low = centre - reach
+    high = centre + reach
     if hits < _NEAR_BOUNDARY:
         low = min(low, find_poisson_limits(hits)[0] / rows)
     if rows - hits < _NEAR_BOUNDARY:
@@ -54,15 +58,21 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
     Args:
         observed: its error is that of the noise alone.
     """
-    value, (least, most) = expected.value, expected.ends
+    value = expected.value
+    (least, most) = expected.ends
     if least <= max(_LEAST_DIVISOR * value, 1e-100):
         return None
     events = max(observed.value, 0.0)
     fewest, most_events = _find_count_limits(events, observed.error, rows)
     # The roots of (events − ratio·value)² = (the count's margin)² + ratio²·(the divisor's margin)²
-    lower, upper = fewest * (2 * events - fewest), most_events * (2 * events - most_events)
-    shrunk, grown = least / value * (2 - least / value), most / value * (2 - most / value)
-    low = lower / (events + math.sqrt(max(events**2 - grown * lower, 0.0))) if fewest > 0 else 0.0
+    lower = fewest * (2 * events - fewest)
+    upper = most_events * (2 * events - most_events)
+    shrunk = least / value * (2 - least / value)
+    grown = most / value * (2 - most / value)
+    if fewest > 0:
+        low = lower / (events + math.sqrt(max(events**2 - grown * lower, 0.0)))
+    else:
+        low = 0.0
     high = (events + math.sqrt(max(events**2 - shrunk * upper, 0.0))) / shrunk
     return between(events / value, low / value, high / value)
 
@@ -84,7 +94,8 @@ def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float)
 
 def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
     """Return an AUC or a concordance whose interval, with few events, includes that of Newcombe (2006)."""
-    events, others = max(events, 1.0), max(others, 1.0)
+    events = max(events, 1.0)
+    others = max(others, 1.0)
     if min(events, others) >= _FEW_PAIRED:
         return auc
     areas = np.linspace(0, 1, 2001)
@@ -106,12 +117,15 @@ def _find_count_limits(events: float, noise_sd: float, rows: float) -> tuple[flo
 
 def _find_dispersion(events: float, rows: float) -> float:
     """Return a count's variance over its mean: Poisson's with few events, and otherwise the binomial one."""
-    return 1.0 if events < FEW_EVENTS else max(1 - events / max(rows, events), _LEAST_DISPERSION)
+    if events < FEW_EVENTS:
+        return 1.0
+    return max(1 - events / max(rows, events), _LEAST_DISPERSION)
 
 
 def _find_gamma_quantile(shape: float, share: float) -> float:
     """Return a quantile of the gamma distribution, by bisection on its series. The parent's side has no SciPy."""
-    low, high = 0.0, shape + 4 * math.sqrt(shape) + 4
+    low = 0.0
+    high = shape + 4 * math.sqrt(shape) + 4
     divisors = shape + np.arange(1, _SERIES_TERMS)
     for _ in range(36):
         middle = (low + high) / 2

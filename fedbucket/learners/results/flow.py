@@ -83,7 +83,9 @@ class Flow:
 def read_counts(summary: Mapping[str, Any]) -> dict[str, Estimate] | None:
     """Return the count of each fate in a summary; None if the study does not count its rows."""
     counts = (summary.get("row_flow") or {}).get("counts")
-    return None if counts is None else {fate: parse_field(Estimate, each, "row_flow") for fate, each in counts.items()}
+    if counts is None:
+        return None
+    return {fate: parse_field(Estimate, each, "row_flow") for fate, each in counts.items()}
 
 
 def list_columns(settings: FederationSettings, required: Sequence[str] = ()) -> dict[str, list[str]]:
@@ -101,7 +103,9 @@ def list_columns(settings: FederationSettings, required: Sequence[str] = ()) -> 
 
 def name_reason(reason: str, columns: Sequence[str]) -> str:
     """Return a reason with the columns behind it."""
-    return f"{reason} ({some(columns, _MOST_COLUMNS)})" if columns else reason
+    if columns:
+        return f"{reason} ({some(columns, _MOST_COLUMNS)})"
+    return reason
 
 
 def can_occur(settings: FederationSettings, fate: str, count: Estimate) -> bool:
@@ -175,7 +179,8 @@ def build_flow(
         columns: those behind each reason, as in `row_flow`. None takes what the settings tell.
     """
     assert settings.table is not None, "only a table has rows"
-    names, behind = Names(settings), columns or list_columns(settings)
+    names = Names(settings)
+    behind = columns or list_columns(settings)
     nouns = names.nouns
     if counts is None:
         declared = sum(entry.examples for entry in settings.client)
@@ -189,7 +194,10 @@ def build_flow(
             for fate, reason in reasons.items()
             if fate in counts
         ]
-        total = "" if lacks_held_out else format_count(add_counts(remaining), with_margin=True)
+        if lacks_held_out:
+            total = ""
+        else:
+            total = format_count(add_counts(remaining), with_margin=True)
         return Stage(label, total, tuple((reason, format_count(count, with_margin=True)) for reason, count in leaving))
 
     later = AFTER_INCLUSION | {"held_out": "Held out for evaluation"}
@@ -202,5 +210,8 @@ def build_flow(
     else:
         stages = [describe_stage("In the sites' tables", counts.values(), BEFORE_INCLUSION | later)]
     stages.append(Stage(last_stage, format_count(counts["used"], with_margin=True)))
-    margins = [_MARGINS] if any(count.error for count in counts.values()) else []
+    if any(count.error for count in counts.values()):
+        margins = [_MARGINS]
+    else:
+        margins = []
     return Flow(nouns, tuple(stages), (*margins, *notes), counts["used"])

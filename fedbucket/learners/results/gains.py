@@ -41,13 +41,22 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
     losers = [gain for gain in gains if gain.gain < 0]
     is_tested = any(gain.high is not None for gain in losers)
     significant = sum(1 for gain in losers if gain.high is not None and gain.high < 0)
-    chance = (
-        f" ({count(significant, 'of them', 'of them') if significant else 'not'} significantly)" if is_tested else ""
-    )
-    who = count(len(losers), "client does", "clients do") if losers else "no client does"
-    among = "" if len(gains) == len(clients) else f" (of {count(len(gains), 'client')})"
+    chance = ""
+    if is_tested:
+        chance = f" ({count(significant, 'of them', 'of them') if significant else 'not'} significantly)"
+    if losers:
+        who = count(len(losers), "client does", "clients do")
+    else:
+        who = "no client does"
+    if len(gains) == len(clients):
+        among = ""
+    else:
+        among = f" (of {count(len(gains), 'client')})"
     mean = gained(metric, Gain(gain=fmean(gain.gain for gain in gains)))
-    local = "the better local model" if any(each.best_alone_model for each in clients) else "local-only"
+    if any(each.best_alone_model for each in clients):
+        local = "the better local model"
+    else:
+        local = "local-only"
     return (
         f"Without personalisation, {federated[0].lower()}{federated[1:]} "
         f"With personalisation{among}, {who} better local-only{chance}, "
@@ -66,7 +75,10 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     if not losers:
         return f"No client does better with its local-only model. {won}"
     significant = sum(1 for client in losers if (high := gains[client].high) is not None and high < 0)
-    chance = f"{count(significant, 'of them', 'of them')} significantly" if significant else "not significantly"
+    if significant:
+        chance = f"{count(significant, 'of them', 'of them')} significantly"
+    else:
+        chance = "not significantly"
     chance = "significantly" if significant == len(losers) else chance
     named = some([f"{client} ({gained(metric, gains[client]).partition(' (')[0]})" for client in losers])
     who = sentence(count(len(losers), "client does", "clients do"))

@@ -36,7 +36,8 @@ class Estimate(Document):
 
         An interval that noise has pushed beyond a limit keeps the width of one error, so that it does not look exact.
         """
-        low, high = min(self.ends[0], most - self.error), max(self.ends[1], least + self.error)
+        low = min(self.ends[0], most - self.error)
+        high = max(self.ends[1], least + self.error)
         value, low, high = (min(max(each, least), most) for each in (self.value, low, high))
         return Estimate(value=value, error=self.error, low=low, high=high)
 

@@ -25,7 +25,9 @@ def mapping(value: object) -> Mapping[str, Any]:
 
 
 def names(value: object) -> tuple[str, ...]:
-    return tuple(str(name) for name in value) if isinstance(value, Sequence) and not isinstance(value, str) else ()
+    if isinstance(value, Sequence) and not isinstance(value, str):
+        return tuple(str(name) for name in value)
+    return ()
 
 
 def text(value: object) -> str | None:

@@ -73,7 +73,9 @@ class Names:
     def with_unit(self, name: str) -> str:
         """Return a column's label with its unit: "Age, years"."""
         unit = self.unit(name)
-        return f"{self.label(name)}, {unit}" if unit else self.label(name)
+        if unit:
+            return f"{self.label(name)}, {unit}"
+        return self.label(name)
 
     def condition(self, name: str, level: str) -> str:
         """Return the phrase for rows that have a level: "smoker = yes"."""
@@ -82,12 +84,14 @@ class Names:
     def list_inputs(self) -> str:
         """Return a table's inputs as a phrase, or their number if they are many."""
         inputs = self.settings.table.inputs if self.settings.table else []
-        return (
-            series([self.phrase(name) for name in inputs]) if len(inputs) <= _MOST_INPUTS else f"{len(inputs)} inputs"
-        )
+        if len(inputs) <= _MOST_INPUTS:
+            return series([self.phrase(name) for name in inputs])
+        return f"{len(inputs)} inputs"
 
     def _column(self, name: str) -> Column | None:
-        return self.settings.table.columns.get(name) if self.settings.table else None
+        if self.settings.table:
+            return self.settings.table.columns.get(name)
+        return None
 
 
 def name_level(level: str) -> str:
@@ -104,4 +108,6 @@ def _pluralize(noun: str) -> str:
         return _IRREGULAR[noun]
     if noun.endswith("y") and noun[-2:-1] not in "aeiou":
         return f"{noun[:-1]}ies"
-    return f"{noun}es" if noun.endswith(("s", "x", "ch", "sh")) else f"{noun}s"
+    if noun.endswith(("s", "x", "ch", "sh")):
+        return f"{noun}es"
+    return f"{noun}s"

@@ -13,7 +13,10 @@ _OTHERS = {"federated": "the federated model", BEST_ALONE: "your better local mo
 def judge_personalization(scores: Mapping[str, Scores]) -> Iterator[str]:
     """Yield one sentence for each model that the personalised one is compared with, on the leading metric."""
     for model, phrase in _OTHERS.items():
-        by_metric = gains(scores["personalized"], scores[model]) if model in scores else {}
+        if model in scores:
+            by_metric = gains(scores["personalized"], scores[model])
+        else:
+            by_metric = {}
         for name in metric_order(by_metric)[:1]:
             gain = by_metric[name]
             figure = f"the gain in {label(name)} is {gained(name, gain)}"
@@ -23,7 +26,8 @@ def judge_personalization(scores: Mapping[str, Scores]) -> Iterator[str]:
 def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
     """Return each model's metrics on the held-out rows."""
     models = [model for model in (BEST_ALONE, "federated", "personalized") if model in scores]
-    gain, rows = gains(scores["personalized"], scores["federated"]), []
+    gain = gains(scores["personalized"], scores["federated"])
+    rows = []
     for name in metric_order(set(gain).intersection(*(scores[model].metrics for model in models))):
         values = (metric(name, scores[model].metrics[name]) for model in models)
         rows.append(Row(label(name), (*values, gained(name, gain[name]))))
@@ -37,4 +41,6 @@ def _judge(gain: Gain) -> str:
     direction = "better than" if gain.gain > 0 else "worse than"
     if gain.low is None or gain.high is None:
         return f"possibly {direction}"
-    return f"not significantly {direction}" if gain.low <= 0 <= gain.high else f"significantly {direction}"
+    if gain.low <= 0 <= gain.high:
+        return f"not significantly {direction}"
+    return f"significantly {direction}"

@@ -41,7 +41,8 @@ def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     values = np.clip([each.value for each in figures], *_LIMITS[scale])
     effects, slopes = _transform(values, scale)
     variances = np.maximum(np.square([each.error for each in figures] / slopes), 1e-200)
-    weights, freedom = 1 / variances, len(figures) - 1
+    weights = 1 / variances
+    freedom = len(figures) - 1
     spread = float(weights @ np.square(effects - np.average(effects, weights=weights)))  # Cochran's Q
     effective_weight = float(weights.sum() - weights @ (weights / weights.sum()))
     tau_squared = max(0.0, (spread - freedom) / max(effective_weight, 1e-200))

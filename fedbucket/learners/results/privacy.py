@@ -52,18 +52,26 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
     if privacy["mechanism"] == "none":
         brief = WITHOUT_NOISE[bool(privacy.get("secure_aggregation"))]
         return Privacy(False, brief, "No differential privacy was applied.")
-    epsilon, delta = number(privacy.get("epsilon")), number(privacy.get("delta"))
+    epsilon = number(privacy.get("epsilon"))
+    delta = number(privacy.get("delta"))
     if epsilon is None or delta is None or not privacy.get("unit"):
         return Privacy(True, INCOMPLETE, INCOMPLETE, (Notice("unstated-privacy", INCOMPLETE),))
     unit = unit_names.get(privacy["unit"], str(privacy["unit"]))
-    change = "replacing" if privacy.get("adjacency") == "replace-one" else "adding or removing"
-    whose = "all data of one site" if privacy["unit"] == "client" else f"one {unit} at one site"
+    if privacy.get("adjacency") == "replace-one":
+        change = "replacing"
+    else:
+        change = "adding or removing"
+    if privacy["unit"] == "client":
+        whose = "all data of one site"
+    else:
+        whose = f"one {unit} at one site"
     brief = f"ε = {short(epsilon)} per {unit}, δ = {short(delta)}"
     sentence = (
         f"The analysis was differentially private, with ε = {short(epsilon)} and δ = {short(delta)} for "
         f"{change} {whose}"
     )
-    if (unmasked := number(privacy.get("epsilon_if_masks_fail"))) is not None:
+    unmasked = number(privacy.get("epsilon_if_masks_fail"))
+    if unmasked is not None:
         brief += f" (ε = {format_spent(unmasked)} if secure aggregation fails)"
         sentence += f" (ε = {format_spent(unmasked)} if secure aggregation failed)"
     notices = _list_notices(privacy, epsilon)

@@ -27,12 +27,16 @@ def format_number(value: float, decimals: int) -> str:
     else:
         shown = min(max(decimals, 0), _MOST_DECIMALS)
         text = f"{round(value, decimals) + 0.0:,.{shown}f}"  # adding 0.0 turns −0.0 into 0.0
-    return text.replace("-", "\N{MINUS SIGN}", 1) if text.startswith("-") else text
+    if text.startswith("-"):
+        return text.replace("-", "\N{MINUS SIGN}", 1)
+    return text
 
 
 def format_significant(value: float, digits: int = 3) -> str:
     """Return a number with so many significant digits, but with all digits before the point."""
-    return format_number(value, max(0, decimals_for(value, digits))) if value else "0"
+    if value:
+        return format_number(value, max(0, decimals_for(value, digits)))
+    return "0"
 
 
 def decimals_for(size: float, digits: int = 1) -> int:
@@ -93,7 +97,8 @@ def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
 
 def format_percent(share: float, decimals: int = 0, sign: bool = True) -> str:
     """Return a share as a percentage. One that would round to 0 or 100, but is neither, is marked with < or >."""
-    step, percent = 10.0**-decimals, 100 * share
+    step = 10.0**-decimals
+    percent = 100 * share
     if 1e-9 < percent < step:
         text = f"<{format_number(step, decimals)}"
     elif 100 - step < percent < 100 - 1e-9:
@@ -106,7 +111,10 @@ def format_percent(share: float, decimals: int = 0, sign: bool = True) -> str:
 def format_share(estimate: Estimate, interval_name: str = "", sign: bool = True) -> str:
     """Return a share and its interval as percentages: whole, unless the interval is narrower than a point."""
     low, high = estimate.ends
-    decimals = min(max(decimals_for(100 * (high - low)), 0), 3) if high > low else 0
+    if high > low:
+        decimals = min(max(decimals_for(100 * (high - low)), 0), 3)
+    else:
+        decimals = 0
     ends = (format_percent(end, decimals, sign=False) for end in (low, high))
     return _bracket(format_percent(estimate.value, decimals, sign), next(ends), next(ends), interval_name)
 
@@ -120,13 +128,17 @@ def format_count(count: Estimate, with_margin: bool = False, most: float = math.
     margin = round_margin(margin_of(count))
     if not margin:
         whole = round(count.value)
-        return f"{whole:,}{UNSAFE}" if 1 <= whole <= LARGEST_UNSAFE else f"{whole:,}"
+        if 1 <= whole <= LARGEST_UNSAFE:
+            return f"{whole:,}{UNSAFE}"
+        return f"{whole:,}"
     margin = max(margin, 1.0)
     low, high = count.ends
     if low < 0.5 or (with_margin and round_count(count) < margin):
         return f"{max(math.floor(low), 0):,} to {math.ceil(min(high, most)):,}"
     text = format_number(min(round_count(count), most), 0)
-    return f"{text}{SPACE}±{SPACE}{format_margin(margin)}" if with_margin else text
+    if with_margin:
+        return f"{text}{SPACE}±{SPACE}{format_margin(margin)}"
+    return text
 
 
 def round_count(count: Estimate) -> float:
@@ -141,7 +153,8 @@ def format_by_margin(estimate: Estimate) -> str:
     Example:
         format_by_margin(between(54.3, 42.0, 60.0)) == "54"
     """
-    value, margin = estimate.value, margin_of(estimate)
+    value = estimate.value
+    margin = margin_of(estimate)
     if not margin or abs(value) < margin / 1000:
         return format_significant(0.0 if margin else value, 4)
     by_margin = min(decimals_for(round_margin(margin)), max(decimals_for(value, 4), 0))
@@ -155,7 +168,9 @@ def describe_count(count: Estimate, nouns: str) -> str:
     """Return a count for a sentence: "about 11,140 patients" if it is noised."""
     text = format_count(count)
     is_rounded = margin_of(count) > 0 and " to " not in text
-    return f"about {text} {nouns}" if is_rounded else f"{text} {nouns}"
+    if is_rounded:
+        return f"about {text} {nouns}"
+    return f"{text} {nouns}"
 
 
 def format_p(p_value: float) -> str:
@@ -164,7 +179,9 @@ def format_p(p_value: float) -> str:
         return "<0.001"
     if p_value > 0.99:
         return ">0.99"
-    return f"{p_value:.3f}" if p_value < 0.0995 else f"{p_value:.2f}"
+    if p_value < 0.0995:
+        return f"{p_value:.3f}"
+    return f"{p_value:.2f}"
 
 
 def round_epsilon(epsilon: float) -> float:
@@ -186,8 +203,12 @@ def _join(estimate: Estimate, decimals: int, interval_name: str) -> str:
 
 
 def _bracket(value: str, low: str, high: str, interval_name: str) -> str:
-    return f"{value} ({interval_name} {low} to {high})" if interval_name else f"{value} ({low} to {high})"
+    if interval_name:
+        return f"{value} ({interval_name} {low} to {high})"
+    return f"{value} ({low} to {high})"
 
 
 def _exponent(value: float) -> int:
-    return math.floor(math.log10(abs(value))) if value and math.isfinite(value) else 0
+    if value and math.isfinite(value):
+        return math.floor(math.log10(abs(value)))
+    return 0

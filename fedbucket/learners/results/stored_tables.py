@@ -117,7 +117,9 @@ def tables_in(summary: Mapping[str, Any]) -> list[ResultTable]:
 def _format_cell(cell: Cell) -> str:
     if cell is None:
         return NOT_GIVEN
-    return format_significant(cell) if isinstance(cell, float) else str(cell)
+    if isinstance(cell, float):
+        return format_significant(cell)
+    return str(cell)
 
 
 def tabulate_estimates(estimates: Mapping[str, Estimate | None]) -> DataTable:

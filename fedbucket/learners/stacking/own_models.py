@@ -60,7 +60,9 @@ class OwnModels:
     @property
     def better(self) -> AdditiveModel | BoostedTrees:
         """That model."""
-        return self.additive if self.additive and self.better_name == "additive" else self.boosting
+        if self.additive and self.better_name == "additive":
+            return self.additive
+        return self.boosting
 
 
 @dataclass(frozen=True)
@@ -88,7 +90,8 @@ def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool
     validated = [held for _, held in folds]
     boosting, boosted = fit_boosting(table, rows, validated, _SEED, THOROUGH if is_final else QUICK)
     scores: dict[LocalModel, Floats] = {"boosting": boosted}
-    additive, schema = None, table.model_copy(update={"model": "additive"})
+    additive = None
+    schema = table.model_copy(update={"model": "additive"})
     if _fits_additive(schema):
         additive = fit_without_noise(schema, rows)
         parts = [fit_without_noise(schema, rows.take(fitted)).scores(rows.take(held).values) for fitted, held in folds]
@@ -102,7 +105,8 @@ def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], 
     Args:
         knows_site: whether the site is an input, as it would be for whoever had pooled the rows.
     """
-    rows, schema = join_columns([own for own, _ in sites]), table
+    rows = join_columns([own for own, _ in sites])
+    schema = table
     rows = without_negative_amounts(table, rows)
     site_of_row = np.repeat(np.arange(len(sites)), [len(own) for own, _ in sites])
     persons = np.concatenate([own for _, own in sites])

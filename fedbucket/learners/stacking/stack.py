@@ -22,7 +22,8 @@ from fedbucket.wording import make_id
 if TYPE_CHECKING:
     from fedbucket.learners.prediction.onnx_graph import Graph
 
-WEIGHTS, _INTERCEPT = "stack.weights", "stack.intercept"
+WEIGHTS = "stack.weights"
+_INTERCEPT = "stack.intercept"
 
 
 @dataclass(frozen=True)
@@ -52,7 +53,9 @@ class Stack:
         scores = self.intercept
         for weight, part in zip(self.weights, parts, strict=True):
             scores = scores + weight * part
-        return class_probabilities(scores) if self.table.classes else predict_values(self.table, scores, rows)
+        if self.table.classes:
+            return class_probabilities(scores)
+        return predict_values(self.table, scores, rows)
 
     def to_tensors(self) -> dict[str, Floats]:
         """Return its tensors. Every name has a prefix, so that no earlier version takes a part for the whole."""

@@ -54,7 +54,8 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
     Args:
         sites: their states, for a table whose groups are those of each site. The total decides which levels are named.
     """
-    table, everybody = study.table, study.learner.histograms(state)
+    table = study.table
+    everybody = study.learner.histograms(state)
     parts = [_read_groups(study, each, everybody) for each in ([state] if sites is None else sites.values())]
     names = list(parts[0])
     if sites is not None:
@@ -93,7 +94,8 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
 
 
 def _read_groups(study: Counting, state: State, everybody: Histograms) -> dict[str, _Group]:
-    learner, baseline = study.learner, study.learner.study.table.baseline
+    learner = study.learner
+    baseline = study.learner.study.table.baseline
     members = {"all": list(range(len(learner.groups)))}
     if baseline is not None and baseline.by is not None:
         for level, bins in _level_bins(study, baseline.by, everybody).items():
@@ -107,7 +109,9 @@ def _read_groups(study: Counting, state: State, everybody: Histograms) -> dict[s
 
 def _level_bins(study: Counting, name: str, everybody: Histograms) -> dict[str, list[int]]:
     """Return the bins of each line of a category. A learned level below the threshold is not named."""
-    table, counts, threshold = study.table, everybody[name][1], study.threshold_of(name)
+    table = study.table
+    counts = everybody[name][1]
+    threshold = study.threshold_of(name)
     column = table.columns[name]
     assert isinstance(column, Category), "only a category has levels"
     possible = study.learner.study.table.possible_levels(name)
@@ -158,14 +162,18 @@ def _describe_numbers(name: str, is_date: bool, groups: list[_Group]) -> Iterato
     summaries = [each.numbers[name] for each in groups]
     line = _line(name, "mean", [each.mean for each in summaries], is_date)
     for cell, summary in zip(line["cells"], summaries, strict=True):
-        if (clipped := summary.clipped) is not None:
+        clipped = summary.clipped
+        if clipped is not None:
             low, high = (_format_day(end) if is_date else end for end in (clipped.low, clipped.high))
             cell |= {"clipped_low": low, "clipped_high": high} | _share_fields("outside", clipped.outside)
     yield line
     sds = [each.sd for each in summaries if each.sd is not None]
     if sds:
         yield _line(name, "standard deviation", sds)
-    width = None if sds else float(np.diff(groups[0].histograms[name][0]).max(initial=0.0))
+    if sds:
+        width = None
+    else:
+        width = float(np.diff(groups[0].histograms[name][0]).max(initial=0.0))
     for statistic, share in _QUARTILES.items():
         yield _line(name, statistic, [each.quantiles[share] for each in summaries], is_date, bin_width=width)
 

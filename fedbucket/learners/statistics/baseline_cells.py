@@ -162,7 +162,8 @@ class Baseline(Document):
 
     def tabulate_intervals(self, name: str, caption: str, notes: tuple[str, ...] = ()) -> Table:
         """Return every cell with its interval, and with the clipping of a mean."""
-        rows, column = [], ""
+        rows = []
+        column = ""
         for line in self.lines:
             if line.column != column:
                 column = line.column
@@ -179,16 +180,21 @@ def describe_counting(settings: FederationSettings) -> str | None:
     """Return what a count in a baseline table means if persons can have several rows."""
     if settings.table is None or settings.table.person is None:
         return None
-    return DIVIDED_PERSONS if settings.protects_persons else _REPEATED_PERSONS
+    if settings.protects_persons:
+        return DIVIDED_PERSONS
+    return _REPEATED_PERSONS
 
 
 def format_end(end: float | str | None) -> str:
     """Return an end of the range to which values were clipped."""
-    return end if isinstance(end, str) else f"{end:,.6g}".replace("-", "\N{MINUS SIGN}")
+    if isinstance(end, str):
+        return end
+    return f"{end:,.6g}".replace("-", "\N{MINUS SIGN}")
 
 
 def _describe_cell(line: Line, cell: Cell) -> Iterator[str]:
-    if (estimate := cell.estimate) is None:
+    estimate = cell.estimate
+    if estimate is None:
         yield NOT_GIVEN
     elif isinstance(cell.value, str):
         yield cell.value
@@ -208,10 +214,15 @@ def _describe_cell(line: Line, cell: Cell) -> Iterator[str]:
 
 
 def _describe_count(count: Estimate, share: Estimate | None) -> Iterator[str]:
-    shown = f"{max(round(count.value), 0):,}" if count.error else format_count(count)
+    if count.error:
+        shown = f"{max(round(count.value), 0):,}"
+    else:
+        shown = format_count(count)
     yield f"{shown} ({100 * share.value:.1f}{SPACE}%)" if share else shown
     if count.error:
-        shares = f" ({_format_outwards(100 * share.ends[0], 100 * share.ends[1], 1)}{SPACE}%)" if share else ""
+        shares = ""
+        if share:
+            shares = f" ({_format_outwards(100 * share.ends[0], 100 * share.ends[1], 1)}{SPACE}%)"
         yield _format_outwards(*count.ends, 0) + shares
 
 
@@ -222,4 +233,6 @@ def _format_outwards(low: float, high: float, decimals: int) -> str:
 
 
 def _to_number(value: float | str) -> float:
-    return float(date.fromisoformat(value).toordinal()) if isinstance(value, str) else value
+    if isinstance(value, str):
+        return float(date.fromisoformat(value).toordinal())
+    return value

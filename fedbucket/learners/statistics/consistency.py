@@ -32,10 +32,14 @@ def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size
 
     The bins' deviation from the histogram's mean is independent of every column's total, and so of `size`.
     """
-    counted, part = float(histogram[list(bins)].sum()), len(bins) / len(histogram) if noise_sd else 0.0
+    counted = float(histogram[list(bins)].sum())
+    part = len(bins) / len(histogram) if noise_sd else 0.0
     terms = np.array([counted - part * float(histogram.sum()), size.value])
-    variances, weights = np.array([noise_sd**2 * len(bins) * (1 - part), size.error**2]), np.array([1.0, part])
-    share = estimate_ratio(weights, np.array([0.0, 1.0]), terms, variances) if is_clear(size) else None
+    variances = np.array([noise_sd**2 * len(bins) * (1 - part), size.error**2])
+    weights = np.array([1.0, part])
+    share = None
+    if is_clear(size):
+        share = estimate_ratio(weights, np.array([0.0, 1.0]), terms, variances)
     return Count(around(float(weights @ terms), math.sqrt(weights**2 @ variances)), share)
 
 
@@ -47,7 +51,10 @@ def find_threshold(cells: int) -> float:
 def reconcile_sizes(sizes: Sequence[Estimate], residual: int | None, threshold: float) -> list[Estimate]:
     """Return the total, which comes first, and groups that add up to it. `residual` is as in `reconcile_counts`."""
     total = sizes[0].within(0)
-    groups = reconcile_counts([[Count(size)] for size in sizes[1:]], [total], residual, threshold) if sizes[1:] else []
+    if sizes[1:]:
+        groups = reconcile_counts([[Count(size)] for size in sizes[1:]], [total], residual, threshold)
+    else:
+        groups = []
     return [total, *(count.rows for (count,) in groups)]
 
 
@@ -66,7 +73,8 @@ def reconcile_counts(
         return [list(level) for level in counts]
     values = np.array([[count.rows.value for count in level] for level in counts])
     clarity = values / np.array([[count.rows.error for count in level] for level in counts])
-    is_present, is_used = clarity.max(axis=1) > threshold, np.ones(len(counts), np.bool_)
+    is_present = clarity.max(axis=1) > threshold
+    is_used = np.ones(len(counts), np.bool_)
     if residual is not None and len(counts) > 1:
         is_used[residual] = is_present[residual] or clarity[residual, 0] > Z
     values = _project_table(values, np.array([size.value for size in sizes]), is_used)
@@ -85,7 +93,8 @@ def _project_table(values: Floats, sizes: Floats, is_used: NDArray[np.bool_]) ->
     """Project the column of all rows first, so that raising each group's cell to 0 does not inflate a rare level."""
     projected = np.zeros_like(values)
     projected[is_used, 0] = totals = project_counts(values[is_used, 0], sizes[0])
-    cells, by_group = values[is_used, 1:], np.zeros(len(sizes) - 1)
+    cells = values[is_used, 1:]
+    by_group = np.zeros(len(sizes) - 1)
     for _ in range(_MOST_SWEEPS if len(by_group) else 0):  # coordinate ascent on the dual problem
         shifted = cells + _find_shifts(cells + by_group, totals)[:, None]
         by_group = _find_shifts(shifted.T, sizes[1:])

@@ -51,7 +51,8 @@ class HistogramLearner(SumLearner):
         whole = state["statistics.counts"]
         if members is not None and len(members) < len(self.groups):
             whole = state["statistics.groups"][members].sum(axis=0)[: len(whole)]
-        edges, found = dict(zip(self._numeric, state["statistics.edges"], strict=True)), {}
+        edges = dict(zip(self._numeric, state["statistics.edges"], strict=True))
+        found = {}
         for name, counts in zip(self._columns, np.split(whole, np.cumsum(self._sizes)[:-1]), strict=True):
             own = np.unique(edges.get(name, np.empty(0)))
             found[name] = own, np.append(counts[: len(own)], counts[-2:]) if name in edges else counts
@@ -67,10 +68,13 @@ class HistogramLearner(SumLearner):
         return float(state["statistics.noise_sd"][0]) * math.sqrt(len(members) / len(self.groups))
 
     def _divide(self, rows: Columns) -> list[Columns]:
-        return [rows] if self._by is None else [rows.take(rows.values[self._by] == level) for level in self.groups]
+        if self._by is None:
+            return [rows]
+        return [rows.take(rows.values[self._by] == level) for level in self.groups]
 
     def _count(self, state: State, rows: Columns) -> Floats:
-        edges, counts = dict(zip(self._numeric, state["statistics.edges"], strict=True)), []
+        edges = dict(zip(self._numeric, state["statistics.edges"], strict=True))
+        counts = []
         for name, size in zip(self._columns, self._sizes, strict=True):
             bins = values = rows.values[name]
             if name in edges:

@@ -30,7 +30,9 @@ class CountsLearner(SumLearner):
         return {_COUNTED: np.zeros(3)}
 
     def divide(self, rows: Columns) -> Iterator[Columns]:
-        return rows.chunks() if self.study.noise_sd else iter([rows])
+        if self.study.noise_sd:
+            return rows.chunks()
+        return iter([rows])
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         persons = 0 if rows.persons is None else len(np.unique(rows.persons))
@@ -68,11 +70,18 @@ def describe_counts(
         outcome: the column in which an eligible row needs a value, if there is one.
         persons: the exact number of persons beside that of rows, by site and for `ALL_SITES`.
     """
-    is_noised, rows = total.error > 0, []
+    is_noised = total.error > 0
+    rows = []
     for site, count in {**sites, ALL_SITES: total}.items():
-        numbers = [None] * 3 if count is None else [round(each) for each in (count.value, *count.ends)]
+        if count is None:
+            numbers = [None] * 3
+        else:
+            numbers = [round(each) for each in (count.value, *count.ends)]
         rows.append((site, *numbers[: 3 if is_noised else 1], *([persons.get(site)] if persons else [])))
-    needed = f" and have a value in {outcome!r}" if outcome else ", whatever else is missing"
+    if outcome:
+        needed = f" and have a value in {outcome!r}"
+    else:
+        needed = ", whatever else is missing"
     notes = [f"Eligible rows meet the inclusion criteria{needed}."]
     notes += ["The 95 % intervals are those of the privacy noise."] * is_noised
     notes += ["A site without a count did not answer."] * (None in sites.values())

@@ -36,7 +36,9 @@ def standardise_differences(baseline: Baseline) -> Differences:
         else:
             continue
         is_defined = len(variances) == 2 and sum(variances) > 0
-        difference = (means[1] - means[0]) / math.sqrt(sum(variances) / 2) if is_defined else None
+        difference = None
+        if is_defined:
+            difference = (means[1] - means[0]) / math.sqrt(sum(variances) / 2)
         differences[line.column, line.statistic, line.level] = difference
     return differences
 

@@ -42,7 +42,8 @@ def split_full_bins(edges: Floats, learned: Distribution, most: int) -> Floats:
             for index in np.argsort(-np.diff(below), kind="stable")
             if below[index + 1] - below[index] > learned.mass.sum() / most
         )
-        if (cut := next((each for each in cuts if each is not None), None)) is None:
+        cut = next((each for each in cuts if each is not None), None)
+        if cut is None:
             break
         edges = np.union1d(edges, [cut])
     return edges

@@ -90,7 +90,9 @@ class Counting:
 
     def threshold_of(self, name: str) -> float | None:
         """Return the `threshold` if it applies to this column's levels."""
-        return self.threshold if name in self.table.learned else None
+        if name in self.table.learned:
+            return self.threshold
+        return None
 
 
 def counting(
@@ -117,7 +119,8 @@ def counting(
     Raises:
         SettingsError: there is no [table], or no noise for single rows whose size is known beforehand.
     """
-    table, guarantee = settings.table, settings.guarantee
+    table = settings.table
+    guarantee = settings.guarantee
     if table is None:
         raise SettingsError(settings.name, ["table: is missing: statistics are computed for the columns that it lists"])
     if guarantee is not None and not guarantee.noises_sums:
@@ -134,7 +137,8 @@ def counting(
     dropped = ("validation", "per_site", "pairs", "site_effects")
     content["table"] = {name: own for name, own in content["table"].items() if name not in dropped}
     if per_site:
-        content["table"]["per_site"], content["secure_aggregation"] = True, None
+        content["table"]["per_site"] = True
+        content["secure_aggregation"] = None
         content["client"] = [entry | {"key": None} for entry in content["client"]]
     if method == 1:
         del content["table"]["method"]
@@ -171,7 +175,8 @@ def _remove_labels(table: dict[str, Any]) -> None:
 
 def count_error(settings: FederationSettings) -> float:
     """Return the sd of the noise in each count of a statistics study, if all clients answer."""
-    if (study := study_of(settings)).table.model == "counts":
+    study = study_of(settings)
+    if study.table.model == "counts":
         return study.noise_sd
     learner = choose_learner(study)
     return learner.count_scale * learner.study.noise_at(learner.plan[-1].share)
@@ -179,7 +184,8 @@ def count_error(settings: FederationSettings) -> float:
 
 def histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
     """Return what the final model of a statistics study says of each column."""
-    counted, found = _by_column(of, counts), {}
+    counted = _by_column(of, counts)
+    found = {}
     if isinstance(counts, np.ndarray):
         shown = {name: edges for name, (edges, _) in counted.items() if len(edges)}
         summaries = {name: BinnedColumn(shown[name], counted[name][1][:-1], of.error).summarise() for name in shown}
@@ -189,7 +195,8 @@ def histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
     for name, (edges, own) in counted.items():
         column = of.table.columns[name]
         if isinstance(column, Category):
-            by_label, quantiles = _level_counts(column, own, of.threshold_of(name), of.error), Histogram({}, {})
+            by_label = _level_counts(column, own, of.threshold_of(name), of.error)
+            quantiles = Histogram({}, {})
         else:
             by_label = _bin_counts(column, shown[name], *_merge_bins(edges, own, shown[name], of.error))
             quantiles = _write_quantiles(column, summaries[name], 12 if of.is_exact else _digits(edges))
@@ -249,7 +256,8 @@ def agreed(of: Counting, counts: State | Floats) -> Table:
     """
     if of.guarantee is None:
         return of.table
-    columns, counted = dict(of.table.columns), _by_column(of, counts)
+    columns = dict(of.table.columns)
+    counted = _by_column(of, counts)
     for name in of.table.learned:
         if name in of.table.include and (levels := of.table.include[name].one_of):  # they are agreed, and must stay
             kept = tuple(dict.fromkeys(levels))
@@ -267,10 +275,14 @@ def _change(
     if isinstance(column, Category):
         levels = tuple(level for level, count in zip(column.levels, counts, strict=False) if count > fewest)
         return {"levels": levels} if levels else {}
-    if (run := _occupied(counts, sd)) is None:
+    run = _occupied(counts, sd)
+    if run is None:
         return {}
     low, high = edges[[run.start, run.stop]].tolist()
-    ends = (date.fromordinal(int(low)), date.fromordinal(int(high))) if isinstance(column, Date) else (low, high)
+    if isinstance(column, Date):
+        ends = (date.fromordinal(int(low)), date.fromordinal(int(high)))
+    else:
+        ends = (low, high)
     if column.missing not in (None, "column"):  # a value that people agreed on
         return {"range": ends}
     return {"range": ends, "missing": "column" if counts[-1] > fewest else None}
@@ -287,7 +299,9 @@ def _occupied(counts: Floats, sd: float) -> range | None:
     negligible = min(_EDGE * sd, inner.sum() / 50)
     first = int(np.argmax(np.cumsum(inner) + counts[0] > negligible))
     last = len(inner) - int(np.argmax(np.cumsum(inner[::-1]) + counts[-2] > negligible))
-    return range(first, last) if first < last else range(len(inner))
+    if first < last:
+        return range(first, last)
+    return range(len(inner))
 
 
 def _digits(edges: Floats) -> int:

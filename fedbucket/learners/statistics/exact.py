@@ -42,7 +42,8 @@ class ExactStatisticsLearner(HistogramLearner):
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        earlier, size = self.study.table.exact_extra_rounds, int(self._ends[-1])
+        earlier = self.study.table.exact_extra_rounds
+        size = int(self._ends[-1])
         last = SumRound("histograms", size + len(self.groups) * sum(self._sizes), 1 / (earlier + 1))
         return (*[SumRound("quantiles", size, last.share)] * earlier, last)
 
@@ -72,7 +73,8 @@ class ExactStatisticsLearner(HistogramLearner):
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         groups = self._divide(rows)
-        moments, below = np.zeros((*self._shape, 3)), np.zeros((*self._brackets, self._parts + 1))
+        moments = np.zeros((*self._shape, 3))
+        below = np.zeros((*self._brackets, self._parts + 1))
         for place, members in enumerate([rows, *groups][: self._shape[0]]):
             for column, name in enumerate(self._numeric):
                 values = np.sort(members.values[name][~np.isnan(members.values[name])])
@@ -92,7 +94,8 @@ class ExactStatisticsLearner(HistogramLearner):
         sizes, sums, squares = np.moveaxis(narrow(digits).reshape(*self._shape, 3), -1, 0)
         shifts = sums / np.maximum(sizes, 1)
         moments = np.stack([sizes, state["exact.moments"][..., 1] + shifts, squares - sums * shifts], axis=-1)
-        brackets, below = state["exact.brackets"].copy(), below.reshape(*self._brackets, self._parts + 1)
+        brackets = state["exact.brackets"].copy()
+        below = below.reshape(*self._brackets, self._parts + 1)
         for index in np.ndindex(self._brackets):
             position = (sizes[index[:2]] - 1) * QUANTILES[index[2]]
             rank = math.ceil(position) if index[3] else math.floor(position)
@@ -106,7 +109,8 @@ class ExactStatisticsLearner(HistogramLearner):
     def summarise(self, state: State, members: list[int]) -> dict[str, NumberSummary]:
         """Return the figures of one group or of all. Quantiles interpolate linearly, as in NumPy, pandas and R."""
         place = 0 if len(members) == len(self.groups) else 1 + members[0]
-        moments, brackets = state["exact.moments"][place], state["exact.brackets"][place]
+        moments = state["exact.moments"][place]
+        brackets = state["exact.brackets"][place]
         return {name: _summarise(moments[index], brackets[index]) for index, name in enumerate(self._numeric)}
 
     def _cut(self, state: State, index: tuple[int, ...]) -> Floats:
@@ -130,7 +134,10 @@ def _summarise(moments: Floats, brackets: Floats) -> NumberSummary:
     quantiles = {
         share: _interpolate(own, (rows - 1) * share % 1) for share, own in zip(QUANTILES, brackets, strict=True)
     }
-    sd = around(math.sqrt(max(squares, 0) / (rows - 1)), 0.0) if rows > 1.5 else "a single row"
+    if rows > 1.5:
+        sd = around(math.sqrt(max(squares, 0) / (rows - 1)), 0.0)
+    else:
+        sd = "a single row"
     return NumberSummary(around(mean, 0.0), quantiles, sd=sd)
 
 

@@ -20,10 +20,12 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
     study = study_of(settings)
     if not study.noise_sd:
         return Forecast()
-    table, learner = study.table, choose_learner(study)
+    table = study.table
+    learner = choose_learner(study)
     margin = Z * learner.count_scale * study.noise_at(learner.plan[-1].share)  # of a count over all groups
     points = {"overall": 100 * margin / study.rows}
-    by, per_group = table.baseline.by if table.baseline else None, 1.0
+    by = table.baseline.by if table.baseline else None
+    per_group = 1.0
     if by is not None:
         per_group = len(table.included_levels(by)) / math.sqrt(len(learner.groups))
         points["in groups of equal size"] = points["overall"] * per_group
@@ -36,7 +38,9 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
         points["in a group with a tenth of the rows"] = small
         is_wide |= small > 2 * _WIDE
     margins = ", ".join(f"±{format_margin(min(value, 100))} {where}" for where, value in points.items())
-    criteria = ", and more if the criteria leave fewer rows than declared" if table.include else ""
+    criteria = ""
+    if table.include:
+        criteria = ", and more if the criteria leave fewer rows than declared"
     sentence = f"Expect margins, in percentage points, of about {margins}{criteria}."
     if not is_wide:
         return Forecast(sentence)

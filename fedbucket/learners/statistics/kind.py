@@ -53,7 +53,8 @@ class StatisticsKind(ReportKind):
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         from fedbucket.learners.statistics.published import read_statistics  # a client's package has no aggregator
 
-        if (found := read_statistics(store, self, round_)) is None:
+        found = read_statistics(store, self, round_)
+        if found is None:
             return {}
         return {"statistics": found} | {
             name: found[name] for name in ("eligible", "row_flow", "tables") if name in found
@@ -87,7 +88,9 @@ class CountsKind(ReportKind):
         if not self.is_fitted(store, round_):
             return {}
         state = self.read_state(store, round_)
-        sites, total, persons = read_sites(state, self.settings.roster), read_count(state), None
+        sites = read_sites(state, self.settings.roster)
+        total = read_count(state)
+        persons = None
         if self.table.person and self.settings.guarantee is None:
             persons = {site: read_persons(own) for site, own in {**sites, ALL_SITES: state}.items() if own is not None}
         counts = {site: None if own is None else read_count(own) for site, own in sites.items()}

@@ -84,14 +84,22 @@ class StatisticsLearner(HistogramLearner):
         """Return by numeric column the centre and radius of the interval to which a mean limits its values."""
         limits = {}
         for (name, column), edges in zip(self._numeric.items(), state["statistics.edges"], strict=True):
-            low, high = float(edges.min()), float(edges.max())
-            reach = _EXACT_REACH if column.range is None and not self.study.noise_sd else 1
+            low = float(edges.min())
+            high = float(edges.max())
+            if column.range is None and not self.study.noise_sd:
+                reach = _EXACT_REACH
+            else:
+                reach = 1
             limits[name] = (low + high) / 2, max(reach * (high - low) / 2, _LEAST_RADIUS)
         return limits
 
     def summarise(self, state: State, members: list[int]) -> dict[str, NumberSummary]:
-        histograms, noise_sd = self.histograms(state, members), self.noise_sd(state, members)
-        measured = self._measured_sums(state, members, histograms) if self._averaged else {}
+        histograms = self.histograms(state, members)
+        noise_sd = self.noise_sd(state, members)
+        if self._averaged:
+            measured = self._measured_sums(state, members, histograms)
+        else:
+            measured = {}
         return {
             name: BinnedColumn(histograms[name][0], histograms[name][1][:-1], noise_sd).summarise(
                 measured.get(name), is_agreed=column.range is not None
@@ -100,7 +108,8 @@ class StatisticsLearner(HistogramLearner):
         }
 
     def _measured_sums(self, state: State, members: list[int], histograms: Histograms) -> dict[str, MeasuredSum]:
-        sums, limits = state["statistics.groups"][members].sum(axis=0)[sum(self._sizes) :], self.mean_limits(state)
+        sums = state["statistics.groups"][members].sum(axis=0)[sum(self._sizes) :]
+        limits = self.mean_limits(state)
         rows = count_rows([counts for _, counts in histograms.values()], self.noise_sd(state, members))
         return {
             name: MeasuredSum(total, *limits[name], rows, float(histograms[name][1][-1]))
@@ -119,9 +128,13 @@ class StatisticsLearner(HistogramLearner):
         rows = float(np.median([each.mass.sum() for each in learned.values()] or [self.study.rows]))
         noise_sd = self.count_scale * self.study.noise_at(self.plan[-1].share)
         bins = int(np.clip(1.2 * math.sqrt(rows / max(noise_sd, 1e-9)), _FEWEST_BINS, _MOST_EDGES - 1))
-        shown, counted = [], []
+        shown = []
+        counted = []
         for name in self._numeric:
-            equal_bins = int(np.clip(bins // 2, _FEWEST_BINS - 1, BINS)) if name in learned else BINS
+            if name in learned:
+                equal_bins = int(np.clip(bins // 2, _FEWEST_BINS - 1, BINS))
+            else:
+                equal_bins = BINS
             shown.append(edges := self._equal_bins(name, learned, equal_bins))
             expected = learned.get(name) or Distribution(edges, np.ones(BINS))
             counted.append(split_full_bins(edges, expected, max(bins + 1, len(edges) + 2 * (name in learned))))

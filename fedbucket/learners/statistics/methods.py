@@ -12,7 +12,9 @@ from fedbucket.tables.rows.encoding import Floats
 def choose_learner(study: Study) -> HistogramLearner:
     """Return the exact learner for a study without noise, unless that started with `table.method = 1`."""
     is_exact = not study.noise_sd and study.table.method > 1
-    return ExactStatisticsLearner(study) if is_exact else StatisticsLearner(study)
+    if is_exact:
+        return ExactStatisticsLearner(study)
+    return StatisticsLearner(study)
 
 
 def split_fixed_bins(table: Table, counts: Floats) -> dict[str, tuple[Floats, Floats]]:

@@ -18,7 +18,8 @@ def add_missing_levels(table: Mapping[str, Any]) -> dict[str, Any]:
     kept = set(table.get("include") or ())
     if table.get("outcome_required", True) or table.keys() & SECTIONS.keys():
         kept.add(table.get("target"))
-    by, completed = (table.get("baseline") or {}).get("by"), dict(columns)
+    by = (table.get("baseline") or {}).get("by")
+    completed = dict(columns)
     for name, column in columns.items():
         levels = column.get("levels") if isinstance(column, dict) else None
         if name in kept or not isinstance(levels, list) or "" in levels:

@@ -15,7 +15,8 @@ WIDEST = 1e100  # the first bracket reaches from its negative to it
 
 def cut_bracket(low: float, high: float, parts: int) -> Floats:
     """Return `parts` + 1 edges from `low` to `high`, with about equally many floats between neighbours."""
-    first, last = _position(low), _position(high)
+    first = _position(low)
+    last = _position(high)
     positions = np.array([first + (last - first) * index // parts for index in range(parts + 1)], np.int64)
     return np.asarray(np.sign(positions) * np.abs(positions).view(np.float64), np.float64)
 

@@ -49,7 +49,10 @@ def present_counts(settings: FederationSettings, summary: Mapping[str, Any]) -> 
     eligible = parse_field(Eligible, summary["eligible"], "eligible")
     total = sentence(describe_count(eligible.overall, names.nouns))
     margin = margin_of(eligible.overall)
-    after = f" (±{SPACE}{format_margin(margin)}) are eligible." if margin else " are eligible."
+    if margin:
+        after = f" (±{SPACE}{format_margin(margin)}) are eligible."
+    else:
+        after = " are eligible."
     if eligible.persons:
         after = f" of {format_count(around(eligible.persons[ALL_SITES], 0.0))} persons{after}"
     table = _tabulate_eligible(eligible, summary, names)
@@ -65,7 +68,8 @@ def present_counts(settings: FederationSettings, summary: Mapping[str, Any]) -> 
 
 def present_statistics(settings: FederationSettings, summary: Mapping[str, Any]) -> StudyResult:
     """Return the result in the field `statistics` of a summary."""
-    if not (statistics := summary.get("statistics")):
+    statistics = summary.get("statistics")
+    if not statistics:
         return StudyResult("Baseline table")
     names = Names(settings)
     baselines = {
@@ -75,9 +79,12 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
     }
     shown = {name: baseline.without_empty_groups() for name, baseline in baselines.items()}
     overall = TableOne(shown["baseline"], names)
-    by = f", by {names.phrase(overall.baseline.by)}" if overall.baseline.by else ""
+    by = ""
+    if overall.baseline.by:
+        by = f", by {names.phrase(overall.baseline.by)}"
     exhibits: list[Exhibit] = [overall.tabulate("baseline", f"Characteristics of the {names.nouns}{by}")]
-    if figure := overall.figure():
+    figure = overall.figure()
+    if figure:
         exhibits.append(figure)
     if "baseline-by-site" in baselines:
         exhibits.append(_tabulate_eligible(parse_field(Eligible, statistics["eligible"], "eligible"), summary, names))
@@ -106,7 +113,8 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
 
 
 def _answer(table: TableOne) -> Answer:
-    baseline, names = table.baseline, table.names
+    baseline = table.baseline
+    names = table.names
     total, *sizes = (cell.estimate or around(0.0, 0.0) for cell in baseline.lines[0].cells)
     rows = describe_count(total, names.nouns)
     groups = [(group, size) for group, size in zip(baseline.groups[1:], sizes, strict=True) if size.ends[0] >= 0.5]
@@ -116,12 +124,15 @@ def _answer(table: TableOne) -> Answer:
         share = format_percent(min(size.value / total.value, 1.0))
         condition = names.condition(baseline.by, group.removeprefix(f"{baseline.by}: "))
         return Answer(f"Of {rows}, ", f"{'about ' if total.error else ''}{share} had {condition}", ".")
-    by = f", in {count(len(groups), 'group')} by {names.phrase(baseline.by)}" if baseline.by and groups else ""
+    by = ""
+    if baseline.by and groups:
+        by = f", in {count(len(groups), 'group')} by {names.phrase(baseline.by)}"
     return Answer("The table describes ", rows, f" in {count(len(table.columns), 'characteristic')}{by}.")
 
 
 def _list_warnings(statistics: Mapping[str, Any], baselines: Mapping[str, Baseline], names: Names) -> Iterator[Notice]:
-    if absent := statistics.get("not_counted"):
+    absent = statistics.get("not_counted")
+    if absent:
         yield Notice("missing-sites", f"The rows of {series(absent)} were not counted: no budget left, or no answer.")
     if not baselines["baseline"].all_rows:
         yield Notice("biased-method", f"{sentence(FOUR_FIFTHS)}.")
@@ -151,8 +162,11 @@ def _list_warnings(statistics: Mapping[str, Any], baselines: Mapping[str, Baseli
 
 
 def _describe_methods(table: TableOne) -> Iterator[str]:
-    baseline, names = table.baseline, table.names
-    by = f", overall and by {names.phrase(baseline.by)}" if baseline.by else ""
+    baseline = table.baseline
+    names = table.names
+    by = ""
+    if baseline.by:
+        by = f", overall and by {names.phrase(baseline.by)}"
     spread = " and standard deviations" if baseline.exact else ""
     yield f"We described categories by counts and percentages, and numbers by means{spread}, medians and quartiles{by}."
     yield from table.counting_notes
@@ -190,7 +204,9 @@ def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Na
         rows.append(Row(site, tuple(cells), mark, is_strong=site == ALL_SITES))
     head = ("Site", sentence(names.nouns), "Persons")[: len(rows[0].cells) + 1]
     notes = next((table.notes for table in tables_in(summary) if table.name == "eligible"), ())
-    axis = Axis(sentence(names.nouns), reference=0.0) if eligible.sites else None
+    axis = None
+    if eligible.sites:
+        axis = Axis(sentence(names.nouns), reference=0.0)
     return Table("eligible", f"Eligible {names.nouns}", head, tuple(rows), notes, axis)
 
 
@@ -201,7 +217,8 @@ def _list_bins(name: str, column: Mapping[str, Any], baseline: Baseline, error: 
         return {group.removeprefix(f"{name}: "): size for group, size in zip(baseline.groups[1:], groups, strict=True)}
     if error and column["kind"] == "category":
         return {line.level: line.cells[0].estimate or total for line in baseline.lines if line.column == name}
-    raw, bins = np.array(list(column["counts"].values())), {}
+    raw = np.array(list(column["counts"].values()))
+    bins = {}
     for label, value in zip(
         column["counts"], (project_counts(raw, total.value) if error else raw).tolist(), strict=True
     ):
@@ -215,14 +232,22 @@ def _list_histograms(
 ) -> Iterator[Table]:
     error = statistics["error"]
     for place, (name, column) in enumerate(statistics["columns"].items(), start=1):
-        rows, counts = [], _list_bins(name, column, baseline, error)
+        rows = []
+        counts = _list_bins(name, column, baseline, error)
         for label, counted in counts.items():
-            value, (low, high) = counted.value, counted.ends
+            value = counted.value
+            (low, high) = counted.ends
             if len(counts) < _MOST_BINS or value > 2 * error:
                 interval = (f"{low:,.0f} to {high:,.0f}",) if error else ()
-                shown = f"{max(round(value), 0):,}" if error else format_count(around(value, 0.0))
+                if error:
+                    shown = f"{max(round(value), 0):,}"
+                else:
+                    shown = format_count(around(value, 0.0))
                 rows.append(Row(name_level(label), (shown, *interval), Mark(max(value, 0.0), low, high)))
-        notes = [_describe_quantiles(column, is_exact=not error)] if column["quantiles"] else []
+        if column["quantiles"]:
+            notes = [_describe_quantiles(column, is_exact=not error)]
+        else:
+            notes = []
         if len(rows) < len(counts):
             notes.append(f"Of {len(counts)} bins, those that hold no more than twice the noise are left out.")
         head = ("Value", sentence(names.nouns), f"95{SPACE}% interval")[: 3 if error else 2]
@@ -235,7 +260,10 @@ def _list_histograms(
 def _describe_quantiles(column: Mapping[str, Any], is_exact: bool) -> str:
     parts = []
     for share, value in column["quantiles"].items():
-        ends = None if is_exact else column.get("quantile_intervals", {}).get(share)
+        if is_exact:
+            ends = None
+        else:
+            ends = column.get("quantile_intervals", {}).get(share)
         where = "withheld" if value is None else f"at {value}"
         parts.append(f"{100 * float(share):g}{SPACE}% {where}" + (f" ({ends[0]} to {ends[1]})" if ends else ""))
     return f"Quantiles: {'; '.join(parts)}."

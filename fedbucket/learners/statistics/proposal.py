@@ -96,7 +96,10 @@ def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> Propo
     """Return a schema of all suitable columns. It needs a target, for which any such column will do."""
     if scope.target is not None:
         return propose(sites, scope.target, DEFAULT_MODEL, scope.person, groups)
-    persons = None if scope.person == "" else find_persons(sites, sites.names, scope.person)
+    if scope.person == "":
+        persons = None
+    else:
+        persons = find_persons(sites, sites.names, scope.person)
     others = [name for name in sites.names if persons is None or name != persons.column]
     for target in sorted(others, key=lambda name: len(sum(sites.values(name), Counter[str]()))):
         with suppress(RequestError):  # the column with the fewest values is the least likely to be an identifier

@@ -26,7 +26,8 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     Args:
         table: the study's schema with its columns in the order in which to show them. Published settings sort them.
     """
-    settings, table = kind.settings, table or kind.table
+    settings = kind.settings
+    table = table or kind.table
     if round_ != settings.total_rounds:
         return None
     model = store.read(str(keys.Model(settings.name, round_)), limit=ANY_SIZE)
@@ -34,7 +35,8 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
         return None
     state = layout.load(model)
     counting = Counting(settings, table, settings.guarantee, float(state["statistics.noise_sd"][0]))
-    baseline, absences = baseline_table(counting, state), read_absences(store, settings, kind.plan, round_)
+    baseline = baseline_table(counting, state)
+    absences = read_absences(store, settings, kind.plan, round_)
     if absences is None:
         clients = starting_clients(store, settings)
     else:

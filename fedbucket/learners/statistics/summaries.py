@@ -112,7 +112,8 @@ class BinnedColumn:
             clipped = Clipped(*limits, between(0.0, 0.0, clipped.outside.ends[1]))
         elif not is_agreed and (outside.value > _MOST_OUTSIDE or outside.ends[1] > 2 * _MOST_OUTSIDE):
             return NumberSummary(_OUTSIDE, quantiles)
-        if (mean := self._measured_mean(measured) if measured else self._binned_mean()) is None:
+        mean = self._measured_mean(measured) if measured else self._binned_mean()
+        if mean is None:
             return NumberSummary(TOO_FEW, quantiles)
         return NumberSummary(mean.within(clipped.low, clipped.high), quantiles, clipped)
 
@@ -137,8 +138,10 @@ class BinnedColumn:
 
     def _binned_mean(self) -> Estimate | None:
         """Return the mean of the bins' middles. Its interval allows every row to lie at either end of its bin."""
-        starts, ends = np.append(self.edges[0], self.edges), np.append(self.edges, self.edges[-1])
-        low, high = self._average(starts), self._average(ends)
+        starts = np.append(self.edges[0], self.edges)
+        ends = np.append(self.edges, self.edges[-1])
+        low = self._average(starts)
+        high = self._average(ends)
         if low is None or high is None:
             return None
         return between((low.value + high.value) / 2, min(*low.ends, *high.ends), max(*low.ends, *high.ends))
@@ -146,13 +149,15 @@ class BinnedColumn:
     def _measured_mean(self, measured: MeasuredSum) -> Estimate | None:
         sums = np.array([measured.total, measured.rows.value, measured.missing])
         variances = np.square([self.noise_sd, measured.rows.error, self.noise_sd])
-        if (scaled := estimate_ratio(np.array([1.0, 0, 0]), np.array([0.0, 1, -1]), sums, variances)) is None:
+        scaled = estimate_ratio(np.array([1.0, 0, 0]), np.array([0.0, 1, -1]), sums, variances)
+        if scaled is None:
             return None
         return between(*(measured.centre + measured.radius * each for each in (scaled.value, *scaled.ends)))
 
     def _quantile(self, share: float) -> Figure:
         """Return a quantile, between the nearest edges that have significantly fewer and more rows below them."""
-        below, total = np.cumsum(self.counts[:-1]), float(self.counts.sum())
+        below = np.cumsum(self.counts[:-1])
+        total = float(self.counts.sum())
         bins_below = np.arange(1, len(self.counts))
         sds = self.noise_sd * np.sqrt((1 - share) ** 2 * bins_below + share**2 * (len(self.counts) - bins_below))
         excess, margin = below - share * total, Z * sds + 1  # definitions of a quantile differ by up to one row
@@ -162,7 +167,8 @@ class BinnedColumn:
         highs = self.edges[(excess > margin) & (self.edges >= value)]
         if not len(lows) or not len(highs):
             return _UNBOUNDED
-        low, high = float(lows[-1]), float(highs[0])
+        low = float(lows[-1])
+        high = float(highs[0])
         own = int(np.clip(np.searchsorted(self.edges, value, "right"), 1, len(self.edges) - 1))
         widths = np.diff(self.edges)
         is_repeated = widths[own - 1] <= NARROW * widths.max() and self.counts[own] > _REPEATED * total

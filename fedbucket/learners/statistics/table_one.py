@@ -24,7 +24,8 @@ from fedbucket.learners.statistics.differences import Differences, find_compared
 from fedbucket.wording import SPACE
 
 _QUARTILES = ("median", "lower quartile", "upper quartile")
-_MOST_PLOTTED, _MOST_SERIES = 24, 6
+_MOST_PLOTTED = 24
+_MOST_SERIES = 6
 
 
 @dataclass(frozen=True)
@@ -72,7 +73,9 @@ class TableOne:
         by = self.baseline.by
         if group == "all":
             return "All"
-        return group.replace(f"{by}: ", f"{self.names.label(by)}: ", 1) if by else group
+        if by:
+            return group.replace(f"{by}: ", f"{self.names.label(by)}: ", 1)
+        return group
 
     def tabulate(self, name: str, caption: str) -> Table:
         """Return the table, with a column for the noise unless it is exact."""
@@ -90,7 +93,10 @@ class TableOne:
 
     def figure(self) -> Figure | None:
         """Return the share of each level by group or, without categories, each number's quartiles."""
-        places = range(1, len(self.baseline.groups)) if self.baseline.by else range(1)
+        if self.baseline.by:
+            places = range(1, len(self.baseline.groups))
+        else:
+            places = range(1)
         places = places if 0 < len(places) <= _MOST_SERIES else range(1)
         series = tuple(self.name_group(self.baseline.groups[place]) for place in places)
         rows = [
@@ -101,7 +107,10 @@ class TableOne:
         ]
         if not rows:
             return self._plot_quartiles(places, series)
-        notes = [f"Lines are 95{SPACE}% margins of the noise."] if self.is_noised else []
+        if self.is_noised:
+            notes = [f"Lines are 95{SPACE}% margins of the noise."]
+        else:
+            notes = []
         notes += self.counting_notes
         if len(rows) > _MOST_PLOTTED:
             notes.append(f"The first {_MOST_PLOTTED} of {len(rows)} levels are shown.")
@@ -121,7 +130,9 @@ class TableOne:
                 is_date = any(isinstance(cell.value, str) for cell in quartiles[0].cells)
                 axis = Axis(self.names.with_unit(column), "date" if is_date else "linear")
                 plots.append(DotPlot(self.names.label(column), axis, ("median",), tuple(rows)))
-        return Figure("quartiles", "Medians and interquartile ranges", tuple(plots)) if plots else None
+        if plots:
+            return Figure("quartiles", "Medians and interquartile ranges", tuple(plots))
+        return None
 
     def _list_rows(self, column: str, lines: Sequence[Line]) -> Iterator[Row]:
         by_statistic = {line.statistic: line for line in lines}
@@ -152,7 +163,9 @@ class TableOne:
         decimals = self._choose_decimals([means], deviations)
         cells = [_format_cell(cell, decimals) for cell in means.cells]
         if deviations is not None:
-            days = " days" if any(isinstance(cell.value, str) for cell in means.cells) else ""
+            days = ""
+            if any(isinstance(cell.value, str) for cell in means.cells):
+                days = " days"
             cells = [
                 mean if sd.value is None else f"{mean} ({_format_cell(sd, decimals)}{days})"
                 for mean, sd in zip(cells, deviations.cells, strict=True)
@@ -193,11 +206,16 @@ class TableOne:
         largest = max((abs(cell.estimate.value) for line in lines for cell in line.cells if cell.estimate), default=1.0)
         if self.is_noised:
             return None
-        spreads = [cell.value for cell in deviations.cells if isinstance(cell.value, float)] if deviations else []
+        if deviations:
+            spreads = [cell.value for cell in deviations.cells if isinstance(cell.value, float)]
+        else:
+            spreads = []
         spread = min(filter(None, spreads), default=0.0)
         if not spread:
             return max(decimals_for(largest, 3), 0)
-        return 1 if 10 <= spread < 100 else max(decimals_for(spread, 2), 0)
+        if 10 <= spread < 100:
+            return 1
+        return max(decimals_for(spread, 2), 0)
 
     def _list_notes(self) -> tuple[str, ...]:
         if not self.is_noised:
@@ -208,7 +226,10 @@ class TableOne:
                 )
                 notes.append(f"SMD, standardised mean difference: “{second}” less “{first}”.")
             return tuple(notes)
-        adding = "add up before rounding" if self.baseline.consistent else "need not add up"
+        if self.baseline.consistent:
+            adding = "add up before rounding"
+        else:
+            adding = "need not add up"
         notes = [
             f"* The row's widest 95{SPACE}% margin, in its unit or in percentage points. It covers privacy noise and "
             f"binning only: it is neither sampling error nor the spread between {self.names.nouns}.",
@@ -225,7 +246,8 @@ def _widest_margin(lines: Sequence[Line]) -> float:
 
 
 def _format_level(cell: Cell, size: Estimate | None) -> str:
-    count, share = cell.estimate, cell.share_estimate
+    count = cell.estimate
+    share = cell.share_estimate
     if count is None:
         return NOT_GIVEN
     most = math.inf
@@ -245,9 +267,13 @@ def _format_cell(cell: Cell, decimals: int | None) -> str:
         return NOT_GIVEN
     if isinstance(cell.value, str):
         return cell.value
-    return format_by_margin(estimate) if decimals is None else format_number(estimate.value, decimals)
+    if decimals is None:
+        return format_by_margin(estimate)
+    return format_number(estimate.value, decimals)
 
 
 def _mark_share(cell: Cell) -> Mark | None:
     share = cell.share_estimate
-    return Mark(share.value, *share.ends) if share else None
+    if share:
+        return Mark(share.value, *share.ends)
+    return None

@@ -64,14 +64,16 @@ class Distribution:
         first, last = occupied_span(counts[1:-1], noise_sd)
         mass[(cell_bin < first - 1) | (cell_bin > last + 1)] = 0.0
         # Rows beyond the cuts lie within a few spans of them. Beside a column of zeros they may have any magnitude.
-        reach = _ANY_MAGNITUDE if np.abs(edges).max() < _ANY_MAGNITUDE[0] else (edges[-1] - edges[0]) * _FEW_SPANS
+        if np.abs(edges).max() < _ANY_MAGNITUDE[0]:
+            reach = _ANY_MAGNITUDE
+        else:
+            reach = (edges[-1] - edges[0]) * _FEW_SPANS
         if counts[0] > _SIGNIFICANT * noise_sd:
-            edges, mass = (
-                np.append(edges[0] - reach[::-1], edges),
-                np.append([counts[0] / len(reach)] * len(reach), mass),
-            )
+            edges = np.append(edges[0] - reach[::-1], edges)
+            mass = np.append([counts[0] / len(reach)] * len(reach), mass)
         if counts[-1] > _SIGNIFICANT * noise_sd:
-            edges, mass = np.append(edges, edges[-1] + reach), np.append(mass, [counts[-1] / len(reach)] * len(reach))
+            edges = np.append(edges, edges[-1] + reach)
+            mass = np.append(mass, [counts[-1] / len(reach)] * len(reach))
         return _trim(edges, mass, noise_sd)
 
 
@@ -125,7 +127,8 @@ def round_between(low: float, high: float) -> float:
     """Return a number with few digits from `low` to `high`. Discrete columns have their values at such numbers."""
     if low <= 0 <= high:
         return 0.0
-    middle, top = (low + high) / 2, math.ceil(math.log10(max(abs(low), abs(high))))
+    middle = (low + high) / 2
+    top = math.ceil(math.log10(max(abs(low), abs(high))))
     for power in range(top, top - 15, -1):
         for digit in (5, 1):
             candidate = float(f"{round(middle / (digit * 10.0**power)) * digit}e{power}")
@@ -142,7 +145,8 @@ def _occupancy(counts: Floats, noise_sd: float, rows: int, is_zero: np.ndarray) 
     ratio = (noise_sd / sds * np.exp((scores**2 - ((scores * noise_sd - sizes) / sds) ** 2) / 2)).mean(axis=1)
     moves = np.array([[1 - _ENTER, _ENTER], [_LEAVE, 1 - _LEAVE]])
     evidence = np.column_stack([np.ones(len(ratio)), ratio])
-    forward, backward = np.empty_like(evidence), np.ones_like(evidence)
+    forward = np.empty_like(evidence)
+    backward = np.ones_like(evidence)
     belief = moves[0]
     for index in range(len(ratio)):
         forward[index] = belief * evidence[index] / (belief @ evidence[index])

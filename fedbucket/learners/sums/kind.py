@@ -101,7 +101,9 @@ class SumKind(ModelKind):
         if study.table.method == 1:
             return learner
         learner = FlowCountingLearner(learner, partial(cls.usable_rows, study.table), not cls.counts_own_rows)
-        return PerSiteLearner(learner) if study.table.per_site else learner
+        if study.table.per_site:
+            return PerSiteLearner(learner)
+        return learner
 
     @cached_property
     def learner(self) -> SumLearner:
@@ -147,7 +149,9 @@ class SumKind(ModelKind):
     @property
     def reconstruction_notices(self) -> tuple[Notice, ...]:
         """The warning of a study whose exact sums depend on a model that the parent chooses; none under privacy."""
-        return () if self.settings.guarantee else (_RECONSTRUCTION,)
+        if self.settings.guarantee:
+            return ()
+        return (_RECONSTRUCTION,)
 
     def describe_plan(self) -> str:
         """Return the plan in one sentence."""
@@ -211,7 +215,8 @@ class SumKind(ModelKind):
         absences = read_absences(store, self.settings, self.plan, round_)
         has_all_sites = absences is not None and not any("fitting" in missed for missed in absences.missed.values())
         rows_changed = has_all_sites and have_rows_changed(store, self.settings.name, self.plan, round_, state)
-        counts, columns = self.count_fates(state, own), self.list_flow_columns()
+        counts = self.count_fates(state, own)
+        columns = self.list_flow_columns()
         return describe_flow(self.settings, counts, absences, columns=columns, sites=sites, rows_changed=rows_changed)
 
     def count_fates(self, state: State, own: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
@@ -241,7 +246,8 @@ class SumKind(ModelKind):
 
     def _read_file(self, store: Store, round_: int) -> TableModelFile:
         data = store.read(str(keys.Model(self.settings.name, round_)), limit=ANY_SIZE)
-        if (file := read_model_file(data, self._source)) is None:
+        file = read_model_file(data, self._source)
+        if file is None:
             raise InvalidTensorFile(f"{self._source}: expected a schema in its metadata, found none")
         return file
 

@@ -53,7 +53,8 @@ class Study:
 def study_of(settings: FederationSettings) -> Study:
     """Return the public quantities of a federation with `uses_sums`."""
     assert settings.table is not None, "only a table model is fitted from sums"
-    whole_budget, coverage = SumRound("", 1, 1.0), settings.asked / len(settings.client)
+    whole_budget = SumRound("", 1, 1.0)
+    coverage = settings.asked / len(settings.client)
     noise_sd = client_noise_sd(settings, whole_budget) * math.sqrt(settings.asked) / coverage
     rows = sum(entry.examples for entry in settings.client)
     return Study(settings.table, settings.rounds, rows, noise_sd, tuple(settings.roster), count_pair_rounds(settings))
@@ -112,7 +113,8 @@ class SumLearner(ABC):
         Raises:
             InvalidTensorFile: `state` has other tensors than this learner's. This never depends on a row.
         """
-        planned, state = self.plan[round_], self.sanitize(state)
+        planned = self.plan[round_]
+        state = self.sanitize(state)
         total = np.zeros(planned.size)
         for chunk in self.divide(split.held_out if planned.held_out else split.training):
             total += self._sum_computable(round_, state, chunk)
@@ -133,7 +135,10 @@ class SumLearner(ABC):
             total = self.sum_rows(round_, state, rows)
         if np.isfinite(total).all():
             return total
-        units = np.arange(len(rows)) if rows.persons is None else np.unique(rows.persons, return_inverse=True)[1]
+        if rows.persons is None:
+            units = np.arange(len(rows))
+        else:
+            units = np.unique(rows.persons, return_inverse=True)[1]
         if not units.any():
             return np.zeros_like(total)
         lower = units <= (units.max() - 1) // 2
@@ -157,7 +162,8 @@ class SumLearner(ABC):
     def sanitize(self, state: State) -> State:
         """Return the state as finite float64 arrays; raises InvalidTensorFile for other names or shapes."""
         shapes = {name: tensor.shape for name, tensor in state.items()}
-        if wrong := sorted(name for name in {*shapes, *self._shapes} if shapes.get(name) != self._shapes.get(name)):
+        wrong = sorted(name for name in {*shapes, *self._shapes} if shapes.get(name) != self._shapes.get(name))
+        if wrong:
             raise InvalidTensorFile(
                 f'expected a model of table.model = "{self.study.table.model}" with the agreed columns, but these '
                 f"tensors are missing, unexpected or of another shape: {', '.join(map(repr, wrong[:5]))}"
@@ -184,7 +190,8 @@ def run_in_memory(learner: SumLearner, split: Split, normals: Callable[[int], Fl
     """
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
-        values, noise_sd = learner.row_sum(round_, state, split), learner.study.noise_at(planned.share)
+        values = learner.row_sum(round_, state, split)
+        noise_sd = learner.study.noise_at(planned.share)
         if normals is not None:
             values += noise_sd * normals(planned.size)
         state = learner.advance(round_, state, Total(values, noise_sd))

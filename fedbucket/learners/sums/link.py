@@ -17,7 +17,9 @@ LARGEST_LOG = 200.0  # of a prediction, so that sums and squares of predictions 
 def predict_values(table: Table, scores: Floats, rows: Parsed) -> Floats:
     """Return the predictions for scores of shape (n, 1). A missing or negative exposure gives NaN."""
     if not table.has_log_link:
-        return np.maximum(scores, 0.0) if table.never_negative else scores
+        if table.never_negative:
+            return np.maximum(scores, 0.0)
+        return scores
     rates: Floats = np.exp(np.minimum(scores, LARGEST_LOG))
     if table.exposure_column is None:
         return rates

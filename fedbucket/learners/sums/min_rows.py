@@ -85,7 +85,8 @@ def list_cells(table: Table, rows: Columns | Iterable[Columns], splits: Iterable
     Args:
         rows: all of a site's summed rows, or parts of them that keep persons whole.
     """
-    tallies, unit = [_Tally(split) for split in (SplitBy(()), *splits)], "row"
+    tallies = [_Tally(split) for split in (SplitBy(()), *splits)]
+    unit = "row"
     for part in [rows] if isinstance(rows, Columns) else rows:
         if part.persons is not None or part.own_persons is not None:
             unit = "person"
@@ -109,7 +110,8 @@ class _Tally:
         if split.number is not None:
             is_missing = np.isnan(rows.values[split.number])
             if is_missing.any():
-                counted, self._has_gaps = counted.take(~is_missing), True
+                counted = counted.take(~is_missing)
+                self._has_gaps = True
         for cell in _divide(counted, split.columns):
             self._sizes[tuple(int(cell.values[name][0]) for name in split.columns)] += _count_named(cell)
 
@@ -141,4 +143,6 @@ def _find_level(table: Table, name: str, index: int) -> str:
 
 
 def _name_level(column: str, level: str) -> str:
-    return f"{column} = {level!r}" if level else f"{column} missing or unlisted"
+    if level:
+        return f"{column} = {level!r}"
+    return f"{column} missing or unlisted"

@@ -20,7 +20,10 @@ _ANSWERED = "sites.answered"  # shape (sites,): 1 for a site in the last round
 
 def describe_disclosure(is_private: bool) -> Notice:
     """Return what a person must know before approving per-site results."""
-    noise = "so each adds its full noise" if is_private else "and they have no noise"
+    if is_private:
+        noise = "so each adds its full noise"
+    else:
+        noise = "and they have no noise"
     return Notice(
         "per-site",
         "Results are per site: every party sees each site's own figures.",
@@ -38,7 +41,8 @@ class PerSiteLearner(SumLearner):
 
     def __init__(self, learner: SumLearner) -> None:
         super().__init__(learner.study)
-        self.adds_up, self.needs_all_rows = learner.adds_up, learner.needs_all_rows
+        self.adds_up = learner.adds_up
+        self.needs_all_rows = learner.needs_all_rows
         self.learner = learner
         self._is_exact = not self.study.noise_sd
         self._site: str | None = None
@@ -82,7 +86,9 @@ class PerSiteLearner(SumLearner):
         return {**state, **self.step(round_, state, total)}
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        size, common, is_last = self.learner.plan[round_].size, _read_common(state), round_ == len(self.plan) - 1
+        size = self.learner.plan[round_].size
+        common = _read_common(state)
+        is_last = round_ == len(self.plan) - 1
         changed = dict(self.learner.advance(round_, common, total and replace(total, values=total.values[:size])))
         parts = total.parts if total and (self._is_exact or is_last) else {}
         for site, part in parts.items():

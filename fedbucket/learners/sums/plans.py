@@ -116,4 +116,6 @@ def forecast_study(settings: FederationSettings, event_rate: float | None = None
     Example:
         forecast_study(settings, event_rate=0.02).notices
     """
-    return sum_kind_of(settings).forecast(event_rate) if settings.uses_sums else Forecast()
+    if settings.uses_sums:
+        return sum_kind_of(settings).forecast(event_rate)
+    return Forecast()

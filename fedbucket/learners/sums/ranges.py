@@ -69,7 +69,8 @@ class RangeFinder:
     def step(self, state: State, total: Total) -> State:
         """Return the estimates after a histogram, and the cuts of the next one."""
         total = total.extrapolated
-        counts, noise_sds = self._scales[:, None] * total.values.reshape(-1, _EDGES + 1), self._scales * total.noise_sd
+        counts = self._scales[:, None] * total.values.reshape(-1, _EDGES + 1)
+        noise_sds = self._scales * total.noise_sd
         estimates = []
         columns = zip(self._estimates(state), state["ranges.cuts"], counts, noise_sds, strict=True)
         for earlier, padded, own, noise_sd in columns:
@@ -116,7 +117,9 @@ def within_agreed_range(column: Numeric | Date, values: Floats) -> Floats:
     """Return the values with the agreed substitute for missing ones, limited to the agreed range if there is one."""
     if isinstance(column.missing, float):
         values = np.where(np.isnan(values), column.missing, values)
-    return values if column.range is None else np.clip(values, *ends(column))
+    if column.range is None:
+        return values
+    return np.clip(values, *ends(column))
 
 
 def pad(values: Floats, size: int) -> Floats:

@@ -38,12 +38,16 @@ class ReportKind(SumKind):
     @property
     def per_site_notices(self) -> tuple[Notice, ...]:
         """The notice of per-site results, if the study has them."""
-        return (describe_disclosure(self.settings.guarantee is not None),) if self.table.per_site else ()
+        if self.table.per_site:
+            return (describe_disclosure(self.settings.guarantee is not None),)
+        return ()
 
     @property
     def unit(self) -> str:
         """What the study counts."""
-        return "persons" if self.settings.protects_persons else "rows"
+        if self.settings.protects_persons:
+            return "persons"
+        return "rows"
 
     def is_fitted(self, store: Store, round_: int) -> bool:
         """Return whether the last round has counted. The model of a void round names no total."""

@@ -34,14 +34,17 @@ def have_rows_changed(store: Store, study: str, plan: Sequence[SumRound], round_
 def list_compared_models(plan: Sequence[SumRound], round_: int) -> list[int]:
     """Return the models after the first, the middle and the second to last fitting round before model `round_`."""
     models = [each + 1 for each in range(round_) if purpose_of(plan, each) == "fitting"][:-1]
-    return sorted({models[0], models[len(models) // 2], models[-1]}) if models else []
+    if models:
+        return sorted({models[0], models[len(models) // 2], models[-1]})
+    return []
 
 
 def counts_differ(earlier: State, later: State) -> bool:
     """Return whether a count of the flow of rows differs between two models by more than its noise explains."""
     if not earlier[FLOW_COVERAGE][0] == later[FLOW_COVERAGE][0] == 1:
         return False
-    (earlier_counts, earlier_sds), (later_counts, later_sds) = earlier[FLOW], later[FLOW]
+    (earlier_counts, earlier_sds) = earlier[FLOW]
+    (later_counts, later_sds) = later[FLOW]
     # The later counts are an inverse-variance mean that includes the earlier ones, so the variances subtract.
     sds = np.sqrt(np.abs(np.square(earlier_sds) - np.square(later_sds)))
     return bool((np.abs(later_counts - earlier_counts) > _CLEAR * sds + _ROUNDING).any())

@@ -44,14 +44,20 @@ class FlowCountingLearner(SumLearner):
 
     def __init__(self, learner: SumLearner, usable_rows: Callable[[Columns], Columns], counts_used: bool) -> None:
         super().__init__(learner.study)
-        self.adds_up, self.needs_all_rows = learner.adds_up, learner.needs_all_rows
-        self.learner, self._usable_rows = learner, usable_rows
+        self.adds_up = learner.adds_up
+        self.needs_all_rows = learner.needs_all_rows
+        self.learner = learner
+        self._usable_rows = usable_rows
         self._counting = {each for each in range(len(learner.plan)) if purpose_of(learner.plan, each) == "fitting"}
-        self._weights, self._kept, self._norm = np.ones(len(FATES)), 1.0, 1.0
+        self._weights = np.ones(len(FATES))
+        self._kept = 1.0
+        self._norm = 1.0
         if self.study.noise_sd:
             wanted = (self.study.noise_sd / (_USED_PRECISION * self.study.rows)) ** 2
             share = float(np.clip(wanted, *_USED_SHARE)) if counts_used else 0.0
-            self._weights[-1], self._kept, self._norm = math.sqrt(share), math.sqrt(1 - share), ROW_NORM
+            self._weights[-1] = math.sqrt(share)
+            self._kept = math.sqrt(1 - share)
+            self._norm = ROW_NORM
         self._evaluated = 1.0  # the weight of a held-out row
         table = self.study.table
         if self.study.noise_sd and table.holdout == "secret" and any(each.held_out for each in learner.plan):
@@ -114,11 +120,13 @@ class FlowCountingLearner(SumLearner):
         if total is None:
             return {}
         units = 1 / np.where(self._weights > 0, self._norm * self._weights, np.inf)
-        counts, sds = np.clip(total.values[-len(FATES) :], -1e30, 1e30) * units, total.noise_sd * units
+        counts = np.clip(total.values[-len(FATES) :], -1e30, 1e30) * units
+        sds = total.noise_sd * units
         earlier, earlier_sds = state[FLOW]
         if total.noise_sd and total.coverage == state[FLOW_COVERAGE][0] == 1:
             weight = earlier_sds[0] ** 2 / (earlier_sds[0] ** 2 + sds[0] ** 2)
-            counts, sds = earlier + weight * (counts - earlier), math.sqrt(weight) * sds
+            counts = earlier + weight * (counts - earlier)
+            sds = math.sqrt(weight) * sds
         return {FLOW: np.array([counts, sds]), FLOW_COVERAGE: np.array([total.coverage])}
 
     def _count_units(self, rows: Columns) -> float:

@@ -39,8 +39,13 @@ def judge_size(
     table = settings.table
     if table is None or table.version == 1 or table.encoder or not is_large(source, len(table.read_columns)):
         return None
-    obstacle, rows, columns = find_block_obstacle(settings, client, is_function), count_rows(source), table.read_columns
-    most = count_rows_in_memory(len(columns)) if obstacle else limits.MAX_ROWS
+    obstacle = find_block_obstacle(settings, client, is_function)
+    rows = count_rows(source)
+    columns = table.read_columns
+    if obstacle:
+        most = count_rows_in_memory(len(columns))
+    else:
+        most = limits.MAX_ROWS
     if rows > most:
         remedy = f"this study holds all rows in memory, because {obstacle}"
         refuse_too_many_rows(skipping_malformed(source), columns[0], most, remedy)

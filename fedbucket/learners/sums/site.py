@@ -86,7 +86,9 @@ class SumSite(Site[Predictor]):
 
     @property
     def sampled_share(self) -> float:
-        return 1.0 if self.table.encoder else self.table_rows.sampled_share
+        if self.table.encoder:
+            return 1.0
+        return self.table_rows.sampled_share
 
     def update(self, assignment: Assignment, /) -> Learned:
         """Return the round's sum. The work on images or texts pauses when the time is up, and resumes from caches."""
@@ -121,7 +123,9 @@ class SumSite(Site[Predictor]):
         if test is None:
             model = self.kind.localize(model, self.id)
         outputs, rows = self.predict_scored(model, test)
-        return score_outputs(outputs, rows.values[self.table.target]) if len(rows) else None
+        if len(rows):
+            return score_outputs(outputs, rows.values[self.table.target])
+        return None
 
     def check_calibration(self, model: Predictor) -> Miscalibration | None:
         """Check all rows: a fifth of them has too few events, and a mean is hardly overfitted."""
@@ -147,13 +151,17 @@ class SumSite(Site[Predictor]):
             for site in (self, *others)
             for part in site.table_rows.parts()
         )
-        return score_constant(self.table, trained, rows) if len(rows) else None
+        if len(rows):
+            return score_constant(self.table, trained, rows)
+        return None
 
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
     ) -> Predictor | None:
         rows = self._pool_rows(others)
-        return self.kind.fit_without_noise(rows) if len(rows) else None
+        if len(rows):
+            return self.kind.fit_without_noise(rows)
+        return None
 
     def list_scored_rows(self, test: str | None) -> Iterator[Columns]:
         """Yield all rows of a test set or, without one, the site's held-out rows, in parts."""
@@ -163,7 +171,8 @@ class SumSite(Site[Predictor]):
 
     def predict_scored(self, model: Predictor, test: str | None = None) -> tuple[Floats, Columns]:
         """Return a model's outputs for `list_scored_rows`, and those rows with only their outcomes."""
-        outputs, outcomes = [], []
+        outputs = []
+        outcomes = []
         for rows in self.list_scored_rows(test):
             outcomes.append(self._keep_outcomes(rows))
             if len(rows):
@@ -178,21 +187,24 @@ class SumSite(Site[Predictor]):
     def share_to_pool(self, others: Sequence[Self]) -> float:
         if self.table.encoder or not others:
             return self.sampled_share
-        counts, columns = [site.table_rows.counts for site in (self, *others)], len(self.table.columns)
+        counts = [site.table_rows.counts for site in (self, *others)]
+        columns = len(self.table.columns)
         rows = sum(each.training + each.held_out for each in counts)
         if rows <= rows_within(limits.LARGE_VALUES, columns):
             return 1.0
         return min(1.0, rows_within(limits.POOLED_VALUES, columns) / rows)
 
     def read_pooled_rows(self, others: Sequence[Self]) -> list[tuple[Columns, Indices]]:
-        share, sites = self.share_to_pool(others), (self, *others)
+        share = self.share_to_pool(others)
+        sites = (self, *others)
         if share == 1 and all(site.sampled_share == 1 for site in sites):
             return super().read_pooled_rows(others)
         return [list_training_rows(site._sample_persons(share)) for site in sites]
 
     def _sample_persons(self, share: float) -> Split:
         """Return a sample that names its persons, by the study's column or else by the site's own."""
-        rows, client = self.table_rows, self.access.client
+        rows = self.table_rows
+        client = self.access.client
         own_person = None if self.table.person else client.person
         if own_person is None and (isinstance(rows, BlockRows) or self.table.person is None):
             return rows.sample_share(share)
@@ -213,7 +225,8 @@ class SumSite(Site[Predictor]):
 
     def _find_source(self) -> str:
         """Return the site's data. A deployed client leaves images in their bucket."""
-        access, encoder = self.access, self.table.encoder
+        access = self.access
+        encoder = self.table.encoder
         if encoder is None or encoder.reads != "image" or not access.is_deployed or access.cache is None:
             return client_source(access.folder, access.client, access.cache)
         return locate_images(access.folder, access.client, access.cache, self._digests, self._after_download)

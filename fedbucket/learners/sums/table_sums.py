@@ -51,7 +51,8 @@ class SiteFacts:
     """What rounds must know of a whole table. Each fact takes at most one pass over it, when it is first needed."""
 
     def __init__(self, settings: FederationSettings, rows: TableRows) -> None:
-        self.rows, self._kind = rows, sum_kind_of(settings)
+        self.rows = rows
+        self._kind = sum_kind_of(settings)
 
     @cached_property
     def cells(self) -> list[Cell]:
@@ -85,7 +86,10 @@ class _PartSum:
     def __call__(self, part: Split) -> Floats:
         kind = sum_kind_of(self.settings)
         training = kind.mark_block(kind.mark_rows(part.training, self.client), self.summary)
-        held_out = part.held_out if self.uses_held_out else part.held_out.take(slice(0))
+        if self.uses_held_out:
+            held_out = part.held_out
+        else:
+            held_out = part.held_out.take(slice(0))
         split = replace(part, training=training, held_out=held_out)
         return kind.learner.for_site(self.client).row_sum(self.round, layout.load(self.model), split)
 
@@ -113,7 +117,10 @@ class TableSums:
         is_function: bool = False,
         shares_memory: bool = False,
     ) -> None:
-        self._folder, self._cache, self._is_function, self._shares_memory = folder, cache, is_function, shares_memory
+        self._folder = folder
+        self._cache = cache
+        self._is_function = is_function
+        self._shares_memory = shares_memory
         self._blocks = ClientBlocks(settings, None if is_deployed else cache or folder)
         self._settings = settings
         self._find_source = find_source or partial(client_source, folder, settings, cache)
@@ -130,7 +137,9 @@ class TableSums:
                 exact sum or one of its groups would cover fewer persons than `min_rows`.
             InvalidTensorFile: the global model has other tensors than the settings imply.
         """
-        settings, round_, client = assignment.settings, assignment.round, self._settings.id
+        settings = assignment.settings
+        round_ = assignment.round
+        client = self._settings.id
         learner = learner_of(settings)
         if assignment.agreement.task not in BUILT_IN:
             raise task_mismatch(settings, f"task = {assignment.agreement.task!r}")
@@ -140,7 +149,10 @@ class TableSums:
             for note in [*self._list_notes(facts.rows, settings), *_note_negative_amounts(facts.rows, settings)]:
                 log.warning("%s: %s", client, note)
         has_blocks = isinstance(facts.rows, BlockRows)
-        summary = facts.summary if has_blocks and settings.sends_exact_sums else np.zeros(0)
+        if has_blocks and settings.sends_exact_sums:
+            summary = facts.summary
+        else:
+            summary = np.zeros(0)
         sums = facts.rows.map(_PartSum(settings, client, round_, assignment.model, summary, uses_held_out))
         total = next(sums)
         for each in sums:  # in the order of the blocks, so that the bytes do not depend on who summed which
@@ -165,7 +177,8 @@ class TableSums:
 
     def _list_notes(self, rows: TableRows, settings: FederationSettings) -> list[str]:
         """Return remarks on the rows for the client's operators. They are never sent."""
-        entry, trained = settings.declared(self._settings.id), rows.counts.training_units
+        entry = settings.declared(self._settings.id)
+        trained = rows.counts.training_units
         if not any(sum_kind_of(settings).count_summed_rows(part.training) for part in rows.parts()):
             return [str(NO_USABLE_ROWS)]
         counted = divide_as_declared(settings, trained, rows.counts.held_out_units)
@@ -212,10 +225,15 @@ class TableSums:
         return SiteFacts(settings, rows)
 
     def _open(self, source: str, settings: FederationSettings) -> TableRows:
-        own, table, is_exact = self._settings, learner_of(settings).study.table, settings.sends_exact_sums
-        own_person = own.person if is_exact and own.min_rows and table.person is None else None
+        own = self._settings
+        table = learner_of(settings).study.table
+        is_exact = settings.sends_exact_sums
+        own_person = None
+        if is_exact and own.min_rows and table.person is None:
+            own_person = own.person
         plan = RowPlan(table, settings.protects_persons, is_exact, self.find_holdout_key(settings), own_person)
-        columns, declared = len(table.read_columns), sum(entry.examples for entry in settings.client)
+        columns = len(table.read_columns)
+        declared = sum(entry.examples for entry in settings.client)
         is_crowded = self._shares_memory and declared * columns > limits.CROWDED_VALUES
         if find_block_obstacle(settings, own, self._is_function):
             judge_size(source, settings, own, self._is_function)
@@ -258,11 +276,16 @@ def divide_as_declared(settings: FederationSettings, trained: int, held_out: int
 
 def required_rows(own: ClientSettings, settings: FederationSettings) -> int:
     """Return the fewest persons that a sum may cover: 0 under differential privacy, which a refusal would break."""
-    return (own.min_rows or 0) if settings.sends_exact_sums else 0
+    if settings.sends_exact_sums:
+        return own.min_rows or 0
+    return 0
 
 
 def _describe_refusal(own: ClientSettings, cell: Cell) -> str:
-    remedy = "merged levels or fewer columns" if cell.name else "wider inclusion criteria"
+    if cell.name:
+        remedy = "merged levels or fewer columns"
+    else:
+        remedy = "wider inclusion criteria"
     return (
         f"{own.id} sends no exact sum over {cell}: client.toml has min_rows = {own.min_rows}. "
         f"Ask for differential privacy or {remedy}, or lower min_rows"

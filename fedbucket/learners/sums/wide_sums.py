@@ -23,7 +23,8 @@ def widen(values: Floats) -> Floats:
             f"a sum over the rows is not below {_LIMIT:.1e}, so the total could wrap around. Nothing was sent: give "
             "the table's largest column another unit, with `factor` in [file]"
         )
-    rest, digits = values.copy(), np.empty((DIGITS, len(values)))
+    rest = values.copy()
+    digits = np.empty((DIGITS, len(values)))
     for digit, place in zip(digits, _PLACES, strict=True):
         digit[:] = np.trunc(rest / place)
         rest -= digit * place

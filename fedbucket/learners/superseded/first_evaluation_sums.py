@@ -36,7 +36,8 @@ class FirstEvaluationSums:
     """The two evaluation rounds of a table's additive model."""
 
     def __init__(self, table: Table) -> None:
-        self._table, self._outputs = table, count_outputs(table)
+        self._table = table
+        self._outputs = count_outputs(table)
         self._shape = (self._outputs, 2, _EDGES + 1) if table.classes else (_EDGES + 1,)
         self.size = math.prod(self._shape)
 
@@ -55,7 +56,8 @@ class FirstEvaluationSums:
     def sum_rows(self, index: int, state: State, rows: Columns) -> Floats:
         """Return the sum of evaluation round `index`, 0 or 1."""
         scores = AdditiveModel.from_state(self._table, state).scores(rows.values)
-        edges, targets = np.sort(state["evaluation.edges"]), rows.values[self._table.target]
+        edges = np.sort(state["evaluation.edges"])
+        targets = rows.values[self._table.target]
         if self._table.classes:
             return self._histograms(class_probabilities(scores), targets, edges, rows.weights)
         deviations = standardize(targets, state)
@@ -64,7 +66,8 @@ class FirstEvaluationSums:
             bins = np.searchsorted(edges, np.maximum(np.abs(errors), np.abs(deviations)))
             return np.bincount(bins, rows.weights, self.size).astype(np.float64)
         threshold = max(float(state["evaluation.threshold"][0]), 1e-6)
-        deviations, errors = np.clip(deviations / threshold, -1, 1), np.clip(errors / threshold, -1, 1)
+        deviations = np.clip(deviations / threshold, -1, 1)
+        errors = np.clip(errors / threshold, -1, 1)
         moments = np.array([np.ones(len(rows)), deviations, deviations**2, errors**2]) @ rows.weights
         return np.pad(moments / math.sqrt(MOMENTS), (0, self.size - MOMENTS))
 
@@ -80,7 +83,9 @@ class FirstEvaluationSums:
             "evaluation.noise_sd": np.array([scale * total.noise_sd]),
             "evaluation.completed": np.ones(1),
         }
-        return result if index else result | {"evaluation.edges": _next_edges(counts, scale * total.noise_sd)}
+        if index:
+            return result
+        return result | {"evaluation.edges": _next_edges(counts, scale * total.noise_sd)}
 
     def _histograms(self, probabilities: Floats, classes: np.ndarray, edges: Floats, weights: Floats) -> Floats:
         parts = []
@@ -100,7 +105,8 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     """Return edges that divide the rows of a class and the other rows about evenly, as finely as the noise allows."""
     _, counts = used_bins(pad(_LOGITS, _EDGES), counts)
     limits = np.concatenate([[_LOGITS[0] - 1], _LOGITS, [_LOGITS[-1] + 1]])
-    rows, noise = counts.sum(axis=(0, 1)), noise_sd * math.sqrt(2 * len(counts))
+    rows = counts.sum(axis=(0, 1))
+    noise = noise_sd * math.sqrt(2 * len(counts))
     rows = np.where((rows > 2.5 * noise) | (rows == rows.max()), np.abs(rows), 0.0) + 1e-9
     positives = rows * _expit((limits[1:] + limits[:-1]) / 2)  # as the model expects them: their counts are too noisy
     measure = np.append(0.0, np.cumsum(positives / positives.sum() + (rows - positives) / (rows - positives).sum())) / 2
@@ -112,7 +118,9 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
 def _threshold(counts: Floats, noise_sd: float) -> float:
     """Return the upper edge of the last bin that clearly holds rows. The noise in r² grows with its square."""
     occupied = np.flatnonzero(counts > 3.5 * noise_sd + 1e-3)
-    return float(_SIZES[min(occupied[-1], _EDGES - 1)]) if len(occupied) else 2.0
+    if len(occupied):
+        return float(_SIZES[min(occupied[-1], _EDGES - 1)])
+    return 2.0
 
 
 def _expit(logits: Floats) -> Floats:
@@ -121,7 +129,8 @@ def _expit(logits: Floats) -> Floats:
 
 def read_first_evaluation(table: Table, state: State) -> Evaluation:
     """Return the evaluation of sums that measured neither the positions within bins nor the clipped rows."""
-    counts, noise_sd = state["evaluation.counts"], float(state["evaluation.noise_sd"][0])
+    counts = state["evaluation.counts"]
+    noise_sd = float(state["evaluation.noise_sd"][0])
     if table.classes:
         edges, counts = used_bins(state["evaluation.counted_at"], counts)
         return evaluate_risks(RiskCounts(RiskBins(edges), counts, noise_sd))

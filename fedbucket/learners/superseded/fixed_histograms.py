@@ -42,11 +42,18 @@ class Bins:
 
 def bins(table: Table) -> dict[str, Bins]:
     """Return the bins of each column, by name."""
-    found, start = {}, 0
+    found = {}
+    start = 0
     for name in sorted(table.columns):
         column = table.columns[name]
-        edges = np.empty(0) if isinstance(column, Category) else _edges(column, name in table.learned)
-        size = len(column.levels) + 1 if isinstance(column, Category) else len(edges) + 2
+        if isinstance(column, Category):
+            edges = np.empty(0)
+        else:
+            edges = _edges(column, name in table.learned)
+        if isinstance(column, Category):
+            size = len(column.levels) + 1
+        else:
+            size = len(edges) + 2
         found[name] = Bins(start, edges, size)
         start += size
     return found
@@ -59,7 +66,8 @@ def total(table: Table) -> int:
 
 def row_bins(path: str | Path, table: Table) -> NDArray[np.int64]:
     """Return in which bins each row is that a client trains on, shape (n, columns); raises TaskError."""
-    found, parts = bins(table), [np.empty((0, len(table.columns)), np.int64)]
+    found = bins(table)
+    parts = [np.empty((0, len(table.columns)), np.int64)]
     for block in read_blocks(path, table, table.read_columns):
         trained = select_rows(table, block) & ~select_held_out(table, block)
         columns = [_places(table.columns[name], block[name], each) for name, each in found.items()]
@@ -69,7 +77,9 @@ def row_bins(path: str | Path, table: Table) -> NDArray[np.int64]:
 
 def _edges(column: Numeric | Date, learned: bool) -> Floats:
     if learned:
-        return _ANY_DAY if isinstance(column, Date) else _ANY_NUMBER
+        if isinstance(column, Date):
+            return _ANY_DAY
+        return _ANY_NUMBER
     low, high = ends(column)
     return np.append(np.linspace(low, high, _BINS + 1)[:-1], np.nextafter(high, math.inf))
 

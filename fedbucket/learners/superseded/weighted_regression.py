@@ -23,8 +23,14 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 # Shares of μ². Ranges and curves come off the top, and the others divide the rest.
-_RANGES, _CURVES = 0.1, 0.1
-_GRAM, _EARLY_SCORES, _EARLY_INFORMATION, _INFORMATION, _SCORES, _MEAT = 0.06, 0.09, 0.06, 0.17, 0.57, 0.05
+_RANGES = 0.1
+_CURVES = 0.1
+_GRAM = 0.06
+_EARLY_SCORES = 0.09
+_EARLY_INFORMATION = 0.06
+_INFORMATION = 0.17
+_SCORES = 0.57
+_MEAT = 0.05
 _DISPERSION = 0.02  # out of the scores' share, for the Gaussian family
 _LARGEST_TRACE = 1.1  # of a usual row's information. The cap is the geometric mean of this and the expected trace
 _RIDGE = 3.0  # per standard deviation of the study's noise: the shrinkage of a fit that has no intervals
@@ -40,16 +46,21 @@ class PrivateLearner(SumLearner):
 
     def __init__(self, study: Study) -> None:
         super().__init__(study)
-        self._table, self._design = study.table, Design(study.table)
+        self._table = study.table
+        self._design = Design(study.table)
         self._sums, self._terms = PrivateSums(self._design), len(self._design.terms)
         unscaled = {name: self._design.numbers[name] for name in study.table.unscaled}
         self._ranges = RangeFinder(study, unscaled, _RANGES)
-        self._first_fit, self._early = study.table.range_rounds + 1, study.rounds // 2
+        self._first_fit = study.table.range_rounds + 1
+        self._early = study.rounds // 2
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         ranges = [SumRound("ranges", self._ranges.size, each) for each in self._ranges.shares[: self._first_fit - 1]]
-        curves = [SumRound("curves", LifeTable(self._table).size, _CURVES)] if self._table.survival else []
+        if self._table.survival:
+            curves = [SumRound("curves", LifeTable(self._table).size, _CURVES)]
+        else:
+            curves = []
         rest = 1 - sum(each.share for each in (*ranges, *curves))
         fits = [SumRound(FIT, sum(each.sizes(self._sums.parameters)), rest * sum(each)) for each in self._budgets]
         return (*ranges, SumRound("gram", packed_size(self._terms) + 3, rest * _GRAM), *fits, *curves)
@@ -57,7 +68,8 @@ class PrivateLearner(SumLearner):
     @cached_property
     def _budgets(self) -> list[Parts]:
         """Each fitting round's parts, as shares of the budget that ranges and curves leave."""
-        measured, late = range(0, self._early, 2), self.study.rounds - self._early
+        measured = range(0, self._early, 2)
+        late = self.study.rounds - self._early
         budgets = [
             Parts(_EARLY_SCORES / self._early, _EARLY_INFORMATION / len(measured) * (index in measured))
             for index in range(self._early)
@@ -114,7 +126,8 @@ class PrivateLearner(SumLearner):
 
     def _standardise(self, state: State) -> State:
         """Return the state with each learned column's median as its centre, and a spread as its scale."""
-        centres, scales = state["design.centres"].copy(), state["design.scales"].copy()
+        centres = state["design.centres"].copy()
+        scales = state["design.scales"].copy()
         for name, distribution in self._ranges.distributions(state).items():
             least, low, median, high, most = distribution.quantiles(np.array([0.025, 0.16, 0.5, 0.84, 0.975]))
             place = list(self._design.numbers).index(name)
@@ -134,7 +147,8 @@ class PrivateLearner(SumLearner):
         intercept, mean = self._fit_intercept(state, response, max(exposure, noise_sd, 1e-9), rows, noise_sd)
         weights = np.zeros(self._sums.parameters)
         weights[: self._terms] = np.linalg.solve(whitening, intercept * np.eye(self._terms)[0])
-        if (family := self._table.family) is None:
+        family = self._table.family
+        if family is None:
             trace = float(np.exp(min(intercept, 0)))
         else:
             trace = float((families.variance_of(family, mean) / self._sums.largest_residual(mean))[0])
@@ -160,15 +174,19 @@ class PrivateLearner(SumLearner):
         return float(np.log(mean[0] * rows / exposure / self._sums.exposure_unit(state))), mean
 
     def _fit(self, round_: int, state: State, total: Total) -> State:
-        parts, whole, size = self._parts(round_), total.extrapolated, self._sums.parameters
+        parts = self._parts(round_)
+        whole = total.extrapolated
+        size = self._sums.parameters
         pieces = np.split(whole.values, np.cumsum(parts.sizes(size))[:-1])
         score, information, meat, dispersion = (
             each / np.sqrt(share or 1) for each, share in zip(pieces, parts, strict=True)
         )
-        is_late, state = round_ - self._first_fit >= self._early, dict(state)
+        is_late = round_ - self._first_fit >= self._early
+        state = dict(state)
         if parts.information:
             state |= self._measure(state, information, whole.noise_sd / np.sqrt(parts.information), is_late)
-        penalty, weights = self._penalty(state), state["fit.weights"]
+        penalty = self._penalty(state)
+        weights = state["fit.weights"]
         inverse = np.linalg.pinv(state["fit.information"] + penalty, hermitian=True)
         step = inverse @ (score - penalty @ weights)
         score_sd = whole.noise_sd / np.sqrt(parts.score)
@@ -180,11 +198,10 @@ class PrivateLearner(SumLearner):
             "fit.late": np.array([aims, variance, min(coverage, total.coverage)]),
         }
         if parts.meat:
-            scale = (
-                _estimate_dispersion(dispersion, whole.noise_sd / np.sqrt(parts.dispersion))
-                if parts.dispersion
-                else 1.0
-            )
+            if parts.dispersion:
+                scale = _estimate_dispersion(dispersion, whole.noise_sd / np.sqrt(parts.dispersion))
+            else:
+                scale = 1.0
             state |= self._conclude(state, np.asarray(inverse), scale * unpack_symmetric(meat, size), step, score_sd)
         return state
 
@@ -195,10 +212,15 @@ class PrivateLearner(SumLearner):
 
     def _measure(self, state: State, packed: Floats, noise_sd: float, is_late: bool) -> dict[str, Floats]:
         """Return the information with its eigenvalues kept above the noise and, late, whether it supports intervals."""
-        cap, size = state["fit.cap"][0], self._sums.parameters
-        measured, loudness = cap * unpack_symmetric(packed, size), _spectral_norm(cap * noise_sd, size)
+        cap = state["fit.cap"][0]
+        size = self._sums.parameters
+        measured = cap * unpack_symmetric(packed, size)
+        loudness = _spectral_norm(cap * noise_sd, size)
         values, vectors = np.linalg.eigh(measured)
-        kept = np.maximum(values, loudness / 2) if is_late else np.maximum(values, 0) + loudness / 2
+        if is_late:
+            kept = np.maximum(values, loudness / 2)
+        else:
+            kept = np.maximum(values, 0) + loudness / 2
         found = {"fit.information": vectors * kept @ vectors.T}
         if is_late:
             is_clear = np.linalg.eigvalsh(measured[: self._terms, : self._terms])[0] > _spectral_norm(
@@ -225,7 +247,8 @@ class PrivateLearner(SumLearner):
         spread = vectors * (np.maximum(values, 0) + variance / aims**2) @ vectors.T
         standardise = state["fit.whitening"] @ inverse[: self._terms]
         covariance = standardise @ spread @ standardise.T
-        last, status = np.abs(state["fit.whitening"] @ step[: self._terms]), state["fit.verdict"]
+        last = np.abs(state["fit.whitening"] @ step[: self._terms])
+        status = state["fit.verdict"]
         allowed = np.sqrt(np.diag(covariance)) + 6 * score_sd * np.linalg.norm(standardise, axis=1)
         if status[0] == Status.CONVERGED and (last > allowed).any():
             status = np.array([float(Status.UNSETTLED)])

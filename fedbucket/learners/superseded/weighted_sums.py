@@ -52,7 +52,10 @@ class PrivateSums(BoundedResponses):
     @property
     def pieces(self) -> int:
         """The number of intervals with a hazard of their own."""
-        return len(survival.grid) if (survival := self.design.table.survival) else 0
+        survival = self.design.table.survival
+        if survival:
+            return len(survival.grid)
+        return 0
 
     @property
     def parameters(self) -> int:
@@ -72,14 +75,17 @@ class PrivateSums(BoundedResponses):
 
     def sum_gram(self, state: State, rows: Columns) -> Floats:
         """Return the Gram matrix of the rows, each cut to norm 1, and the totals of rows, responses and exposures."""
-        rows, table = self.design.complete_rows(rows), self.design.table
+        rows = self.design.complete_rows(rows)
+        table = self.design.table
         matrix = self.design.matrix(state, rows.values) / self.typical_norm
         matrix /= np.maximum(1, _norms(matrix))[:, None]
-        response, exposure = self.response(rows) / self.response_range[1], np.ones(len(rows))
+        response = self.response(rows) / self.response_range[1]
+        exposure = np.ones(len(rows))
         if table.survival is not None:
             times = rows.values[table.survival.time]
             end = table.survival.grid[-1]
-            response, exposure = response * (times <= end), np.minimum(times, end) / end
+            response = response * (times <= end)
+            exposure = np.minimum(times, end) / end
         elif table.exposure is not None:
             with np.errstate(over="ignore"):
                 exposure = self.design.values_of(table.exposure, rows.values) / self.exposure_unit(state)
@@ -89,13 +95,16 @@ class PrivateSums(BoundedResponses):
 
     def sum_fit(self, parts: Parts, state: State, rows: Columns) -> Floats:
         """Return the parts of a fitting round, each scaled by the root of its share."""
-        rows, terms = self.design.complete_rows(rows), len(self.design.terms)
+        rows = self.design.complete_rows(rows)
+        terms = len(self.design.terms)
         whitening, weights = (np.clip(state[name], -_LARGEST, _LARGEST) for name in ("fit.whitening", "fit.weights"))
         inputs = _multiply(self.design.matrix(state, rows.values), whitening)
-        linear, norms = _multiply(inputs, weights[:terms, None])[:, 0], _norms(inputs)
+        linear = _multiply(inputs, weights[:terms, None])[:, 0]
+        norms = _norms(inputs)
         evaluate = self._evaluate_hazards if self.pieces else self._evaluate_glm
         residuals, variances, most, bounds = evaluate(rows, linear, weights[terms:], np.maximum(norms, 1))
-        squares, cap = np.square(norms) + PIECE_SCALE**2 * bool(self.pieces), float(np.clip(state["fit.cap"][0], *CAPS))
+        squares = np.square(norms) + PIECE_SCALE**2 * bool(self.pieces)
+        cap = float(np.clip(state["fit.cap"][0], *CAPS))
         bounds = np.maximum(bounds, most * squares / cap)  # so that the row's information is at most the cap, too
         by_piece = PIECE_SCALE * residuals[:, : self.pieces]
         scores = np.column_stack([inputs * residuals.sum(axis=1, keepdims=True), by_piece]) / bounds[:, None]
@@ -120,7 +129,8 @@ class PrivateSums(BoundedResponses):
         family = self.design.table.family
         assert family is not None
         mean = families.mean_of(family, linear + families.offset_of(self.design, rows.values))
-        residuals, variances = self.response(rows) - mean, families.variance_of(family, mean)
+        residuals = self.response(rows) - mean
+        variances = families.variance_of(family, mean)
         return residuals[:, None], variances[:, None], variances, norms * self.largest_residual(mean)
 
     def _evaluate_hazards(self, rows: Columns, linear: Floats, pieces: Floats, norms: Floats) -> tuple[Floats, ...]:
@@ -128,7 +138,8 @@ class PrivateSums(BoundedResponses):
         survival = self.design.table.survival
         assert survival is not None
         ends = np.array([0.0, *survival.grid])
-        times, widths = rows.values[survival.time][:, None], np.diff(ends)
+        times = rows.values[survival.time][:, None]
+        widths = np.diff(ends)
         rates = families.mean_of("poisson", linear[:, None] + PIECE_SCALE * pieces)
         expected = rates * (np.clip(times - ends[:-1], 0, widths) / ends[-1])
         events = self.response(rows)[:, None] * (np.maximum(np.searchsorted(ends, times), 1) == np.arange(1, len(ends)))

@@ -39,7 +39,8 @@ def share_with_children(task: ImportedTask | None) -> Iterator[None]:
         yield
         return
     sys.modules.update(task.modules)  # a later load has the same names, and a class is sent to a child by its name
-    source, table = task.source, task.table.to_bytes() if task.table else None
+    source = task.source
+    table = task.table.to_bytes() if task.table else None
     arguments = (str(source.path.absolute()), source.code, dict(source.others), source.is_approved, table)
     with private_scratch() as folder:
         code = f"from {__name__} import import_task\nimport_task(*{arguments!a})\n"

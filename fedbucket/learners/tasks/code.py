@@ -87,7 +87,9 @@ def read_task(path: Path, expected: str, approved_sha256: str | None) -> TaskSou
 
 def approved_digest(settings: FederationSettings) -> str | None:
     """Return the digest of the task that a study names; None if the settings name none."""
-    return settings.study.task_sha256 if settings.study else None
+    if settings.study:
+        return settings.study.task_sha256
+    return None
 
 
 def derive_seed(*parts: str | int) -> int:
@@ -115,7 +117,8 @@ def blame_task(path: Path, call: str) -> Iterator[None]:
 
 def drop_undefined_metrics(metrics: Metrics, client: str) -> Metrics:
     """Return the metrics without those that are NaN, such as an AUC of rows with one class, and log which."""
-    if undefined := sorted(name for name, value in metrics.items() if isnan(value)):
+    undefined = sorted(name for name, value in metrics.items() if isnan(value))
+    if undefined:
         log.warning("%s: not shared, as undefined on its validation rows: %s", client, visible(", ".join(undefined)))
     return {name: value for name, value in metrics.items() if name not in undefined}
 

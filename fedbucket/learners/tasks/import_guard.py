@@ -36,7 +36,8 @@ def guard_folder(folder: Path) -> None:
 def locate(path: str | os.PathLike[str], folder: Path) -> str | None:
     """Return a path relative to a folder, as it is spelled or after following links; None if it lies outside."""
     for normalize in (os.path.abspath, os.path.realpath):
-        inner, outer = Path(normalize(path)), Path(normalize(folder))
+        inner = Path(normalize(path))
+        outer = Path(normalize(folder))
         if inner.is_relative_to(outer):
             return inner.relative_to(outer).as_posix()
     return None

@@ -64,16 +64,21 @@ class _TaskImporter(MetaPathFinder, Loader):
         package, _, name = fullname.partition(".")
         if package != self.package:
             return None
-        if (file := self._find_file(name)) is not None:
-            is_package, origin = file.endswith("/__init__.py"), str(self._folder / file)
+        file = self._find_file(name)
+        if file is not None:
+            is_package = file.endswith("/__init__.py")
+            origin = str(self._folder / file)
             spec = ModuleSpec(fullname, self, origin=origin, loader_state=file, is_package=is_package)
             spec.has_location = True
             return spec
-        return ModuleSpec(fullname, self, is_package=True) if not name or self._has_folder(name) else None
+        if not name or self._has_folder(name):
+            return ModuleSpec(fullname, self, is_package=True)
+        return None
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None, "find_spec made it"
-        if (file := module.__spec__.loader_state) is not None:
+        file = module.__spec__.loader_state
+        if file is not None:
             module.__dict__.update(self.globals)
             exec(self._compile(file), module.__dict__)
 
@@ -147,7 +152,9 @@ class _TaskImporter(MetaPathFinder, Loader):
             module = builtins.__import__(name, globals, locals, fromlist, level)
             return self._views.get(getattr(module, "__name__", ""), module)
         module = builtins.__import__(f"{package}.{name}", globals, locals, fromlist)
-        return module if fromlist else sys.modules[f"{package}.{name.partition('.')[0]}"]
+        if fromlist:
+            return module
+        return sys.modules[f"{package}.{name.partition('.')[0]}"]
 
     def _import_module(self, name: str, package: str | None = None) -> ModuleType:
         module = importlib.import_module(self._qualify(name), package and self._qualify(package))
@@ -163,7 +170,8 @@ class _CheckedLoader(SourceFileLoader):
 
     def __init__(self, fullname: str, path: str, code: CodeType, preset: Mapping[str, Any]) -> None:
         super().__init__(fullname, path)
-        self._code, self._preset = code, preset
+        self._code = code
+        self._preset = preset
 
     def get_code(self, fullname: str) -> CodeType:
         return self._code

@@ -30,7 +30,8 @@ def given_weights(path: Path) -> dict[str, NDArray[Any]]:
             f"{path}: is a personalised model, which is not covered by differential privacy, and all parties can read "
             "model 0: start from the global model"
         )
-    if unfit := [name for name, tensor in sorted(weights.items()) if not np.isfinite(tensor).all()]:
+    unfit = [name for name, tensor in sorted(weights.items()) if not np.isfinite(tensor).all()]
+    if unfit:
         raise InvalidTensorFile(f"{path}: expected finite weights to start from, got NaN or infinity in {unfit}")
     if not layout.count_floating(weights):
         kinds = {name: f"{each.dtype}{'' if each.size else ', empty'}" for name, each in sorted(weights.items())}
@@ -49,12 +50,17 @@ def read_weight_file(path: Path) -> tuple[dict[str, NDArray[Any]], dict[str, str
 
 def find_adapter(path: Path) -> Path | None:
     """Return the folder of a PEFT adapter, given that folder or its weight file; None for any other file."""
-    return path if path.is_dir() else path.parent if path.name == "adapter_model.safetensors" else None
+    if path.is_dir():
+        return path
+    if path.name == "adapter_model.safetensors":
+        return path.parent
+    return None
 
 
 def refuse_other_base(given: Path, model: bytes) -> None:
     """Raise TaskError if the weights in the file at `given` were trained on another base than that of `model`."""
-    expected, found = read_base(model), read_base(given.read_bytes())
+    expected = read_base(model)
+    found = read_base(given.read_bytes())
     if found not in ({}, expected):
         raise TaskError(
             f"{given} was trained on another base: SHA-256 {found[BASE][:16]}…, the task's model() freezes "
@@ -67,4 +73,6 @@ def read_base(file: bytes) -> dict[str, str]:
     if file.startswith(ZIP_STARTS):
         return {}
     metadata = layout.layout_of(file).metadata
-    return {BASE: metadata[BASE]} if BASE in metadata else {}
+    if BASE in metadata:
+        return {BASE: metadata[BASE]}
+    return {}

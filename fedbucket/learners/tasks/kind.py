@@ -55,7 +55,8 @@ class TaskKind(ModelKind):
         return layout.dump(weights, metadata | name_buffers(self.settings, list_untrained(self.settings, weights)))
 
     def describe(self) -> Description:
-        table, share = self.settings.table, self.settings.metrics.share
+        table = self.settings.table
+        share = self.settings.metrics.share
         model = "A PyTorch model or NumPy task"
         if table is not None:
             model = f"{table.task.capitalize()} of {table.target!r} with the {table.model} model"

@@ -21,14 +21,17 @@ _STRATEGIES = {
 
 def describe_training(settings: FederationSettings) -> Iterator[str]:
     """Yield the sentences on the model, the rounds, the local steps and every clipping."""
-    table, train, names = settings.table, settings.train, Names(settings)
-    model = (
-        "the model"
-        if table is None
-        else f"a {table.model} model of {names.phrase(table.target)} on {names.list_inputs()}"
-    )
+    table = settings.table
+    train = settings.train
+    names = Names(settings)
+    if table is None:
+        model = "the model"
+    else:
+        model = f"a {table.model} model of {names.phrase(table.target)} on {names.list_inputs()}"
     strategy = _STRATEGIES.get(settings.strategy.name, settings.strategy.name)
-    sample = f", each with {settings.round.sample} sites drawn at random" if settings.round.sample else ""
+    sample = ""
+    if settings.round.sample:
+        sample = f", each with {settings.round.sample} sites drawn at random"
     yield f"We trained {model} by {strategy}, in up to {count(settings.rounds, 'round')}{sample}."
     yield from _describe_server_optimizer(settings)
     yield _describe_local_training(settings)
@@ -40,8 +43,12 @@ def describe_training(settings: FederationSettings) -> Iterator[str]:
         yield from _describe_memory_savings(train)
     if settings.round.max_update_norm is not None:
         yield f"Updates were limited to an L2 norm of {short(settings.round.max_update_norm)}."
-    if (guarantee := settings.guarantee) is not None:
-        clipped = "site's update" if guarantee.unit == "client" else "example's gradient"
+    guarantee = settings.guarantee
+    if guarantee is not None:
+        if guarantee.unit == "client":
+            clipped = "site's update"
+        else:
+            clipped = "example's gradient"
         yield (
             f"Each {clipped} was clipped to an L2 norm of {short(guarantee.clip_norm)}, and protected by "
             f"{TITLES[guarantee.mechanism]}."
@@ -70,7 +77,8 @@ def _describe_server_optimizer(settings: FederationSettings) -> Iterator[str]:
 def _describe_local_training(settings: FederationSettings) -> str:
     if settings.is_external and not settings.protects_examples:
         return "Each site trained with its own code, which the study did not record."
-    train, probability = settings.train, getattr(settings.privacy, "sampling_probability", None)
+    train = settings.train
+    probability = getattr(settings.privacy, "sampling_probability", None)
     rate = f"a learning rate of {short(train.learning_rate)}"
     if probability is not None and settings.samples_rounds:
         return (
@@ -80,7 +88,10 @@ def _describe_local_training(settings: FederationSettings) -> str:
     if probability is not None:
         batches = f"Poisson batches with a sampling probability of {short(probability)}"
     else:
-        batches = "full batches" if train.batch_size is None else f"batches of {train.batch_size}"
+        if train.batch_size is None:
+            batches = "full batches"
+        else:
+            batches = f"batches of {train.batch_size}"
     is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
     if is_per_example and probability is None and train.local_epochs == 1:
         return f"In each round, every site took one gradient step on all its training examples, with {rate}."

@@ -41,7 +41,10 @@ def list_declared_untrained(settings: FederationSettings, names: Collection[str]
     """Return the names that `train.untrained` matches; raises SettingsError for a pattern that matches none."""
     untrained = set()
     for pattern in settings.train.untrained:
-        matches = {pattern} if pattern in names else {name for name in names if fnmatchcase(name, pattern)}
+        if pattern in names:
+            matches = {pattern}
+        else:
+            matches = {name for name in names if fnmatchcase(name, pattern)}
         if not matches:
             known = some([repr(name) for name in sorted(names)], 6)
             raise SettingsError(settings.name, [f"train.untrained: {pattern!r} matches no tensor of {known}"])

@@ -132,7 +132,10 @@ def _outline_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any] | None:
     if not start.startswith(_ONE_ARRAY):
         return None
     header = BytesIO(start)
-    read_header = npy.read_array_header_1_0 if npy.read_magic(header) == (1, 0) else npy.read_array_header_2_0
+    if npy.read_magic(header) == (1, 0):
+        read_header = npy.read_array_header_1_0
+    else:
+        read_header = npy.read_array_header_2_0
     shape, _, dtype = read_header(header)
     if dtype.kind not in "biuf" or dtype.itemsize > _WIDEST:
         return None

@@ -36,7 +36,8 @@ def bin_rows(table: Table, cuts: Floats, rows: Parsed) -> list[NDArray[np.intp]]
     Args:
         cuts: shape (numeric inputs, bins − 2), each row increasing.
     """
-    bins, own_cuts = [], iter(cuts)
+    bins = []
+    own_cuts = iter(cuts)
     for name, column in table.features.items():
         if isinstance(column, Category):
             bins.append(rows[name].astype(np.intp))
@@ -94,7 +95,8 @@ class BinFinder:
     def read_grid(self, total: Floats) -> State:
         """Return the spans of the second round, and coarse bins that serve if that round is void."""
         by_column = total.reshape(len(self._columns), len(self._grid) - 1)
-        lows, highs = self._grid[:-1], self._grid[1:]
+        lows = self._grid[:-1]
+        highs = self._grid[1:]
         spans = np.array([self._join_cells(counts) for counts in by_column]).reshape(-1, _SPANS, 3)
         return {"bins.spans": spans, **self._place_bins([(lows, highs, counts) for counts in by_column])}
 
@@ -123,7 +125,8 @@ class BinFinder:
 
     def _join_cells(self, counts: Floats) -> Floats:
         """Return the spans of a column. They share the cells by the square root of their rows."""
-        spans, occupied = np.zeros((_SPANS, 3)), np.flatnonzero(counts >= 1)
+        spans = np.zeros((_SPANS, 3))
+        occupied = np.flatnonzero(counts >= 1)
         if len(occupied):
             groups = np.array_split(occupied, min(_SPANS, len(occupied)))
             shares = np.sqrt([counts[group].sum() for group in groups])
@@ -135,7 +138,9 @@ class BinFinder:
         state = {name: tensor for name, tensor in self.initial_state().items() if name.startswith("model.")}
         for index, (all_lows, all_highs, all_counts) in enumerate(histograms):
             occupied = all_counts >= 1
-            lows, highs, counts = all_lows[occupied], all_highs[occupied], all_counts[occupied]
+            lows = all_lows[occupied]
+            highs = all_highs[occupied]
+            counts = all_counts[occupied]
             if not len(counts):
                 continue
             if index == self._inputs:

@@ -104,7 +104,8 @@ class Forest:
         if steps is not None:
             is_made = self.steps < steps
             increments = increments * is_made[:, :, None, None]
-        trees, values = np.arange(len(self.columns)), np.zeros((len(self.columns), LEAVES, len(self.intercept)))
+        trees = np.arange(len(self.columns))
+        values = np.zeros((len(self.columns), LEAVES, len(self.intercept)))
         for split in range(SPLITS):
             before = values[trees, self.leaves[:, split]]
             values[:, split + 1] = before + increments[:, split, 1]
@@ -142,14 +143,16 @@ class Forest:
     @cached_property
     def _admitted_leaves(self) -> tuple[NDArray[np.int64], dict[int, NDArray[np.int64]]]:
         """The leaves of each tree as bits, and by column those that each bin admits, shape (bins, trees)."""
-        count, width = len(self.columns), max(self.bins)
+        count = len(self.columns)
+        width = max(self.bins)
         below = np.tile(np.int64(1) << np.arange(LEAVES, dtype=np.int64), (count, 1))
         used = np.unique(self.columns[self.columns != UNUSED])
         admitted = np.full((len(used), count, width), -1, np.int64)
         for split in reversed(range(SPLITS)):
             trees = np.flatnonzero(self.columns[:, split] != UNUSED)
             leaves = self.leaves[trees, split]
-            left, right = below[trees, leaves], below[trees, split + 1]
+            left = below[trees, leaves]
+            right = below[trees, split + 1]
             excluded = np.where(self.goes_right(trees, split, width), left[:, None], right[:, None])
             admitted[np.searchsorted(used, self.columns[trees, split]), trees] &= ~excluded
             below[trees, leaves] = left | right

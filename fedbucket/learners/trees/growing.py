@@ -50,12 +50,14 @@ def count_steps(schedule: Schedule, state: State, name: str = "fitted_rounds") -
 def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State:
     """Return the tensors that a step changes, from the losses and histograms of all clients."""
     step = count_steps(schedule, state)
-    training, held_out = _Losses(*total[:LOSSES]), _Losses(*total[LOSSES : 2 * LOSSES])
+    training = _Losses(*total[:LOSSES])
+    held_out = _Losses(*total[LOSSES : 2 * LOSSES])
     histograms = total[2 * LOSSES :]
     if training.rows < 1:
         return {}
     rate = _adapt_rate(schedule, state, training, is_squared=not table.classes)
-    forest, growths = Forest.from_state(schedule, state, step), schedule.growths(step)
+    forest = Forest.from_state(schedule, state, step)
+    growths = schedule.growths(step)
     grown = {name: state[f"model.{name}"].copy() for name in _SPLIT_TENSORS}
     are_categories = [isinstance(column, Category) for column in table.features.values()]
     promised = 0.0
@@ -90,7 +92,8 @@ def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared:
     All growing trees correct the same residuals. With few columns or strong ones they make the same correction, and
     together overshoot. That shows as a smaller decrease of the loss than the slope promised.
     """
-    rate, promised = float(state["fit.rate"][0]), float(state["fit.promised"][0])
+    rate = float(state["fit.rate"][0])
+    promised = float(state["fit.promised"][0])
     if is_squared:
         promised *= 2  # the slope of a squared error is twice its residual
     if promised <= 0:
@@ -105,7 +108,8 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
 
     A curve continues by the change on the same rows, so an absent client does not move it.
     """
-    losses, measured = state["model.losses"].copy(), state["model.measured"].copy()
+    losses = state["model.losses"].copy()
+    measured = state["model.measured"].copy()
     sets = ((training, 1), (held_out, _FEWEST_HELD_OUT))
     for column, ((rows, loss, earlier_loss), fewest_rows) in enumerate(sets):
         if rows >= fewest_rows:

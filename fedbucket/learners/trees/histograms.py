@@ -38,7 +38,9 @@ class StepSums:
     """The sums of one step, for the forest in a global model."""
 
     def __init__(self, table: Table, schedule: Schedule, state: State, step: int) -> None:
-        self._table, self._schedule, self._step = table, schedule, step
+        self._table = table
+        self._schedule = schedule
+        self._step = step
         self._cuts = np.sort(state["model.cuts"], axis=1)
         self._centre, scale = state["model.target"]
         self._scale = max(scale, 1e-30)
@@ -78,16 +80,21 @@ class StepSums:
             return
         node_of_leaf = np.full(LEAVES, growth.nodes)  # the node after the last takes the rows of closed leaves
         node_of_leaf[opened] = np.arange(len(opened))
-        nodes = node_of_leaf[leaves[:, growth.tree]] if growth.nodes > 1 else np.zeros(len(leaves), np.intp)
+        if growth.nodes > 1:
+            nodes = node_of_leaf[leaves[:, growth.tree]]
+        else:
+            nodes = np.zeros(len(leaves), np.intp)
         rows: slice | Indices = slice(None)
         is_open = nodes < growth.nodes
         if np.count_nonzero(is_open) < 0.6 * len(nodes):
             rows = np.flatnonzero(is_open)
-            nodes, weights = nodes[rows], weights.take(rows, axis=1)
+            nodes = nodes[rows]
+            weights = weights.take(rows, axis=1)
         if not len(nodes):  # no row reaches an open leaf, and `bincount` would return integers
             return
         width = max(sums.shape[2] for sums in by_column)
-        first_cells, size = nodes * width, (growth.nodes + 1) * width
+        first_cells = nodes * width
+        size = (growth.nodes + 1) * width
         for column, sums in zip(growth.columns, by_column, strict=True):
             cells = first_cells + bins[column][rows]
             counted: list[NDArray[Any]] = [np.bincount(cells, each, size) for each in weights]
@@ -126,7 +133,8 @@ class StepSums:
         classes = np.arange(len(self._table.classes))[-self._schedule.outputs :]
         risks = class_probabilities(scores).T[classes]
         is_own_class = targets == classes[:, None]
-        residuals, curvatures = is_own_class - risks, risks * (1 - risks)
+        residuals = is_own_class - risks
+        curvatures = risks * (1 - risks)
         weights = _round(np.concatenate([residuals, curvatures]))
         weights[len(classes)] += _COUNT
         return weights
@@ -134,7 +142,8 @@ class StepSums:
 
 def split_histograms(schedule: Schedule, growths: list[Growth], flat: Floats) -> list[list[Floats]]:
     """Return views of a sum: by tree and by asked column, an array of shape (channels, nodes, bins)."""
-    by_tree, start = [], 0
+    by_tree = []
+    start = 0
     for growth in growths:
         by_column = []
         for column in growth.columns:

@@ -53,7 +53,8 @@ class TreesLearner(SumLearner):
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        classes, share = len(self.study.table.classes), 1 / self._first_evaluation
+        classes = len(self.study.table.classes)
+        share = 1 / self._first_evaluation
         return (
             SumRound("grid", classes + self._bins.grid_size, share),
             SumRound("zoom", classes + self._bins.zoom_size, share),
@@ -72,11 +73,13 @@ class TreesLearner(SumLearner):
             InvalidTensorFile: `state` has other tensors than this learner's.
             TaskError: a total of such sums could lose digits or wrap around.
         """
-        planned, state = self.plan[round_], self.sanitize(state)
+        planned = self.plan[round_]
+        state = self.sanitize(state)
         if planned.kind != FIT:
             return self.sum_rows(round_, state, split.held_out if planned.held_out else split.training)
         step = min(count_steps(self.schedule, state), round_ - BINNING_ROUNDS)
-        sums, total = StepSums(self.study.table, self.schedule, state, step), np.zeros(planned.size)
+        sums = StepSums(self.study.table, self.schedule, state, step)
+        total = np.zeros(planned.size)
         total[:LOSSES] = sums.sum_histograms(split.training, total[2 * LOSSES :])
         total[LOSSES : 2 * LOSSES] = sums.sum_losses(split.held_out)
         return self.finish_sum(round_, total)
@@ -90,13 +93,17 @@ class TreesLearner(SumLearner):
         return total
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
-        table, kind = self.study.table, self.plan[round_].kind
+        table = self.study.table
+        kind = self.plan[round_].kind
         targets = rows.values[table.target]
         if kind == "evaluation":
             return self._sum_evaluation(round_ - self._first_evaluation, state, rows)
         if kind == FIT:
             return self.row_sum(round_, state, Split(rows, rows.take(slice(0))))
-        classes = np.bincount(targets, minlength=len(table.classes)) if table.classes else np.zeros(0)
+        if table.classes:
+            classes = np.bincount(targets, minlength=len(table.classes))
+        else:
+            classes = np.zeros(0)
         if kind == "grid":
             return np.append(classes, self._bins.count_on_grid(rows.values))
         return np.append(classes, self._bins.count_in_spans(state, rows.values))
@@ -117,9 +124,14 @@ class TreesLearner(SumLearner):
             return self._evaluation.step(round_ - self._first_evaluation, state, total)
         if kind == FIT:
             has_bins = state["bins.spans"].any() or not state["bins.spans"].size
-            return grow(self.study.table, self.schedule, state, total.values) if has_bins else {}
+            if has_bins:
+                return grow(self.study.table, self.schedule, state, total.values)
+            return {}
         classes, counts = np.split(total.values, [len(self.study.table.classes)])
-        bins = self._bins.read_grid(counts) if kind == "grid" else self._bins.read_spans(state, counts)
+        if kind == "grid":
+            bins = self._bins.read_grid(counts)
+        else:
+            bins = self._bins.read_spans(state, counts)
         return {**bins, "model.intercept": self._choose_intercept(classes)}
 
     def _choose_intercept(self, classes: Floats) -> Floats:

@@ -27,7 +27,8 @@ from fedbucket.tables.rows.encoding import Floats
 _MORE_TREES = 1.2  # all rows support more trees than those of a fold
 _PROGRESS = 0.002  # share of the validation loss
 _ROW_SHARE, _MOST_ROWS = 0.8, 20_000  # that choose the splits of one tree; all rows give its leaves' values
-_FEWEST_CUTS, _MOST_CUTS = 32, 254
+_FEWEST_CUTS = 32
+_MOST_CUTS = 254
 _LEAST_ROWS, _LEAST_CURVATURE = 5.0, 0.3  # of a leaf, for a numeric target and for classes
 _SMALLEST_MEAN = 1e-12  # of amounts, which may all be 0 at a site
 _SKETCH = 4  # random projections that stand for the residuals of more classes (Iosipoi and Vakhrushev, 2022)
@@ -55,8 +56,11 @@ def fit_boosting(
         validated: the rows of each fold. The scores have their order, and a numeric target's unit. Under the log link,
             they are logarithms of the amount per unit of exposure.
     """
-    cuts, fits, random = _place_cuts(table, rows, effort.rows_per_cut), 1 + len(validated), default_rng(seed)
-    binned, (observed, centre, scale) = _bin_inputs(table, cuts, rows), _encode_targets(table, rows)
+    cuts = _place_cuts(table, rows, effort.rows_per_cut)
+    fits = 1 + len(validated)
+    random = default_rng(seed)
+    binned = _bin_inputs(table, cuts, rows)
+    (observed, centre, scale) = _encode_targets(table, rows)
     held = np.repeat(np.arange(1, fits), [len(fold) for fold in validated]), np.concatenate(validated)
     is_fitted = np.ones((fits, len(rows)), bool)
     is_fitted[held] = False
@@ -66,9 +70,13 @@ def fit_boosting(
     offsets -= log_exposure
     centre -= log_exposure
     scores = intercepts[:, None, :] + offsets
-    targets = rows.values[table.target][held[1]] if table.classes else observed[held[1], 0]
+    if table.classes:
+        targets = rows.values[table.target][held[1]]
+    else:
+        targets = observed[held[1], 0]
     trees: list[tuple[list[Division], Floats]] = []
-    best_scores, losses = scores[held], [_sum_losses(table, scores[held], targets)]
+    best_scores = scores[held]
+    losses = [_sum_losses(table, scores[held], targets)]
     while len(trees) < effort.most_trees and not _has_stalled(losses, effort.patience):
         residuals, curvatures = _differentiate(table, scores, observed)
         sample = _draw_sample(table, is_fitted, residuals, curvatures, random)
@@ -124,14 +132,16 @@ def _bin_inputs(table: Table, cuts: Floats, rows: Columns) -> BinnedRows:
 
 def _encode_targets(table: Table, rows: Columns) -> tuple[Floats, float, float]:
     """Return what the outputs should be, shape (n, outputs), and the centre and scale of a numeric target."""
-    targets, classes = rows.values[table.target], len(table.classes)
+    targets = rows.values[table.target]
+    classes = len(table.classes)
     if classes:
         indicators = np.eye(classes)[targets]
         return indicators[:, 1:] if classes == 2 else indicators, 0.0, 1.0
     if table.has_log_link:
         mean = max(float(targets.mean()), _SMALLEST_MEAN)
         return targets[:, None] / mean, float(np.log(mean)), 1.0
-    centre, scale = float(targets.mean()), float(targets.std()) or 1.0
+    centre = float(targets.mean())
+    scale = float(targets.std()) or 1.0
     return (targets[:, None] - centre) / scale, centre, scale
 
 
@@ -141,7 +151,10 @@ def _choose_intercept(table: Table, observed: Floats) -> Floats:
     if not table.classes:
         return round_increments(observed.mean(axis=0))
     counts = observed.sum(axis=0) + 0.5
-    others = len(observed) + 1 - counts if len(table.classes) == 2 else counts.mean()
+    if len(table.classes) == 2:
+        others = len(observed) + 1 - counts
+    else:
+        others = counts.mean()
     return round_increments(np.log(counts / others))
 
 
@@ -179,9 +192,12 @@ def _sum_leaves(leaves: Indices, is_fitted: NDArray[np.bool_], values: Floats) -
 
 def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[Division], Floats]], intercept: Floats) -> Forest:
     """Return the trees, each with its leaves' values, as a forest. A leaf gets its value at its last split."""
-    shape, words = (max(len(trees), 1), SPLITS), count_words(bins)
-    columns, leaves = np.full(shape, UNUSED, np.intp), np.zeros(shape, np.intp)
-    sides, increments = np.zeros((*shape, words), np.uint64), np.zeros((*shape, 2, len(intercept)))
+    shape = (max(len(trees), 1), SPLITS)
+    words = count_words(bins)
+    columns = np.full(shape, UNUSED, np.intp)
+    leaves = np.zeros(shape, np.intp)
+    sides = np.zeros((*shape, words), np.uint64)
+    increments = np.zeros((*shape, 2, len(intercept)))
     for tree, (divisions, values) in enumerate(trees):
         last_splits: dict[int, tuple[int, int]] = {}
         for split, (leaf, column, goes_right) in enumerate(divisions):

@@ -69,11 +69,15 @@ class _Candidates(NamedTuple):
 def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator) -> tuple[Indices, list[Division]]:
     """Return every row's leaf in each fit's tree, shape (fits, n), and the splits of the first fit's tree."""
     inputs, rows = binned.bins.shape
-    leaves, counts, divisions = np.zeros((fits, rows), np.intp), np.ones(fits, np.intp), []
+    leaves = np.zeros((fits, rows), np.intp)
+    counts = np.ones(fits, np.intp)
+    divisions = []
     asked = int(np.clip(round(_COLUMN_SHARE * inputs), _FEWEST_COLUMNS, _MOST_COLUMNS))
-    sampled, sampled_bins = sample.fits * rows + sample.rows, binned.bins.take(sample.rows, axis=1)
+    sampled = sample.fits * rows + sample.rows
+    sampled_bins = binned.bins.take(sample.rows, axis=1)
     for most in _SPLITS_BY_LEVEL:
-        width, columns = int(counts.max()), random.permutation(inputs)[:asked]
+        width = int(counts.max())
+        columns = random.permutation(inputs)[:asked]
         nodes = leaves + width * np.arange(fits)[:, None]
         own_nodes = nodes.take(sampled)
         parts = [_sum_bins(sample, own_nodes, fits * width, sampled_bins[c], binned.widths[c]) for c in columns]
@@ -82,7 +86,8 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
         is_split = (gains > 0) & ((-gains).argsort(axis=1).argsort(axis=1) < most)
         new_leaves = np.where(is_split, counts[:, None] + is_split.cumsum(axis=1) - 1, np.arange(width))
         for leaf in np.flatnonzero(is_split[0]).tolist():
-            column, start = int(best.columns[leaf]), best.starts[leaf]
+            column = int(best.columns[leaf])
+            start = best.starts[leaf]
             divisions.append(
                 Division(leaf, column, best.goes_right[leaf, start : start + binned.widths[column]].copy())
             )
@@ -111,9 +116,11 @@ def _find_splits(
 ) -> _Candidates:
     """Return the splits with the largest second-order gain (Chen and Guestrin, "XGBoost", 2016, equation 7)."""
     totals = parts[0].sum(axis=2, keepdims=True)
-    nodes, widths = np.arange(totals.shape[1]), binned.widths[columns]
+    nodes = np.arange(totals.shape[1])
+    widths = binned.widths[columns]
     starts = np.cumsum(widths) - widths
-    left, ranks = np.empty((*totals.shape[:2], widths.sum())), np.empty((len(nodes), widths.sum()), np.intp)
+    left = np.empty((*totals.shape[:2], widths.sum()))
+    ranks = np.empty((len(nodes), widths.sum()), np.intp)
     is_unseen = np.zeros(ranks.shape, bool)
     for column, start, part in zip(columns.tolist(), starts.tolist(), parts, strict=True):
         own = slice(start, start + part.shape[2])

@@ -52,7 +52,8 @@ class Tree(NamedTuple):
 
 def list_trees(model: BoostedTrees) -> Iterator[Tree]:
     """Yield the model's trees. Their leaves and the forest's intercept add up to `BoostedTrees.scores`."""
-    forest, inputs = model.forest, model.table.features
+    forest = model.forest
+    inputs = model.table.features
     are_categories = [isinstance(column, Category) for column in inputs.values()]
     cuts = dict(zip(np.flatnonzero(np.logical_not(are_categories)).tolist(), model.cuts, strict=True))
     absent = {

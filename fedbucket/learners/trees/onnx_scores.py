@@ -13,7 +13,8 @@ from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.learners.trees.nodes import Link, Node, Tree, list_trees
 from fedbucket.protocol.settings import Category, Date, Numeric
 
-_BRANCH_LT, _BRANCH_MEMBER = 1, 6
+_BRANCH_LT = 1
+_BRANCH_MEMBER = 6
 _ML_OPSET = 5  # brought TreeEnsemble
 _TENSORS = {
     "nodes_splits": np.float64,
@@ -47,7 +48,8 @@ def tree_scores(graph: Graph, model: BoostedTrees, parsed: dict[str, str]) -> st
 
 
 def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) -> None:
-    first_node, first_leaf = len(attributes["nodes_modes"]), len(attributes["leaf_weights"])
+    first_node = len(attributes["nodes_modes"])
+    first_leaf = len(attributes["leaf_weights"])
     attributes["tree_roots"].append(first_node)
     attributes["leaf_weights"] += tree.values[:, output].tolist()
     attributes["leaf_targetids"] += [output] * len(tree.values)
@@ -59,7 +61,10 @@ def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) 
         attributes["nodes_missing_value_tracks_true"].append(int(node.missing_goes_left and not is_category))
         if is_category:
             attributes["membership_values"] += [*node.right_levels, np.nan]
-        children = (node.right, node.left) if is_category else (node.left, node.right)
+        if is_category:
+            children = (node.right, node.left)
+        else:
+            children = (node.left, node.right)
         for branch, child in zip(("true", "false"), children, strict=True):
             attributes[f"nodes_{branch}leafs"].append(int(child.is_leaf))
             offset = first_leaf if child.is_leaf else first_node

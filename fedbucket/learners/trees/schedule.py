@@ -111,7 +111,8 @@ class Schedule:
 
     def _draw_columns(self, tree: int, level: int) -> tuple[int, ...]:
         words = hashlib.shake_128(f"{tree}/{level}".encode()).digest(4 * len(self.bins))
-        columns, room = [], self._room
+        columns = []
+        room = self._room
         for column in np.argsort(np.frombuffer(words, "<u4"), kind="stable")[: self._asked].tolist():
             if self.bins[column] <= room:
                 columns.append(column)

@@ -84,7 +84,8 @@ def _list_candidates(sums: Floats, is_category: bool, outputs: int) -> Iterator[
 
 def _assign_sides(order: Indices, cut: int, rows: Floats, side_rows: Floats, is_category: bool) -> NDArray[np.bool_]:
     """Return the side of every bin. A level or a missing value that the node has not seen follows most of its rows."""
-    goes_right, larger_is_right = np.ones(len(rows), bool), side_rows[1] > side_rows[0]
+    goes_right = np.ones(len(rows), bool)
+    larger_is_right = side_rows[1] > side_rows[0]
     left = order[: cut + 1]
     goes_right[left] = False
     if is_category:

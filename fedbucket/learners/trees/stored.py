@@ -22,10 +22,12 @@ def dump_trees(model: BoostedTrees) -> dict[str, Floats]:
 
 def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
     """Return the trees in a file's tensors; raises InvalidTensorFile if they are damaged."""
-    table, state = file.table, file.state
+    table = file.table
+    state = file.state
     if any(name not in state or state[name].ndim != 2 for name in ("columns", "cuts")):
         raise InvalidTensorFile(f"{source} is damaged: expected trees, with the matrices 'columns' and 'cuts'")
-    bins, splits = count_bins(table, state["cuts"]), (max(len(state["columns"]), 1), SPLITS)
+    bins = count_bins(table, state["cuts"])
+    splits = (max(len(state["columns"]), 1), SPLITS)
     outputs = len(table.classes) if len(table.classes) > 2 else 1
     numbers = sum(not isinstance(column, Category) for column in table.features.values())
     shapes: dict[str, tuple[int, ...]] = {
@@ -46,11 +48,9 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
     for name, (low, high) in limits.items():
         if (state[name] < low).any() or (state[name] > high).any():
             raise InvalidTensorFile(f"{source} is damaged: the trees' {name!r} are out of range")
-    columns, leaves, steps = (
-        state["columns"].astype(np.intp),
-        state["leaves"].astype(np.intp),
-        np.zeros(splits, np.intp),
-    )
+    columns = state["columns"].astype(np.intp)
+    leaves = state["leaves"].astype(np.intp)
+    steps = np.zeros(splits, np.intp)
     sides = state["sides"].astype(np.uint64)
     forest = Forest(bins, columns, leaves, steps, sides, state["increments"], state["intercept"])
     return BoostedTrees(table, forest, state["cuts"], *state["target"].tolist())

@@ -68,7 +68,10 @@ class TreesTableModel(TableModel):
 
     @property
     def results(self) -> dict[str, Any]:
-        tables = [self._tabulate_importances(), self._tabulate_losses()] if self.is_fitted else []
+        if self.is_fitted:
+            tables = [self._tabulate_importances(), self._tabulate_losses()]
+        else:
+            tables = []
         return super().results | {"tables": [table.model_dump(mode="json") for table in tables]}
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
@@ -92,7 +95,8 @@ class TreesTableModel(TableModel):
         )
 
     def _tabulate_losses(self) -> ResultTable:
-        measured, kept = self.state["model.measured"].tolist(), int(self.state["model.kept_steps"][0])
+        measured = self.state["model.measured"].tolist()
+        kept = int(self.state["model.kept_steps"][0])
         losses = self.state["model.losses"] * (1.0 if self.table.classes else self.predictor.scale**2)
         rows = tuple(
             (step, *(loss if step < count else None for loss, count in zip(pair, measured, strict=True)))
@@ -113,7 +117,8 @@ class TreesTableModel(TableModel):
 
 def load_trees(file: TableModelFile, source: str) -> TreesTableModel:
     """Return the model in a file; raises InvalidTensorFile if it is damaged."""
-    table, state = file.table, file.state
+    table = file.table
+    state = file.state
     try:
         learner = TreesLearner(Study(table, read_schedule(table, state).rounds, rows=1, noise_sd=0.0))
     except (InvalidTensorFile, SettingsError) as error:

@@ -23,7 +23,9 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
         state: the model's tensors, with the gains and weights that importances and SHAP values need.
         attributes: texts to store with it, beside `levels` and `classes`.
     """
-    table, outputs, inputs = model.table, len(model.forest.intercept), model.table.features
+    table = model.table
+    outputs = len(model.forest.intercept)
+    inputs = model.table.features
     centre, scale = (0.0, 1.0) if table.classes else (model.centre, model.scale)
     if table.reverses_outputs:
         scale = -1.0  # the log-odds of the other class
@@ -71,7 +73,10 @@ def _convert(tree: Tree, values: list[float], state: State) -> dict[str, Any]:
     """Return one tree. The children of split s are the nodes 2s + 1 and 2s + 2: XGBoost expects them side by side."""
     links = [Link(0, not tree.nodes), *(child for node in tree.nodes for child in (node.left, node.right))]
     places = {link.number: place for place, link in enumerate(links) if not link.is_leaf}
-    weights = state["model.weights"][tree.number, : len(tree.nodes)].copy() if tree.nodes else np.ones((0, 2))
+    if tree.nodes:
+        weights = state["model.weights"][tree.number, : len(tree.nodes)].copy()
+    else:
+        weights = np.ones((0, 2))
     for split in reversed(range(len(tree.nodes))):  # measured in different steps, but SHAP needs them to add up
         for side, child in enumerate((tree.nodes[split].left, tree.nodes[split].right)):
             weights[split, side] = max(weights[split, side], 1e-6) if child.is_leaf else weights[child.number].sum()

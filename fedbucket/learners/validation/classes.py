@@ -65,9 +65,13 @@ class ClassSums(OutcomeSums):
         counted = self._evaluation.step(1, state, Total(evaluation_sums / _EVALUATION, total.noise_sd / _EVALUATION))
         binned = read_risk_counts(counted)
         evaluation = evaluate_risks(binned, largest_error=math.inf)
-        counts, noise_sd = (cells / _CELLS).reshape(self._cells), total.noise_sd / _CELLS
+        counts = (cells / _CELLS).reshape(self._cells)
+        noise_sd = total.noise_sd / _CELLS
         rows = around(float(counts.sum()), noise_sd * math.sqrt(counts.size))
-        auc = fine_auc.estimate_auc(fine) if self._fine_size else _read_metric(evaluation, "auc")
+        if self._fine_size:
+            auc = fine_auc.estimate_auc(fine)
+        else:
+            auc = _read_metric(evaluation, "auc")
         brier = self._estimate_brier(around(errors / _BRIER, total.noise_sd / _BRIER), squares, rows)
         figures = {"auc": auc, "brier": brier}
         poolable: dict[str, Estimate] = {}
@@ -91,7 +95,8 @@ class ClassSums(OutcomeSums):
 
     def _pair(self, predictions: Floats, rows: Columns) -> tuple[Floats, NDArray[np.intp]]:
         """Return the risks of all classes and the outcomes. Of two classes, the event comes second."""
-        risks, outcomes = np.clip(np.nan_to_num(predictions), 0, 1), rows.values[self.table.target].astype(np.intp)
+        risks = np.clip(np.nan_to_num(predictions), 0, 1)
+        outcomes = rows.values[self.table.target].astype(np.intp)
         if not self._is_binary:
             return risks, outcomes
         return np.column_stack([1 - risks, risks]), (outcomes == event_of(self.table)).astype(np.intp)
@@ -103,8 +108,12 @@ class ClassSums(OutcomeSums):
         """
         mean = min(max(errors.value / max(rows.value, 1.0), 0.0), 1.0)
         spread_bound = max(rows.value, 0.0) * mean * (1 - mean)
-        spread = spread_bound if self.is_noised else max(squares - errors.value * mean, 0.0)
-        sums, variances = np.array([errors.value, rows.value]), np.square([errors.error, rows.error])
+        if self.is_noised:
+            spread = spread_bound
+        else:
+            spread = max(squares - errors.value * mean, 0.0)
+        sums = np.array([errors.value, rows.value])
+        variances = np.square([errors.error, rows.error])
         ratio = estimate_ratio(np.array([1.0, 0]), np.array([0.0, 1]), sums, variances, around(0.0, math.sqrt(spread)))
         if ratio is None:
             return TOO_FEW
@@ -129,7 +138,9 @@ def _invert(ratio: Estimate | None) -> Estimate | None:
 
 def _allow_for_few_events(figures: dict[str, Figure], events: float, others: float) -> dict[str, Figure]:
     """Return the AUC and the Brier score with wider intervals: a sample with few events understates their variance."""
-    auc, brier, rarer = figures["auc"], figures["brier"], max(min(events, others), 0.0)
+    auc = figures["auc"]
+    brier = figures["brier"]
+    rarer = max(min(events, others), 0.0)
     if isinstance(auc, Estimate):
         auc = widen_auc(auc, events, others)
     if isinstance(brier, Estimate) and rarer < FEW_EVENTS:

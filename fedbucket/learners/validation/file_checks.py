@@ -42,14 +42,17 @@ class RowCounts:
     """
 
     def __init__(self, table: Table, model: TableModel | None = None) -> None:
-        self._table, self._model = table, model
+        self._table = table
+        self._model = model
         self.rows = self.complete = self._invalid_risks = self._observed = 0
         self._expected = 0.0
-        self._invalid, self._unfamiliar = Counter[str](), Counter[str]()
+        self._invalid = Counter[str]()
+        self._unfamiliar = Counter[str]()
 
     def add(self, rows: Columns) -> None:
         """Count more rows."""
-        table, has_cells = self._table, np.ones(len(rows), np.bool_)
+        table = self._table
+        has_cells = np.ones(len(rows), np.bool_)
         for name, is_valid in find_valid_cells(table, rows).items():
             has_cells &= is_valid
             self._invalid[name] += int(np.count_nonzero(~is_valid))
@@ -84,7 +87,9 @@ class RowCounts:
 
 def _list_sources(table: Table) -> list[str]:
     section = section_of(table)
-    return sorted(section.score.kinds) if section.score else [str(section.column)]
+    if section.score:
+        return sorted(section.score.kinds)
+    return [str(section.column)]
 
 
 def _describe_invalid_risks(table: Table, left_out: str) -> Remark:

@@ -80,10 +80,13 @@ class ValidationKind(ReportKind):
         return model_file(self.settings, state, {"federation": self.settings.name, "round": "0"})
 
     def extract_init(self, model: bytes) -> bytes | None:
-        return None if section_of(self.table).model is None else unpack_pinned(self.table, layout.load(model))
+        if section_of(self.table).model is None:
+            return None
+        return unpack_pinned(self.table, layout.load(model))
 
     def describe(self) -> Description:
-        table, section = self.table, section_of(self.table)
+        table = self.table
+        section = section_of(self.table)
         outcome = repr(table.target)
         if len(table.classes) == 2:
             outcome += f" = {table.classes[event_of(table)]!r}"
@@ -113,12 +116,15 @@ class ValidationKind(ReportKind):
         by = section_of(self.table).by
         groups = [SplitBy((by,))] if by else []
         crossed = [SplitBy((by, self.table.target), is_binding=False)] if by else []
-        return [*groups, SplitBy((self.table.target,), is_term=True), *crossed] if self.table.classes else groups
+        if self.table.classes:
+            return [*groups, SplitBy((self.table.target,), is_term=True), *crossed]
+        return groups
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         if not self.is_fitted(store, round_):
             return {}
-        state, learner = self.read_state(store, round_), ValidationLearner(study_of(self.settings))
+        state = self.read_state(store, round_)
+        learner = ValidationLearner(study_of(self.settings))
         sites = read_sites(state, self.settings.roster)
         results = ValidationResults(
             overall=learner.report(state),
@@ -147,10 +153,12 @@ class ValidationKind(ReportKind):
 
     def count_fates(self, state: State, own: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
         """Return the flow. Without noise it also has the complete rows that got no prediction."""
-        counts, counted = super().count_fates(state, own), read_flow(state)
+        counts = super().count_fates(state, own)
+        counted = read_flow(state)
         if counts is None or counted is None or self.settings.guarantee is not None:
             return counts
-        used, lost = counts.pop("used"), round(counted["used"].value - own["used"].value)
+        used = counts.pop("used")
+        lost = round(counted["used"].value - own["used"].value)
         if lost > 0:
             fate = "unpredicted" if section_of(self.table).time else "incomplete"
             counts[fate] = around(lost + counts.get(fate, around(0.0, 0.0)).value, 0.0)
@@ -196,7 +204,9 @@ class ValidationKind(ReportKind):
     def _list_notes(self, state: State) -> Iterator[str]:
         section = section_of(self.table)
         yield f"{self.describe().model}."
-        noise = "the privacy noise, the binning and " if self.settings.guarantee else ""
+        noise = ""
+        if self.settings.guarantee:
+            noise = "the privacy noise, the binning and "
         yield f"Intervals include {noise}the sampling of rows."
         if self.settings.protects_persons:
             yield "Each person counts once, however many rows they have."

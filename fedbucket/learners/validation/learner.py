@@ -38,7 +38,8 @@ from fedbucket.tables.rows.encoding import Floats
 _RANGE_SHARE = 0.15
 _MEASURED, _UNFAMILIAR = np.sqrt([0.97, 0.03]).tolist()  # weights in a row's vector, for a pinned model
 _NONE_TO_COMPARE = "too few rows, or none with one of the outcomes"
-_TOTALS, _NOISE = "validation.totals", "validation.noise_sd"
+_TOTALS = "validation.totals"
+_NOISE = "validation.noise_sd"
 
 
 def _choose_sums(table: Table, is_noised: bool) -> OutcomeSums:
@@ -81,7 +82,10 @@ class ValidationLearner(SumLearner):
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        rounds = [SumRound("ranges", self._ranges.size, share) for share in self._ranges.shares] if self._ranges else []
+        if self._ranges:
+            rounds = [SumRound("ranges", self._ranges.size, share) for share in self._ranges.shares]
+        else:
+            rounds = []
         if self._sums.locating_size:
             left = 1 - math.fsum(planned.share for planned in rounds)
             rounds.append(SumRound("locate", self._sums.locating_size, SHARES[0] * left))
@@ -99,7 +103,9 @@ class ValidationLearner(SumLearner):
 
     def divide(self, rows: Columns) -> Iterator[Columns]:
         """Yield one chunk without privacy, for pairs and a baseline hazard. An empty site also checks the model."""
-        return rows.chunks() if self.study.noise_sd and len(rows) else iter([rows])
+        if self.study.noise_sd and len(rows):
+            return rows.chunks()
+        return iter([rows])
 
     def select_scored(self, state: State, rows: Columns) -> Columns:
         """Return the rows that the pinned model scores, which needs a logarithm's argument above 0, for example."""
@@ -109,7 +115,8 @@ class ValidationLearner(SumLearner):
         return rows.take(np.flatnonzero(~np.isnan(score_rows(model, rows, self.study.noise_sd > 0)).any(axis=1)))
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
-        table, kind = self.study.table, self.plan[round_].kind
+        table = self.study.table
+        kind = self.plan[round_].kind
         rows = rows.take(find_complete(table, rows))
         if self._ranges is not None and kind == "ranges":
             return self._ranges.sum_rows(state, rows)
@@ -117,14 +124,18 @@ class ValidationLearner(SumLearner):
         is_predicted = np.flatnonzero(~np.isnan(predictions).any(axis=1))
         if isinstance(self._sums, SurvivalSums) and not self.study.noise_sd and not len(is_predicted):
             return self._compare_only(self._sums, state, self.select_scored(state, rows))
-        rows, predictions = rows.take(is_predicted), predictions[is_predicted]
+        rows = rows.take(is_predicted)
+        predictions = predictions[is_predicted]
         if kind == "locate":
             return self._sums.locate(state, predictions, rows)
         members = self._list_members(rows)
         return np.concatenate([self._measure(state, predictions[each], rows.take(each)) for each in members])
 
     def _list_members(self, rows: Columns) -> list[NDArray[np.bool_]]:
-        levels = np.zeros(len(rows)) if self._section.by is None else rows.values[self._section.by]
+        if self._section.by is None:
+            levels = np.zeros(len(rows))
+        else:
+            levels = rows.values[self._section.by]
         return [levels == level for level in self.groups]
 
     def _open_model(self, state: State) -> TableModel:

@@ -72,7 +72,9 @@ class OutcomeSums(ABC):
     size: int
 
     def __init__(self, table: Table, is_noised: bool) -> None:
-        self.table, self.section, self.is_noised = table, section_of(table), is_noised
+        self.table = table
+        self.section = section_of(table)
+        self.is_noised = is_noised
 
     def initial_state(self) -> State:
         """Return the tensors that the locating round changes."""

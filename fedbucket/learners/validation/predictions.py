@@ -41,7 +41,9 @@ def section_of(table: Table) -> Validation:
 def event_of(table: Table) -> int:
     """Return the index of the class whose risk is predicted."""
     event = section_of(table).event
-    return 1 if event is None else table.classes.index(event)
+    if event is None:
+        return 1
+    return table.classes.index(event)
 
 
 def pack_file(data: bytes) -> Floats:
@@ -89,11 +91,14 @@ def load_model(data: bytes) -> TableModel:
 
 def check_model(table: Table, model: TableModel, is_private: bool) -> None:
     """Raise TaskError unless the model is of the pinned kind, and predicts this table's outcome from its columns."""
-    section, own = section_of(table), model.table
+    section = section_of(table)
+    own = model.table
     if section.model is None or section.model.kind != own.model:
         raise TaskError(f'the model to validate is of the kind "{own.model}", which the study does not name')
-    agreed, fitted = table.without_labels().columns, own.without_labels().columns
-    if differing := [name for name in (*own.features, own.target) if agreed.get(name) != fitted[name]]:
+    agreed = table.without_labels().columns
+    fitted = own.without_labels().columns
+    differing = [name for name in (*own.features, own.target) if agreed.get(name) != fitted[name]]
+    if differing:
         raise TaskError(f"the model to validate has another definition of {differing[0]!r} than the study")
     if own.target != table.target or (own.survival is None) != (section.time is None):
         raise TaskError(f"the model to validate does not predict this study's outcome, {table.target!r}")
@@ -105,9 +110,11 @@ def check_model(table: Table, model: TableModel, is_private: bool) -> None:
 
 def find_valid_cells(table: Table, rows: Columns) -> dict[str, NDArray[np.bool_]]:
     """Return for each column that the prediction needs, and for the time, which rows have a usable value."""
-    section, valid = section_of(table), {}
+    section = section_of(table)
+    valid = {}
     for name in list_required(section):
-        column, values = table.columns[name], rows.values[name]
+        column = table.columns[name]
+        values = rows.values[name]
         if isinstance(column, Category):
             valid[name] = values < len(column.levels)
         else:
@@ -137,12 +144,15 @@ def _list_inputs(section: Validation) -> list[str]:
     """Return the columns that a score or a pinned model requires."""
     if section.score:
         return list(section.score.kinds)
-    return list(section.model.required) if section.model else []
+    if section.model:
+        return list(section.model.required)
+    return []
 
 
 def find_unfamiliar(model: TableModel, rows: Columns) -> dict[str, NDArray[np.bool_]]:
     """Return by input which rows have an unlisted level, a value outside the model's range, or a gap that it lacks."""
-    unfamiliar, ranges = {}, model.ranges
+    unfamiliar = {}
+    ranges = model.ranges
     for name, column in model.table.features.items():
         values = rows.values[name]
         if isinstance(column, Category):
@@ -174,7 +184,9 @@ def predict(table: Table, state: State, rows: Columns, is_private: bool, client:
     if len(rows):
         with np.errstate(all="ignore"):
             outputs = _apply(model, section, rows, is_private)
-    return outputs[:, [event_of(table)]] if outputs.shape[1] == 2 else outputs
+    if outputs.shape[1] == 2:
+        return outputs[:, [event_of(table)]]
+    return outputs
 
 
 def _apply(model: TableModel, section: Validation, rows: Columns, is_private: bool) -> Floats:
@@ -190,20 +202,27 @@ def predict_given(table: Table, rows: Columns) -> Floats:
     """Return the predictions of a column or a score, shape (n,)."""
     section = section_of(table)
     with np.errstate(all="ignore"):
-        return _apply_score(table, section.score, rows) if section.score else rows.values[str(section.column)]
+        if section.score:
+            return _apply_score(table, section.score, rows)
+        return rows.values[str(section.column)]
 
 
 def _apply_score(table: Table, score: Score, rows: Columns) -> Floats:
     """Return a score's predictions, from elementwise additions and multiplications alone."""
     total = np.full(len(rows), score.intercept)
     for name in sorted(score.kinds):
-        column, values, coefficient = table.columns[name], rows.values[name], score.coefficients.get(name, 0.0)
+        column = table.columns[name]
+        values = rows.values[name]
+        coefficient = score.coefficients.get(name, 0.0)
         if isinstance(column, Category):
             by_level = coefficient if isinstance(coefficient, dict) else {}
             total = total + np.array([*(by_level.get(level, 0.0) for level in column.levels), np.nan])[values]
         elif isinstance(coefficient, float):
             values = within_agreed_range(column, values)
-            points = _step(score.points[name], values, 0.0) if name in score.points else 0
+            if name in score.points:
+                points = _step(score.points[name], values, 0.0)
+            else:
+                points = 0
             total = total + coefficient * values + points
     return np.where(np.isnan(total), np.nan, _apply_link(score, total))
 
@@ -217,7 +236,9 @@ def _apply_link(score: Score, total: Floats) -> Floats:
     odds = np.where(total > 0, 1 / at_most_one, at_most_one)
     if score.baseline_survival is not None:
         return 1 - exp_nonpositive(float(np.log(score.baseline_survival)) * odds)
-    return odds / (1 + odds) if score.link == "logit" else odds
+    if score.link == "logit":
+        return odds / (1 + odds)
+    return odds
 
 
 def _step(steps: Steps, values: Floats, below: float) -> Floats:

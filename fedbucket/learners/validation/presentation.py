@@ -108,7 +108,9 @@ class _View:
     @property
     def interval(self) -> str:
         """What the intervals are called."""
-        return f"too narrow {CI}" if ignores_persons(self.names.settings) else CI
+        if ignores_persons(self.names.settings):
+            return f"too narrow {CI}"
+        return CI
 
     def answer(self) -> Answer:
         overall = self.found.overall
@@ -133,7 +135,8 @@ class _View:
 
     def list_miscalibrated(self) -> Iterator[Notice]:
         """Yield a warning about the sites whose whole interval is far from 1, which the overall ratio can hide."""
-        name, far_off = "observed_over_expected", []
+        name = "observed_over_expected"
+        far_off = []
         for site, part in self.found.sites.items():
             if part is None or name not in part.metrics:
                 continue
@@ -147,7 +150,8 @@ class _View:
 
     def list_withheld(self) -> Iterator[Notice]:
         """Yield why leading figures are missing, overall or at a site."""
-        if silent := [site for site, part in self.found.sites.items() if part is None]:
+        silent = [site for site, part in self.found.sites.items() if part is None]
+        if silent:
             yield Notice("missing-sites", f"{series(silent)} did not answer.")
         for name in self.leading:
             places: dict[str, list[str]] = {}
@@ -163,7 +167,8 @@ class _View:
     def list_exhibits(self) -> Iterator[Exhibit]:
         yield self._tabulate("validation", "Performance", {f"Estimate ({self.interval})": self.found.overall})
         yield from (self._tabulate_forest(name, pooled) for name, pooled in self.found.random_effects.items())
-        if groups := self.found.overall.calibration:
+        groups = self.found.overall.calibration
+        if groups:
             points = [Point(each.predicted, each.observed.value, *each.observed.ends) for each in groups]
             yield Figure(
                 "calibration-plot", "Calibration", (plot_calibration(points),), self.notes.get("calibration", ())
@@ -203,7 +208,10 @@ class _View:
             rows.append(Row(site, (size, _format_cell(name, part)), _mark(estimate)))
         if pooled is not None:
             missing = [site for site, part in self.found.sites.items() if not part or name not in part.metrics]
-            label = f"Random-effects mean, without {some(missing)}" if missing else "Random-effects mean"
+            if missing:
+                label = f"Random-effects mean, without {some(missing)}"
+            else:
+                label = "Random-effects mean"
             rows.append(Row(label, ("", _format(name, pooled.mean)), _mark(pooled.mean), is_strong=True))
         stem = f"{name.replace('_', '-')}-by-site"
         axis = Axis(
@@ -213,13 +221,17 @@ class _View:
         return Table(stem, f"{_heading(name)} by site", head, tuple(rows), self.notes.get(stem, ()), axis, plotted=1)
 
     def _tabulate_calibration(self, name: str, parts: Mapping[str, Part | None]) -> Table:
-        rows, is_private = [], self.names.settings.guarantee is not None
+        rows = []
+        is_private = self.names.settings.guarantee is not None
         for label, part in parts.items():
             groups = part.calibration if part else ()
             if label and groups:
                 rows.append(Row(label))
             for group in groups:
-                size = f"{group.rows:,.0f}" if is_private else format_count(around(group.rows, 0.0))
+                if is_private:
+                    size = f"{group.rows:,.0f}"
+                else:
+                    size = format_count(around(group.rows, 0.0))
                 span = f"{100 * group.predicted_from:.3g} to {100 * group.predicted_below:.3g}{SPACE}%"
                 cells = (size, format_percent(group.predicted, 1), format_share(group.observed))
                 rows.append(Row(span, cells, is_indented=bool(label)))
@@ -228,7 +240,9 @@ class _View:
 
 
 def _mark(estimate: Estimate | None) -> Mark | None:
-    return Mark(estimate.value, *estimate.ends) if estimate else None
+    if estimate:
+        return Mark(estimate.value, *estimate.ends)
+    return None
 
 
 def _heading(name: str) -> str:
@@ -255,23 +269,34 @@ def _format(name: str, estimate: Estimate, interval_name: str = "") -> str:
 def _format_cell(name: str, part: Part | None) -> str:
     if part is None:
         return NOT_GIVEN
-    return _format(name, part.metrics[name]) if name in part.metrics else WITHHELD
+    if name in part.metrics:
+        return _format(name, part.metrics[name])
+    return WITHHELD
 
 
 def _describe_methods(names: Names) -> Iterator[str]:
-    table, is_private = names.settings.table, names.settings.guarantee is not None
+    table = names.settings.table
+    is_private = names.settings.guarantee is not None
     assert table is not None, "a validation has a schema"
     section = section_of(table)
     if section.model is not None:
         source = f"a fitted {section.model.kind} model"
     else:
-        source = "a published score" if section.column is None else f"the predictions in {names.phrase(section.column)}"
+        if section.column is None:
+            source = "a published score"
+        else:
+            source = f"the predictions in {names.phrase(section.column)}"
     is_binary = len(table.classes) == 2
-    outcome = names.condition(table.target, table.classes[event_of(table)]) if is_binary else names.phrase(table.target)
+    if is_binary:
+        outcome = names.condition(table.target, table.classes[event_of(table)])
+    else:
+        outcome = names.phrase(table.target)
     if section.time and section.horizon:
         unit = names.unit(section.time) or f"in the unit of {names.phrase(section.time)}"
         outcome += f" up to {short(section.horizon)} {unit}, with the Kaplan-Meier estimate as the observed risk"
-    by = f", overall and by {names.phrase(section.by)}" if section.by else ""
+    by = ""
+    if section.by:
+        by = f", overall and by {names.phrase(section.by)}"
     yield f"We validated {source}, without refitting, against {outcome}{by}."
     yield f"Confidence intervals include {'privacy noise, binning and ' if is_private else ''}sampling error."
     if is_binary:

@@ -86,7 +86,8 @@ class ValidationRequest(Specification, ModelRequest):
     def from_options(cls, model: str | None, values: Mapping[str, Any], find_model: FindModel) -> Self:
         """Read the score or the model that the value of `model` or `study` names."""
         fields = dict(values)
-        source, study = fields.pop("model", None), fields.pop("study", None)
+        source = fields.pop("model", None)
+        study = fields.pop("study", None)
         if source is not None and "column" in fields:
             raise RequestError("column", "expected either a column, or a model or score", related=["model"])
         if source is not None and Path(source).suffix.lower() == ".toml":
@@ -97,7 +98,9 @@ class ValidationRequest(Specification, ModelRequest):
 
     @property
     def files(self) -> dict[str, bytes]:
-        return {} if self.model is None else {MODEL_FILE: self.model}
+        if self.model is None:
+            return {}
+        return {MODEL_FILE: self.model}
 
     def check(self, scope: Scope) -> None:
         if sum(each is not None for each in (self.model, self.score, self.column)) != 1:
@@ -164,7 +167,8 @@ def propose_validation(
     used = {content["target"], request.by, *request.kinds, *restricted}
     columns = {name: each for name, each in content["columns"].items() if name in used}
     if request.model is not None:
-        table, rare_levels = table_for_model(request, is_private, columns), {}
+        table = table_for_model(request, is_private, columns)
+        rare_levels = {}
         if table.version > 1 and table.person is None:
             table = table.model_copy(update={"person": proposal.table.person})
     else:
@@ -190,7 +194,8 @@ def _judge_files(sites: Sites, table: Table, model: TableModel | None) -> dict[s
     for counts, source in zip(files, sites.sources, strict=True):
         for rows in stream_rows(source, table):
             counts.add(rows)
-    total, complete = sum(each.rows for each in files), sum(each.complete for each in files)
+    total = sum(each.rows for each in files)
+    complete = sum(each.complete for each in files)
     has_fitting_file = any(2 * each.complete >= each.rows > 0 for each in files)
     if model is None and complete < total and not has_fitting_file:
         expected = "a risk from 0 to 1" if table.classes else "a predicted value"

@@ -110,7 +110,8 @@ class ValidationResults:
 
     def _tabulate_parts(self, noun: str, parts: Mapping[str, Findings | None]) -> ResultTable:
         rows = [(part, *row) for part, findings in parts.items() for row in self._list_figures(findings, True)]
-        columns, notes = (noun, "figure", "value", *_INTERVAL), tuple(_explain(parts))
+        columns = (noun, "figure", "value", *_INTERVAL)
+        notes = tuple(_explain(parts))
         return ResultTable(
             name=f"validation-by-{noun}",
             title=f"All figures by {noun}",
@@ -123,12 +124,16 @@ class ValidationResults:
     def _tabulate_forest(self, name: str, summary: Pooled | None) -> ResultTable:
         rows = [(site, *_cells(each.figures[name] if each else _NO_ANSWER)) for site, each in self.sites.items()]
         missing = self._list_missing(name)
-        if telling := [site for site, reason in missing.items() if reason in BY_RESULT]:
+        telling = [site for site, reason in missing.items() if reason in BY_RESULT]
+        if telling:
             note = f"There is no summary: it would lack {series(telling)} because of the result there."
         elif summary is None:
             note = "There is no summary: fewer than two sites have this figure."
         else:
-            scale = "" if summary.scale == "identity" else f" on the {summary.scale} scale"
+            if summary.scale == "identity":
+                scale = ""
+            else:
+                scale = f" on the {summary.scale} scale"
             note = (
                 f"Heterogeneity of {summary.sites} sites: I² = {100 * summary.i_squared:.0f} %, "
                 f"τ² = {summary.tau_squared:.3g}{scale}. The summary is their mean, not the figure of the pooled rows."
@@ -197,7 +202,9 @@ def name_figure(name: str) -> str:
 
 
 def _cells(figure: Figure) -> tuple[Cell, Cell, Cell]:
-    return (None, None, None) if isinstance(figure, str) else (figure.value, *figure.ends)
+    if isinstance(figure, str):
+        return (None, None, None)
+    return (figure.value, *figure.ends)
 
 
 def _explain(parts: Mapping[str, Findings | None]) -> Iterator[str]:
@@ -209,7 +216,10 @@ def _explain(parts: Mapping[str, Findings | None]) -> Iterator[str]:
             if isinstance(figure, str):
                 withheld.setdefault(figure, []).append(name_figure(name))
         for reason, labels in withheld.items():
-            named = "all figures" if findings and len(labels) == len(findings.figures) > 1 else ", ".join(labels)
+            if findings and len(labels) == len(findings.figures) > 1:
+                named = "all figures"
+            else:
+                named = ", ".join(labels)
             by_reason.setdefault(reason, []).append(named + (f" of {part}" if part else ""))
     yield from (f"Withheld ({reason}): {'; '.join(labels)}." for reason, labels in by_reason.items())
 

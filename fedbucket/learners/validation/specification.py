@@ -61,7 +61,8 @@ def table_for_model(request: Specification, is_private: bool, columns: Mapping[s
     """Return the schema that validates a model file: its columns and criteria, and those `columns` that it lacks."""
     assert request.model is not None, "the request names a model"
     model = load_model(request.model)
-    own, survival = model.table, model.table.survival
+    own = model.table
+    survival = model.table.survival
     if (survival is None) != (request.horizon is None):
         raise RequestError("horizon", "is required for a survival model, and not allowed for any other")
     content = own.model_dump(mode="json", include=SHARED_SETTINGS)

@@ -80,7 +80,8 @@ class SurvivalSums(OutcomeSums):
 
     def report(self, state: State, total: Total) -> Findings:
         cells, offsets, pairs = np.split(total.values, np.cumsum([math.prod(self._shape), len(self._middles)]))
-        counts, noise_sd = (cells / _COUNTS).reshape(self._shape), total.noise_sd / _COUNTS
+        counts = (cells / _COUNTS).reshape(self._shape)
+        noise_sd = total.noise_sd / _COUNTS
         added = self._radii * offsets / _RISKS
         observed = self._estimate_risk(counts.sum(axis=0), noise_sd * math.sqrt(len(counts)))
         offset = around(float(added.sum()), float(np.linalg.norm(self._radii)) * total.noise_sd / _RISKS)
@@ -112,7 +113,9 @@ class SurvivalSums(OutcomeSums):
 
         In the few intervals of a private study, a censored row is at risk for half of its interval.
         """
-        events, censored, reached = counts[: self._intervals], counts[self._intervals : -1], float(counts[-1])
+        events = counts[: self._intervals]
+        censored = counts[self._intervals : -1]
+        reached = float(counts[-1])
         leaving = 0.5 if self.is_noised else 0.0
         at_risk = np.cumsum((events + censored)[::-1])[::-1] + reached - leaving * censored
         if at_risk[0] < 0.5:
@@ -122,7 +125,9 @@ class SurvivalSums(OutcomeSums):
             return FEW_SURVIVORS if has_mostly_events else TOO_FEW
         if not self.is_noised and reached < 0.5:
             has_ended = events[at_risk > 0.5][-1] > at_risk[at_risk > 0.5][-1] - 0.5
-            return _describe_risk(1.0, float(events.sum()), 0.0) if has_ended else _NOT_FOLLOWED
+            if has_ended:
+                return _describe_risk(1.0, float(events.sum()), 0.0)
+            return _NOT_FOLLOWED
         survival = float(np.prod(1 - events / at_risk))
         weights = events / (at_risk * (at_risk - events))
         joined = np.cumsum(weights)
@@ -142,7 +147,8 @@ def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
     """
     survivals = np.cumprod(1 - events / at_risk)
     anywhere = 1 / float(np.mean(np.append(1.0, survivals[:-1]) / at_risk))
-    seen, greenwood = float(events.sum()), float((events / (at_risk * (at_risk - events))).sum())
+    seen = float(events.sum())
+    greenwood = float((events / (at_risk * (at_risk - events))).sum())
     if seen < 0.5:
         return anywhere
     as_seen = float((1 - survivals[-1]) / (survivals[-1] * greenwood))
@@ -161,7 +167,9 @@ def _describe_risk(risk: float, rows: float, noise_sd: float) -> _Risk | str:
 
 
 def _unless_wide(estimate: Estimate, widest: float) -> Figure:
-    return estimate if estimate.ends[1] - estimate.ends[0] <= widest else TOO_WIDE
+    if estimate.ends[1] - estimate.ends[0] <= widest:
+        return estimate
+    return TOO_WIDE
 
 
 def _divide(observed: _Risk | str, expected: Estimate | None) -> tuple[Figure, dict[str, Estimate]]:

@@ -94,15 +94,21 @@ def _estimate_mean(
     """
     rows, _, _, _, clipped = moments.sums.tolist()
     rows_sd, _, _, _, clipped_sd = moments.noise_sds.tolist()
-    sampling = squares if total.error else max(squares - total.value**2 / max(rows, 1.0), 0.0)
+    if total.error:
+        sampling = squares
+    else:
+        sampling = max(squares - total.value**2 / max(rows, 1.0), 0.0)
     allowance = math.hypot(math.sqrt(sampling), excess * max(clipped, 0.0), excess * clipped_sd / 2)
-    sums, variances = np.array([total.value, rows]), np.square([total.error, rows_sd])
+    sums = np.array([total.value, rows])
+    variances = np.square([total.error, rows_sd])
     mean = estimate_ratio(np.array([1.0, 0]), np.array([0.0, 1]), sums, variances, around(0.0, allowance))
     if mean is None or rows < 2:
         return TOO_FEW
     if clipped > _MOST_CLIPPED * rows + 2 * clipped_sd:
         return CLIPPED
-    return mean if mean.ends[1] - mean.ends[0] <= widest else TOO_WIDE
+    if mean.ends[1] - mean.ends[0] <= widest:
+        return mean
+    return TOO_WIDE
 
 
 def _allow_for_skew(mean: Figure) -> Figure:

@@ -85,7 +85,8 @@ class Functions:
         source = self._unpack(cloud, party)
         environment = {**self._environment, **variables, "HF_HOME": _find_model_cache()}
         environment |= _lease_scratch(running)
-        log, instances = self._logs / f"{party}.log", _PARENTS if party == "parent" else 1
+        log = self._logs / f"{party}.log"
+        instances = _PARENTS if party == "parent" else 1
         self.processes[party] = start_functions(
             source, cloud, bucket, environment, log, self._router, self._timer, running, instances
         )

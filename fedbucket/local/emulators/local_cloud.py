@@ -52,7 +52,8 @@ class LocalCloud:
         self._placement = Placement(folder, cloud, clouds=(cloud,), has_own_hardware=False, parent_name=EMULATED_BUCKET)
         self.federation, self._model = prepare_run(self._placement, run, init, say)
         self.variables: dict[str, str] = {}
-        self._run, self._say = run, say
+        self._run = run
+        self._say = say
         self._events: SimpleQueue[ObjectCreated] = SimpleQueue()
         self._processes: list[Process] = []
         self._logs = LogFollower(run.logs)
@@ -66,7 +67,9 @@ class LocalCloud:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Start all processes and open the first round. On exit, copy the buckets into the run's folder."""
-        placement, run, settings = self._placement, self._run, self.federation.settings
+        placement = self._placement
+        run = self._run
+        settings = self.federation.settings
         with ExitStack() as stack:
             router = stack.enter_context(Router(dead_letters=run.dead_letters))
             (emulator,) = stack.enter_context(running_storage(placement, run, router, self._events.put))
@@ -87,7 +90,9 @@ class LocalCloud:
         Raises:
             RunStopped: a process has died or, with `stops_on_failure`, an error has halted the federation.
         """
-        finished, failed_at, event = str(keys.Finished(self.federation.settings.name)), None, None
+        finished = str(keys.Finished(self.federation.settings.name))
+        failed_at = None
+        event = None
         while event is None or event.key != finished:
             with suppress(Empty):
                 event = self._events.get(timeout=_POLL)
@@ -108,7 +113,8 @@ class LocalCloud:
 
     def save_results(self) -> dict[str, Any]:
         """Write the finished run's folder, for `report` and `verify`, and return the content of its summary.json."""
-        run, federation = self._run, self.federation
+        run = self._run
+        federation = self.federation
         results.keep(self._placement, run)
         emulated = {"emulated": {"parent": self._placement.parent, "clients": self._placement.places}}
         if not federation.settings.is_external:
@@ -127,7 +133,8 @@ class LocalCloud:
 
     def _write_user_files(self) -> None:
         """Write the environment and, for users' scripts, each client's settings with a scratch ledger."""
-        run, settings = self._run, self.federation.settings
+        run = self._run
+        settings = self.federation.settings
         run.environment_file.touch(0o600)  # Azurite's key is in it
         exports = [f"export {name}={shlex.quote(value)}\n" for name, value in self.variables.items()]
         run.environment_file.write_text("".join(exports), encoding="utf-8")

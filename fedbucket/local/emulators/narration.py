@@ -42,7 +42,10 @@ class Narrator:
     def _describe_model(self, key: keys.Model) -> str:
         self._open_round = key.round
         is_final = final_reason(open_model(self._parent, key.federation, key.round)) is not None
-        consequence = "it is the final model" if is_final else f"{self._name_round(key.round)} is open"
+        if is_final:
+            consequence = "it is the final model"
+        else:
+            consequence = f"{self._name_round(key.round)} is open"
         return f"model {key.round} written: {consequence}"
 
     def _describe_step(self, key: keys.Key) -> str | None:
@@ -65,7 +68,9 @@ class Narrator:
         self._answers.add(key)
         if is_repeated and key.round <= self._open_round:
             return f"warning: {key.client} overwrote its upload, which a real bucket refuses. The first verdict stands"
-        return f"upload of {key.client} ignored: the round has closed" if key.round < self._open_round else None
+        if key.round < self._open_round:
+            return f"upload of {key.client} ignored: the round has closed"
+        return None
 
     def _describe_receipt(self, receipt: Receipt) -> str:
         if receipt.outcome == "withdrawn":
@@ -85,7 +90,10 @@ class Narrator:
 def _describe_summary(summary: Summary, asked: int) -> str:
     if summary.averaged:
         return f"averaged {len(summary.averaged)} of {asked} updates"
-    reason = "stopped" if summary.finished == "stopped" else summary.void_because or "quorum"
+    if summary.finished == "stopped":
+        reason = "stopped"
+    else:
+        reason = summary.void_because or "quorum"
     return f"void, so the weights stay unchanged: {VOID_REASONS[reason]}"
 
 
@@ -109,7 +117,8 @@ class LogFollower:
 
     def _select(self, party: str, text: str) -> Iterator[tuple[bool, str]]:
         for record in parse_log_line(text):
-            severity, message = record.get("severity"), str(record.get("message"))
+            severity = record.get("severity")
+            message = str(record.get("message"))
             is_ours = str(record.get("logger")).startswith("fedbucket")
             line = f"{str(severity).lower()} from {party}: {message}"
             if is_ours and severity in {"WARNING", "ERROR"} and _REJECTION not in message and line not in self._seen:

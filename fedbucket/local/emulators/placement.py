@@ -57,7 +57,9 @@ class Placement:
 
     def inbox(self, client: str) -> str | None:
         """The URL of the client's bucket for tickets; on its own hardware it has none."""
-        return self._bucket(client, "inbox") if self.places.get(client) in self.clouds else None
+        if self.places.get(client) in self.clouds:
+            return self._bucket(client, "inbox")
+        return None
 
     def state(self, client: str) -> str:
         """The URL of the client's private state."""
@@ -90,11 +92,17 @@ class Placement:
         agreement = own.agreement_on(published.name)
         if agreement is None:
             raise SettingsError(f"{client}.toml", [f"agreement: expected one on {published.name}"])
-        task = agreement.task if agreement.task in BUILT_IN else self.task(client).resolve().name
+        if agreement.task in BUILT_IN:
+            task = agreement.task
+        else:
+            task = self.task(client).resolve().name
         pinned = {"parent": self.parent_bucket, "settings_sha256": published.sha256, "task": task}
         if agreement.key is not None:
             pinned["key"] = f"env:{KEY}"
-        paths = {"encoder": str(self.federation.client_folder / own.encoder)} if own.encoder else {}
+        if own.encoder:
+            paths = {"encoder": str(self.federation.client_folder / own.encoder)}
+        else:
+            paths = {}
         if any(self.data_objects(client)):
             paths["data"] = f"{self.data(client)}/{self.data_file(client).name}"
         elif self.data_file(client).exists():
@@ -127,8 +135,12 @@ class Placement:
         Nothing is yielded for data that the functions read in place: those with a name that cannot be a key, and those
         of an encoder, whose rows may name other files.
         """
-        root, table = self.data_file(client), self.federation.settings.table
-        files = [root] if root.is_file() else sorted(path for path in root.rglob("*") if path.is_file())
+        root = self.data_file(client)
+        table = self.federation.settings.table
+        if root.is_file():
+            files = [root]
+        else:
+            files = sorted(path for path in root.rglob("*") if path.is_file())
         objects = {path.relative_to(root.parent).as_posix(): path for path in files}
         if all(map(is_key, objects)) and (table is None or table.encoder is None):
             yield from objects.items()

@@ -29,7 +29,8 @@ def prepare_run(
         RunStopped: a client's task or data fail their check.
     """
     federation = replace(placement.federation, settings=placement.settings())
-    settings, kind = federation.settings, federation.kind
+    settings = federation.settings
+    kind = federation.kind
     require_extra(kind.run_extra)
     create_ledgers(federation.clients, run.state)
     if settings.is_external:

@@ -23,7 +23,8 @@ def keep(placement: Placement, run: RunFolder) -> None:
     copy_objects(open_store(placement.parent_bucket), run.parent)
     for client in placement.places:
         copy_objects(open_store(placement.state(client)), run.state(client))
-        if (inbox := placement.inbox(client)) is not None:
+        inbox = placement.inbox(client)
+        if inbox is not None:
             copy_objects(open_store(inbox), run.inbox(client))
 
 
@@ -40,7 +41,10 @@ def write_rounds(federation: FederationFolder, run: RunFolder, pool: Executor, b
             ended = datetime.fromisoformat(line["time"]).timestamp()
             journal.span(line["round"], line["step"], line.get("client"), ended - line["seconds"], ended)
     made = range(newest_model(run.parent, settings.name) or 0)
-    tested = [pool.submit("evaluate", round_ + 1) for round_ in made] if federation.local.test is not None else []
+    if federation.local.test is not None:
+        tested = [pool.submit("evaluate", round_ + 1) for round_ in made]
+    else:
+        tested = []
     for round_ in made:
         journal.close(round_, value_of(tested[round_]) if tested else {})
 

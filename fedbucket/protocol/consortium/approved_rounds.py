@@ -12,9 +12,12 @@ def count_rounds_with_quorum(settings: FederationSettings, limits: Iterable[int 
     Args:
         limits: for each client that takes part, its number of approved rounds; None for all rounds.
     """
-    total, quorum = settings.total_rounds, settings.round.quorum
+    total = settings.total_rounds
+    quorum = settings.round.quorum
     longest_first = sorted((min(limit or total, total) for limit in limits), reverse=True)
-    return longest_first[quorum - 1] if len(longest_first) >= quorum else 0
+    if len(longest_first) >= quorum:
+        return longest_first[quorum - 1]
+    return 0
 
 
 def count_rounds_for_model(settings: FederationSettings) -> int:

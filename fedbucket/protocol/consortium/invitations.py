@@ -43,7 +43,9 @@ class Invitation(Message):
     @property
     def guarantee(self) -> Guarantee | None:
         """The draft's privacy guarantee; None if it has none."""
-        return self.privacy if isinstance(self.privacy, Guarantee) else None
+        if isinstance(self.privacy, Guarantee):
+            return self.privacy
+        return None
 
     def with_checksum(self) -> Self:
         """Return the invitation with the checksum of its content."""

@@ -65,7 +65,8 @@ def read_liveness(store: Store, settings: FederationSettings, required_version: 
 def list_unseen_left_out(store: Store, settings: FederationSettings) -> list[MemberEntry]:
     """Return the members of a study's consortium that are not on its roster, and whose version is unknown."""
     consortium = keys.consortium_of(settings.name) or ""
-    listed, now = read_members(store, consortium), _read_clock(store, consortium)
+    listed = read_members(store, consortium)
+    now = _read_clock(store, consortium)
     left_out = [member for member in (listed.members if listed else ()) if member.id not in settings.roster]
     return [member for member in left_out if read_presence(store, consortium, member.id, now).version is None]
 

@@ -60,10 +60,12 @@ _STUDY_GRAMMAR: list[tuple[re.Pattern[str], type[Key]]] = [
 def parse(key: str) -> Key | None:
     """Return the parsed `key`; None if it is not a key of this grammar."""
     for expression, kind in _GRAMMAR:
-        if match := expression.fullmatch(key):
+        match = expression.fullmatch(key)
+        if match:
             return kind(**{name: _parse_field(name, text) for name, text in match.groupdict().items()})
     for expression, kind in _STUDY_GRAMMAR:
-        if match := expression.fullmatch(key):
+        match = expression.fullmatch(key)
+        if match:
             fields = {name: _parse_field(name, text) for name, text in match.groupdict().items()}
             fields["federation"] = study_name(fields.pop("consortium"), fields.pop("study"))
             return kind(**fields)

@@ -38,7 +38,9 @@ def study_pattern(pattern: str) -> str:
 def _resolve(pattern: str, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
     """Return the pattern and the fields that format a key, of a stand-alone federation or of a study."""
     consortium, dot, study = fields.get("federation", "").partition(".")
-    return (study_pattern(pattern), fields | {"consortium": consortium, "study": study}) if dot else (pattern, fields)
+    if dot:
+        return (study_pattern(pattern), fields | {"consortium": consortium, "study": study})
+    return (pattern, fields)
 
 
 class BaseKey:

@@ -113,7 +113,9 @@ def largest_total(settings: FederationSettings, planned: SumRound, num_examples:
     """Return the L2 norm that the total of honest clients exceeds with probability 2⁻⁴⁰; see `largest_sum`."""
     if settings.guarantee is None:
         return math.inf
-    members, root, sd = len(num_examples), math.sqrt(planned.size), client_noise_sd(settings, planned)
+    members = len(num_examples)
+    root = math.sqrt(planned.size)
+    sd = client_noise_sd(settings, planned)
     noise = sd * math.sqrt(members) * (root + math.sqrt(2 * _FALSE_ALARM_BITS * math.log(2)))
     return _PADDED * (longest_sum(sum(num_examples)) + noise + members * math.ldexp(sd, -_STEPS_IN_SD) * root)
 
@@ -132,7 +134,8 @@ def largest_sum(settings: FederationSettings, num_examples: Sequence[int], eleme
     """
     if settings.guarantee is None:
         return math.inf
-    members, root = len(num_examples), math.sqrt(elements)
+    members = len(num_examples)
+    root = math.sqrt(elements)
     rounding = members * fixed_point_of(settings).step * root
     if not settings.shares_noise:
         return _PADDED * (_bound_sum(settings, num_examples, elements) + rounding)
@@ -158,7 +161,8 @@ def share_sd(settings: FederationSettings) -> float:
 
 def noises(settings: FederationSettings) -> int:
     """Return h, the fewest honest clients whose noise is in any sum that can be read."""
-    clients, quorum = len(settings.client), settings.round.quorum
+    clients = len(settings.client)
+    quorum = settings.round.quorum
     secure = secure_aggregation(settings)
     return honest_noises(clients, quorum, secure.colluding, threshold(settings))
 
@@ -170,7 +174,9 @@ def threshold(settings: FederationSettings) -> int:
 
 def weight_of(settings: FederationSettings, num_examples: int) -> int:
     """Return the integer weight by which a client's difference is multiplied."""
-    return 1 if getattr(settings.strategy, "weights", None) == "uniform" else num_examples
+    if getattr(settings.strategy, "weights", None) == "uniform":
+        return 1
+    return num_examples
 
 
 def secure_aggregation(settings: FederationSettings) -> SecureAggregation:
@@ -183,7 +189,8 @@ def masked_tensors(
     settings: FederationSettings, model: WeightFile, planned: SumRound | None = None
 ) -> dict[str, Tensor]:
     """Return the tensors of a masked update by name: the words, each client's sealed shares, and the commitments."""
-    clients, words = len(settings.client), sum(tensor.count for tensor in model.layout.floating)
+    clients = len(settings.client)
+    words = sum(tensor.count for tensor in model.layout.floating)
     expected = {
         "masked": ("U64", (planned.size,)) if planned else (fixed_point_of(settings).dtype, (words,)),
         "commit": ("U8", (clients + 1, clients + 1, HASH_BYTES)),

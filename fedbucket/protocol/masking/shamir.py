@@ -32,7 +32,8 @@ def weights_at_zero(places: tuple[int, ...]) -> tuple[int, ...]:
         above = below = 1
         for other in places:
             if other != place:
-                above, below = above * other % PRIME, below * (other - place) % PRIME
+                above = above * other % PRIME
+                below = below * (other - place) % PRIME
         found.append(above * pow(below, -1, PRIME) % PRIME)
     return tuple(found)
 

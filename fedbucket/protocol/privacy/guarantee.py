@@ -35,7 +35,9 @@ def if_masks_fail(epsilon: float | None, words: str) -> str:
         epsilon: None if no noise is shared, which gives an empty clause.
         words: its unit, adjacency and δ, as `in_words` returns them.
     """
-    return "" if epsilon is None else f"; if secure aggregation fails, ε = {epsilon:.4g} ({words})"
+    if epsilon is None:
+        return ""
+    return f"; if secure aggregation fails, ε = {epsilon:.4g} ({words})"
 
 
 def gaussian_delta(mu: float, epsilon: float) -> float:
@@ -96,7 +98,9 @@ def release_multiplier(mu: float, rounds: int, metric_multiplier: float | None =
 def _log_delta(mu: float, epsilon: float) -> float:
     log_above = _log_normal(mu / 2 - epsilon / mu)
     log_ratio = epsilon + _log_normal(-mu / 2 - epsilon / mu) - log_above
-    return log_above + math.log(-math.expm1(log_ratio)) if log_ratio < 0 else _LOG_ZERO
+    if log_ratio < 0:
+        return log_above + math.log(-math.expm1(log_ratio))
+    return _LOG_ZERO
 
 
 def _log_normal(value: float) -> float:

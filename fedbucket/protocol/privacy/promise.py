@@ -19,7 +19,8 @@ class TotalEpsilon(NamedTuple):
 
 def promise(settings: FederationSettings) -> str | None:
     """Return the ε of all rounds, and the ε if secure aggregation fails, as text; None for a federation without DP."""
-    if (guarantee := settings.guarantee) is None:
+    guarantee = settings.guarantee
+    if guarantee is None:
         return None
     alone = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
     return f"ε = {guarantee.epsilon:g} ({guarantee.in_words}){alone}"
@@ -30,7 +31,8 @@ def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
 
     h shares together have the noise multiplier z, and a single one has z/√h. The noise of a metric is never shared.
     """
-    guarantee, metric = settings.guarantee, settings.metrics.noise_multiplier
+    guarantee = settings.guarantee
+    metric = settings.metrics.noise_multiplier
     if guarantee is None or not settings.shares_noise:
         return None
     sampled = find_sampled_privacy(settings)

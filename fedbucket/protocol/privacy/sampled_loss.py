@@ -70,7 +70,8 @@ def _smallest(sound: Callable[[float], bool], guess: float, stride: float) -> fl
     if sound(guess):
         upper = guess
         while upper > _SMALLEST_MULTIPLIER and sound(lower := max(upper / stride, _SMALLEST_MULTIPLIER)):
-            upper, stride = lower, stride**2
+            upper = lower
+            stride = stride**2
         if upper == _SMALLEST_MULTIPLIER:
             return upper
     else:
@@ -78,7 +79,8 @@ def _smallest(sound: Callable[[float], bool], guess: float, stride: float) -> fl
         while not sound(upper := min(lower * stride, _LARGEST_MULTIPLIER)):
             if upper == _LARGEST_MULTIPLIER:
                 return upper
-            lower, stride = upper, stride**2
+            lower = upper
+            stride = stride**2
     while upper / lower > _TOLERANCE:
         middle = math.sqrt(lower * upper)
         lower, upper = (lower, middle) if sound(middle) else (middle, upper)
@@ -121,7 +123,8 @@ def pld_epsilon(
     """Return the ε of Gaussian releases and sampled steps together. See `choose_coarse_interval` for the arguments."""
     interval = interval or _interval(mu, sampled)
     question = f"{mu!r} {sampled!r} {delta!r} {interval!r}"
-    if (known := _file_cache.find(question)) is None:
+    known = _file_cache.find(question)
+    if known is None:
         known = _composed(mu, sampled, delta, interval)
         _file_cache.add(question, known)
     return known
@@ -155,7 +158,8 @@ def share_accountant_cache(path: Path | None) -> None:
 
 def _composed(mu: float, sampled: tuple[tuple[float, float, int], ...], delta: float, interval: float) -> float:
     """Return the ε of dp-accounting's PLDAccountant, but build each step's distribution only once for all rounds."""
-    if (left := delta - OVERFLOW * sum(steps for _, _, steps in sampled)) <= 0:
+    left = delta - OVERFLOW * sum(steps for _, _, steps in sampled)
+    if left <= 0:
         return math.inf
     from dp_accounting.pld import privacy_loss_distribution  # imported lazily: it takes a second
 

@@ -48,7 +48,9 @@ class Statement:
 
     def __str__(self) -> str:
         subjects = list_subjects(dict(self.outside))
-        return f"{self.guarantee}. Not covered by ε: {subjects}." if subjects else self.guarantee
+        if subjects:
+            return f"{self.guarantee}. Not covered by ε: {subjects}."
+        return self.guarantee
 
 
 def list_subjects(outside: Iterable[str]) -> str:
@@ -66,7 +68,9 @@ def privacy_statement(settings: FederationSettings) -> Statement:
                 f"{epsilon_of_both_totals(settings.guarantee):.4g} for the same unit and δ"
             )
         return Statement(promised, tuple(_outside(settings)))
-    criteria = describe_criteria(settings.table.include) if settings.table else ""
+    criteria = ""
+    if settings.table:
+        criteria = describe_criteria(settings.table.include)
     return Statement(f"{NO_PRIVACY} Inclusion criteria: {criteria}." if criteria else NO_PRIVACY)
 
 
@@ -89,7 +93,8 @@ def _outside(settings: FederationSettings) -> Iterator[tuple[str, str]]:
 
 
 def _outside_table(table: Table, guarantee: Guarantee, states_both_totals: bool) -> Iterator[tuple[str, str]]:
-    if names := table.learned:
+    names = table.learned
+    if names:
         shown = ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")
         yield (
             "Ranges and levels taken from data (table.learned)",
@@ -119,5 +124,8 @@ def _describe_moved_rows(table: Table, guarantee: Guarantee) -> tuple[str, str]:
     if table.holdout == "secret" and table.person is None and table.encoder is None:
         subject = "Rows corrected during the study, and a row that is erased while identical rows arrive or the reverse"
         return subject, f"{cost}; other added and erased rows, and late outcomes, are covered"
-    cells = "Identifiers" if table.person else "Cells" if table.version == 1 else "Inputs"
+    if table.person:
+        cells = "Identifiers"
+    else:
+        cells = "Cells" if table.version == 1 else "Inputs"
     return f"{cells} corrected during the study", f"{cost}; added and erased rows are covered"

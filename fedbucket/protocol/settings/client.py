@@ -182,7 +182,8 @@ class ClientSettings(Document):
                     "it out, or set `dataset` if its persons are in no other table"
                 )
         for membership in self.consortium:
-            if unknown := {membership.default_table or DEFAULT_TABLE, *membership.tables.values()} - tables.keys():
+            unknown = {membership.default_table or DEFAULT_TABLE, *membership.tables.values()} - tables.keys()
+            if unknown:
                 raise ValueError(
                     f"consortium {membership.name}: names the table {min(unknown)!r}, which is not in [tables]"
                 )
@@ -226,11 +227,13 @@ class ClientSettings(Document):
     @model_validator(mode="after")
     def _agrees_once(self) -> Self:
         names = Counter(agreement.federation for agreement in self.agreement)
-        if twice := [name for name, count in names.items() if count > 1]:
+        twice = [name for name, count in names.items() if count > 1]
+        if twice:
             raise ValueError(f"agreement: expected one per federation, got several for {', '.join(twice)}")
         if len({membership.name for membership in self.consortium}) < len(self.consortium):
             raise ValueError("consortium: expected every name once")
-        if studies := [name for name in names if consortium_of(name)]:
+        studies = [name for name in names if consortium_of(name)]
+        if studies:
             raise ValueError(f"agreement: {studies[0]} is a study of a consortium: use `fedbucket approve` instead")
         return self
 

@@ -113,16 +113,20 @@ class FederationSettings(Message):
 
     @model_validator(mode="after")
     def _agrees_with_itself(self) -> Self:
-        if mistakes := list(self._contradictions()):
+        mistakes = list(self._contradictions())
+        if mistakes:
             raise ValueError("\n".join(mistakes))
         return self
 
     def _contradictions(self) -> Iterator[str]:
-        if twice := sorted(client for client, count in Counter(entry.id for entry in self.client).items() if count > 1):
+        twice = sorted(client for client, count in Counter(entry.id for entry in self.client).items() if count > 1)
+        if twice:
             yield f"client: expected every id once, got more than one {', '.join(twice)}"
-        if (quorum := self.round.quorum) > len(self.client):
+        quorum = self.round.quorum
+        if quorum > len(self.client):
             yield f"round.quorum: expected at most {len(self.client)}, the number of clients, got {quorum}"
-        if (sample := self.round.sample) is not None and not quorum <= sample <= len(self.client):
+        sample = self.round.sample
+        if sample is not None and not quorum <= sample <= len(self.client):
             yield (
                 f"round.sample: expected from {quorum}, the quorum, to {len(self.client)}, the number of clients, got "
                 f"{sample}"
@@ -135,7 +139,8 @@ class FederationSettings(Message):
         if conflicts:
             yield from conflicts
             return
-        if message := _person_conflict(self):
+        message = _person_conflict(self)
+        if message:
             yield message
             return
         if self.uses_sums:
@@ -149,7 +154,8 @@ class FederationSettings(Message):
             )
         if self.guarantee and (message := self.guarantee.training_conflict(self.train)):
             yield message
-        if message := _metrics_conflict(self):
+        message = _metrics_conflict(self)
+        if message:
             yield message
         yield from _strategy_conflicts(self)
         yield from _masking_conflicts(self)
@@ -171,7 +177,9 @@ class FederationSettings(Message):
     @property
     def guarantee(self) -> Guarantee | None:
         """The federation's differential privacy guarantee; None without DP."""
-        return self.privacy if isinstance(self.privacy, Guarantee) else None
+        if isinstance(self.privacy, Guarantee):
+            return self.privacy
+        return None
 
     @property
     def is_external(self) -> bool:
@@ -196,7 +204,9 @@ class FederationSettings(Message):
     @property
     def needed_to_start(self) -> int:
         """How many clients must approve a study. Masks need the key of every client."""
-        return len(self.client) if self.secure_aggregation else self.round.quorum
+        if self.secure_aggregation:
+            return len(self.client)
+        return self.round.quorum
 
     @property
     def sends_exact_sums(self) -> bool:
@@ -296,7 +306,8 @@ class FederationSettings(Message):
 
 def with_unused_training(content: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the content of a federation.toml, with a learning rate filled in if its model does not read one."""
-    table, train = content.get("table"), content.get("train", {})
+    table = content.get("table")
+    train = content.get("train", {})
     uses_sums = isinstance(table, dict) and table.get("model") in SUM_MODELS
     if isinstance(train, dict) and (uses_sums or content.get("trainer") == EXTERNAL):
         return {**content, "train": {"learning_rate": UNUSED_RATE} | train}
@@ -343,7 +354,8 @@ def _sum_conflicts(settings: "FederationSettings") -> Iterator[str]:
     """Yield what a table model that is fitted from bounded sums cannot honour. Settings that it can ignore pass."""
     assert settings.table is not None
     yield from settings.table.contradictions()
-    guarantee, model = settings.guarantee, f'table.model = "{settings.table.model}"'
+    guarantee = settings.guarantee
+    model = f'table.model = "{settings.table.model}"'
     instead = "or propose another model with `fedbucket new --model`"
     if guarantee is not None and not settings.table.entry.has_privacy:
         yield f'privacy: {model} has no differential privacy: set mechanism = "none", {instead}'
@@ -369,7 +381,8 @@ def _entry_conflicts(settings: "FederationSettings", table: Table) -> Iterator[s
 
 def _metrics_conflict(settings: "FederationSettings") -> str | None:
     """Return the conflict between `[metrics]` and the other settings; None if there is none."""
-    share, guarantee = settings.metrics, settings.guarantee
+    share = settings.metrics
+    guarantee = settings.guarantee
     if (share.share == "noised") != (share.noise_multiplier is not None):
         return 'metrics.noise_multiplier: is required with share = "noised", and not allowed otherwise'
     if share.share != "noised":
@@ -378,14 +391,17 @@ def _metrics_conflict(settings: "FederationSettings") -> str | None:
         return 'metrics.share: "noised" works with mechanism "ornstein-uhlenbeck" and unit "example" only'
     if settings.stop.patience is not None and settings.stop.metric != "accuracy":
         return f'stop.metric: "noised" shares the accuracy only, expected "accuracy", got "{settings.stop.metric}"'
-    if undeclared := [entry.id for entry in settings.client if entry.validation_examples is None]:
+    undeclared = [entry.id for entry in settings.client if entry.validation_examples is None]
+    if undeclared:
         return f'metrics.share: "noised" needs validation_examples of every client; missing for {undeclared}'
     return None
 
 
 def _strategy_conflicts(settings: "FederationSettings") -> Iterator[str]:
     """Yield the conflicts between `[strategy]` and the other settings."""
-    strategy, guarantee, quorum = settings.strategy, settings.guarantee, settings.round.quorum
+    strategy = settings.strategy
+    guarantee = settings.guarantee
+    quorum = settings.round.quorum
     if getattr(strategy, "weights", None) == "precision" and not (guarantee and guarantee.weighs_releases):
         yield (
             'strategy.weights: "precision" weights by the known noise of each release: expected privacy.mechanism = '
@@ -397,13 +413,15 @@ def _strategy_conflicts(settings: "FederationSettings") -> Iterator[str]:
 def _masking_conflicts(settings: "FederationSettings") -> Iterator[str]:
     """Yield the conflicts with secure aggregation, which hides individual updates from the parent."""
     keys = {entry.id: entry.key for entry in settings.client}
-    if (secure := settings.secure_aggregation) is None:
+    secure = settings.secure_aggregation
+    if secure is None:
         if any(keys.values()):
             yield "client.key: needs [secure_aggregation], which is missing"
         return
     if settings.study is None and (missing := sorted(client for client, key in keys.items() if key is None)):
         yield f"client.key: is missing for {', '.join(missing)}: each runs `fedbucket keygen` and sends the line"
-    if twice := [client for client, key in keys.items() if key and list(keys.values()).count(key) > 1]:
+    twice = [client for client, key in keys.items() if key and list(keys.values()).count(key) > 1]
+    if twice:
         yield f"client.key: expected a different key for each client, got the same one for {', '.join(twice)}"
     yield from secure.contradictions(len(settings.client), settings.round.quorum)
     if settings.round.max_update_norm is not None:

@@ -23,7 +23,8 @@ _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 def _duration(value: Any) -> Any:
     if not isinstance(value, str):
         return value
-    if match := re.fullmatch(r"(\d+)\s*([smhd])", value):
+    match = re.fullmatch(r"(\d+)\s*([smhd])", value)
+    if match:
         return int(match[1]) * _SECONDS[match[2]]
     raise ValueError("expected a duration such as '90s', '30m', '2h' or '1d'")
 

@@ -54,7 +54,8 @@ def line_of(text: str, path: Path) -> int | None:
     entries: dict[str, int] = {}
     section_line = None
     for number, line in enumerate(text.splitlines(), start=1):
-        if found := _SECTION.match(line):
+        found = _SECTION.match(line)
+        if found:
             name = found[2]
             entries[name] = entries.get(name, -1) + 1
             section = (*name.split("."), *([entries[name]] if found[1] == "[[" else []))
@@ -71,15 +72,19 @@ def _path(written: str) -> Path:
 
 def _hint(schema: Mapping[str, Any], path: Path) -> str | None:
     """Return a hint for an unknown name: where it belongs, or the most similar name in the same section."""
-    name, known = str(path[-1]), set(_names(schema, path[:-1]))
+    name = str(path[-1])
+    known = set(_names(schema, path[:-1]))
     if name in known:  # from another variant of the section: [privacy] has different settings per mechanism
         return f'"{name}" belongs to a different choice in [{path[0]}]'
     if path[:-1] and name in _names(schema, ()):
         return f'"{name}" belongs at the top of the file, above the first section'
-    if alike := get_close_matches(name, known, n=1):
+    alike = get_close_matches(name, known, n=1)
+    if alike:
         return f'did you mean "{alike[0]}"?'
     sections = [section for section in _names(schema, ()) if name in _names(schema, (section,))]
-    return f'did you mean "{name}" in [{sections[0]}]?' if sections else None
+    if sections:
+        return f'did you mean "{name}" in [{sections[0]}]?'
+    return None
 
 
 def _names(schema: Mapping[str, Any], path: Sequence[str | int]) -> list[str]:

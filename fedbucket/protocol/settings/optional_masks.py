@@ -10,7 +10,8 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 
 SECTION = "secure_aggregation"
-_OPTIONAL, _FALLBACK = "optional", "fallback_quorum"
+_OPTIONAL = "optional"
+_FALLBACK = "fallback_quorum"
 
 
 def without_markers(content: Mapping[str, Any], source: str) -> Mapping[str, Any]:
@@ -19,7 +20,8 @@ def without_markers(content: Mapping[str, Any], source: str) -> Mapping[str, Any
     if not isinstance(section, dict):
         return content
     section = dict(section)
-    optional, quorum = section.pop(_OPTIONAL, False), section.pop(_FALLBACK, 1)
+    optional = section.pop(_OPTIONAL, False)
+    quorum = section.pop(_FALLBACK, 1)
     if not isinstance(optional, bool):
         raise SettingsError(source, [f"{SECTION}.{_OPTIONAL}: expected true or false, got {optional!r}"])
     if type(quorum) is not int or quorum < 1:
@@ -60,5 +62,8 @@ def without_masks(content: Mapping[str, Any]) -> dict[str, Any]:
 
 def warn_of_dropped_masks(reasons: Sequence[str], is_private: bool) -> Notice:
     """Return the notice that optional masks gave way."""
-    effect = "Each site adds the full noise." if is_private else "The parent sees each site's own update."
+    if is_private:
+        effect = "Each site adds the full noise."
+    else:
+        effect = "The parent sees each site's own update."
     return Notice("masks-dropped", "The proposed secure aggregation is off.", f"{effect} Reason: {'; '.join(reasons)}")

@@ -232,7 +232,9 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
             return f'unit "{self.unit}" needs strategy.weights = "{expected}", got {weights!r}'
         if self.unit == "example" and train.local_epochs > 1:
             return f'unit "example" takes one step per round: train.local_epochs = 1, got {train.local_epochs}'
-        return None if self.debias == "exact" else f'expected privacy.debias = "exact", got {self.debias!r}'
+        if self.debias == "exact":
+            return None
+        return f'expected privacy.debias = "exact", got {self.debias!r}'
 
     def update_bound(self, train: TrainSettings) -> float:
         if self.unit == "client":
@@ -272,7 +274,9 @@ class DpSgdPrivacy(Guarantee):
     """The probability that an example takes part in a step: the expected batch is this share of declared examples."""
 
     def expected_batch(self, num_examples: float) -> int | None:
-        return max(1, round(self.sampling_probability * num_examples)) if self.sampling_probability < 1 else None
+        if self.sampling_probability < 1:
+            return max(1, round(self.sampling_probability * num_examples))
+        return None
 
     def training_conflict(self, train: TrainSettings) -> str | None:
         if train.batch_size is None and train.gradient_clip is None:
@@ -291,7 +295,8 @@ class DpSgdPrivacy(Guarantee):
         It assumes the worst in every step: all examples in the sample, and the noise multiplier without sampling,
         which is larger than the real one and needs no accountant.
         """
-        steps, root = count_steps(train.local_epochs, self.sampling_probability), sqrt(dimension)
+        steps = count_steps(train.local_epochs, self.sampling_probability)
+        root = sqrt(dimension)
         decay = train.weight_decay * _LARGE_WEIGHT * root
         if train.optimizer == "sgd":
             multiplier = release_multiplier(gaussian_mu(self.epsilon, self.delta), steps * rounds)

@@ -175,7 +175,9 @@ def _validate_document(kind: type[_Settings], content: Mapping[str, Any], source
 
 def _plain(value: Any) -> Any:
     """Convert a NumPy number to a Python one, and any other non-JSON value, such as a date, to text."""
-    return value.item() if hasattr(value, "item") else str(value)
+    if hasattr(value, "item"):
+        return value.item()
+    return str(value)
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -199,7 +201,8 @@ def _text(path: Path) -> str:
 
 
 def _from_environment(kind: type[_Settings], environment: Mapping[str, str], variable: str, file: str) -> _Settings:
-    if (text := environment.get(variable)) is None:
+    text = environment.get(variable)
+    if text is None:
         raise SettingsError("environment", [f"{variable}: expected the text of a {file}, got nothing"])
     return validate(kind, _parse_toml(text, variable), variable, text)
 

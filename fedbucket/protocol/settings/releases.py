@@ -69,7 +69,9 @@ CONSTRAINTS: Mapping[str, Callable[[Any, Any], object]] = {
 def parse_version(version: str) -> tuple[int, ...]:
     """Return a version's leading numbers, for comparisons: "0.10.2rc1" gives (0, 10, 2)."""
     numbers = re.match(r"[0-9]+(\.[0-9]+)*", version)
-    return tuple(map(int, numbers[0].split("."))) if numbers else ()
+    if numbers:
+        return tuple(map(int, numbers[0].split(".")))
+    return ()
 
 
 @cache

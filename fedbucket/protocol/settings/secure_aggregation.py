@@ -31,11 +31,14 @@ class SecureAggregation(Document):
         fewer = min(quorum, clients - 2 * f)
         allows_one_cohort = 2 * fewer > clients + f
         adds_no_noise = honest_noises(clients, quorum, f, fewer) == honest_noises(clients, quorum, f, quorum)
-        return fewer if allows_one_cohort and adds_no_noise else quorum
+        if allows_one_cohort and adds_no_noise:
+            return fewer
+        return quorum
 
     def contradictions(self, clients: int, quorum: int) -> Iterator[str]:
         """Yield the conflicts with this number of clients and this quorum."""
-        f, t = self.colluding, self.best_threshold(clients, quorum)
+        f = self.colluding
+        t = self.best_threshold(clients, quorum)
         if t > quorum:
             yield f"secure_aggregation.threshold: expected at most {quorum}, the quorum, got {t}"
         elif 2 * t <= clients + f:
@@ -61,5 +64,8 @@ def honest_noises(clients: int, quorum: int, colluding: int, threshold: int) -> 
 
         h = (K − f) − ⌊(K − f)(K − q)/(t − f)⌋
     """
-    honest, heard = clients - colluding, threshold - colluding
-    return honest - honest * (clients - quorum) // heard if heard > 0 else 0
+    honest = clients - colluding
+    heard = threshold - colluding
+    if heard > 0:
+        return honest - honest * (clients - quorum) // heard
+    return 0

@@ -48,7 +48,8 @@ def open_store(url: str, identities: "Sequence[Identity]" = ()) -> PrunableStore
     slash. The longest match wins.
     """
     expected = urls.examples(lambda scheme: f"{scheme.example}[/prefix]" if scheme.extra else scheme.example)
-    if (found := urls.split(url)) is None:
+    found = urls.split(url)
+    if found is None:
         raise SettingsError("store", [f"{url!r}: expected {expected}"])
     scheme, bucket, prefix = found
     try:

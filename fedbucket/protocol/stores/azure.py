@@ -75,7 +75,8 @@ def clear_queue(url: str) -> None:
     Raises:
         StoreError: the URL is invalid, the queue is missing or unreachable, or the permission is missing.
     """
-    if (found := _QUEUE.fullmatch(url)) is None:
+    found = _QUEUE.fullmatch(url)
+    if found is None:
         raise StoreError(f"{url}: expected the URL of a queue, such as https://account.queue.core.windows.net/queue")
     account, queue = found.groups()
     try:
@@ -128,7 +129,8 @@ class AzureStore(CloudStore):
         return blocks.finish()
 
     def _overwrite(self, name: str, file: BinaryIO, size: int) -> None:
-        blob, blocks = self._container.get_blob_client(name), []
+        blob = self._container.get_blob_client(name)
+        blocks = []
         for _ in range(0, size, PART):
             block = base64.b64encode(uuid.uuid4().bytes).decode()
             blob.stage_block(block, file.read(PART))
@@ -196,7 +198,9 @@ class AzureStore(CloudStore):
 
     def _upload(self, name: str, size: int, mark: str) -> Upload:
         blob = self._container.get_blob_client(name)
-        return _PutBlob(blob, self._reader, mark) if size <= PUT_BLOB_LIMIT else _Blocks(blob, mark)
+        if size <= PUT_BLOB_LIMIT:
+            return _PutBlob(blob, self._reader, mark)
+        return _Blocks(blob, mark)
 
 
 class _PutBlob:
@@ -206,7 +210,10 @@ class _PutBlob:
     """
 
     def __init__(self, blob: Any, pipeline: Pipeline[HttpRequest, Any], mark: str) -> None:
-        self._blob, self._pipeline, self._mark, self._spool = blob, pipeline, mark, Spool()
+        self._blob = blob
+        self._pipeline = pipeline
+        self._mark = mark
+        self._spool = Spool()
 
     def send(self, part: bytes) -> None:
         self._spool.append(part)
@@ -244,7 +251,9 @@ class _Blocks:
     """A block upload. Random block names keep two writers apart; Azure drops uncommitted blocks after a week."""
 
     def __init__(self, blob: Any, mark: str) -> None:
-        self._blob, self._mark, self._ids = blob, mark, list[str]()
+        self._blob = blob
+        self._mark = mark
+        self._ids = list[str]()
 
     def send(self, part: bytes) -> None:
         block = base64.b64encode(uuid.uuid4().bytes).decode()

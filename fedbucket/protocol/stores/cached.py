@@ -147,7 +147,10 @@ class StepView:
         if end > length:
             return None
 
-        address = (self.url, key, version) if is_small else (self.url, key, version, "head")
+        if is_small:
+            address = (self.url, key, version)
+        else:
+            address = (self.url, key, version, "head")
         head = self._cache.get(address)
         # Download at most once per step. Otherwise, every range of a cohort that exceeds the cache would repeat it.
         if head is None and key not in self._downloaded:

@@ -165,7 +165,8 @@ class CloudStore(ABC):
         return True
 
     def create(self, key: str, data: bytes) -> str:
-        name, mark = self._name(key), uuid.uuid4().hex
+        name = self._name(key)
+        mark = uuid.uuid4().hex
         return self._create_once(key, mark, lambda: self._put(name, bytes(data), mark)) or self.stat(key).version
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
@@ -202,7 +203,8 @@ class CloudStore(ABC):
 
     @contextmanager
     def _writer_in_parts(self, key: str, size: int) -> Iterator[Writer]:
-        name, mark = self._name(key), uuid.uuid4().hex
+        name = self._name(key)
+        mark = uuid.uuid4().hex
         upload = self._retry(key, lambda: self._upload(name, size, mark), AlreadyExists)
 
         def send(part: bytes) -> None:

@@ -65,7 +65,8 @@ class FileStore:
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
         with self._open(key, version) as file:
-            if (size := os.fstat(file.fileno()).st_size) > limit:
+            size = os.fstat(file.fileno()).st_size
+            if size > limit:
                 raise ObjectTooLarge(f"{key} in {self.url}: {size} bytes, the limit is {limit}")
             return file.read()
 
@@ -78,7 +79,8 @@ class FileStore:
             file.seek(offset)
             filled = 0
             while filled < len(buffer):
-                if not (count := file.readinto(buffer[filled:])):
+                count = file.readinto(buffer[filled:])
+                if not count:
                     raise StoreError(f"{key} in {self.url}: ends before byte {offset + len(buffer)}")
                 filled += count
 

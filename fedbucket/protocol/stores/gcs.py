@@ -136,7 +136,9 @@ class GcsStore(CloudStore):
         if not topics:
             return "the bucket has no notification for new objects under that prefix"
         subscribed = [self._retry("", partial(self._subscribed, topic)) for topic in topics]
-        return "" if any(subscribed) else f"no subscription to {' or '.join(sorted(topics))}, which the bucket notifies"
+        if any(subscribed):
+            return ""
+        return f"no subscription to {' or '.join(sorted(topics))}, which the bucket notifies"
 
     def _subscribed(self, topic: str) -> bool:
         answer = self._http.get(f"{_PUBSUB}/{topic}/subscriptions", timeout=_ONCE["timeout"])
@@ -163,7 +165,10 @@ def _error_code(error: Exception, answer: Any) -> str:
         return WRONG_CLOCK  # "iat" is the time at which this machine signed its request for a token
     if isinstance(error, RefreshError) and re.match("invalid_grant|Reauthentication", str(next(iter(error.args), ""))):
         return "ExpiredLogin"  # a user's login
-    said = answer.content if answer is not None and answer.status_code == 403 else b""
+    if answer is not None and answer.status_code == 403:
+        said = answer.content
+    else:
+        said = b""
     return next((word for word in REMEDIES if f'"{word}"'.encode() in said), type(error).__name__)
 
 
@@ -179,7 +184,9 @@ class _Session:
     """
 
     def __init__(self, http: Any, url: str, size: int) -> None:
-        self._http, self._url, self._size = http, url, size
+        self._http = http
+        self._url = url
+        self._size = size
         self._sent = 0
         self._there: int | None = 0  # bytes that the store has; None after a lost response
 
@@ -215,7 +222,9 @@ class _Session:
         if answer.status_code != 308:
             answer.raise_for_status()
             return self._size
-        return int(answer.headers["Range"].rpartition("-")[2]) + 1 if "Range" in answer.headers else 0
+        if "Range" in answer.headers:
+            return int(answer.headers["Range"].rpartition("-")[2]) + 1
+        return 0
 
 
 def connect(identity: AzureInGoogle | None = None) -> Any:
@@ -232,7 +241,9 @@ def connect(identity: AzureInGoogle | None = None) -> Any:
 def _emulator() -> str:
     """Return the emulator's URL, or '' without one. The SDK needs a scheme and no trailing slash."""
     host = os.environ.get("STORAGE_EMULATOR_HOST", "").rstrip("/")  # noqa: TID251 - read as the SDK does
-    return host if not host or "://" in host else f"http://{host}"
+    if not host or "://" in host:
+        return host
+    return f"http://{host}"
 
 
 def _credential(identity: AzureInGoogle | None) -> Any:

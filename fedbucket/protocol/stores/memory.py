@@ -128,7 +128,8 @@ class MemoryStore:
 
     def _get(self, key: str, version: str | None) -> _Object:
         with self._lock:
-            if (found := self._objects.get(check_key(key))) is None:
+            found = self._objects.get(check_key(key))
+            if found is None:
                 raise NotFound(key)
         if version not in (None, found.version):
             raise VersionMismatch(f"{key}: expected version {version}, found {found.version}")

@@ -55,7 +55,9 @@ def explain_network_fault(error: BaseException, status: int, code: str) -> str |
         return _PROXY_LOGIN
     if status == 403:
         return _explain_denial(error, code)
-    return _explain_connection(list(_list_causes(error))) if status == 0 else None
+    if status == 0:
+        return _explain_connection(list(_list_causes(error)))
+    return None
 
 
 def _explain_denial(error: BaseException, code: str) -> str | None:
@@ -64,7 +66,9 @@ def _explain_denial(error: BaseException, code: str) -> str | None:
         return _PERIMETER.format(identifier=f" (unique identifier {identifier[1]})" if identifier else "")
     if code == "AuthorizationFailure":  # a missing role is AuthorizationPermissionMismatch
         return _FIREWALL
-    return _PROXY_BLOCK if _is_foreign_page(_read_headers(error)) else None
+    if _is_foreign_page(_read_headers(error)):
+        return _PROXY_BLOCK
+    return None
 
 
 def _is_foreign_page(headers: Mapping[str, str]) -> bool:
@@ -94,12 +98,15 @@ def _explain_connection(causes: list[BaseException]) -> str | None:
     if any(isinstance(cause, socket.gaierror) for cause in causes):
         return _NAME
     is_refused = any(isinstance(cause, ConnectionRefusedError) for cause in causes)
-    return _NO_ROUTE if is_refused or names & _CONNECT_TIMEOUTS else None
+    if is_refused or names & _CONNECT_TIMEOUTS:
+        return _NO_ROUTE
+    return None
 
 
 def _list_causes(error: BaseException) -> Iterator[BaseException]:
     """Yield an error and those that it wraps, which the SDKs keep as causes or as arguments."""
-    pending, seen = [error], set()
+    pending = [error]
+    seen = set()
     while pending:
         cause = pending.pop()
         if id(cause) not in seen:

@@ -35,8 +35,10 @@ class Parts:
     """
 
     def __init__(self, size: int, send: Callable[[bytes], object] | None = None) -> None:
-        self._size, self._send = size, send
-        self._count, self._held = 0, bytearray()
+        self._size = size
+        self._send = send
+        self._count = 0
+        self._held = bytearray()
 
     def write(self, data: bytes | bytearray | memoryview, /) -> None:
         self._count += len(data)
@@ -85,7 +87,8 @@ def fill(buffer: memoryview, offset: int, response: Ranged, what: str) -> int:
     rest = buffer[: int(match[2]) + 1 - offset]
     length = len(rest)
     while rest:
-        if not (count := response.body.readinto(rest[:_PIECE])):
+        count = response.body.readinto(rest[:_PIECE])
+        if not count:
             from urllib3.exceptions import ProtocolError  # imported lazily: only the cloud SDKs install it
 
             raise ProtocolError(f"{what}: {len(rest)} bytes were not received")

@@ -19,7 +19,8 @@ TRANSIENT = {0, 408, 429, 500, 502, 503, 504}
 _T = TypeVar("_T")
 
 WRONG_CLOCK = "RequestTimeTooSkewed"  # S3's code, which the other stores adopt
-_EXPIRED, _REGION = "the login has expired: run", "the bucket is in another region: run"
+_EXPIRED = "the login has expired: run"
+_REGION = "the bucket is in another region: run"
 REMEDIES: Mapping[str, str] = {
     "accessNotConfigured": "Cloud Storage is off in the project: run `gcloud services enable storage.googleapis.com`",
     "accountDisabled": "the project has no billing: run `gcloud billing projects link PROJECT --billing-account ID`",
@@ -82,7 +83,9 @@ def failure(what: str, fault: Fault, taken: type[StoreError], taken_words: Set[i
         return StoreError(f"{what}: found no credentials: {way}")
     if fault.code in REMEDIES:
         return StoreError(f"{what}: {REMEDIES[fault.code]}")
-    denied = "; check the credentials and their IAM permissions" if fault.status in (401, 403) else ""
+    denied = ""
+    if fault.status in (401, 403):
+        denied = "; check the credentials and their IAM permissions"
     kind = {401: StoreError, 403: AccessDenied}.get(fault.status, Refused)  # a 401 concerns the caller, not the object
     return kind(f"{what}: refused with {fault.status} {fault.code}{denied}")
 

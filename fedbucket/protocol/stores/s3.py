@@ -142,7 +142,9 @@ class S3Store(CloudStore):
 
     def caller(self) -> str:
         found = _session.get_credentials()
-        return f"access key {found.access_key}" if found else "nobody"
+        if found:
+            return f"access key {found.access_key}"
+        return "nobody"
 
     def _protection(self, name: str) -> Protection:
         return Protection(self._client.get_bucket_versioning(Bucket=self._bucket).get("Status") == "Enabled")
@@ -158,9 +160,13 @@ class _Multipart:
     """
 
     def __init__(self, client: Any, where: dict[str, str], mark: str) -> None:
-        self._client, self._object, self._mark = client, where, mark
+        self._client = client
+        self._object = where
+        self._mark = mark
         self._begin()
-        self._spool, self._part_size, self._must_restart = Spool(), 0, False
+        self._spool = Spool()
+        self._part_size = 0
+        self._must_restart = False
 
     def send(self, part: bytes) -> None:
         self._send_part(part)
@@ -224,7 +230,8 @@ def _md5(data: bytes) -> str:
 
 
 def _version(answer: dict[str, Any]) -> str:
-    etag, version = str(answer["ETag"]).strip('"'), answer.get("VersionId", "null")
+    etag = str(answer["ETag"]).strip('"')
+    version = answer.get("VersionId", "null")
     return etag if version == "null" else f"{etag}:{version}"  # "null": created while versioning was off
 
 

@@ -76,7 +76,8 @@ def scheme_of(url: str) -> Scheme | None:
 
 def split(url: str) -> tuple[Scheme, str, str] | None:
     """Return the (scheme, bucket, prefix) of a URL; None if it does not match the grammar of `open_store`."""
-    if (scheme := scheme_of(url)) is None:
+    scheme = scheme_of(url)
+    if scheme is None:
         return None
     path = url.partition("://")[2]
     if scheme.extra is None:

@@ -177,7 +177,8 @@ def _match(pattern: re.Pattern[str], event: Mapping[str, Any], field: str) -> re
 
 
 def _etag(container: Any, what: str) -> str:
-    if not (etag := _text(container, "eTag", what).strip('"')):
+    etag = _text(container, "eTag", what).strip('"')
+    if not etag:
         raise InvalidEvent(f"{what}: the eTag is empty")
     return etag
 

@@ -55,7 +55,10 @@ class WeightFile:
             VersionMismatch: the file was replaced since its layout was read.
         """
         for dtype, begin, end in _runs(pieces, self.layout):
-            data = np.empty(end - begin, np.uint8).data if buffer is None else buffer[: end - begin]
+            if buffer is None:
+                data = np.empty(end - begin, np.uint8).data
+            else:
+                data = buffer[: end - begin]
             self.store.read_into(self.key, self.layout.data_begin + begin, data, self.version)
             yield dtype, data
 
@@ -123,17 +126,21 @@ def stripes(found: Sequence[Tensor], elements: int) -> Iterator[list[Piece]]:
         while start < tensor.count:
             count = min(room, tensor.count - start)
             stripe.append(Piece(tensor.name, start, count))
-            start, room = start + count, room - count
+            start = start + count
+            room = room - count
             if room == 0:
                 yield stripe
-                stripe, room = [], elements
+                stripe = []
+                room = elements
     if stripe:
         yield stripe
 
 
 def _runs(pieces: Iterable[Piece], layout: Layout) -> Iterator[tuple[str, int, int]]:
     """Merge adjacent pieces, and yield the dtype and the begin and end offsets of each run."""
-    dtype, begin, end = "", 0, 0
+    dtype = ""
+    begin = 0
+    end = 0
     for piece in pieces:  # a hot loop: once per tensor, stripe and update
         tensor = layout.tensors[piece.name]
         itemsize = NUMPY_DTYPES[tensor.dtype].itemsize
@@ -141,7 +148,8 @@ def _runs(pieces: Iterable[Piece], layout: Layout) -> Iterator[tuple[str, int, i
         if (dtype, end) != (tensor.dtype, start):
             if end > begin:
                 yield dtype, begin, end
-            dtype, begin = tensor.dtype, start
+            dtype = tensor.dtype
+            begin = start
         end = start + piece.count * itemsize
     if end > begin:
         yield dtype, begin, end

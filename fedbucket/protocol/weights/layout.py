@@ -107,7 +107,8 @@ def read_layout(
     """
     if size < 8:
         raise InvalidTensorFile(f"expected a safetensors file, at least 8 bytes; this one has {size}")
-    length, limit = int.from_bytes(read(0, 8), "little"), min(max_header_bytes, size - 8)
+    length = int.from_bytes(read(0, 8), "little")
+    limit = min(max_header_bytes, size - 8)
     if not 2 <= length <= limit:
         raise InvalidTensorFile(f"header of {length} bytes, expected 2…{limit}: not a safetensors file, or truncated")
     header = read(8, length)
@@ -175,7 +176,8 @@ def parts(arrays: Mapping[str, NDArray[Any]], metadata: Mapping[str, str]) -> It
             f"tensor {METADATA!r}: the format keeps this name for itself; give the parameter another"
         )
     for name, array in arrays.items():
-        if (dtype := _NAMES.get(array.dtype.newbyteorder("<"))) is None:
+        dtype = _NAMES.get(array.dtype.newbyteorder("<"))
+        if dtype is None:
             raise InvalidTensorFile(f"tensor {name!r}: dtype {array.dtype} has no place in a weight file")
         shapes[name] = (dtype, array.shape)
     yield encode_header(shapes, metadata)
@@ -201,7 +203,9 @@ def count_floating(arrays: Mapping[str, NDArray[Any]]) -> int:
 def decode(dtype: str, data: bytes | bytearray | memoryview) -> NDArray[Any]:
     """Return the elements in `data`, 1-D and without a copy. BF16 is converted to float32."""
     array = np.frombuffer(data, NUMPY_DTYPES[dtype])
-    return (array.astype("<u4") << 16).view("<f4") if dtype == "BF16" else array
+    if dtype == "BF16":
+        return (array.astype("<u4") << 16).view("<f4")
+    return array
 
 
 def encode(dtype: str, values: NDArray[np.float64]) -> NDArray[Any]:
@@ -233,7 +237,8 @@ def _parse_short(header: bytes) -> tuple[Mapping[str, str], Mapping[str, Tensor]
 
 
 def _parse_header(header: bytes, alike: TensorCache) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
-    if (parts := _split(header)) is None:
+    parts = _split(header)
+    if parts is None:
         entries = _parse_json(header)
         return _parse_metadata(entries.pop(METADATA, {})), _parse_tensors(entries)
     metadata, described = parts
@@ -252,7 +257,9 @@ def _split(header: bytes) -> tuple[Any, bytes] | None:
     except ValueError:
         return None  # the whole header is not JSON either, and is rejected later
     # Strip the padding, whose length depends on the metadata.
-    return (metadata, b"{" + text[end + 1 :].rstrip(" ").encode()) if text.startswith(',"', end) else None
+    if text.startswith(',"', end):
+        return (metadata, b"{" + text[end + 1 :].rstrip(" ").encode())
+    return None
 
 
 def _parse_json(data: bytes) -> dict[str, Any]:
@@ -287,7 +294,9 @@ def _parse_metadata(metadata: Any) -> dict[str, str]:
 def _parse_tensor(name: str, entry: Any) -> Tensor:
     if not isinstance(entry, dict) or set(entry) != {"dtype", "shape", "data_offsets"}:
         raise InvalidTensorFile(f"tensor {name!r}: expected dtype, shape and data_offsets")
-    dtype, shape, offsets = entry["dtype"], entry["shape"], entry["data_offsets"]
+    dtype = entry["dtype"]
+    shape = entry["shape"]
+    offsets = entry["data_offsets"]
     if not isinstance(dtype, str) or dtype not in NUMPY_DTYPES:
         raise InvalidTensorFile(f"tensor {name!r}: unknown dtype {dtype!r}")
     if not _sizes(shape) or not _sizes(offsets) or len(offsets) != 2:

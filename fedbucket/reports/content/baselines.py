@@ -45,14 +45,21 @@ def present_comparison(run: Run, summary: Mapping[str, Any]) -> StudyResult:
     by_client = [_tabulate_clients(run, name) for name in _list_client_metrics(run)]
     exhibits: list[Exhibit] = [*_plot_rounds(run), *_list_test_tables(run), *by_client[:1]]
     folded: list[Table] = []
-    answer, context = _answer(run), list(_count_gains(run))
+    answer = _answer(run)
+    context = list(_count_gains(run))
     if _leads_with_own_rows(run):
         name = _list_client_metrics(run)[0]
         exhibits, folded = _arrange_for_own_rows(run, name, by_client[0])
         context = [*_count_ties(run, name), *_count_clear_gains(run, name), *([str(answer)] if run.results else [])]
         answer = _answer_for_own_rows(run, name)
-    notices = [_warn_of_constant(summary)] if summary.get("near_constant") else []
-    gradients = [_tabulate_gradients(summary["gradients"])] if summary.get("gradients") else []
+    if summary.get("near_constant"):
+        notices = [_warn_of_constant(summary)]
+    else:
+        notices = []
+    if summary.get("gradients"):
+        gradients = [_tabulate_gradients(summary["gradients"])]
+    else:
+        gradients = []
     return StudyResult(
         title="",
         answer=answer,
@@ -109,7 +116,8 @@ def average_sites(run: Run, name: str) -> dict[str, float]:
 
 
 def _answer_for_own_rows(run: Run, name: str) -> Answer:
-    gains, means = gains_of(run.by_client, name), average_sites(run, name)
+    gains = gains_of(run.by_client, name)
+    means = average_sites(run, name)
     better = sum(gain.gain > 0 for gain in gains.values())
     after = (
         f" with the federated model: its mean {label(name)} was {metric(name, means['federated'])}, against "
@@ -139,7 +147,8 @@ def _count_clear_gains(run: Run, name: str) -> Iterator[str]:
     """Yield at how many sites the interval of the gain excludes 0, if every site has one."""
     gains = gains_of(run.by_client, name).values()
     if all(gain.low is not None and gain.high is not None for gain in gains):
-        won, lost = sum((gain.low or 0.0) > 0 for gain in gains), sum((gain.high or 0.0) < 0 for gain in gains)
+        won = sum((gain.low or 0.0) > 0 for gain in gains)
+        lost = sum((gain.high or 0.0) < 0 for gain in gains)
         yield f"The gain was statistically significant at {won or 'none'} of the sites, and a loss at {lost or 'none'}."
 
 
@@ -152,7 +161,8 @@ def _tabulate_means(run: Run, name: str) -> Table:
     rows = tuple(Row(place, tuple(_format_values(result, models))) for place, result in results.items())
     notes = ("Means over the sites are weighted by their held-out rows.", *filter(None, [_describe_split(run)]))
     if _has_boosting(run):  # too many models for one line
-        head, notes = ("Model", *results), (*notes, _BOOSTING)
+        head = ("Model", *results)
+        notes = (*notes, _BOOSTING)
         models = _list_models(results.values(), _MEANS_OF_TABLES)
         cells = zip(*(_format_values(result, models) for result in results.values()), strict=True)
         labels = (sentence(model_label(model, "constant prediction")) for model in models)
@@ -162,14 +172,17 @@ def _tabulate_means(run: Run, name: str) -> Table:
 
 
 def _describe_split(run: Run) -> str | None:
-    return f"{sentence(run.data_split).removesuffix('.')}." if run.data_split else None
+    if run.data_split:
+        return f"{sentence(run.data_split).removesuffix('.')}."
+    return None
 
 
 def _answer(run: Run) -> Answer | None:
     if run.results:
         name, result = next(iter(run.results.items()))
         return _compare(f"On {_describe_test_set(run)}", name, result.values, run)
-    if names := _list_client_metrics(run):
+    names = _list_client_metrics(run)
+    if names:
         return _compare(f"On average over {_OWN_ROWS}", names[0], average_sites(run, names[0]), run)
     shared = next((each.shared_mean for each in reversed(run.rounds) if each.shared_mean), None)
     if shared:
@@ -199,7 +212,10 @@ def _count_gains(run: Run) -> Iterator[str]:
     if len(gains) < 2:
         return
     phrases = []
-    local = "their better local model" if _has_boosting(run) else "their local-only model"
+    if _has_boosting(run):
+        local = "their better local model"
+    else:
+        local = "their local-only model"
     for sign, model in ((1, "the federated model"), (-1, local)):
         better = [gain for gain in gains if sign * gain.gain > 0]
         tested = [gain for gain in better if gain.low is not None and gain.high is not None]
@@ -209,7 +225,9 @@ def _count_gains(run: Run) -> Iterator[str]:
 
 
 def _describe_test_set(run: Run) -> str:
-    return f"{run.test_examples:,} test rows" if run.test_examples else "the test rows"
+    if run.test_examples:
+        return f"{run.test_examples:,} test rows"
+    return "the test rows"
 
 
 def _list_client_metrics(run: Run) -> list[str]:
@@ -253,19 +271,24 @@ def _list_test_tables(run: Run) -> Iterator[Table]:
 def _tabulate_clients(run: Run, name: str) -> Table:
     clients = [client for client in worst_first(run.by_client, name) if name in client.results]
     order, local = (_BY_CLIENT_OF_TABLES, "better local") if _has_boosting(run) else (_BY_CLIENT, "local-only")
-    models, gains = _list_models((client.results[name] for client in clients), order), gains_of(clients, name)
-    factor, rows = 100 if name == "accuracy" else 1, []
+    models = _list_models((client.results[name] for client in clients), order)
+    gains = gains_of(clients, name)
+    factor = 100 if name == "accuracy" else 1
+    rows = []
     for client in clients:
-        cells, mark = [f"{client.rows:,}", *_format_values(client.results[name], models)], None
-        if (gain := gains.get(client.client)) is not None:
+        cells = [f"{client.rows:,}", *_format_values(client.results[name], models)]
+        mark = None
+        gain = gains.get(client.client)
+        if gain is not None:
             low, high = (None if end is None else factor * end for end in (gain.low, gain.high))
             mark = Mark(factor * gain.gain, low, high)
         if gains:
             cells.append(NOT_GIVEN if gain is None else gained(name, gain))
         rows.append(Row(client.client, tuple(cells), mark))
-    where = (
-        "own held-out rows" if all(client.own for client in clients) else "own held-out rows, or else on the test set"
-    )
+    if all(client.own for client in clients):
+        where = "own held-out rows"
+    else:
+        where = "own held-out rows, or else on the test set"
     notes = [*filter(None, [who_loses(run.by_client, name)]), f"Measured on each site's {where}."]
     head = ["Site", "Rows", *(sentence(model_label(model, run.constant)) for model in models)]
     if gains:
@@ -284,7 +307,8 @@ def _tabulate_baselines(run: Run) -> Iterator[Table]:
     """Yield the leading metric of every baseline at each site, with the local model that was chosen."""
     if not _has_boosting(run):
         return
-    name, rows = _list_client_metrics(run)[0], []
+    name = _list_client_metrics(run)[0]
+    rows = []
     for client in (each for each in run.by_client if name in each.results):
         values = _format_values(client.results[name], _BASELINES_OF_TABLES)
         rows.append(Row(client.client, (*values, client.best_alone_model or "too few rows to choose")))
@@ -294,7 +318,9 @@ def _tabulate_baselines(run: Run) -> Iterator[Table]:
 
 
 def _heading(name: str) -> str:
-    return label(name) if name == "r2" else sentence(label(name))
+    if name == "r2":
+        return label(name)
+    return sentence(label(name))
 
 
 def _plot_rounds(run: Run) -> list[Figure]:
@@ -303,9 +329,9 @@ def _plot_rounds(run: Run) -> list[Figure]:
         scored = [(each.number, run.measured(each).get(name)) for each in run.rounds]
         last = next(value for _, value in reversed(scored) if value is not None)
         result = run.results.get(name) or Result(name, {"federated": last}, {})
-        constant = (
-            f" ({run.constant}: {metric(name, result.values['constant'])})" if "constant" in result.values else ""
-        )
+        constant = ""
+        if "constant" in result.values:
+            constant = f" ({run.constant}: {metric(name, result.values['constant'])})"
         plots.append(RoundsPlot(f"{label(name)}{constant}", result, scored, run.void_rounds, run.constant))
     if not plots:
         return []
@@ -336,11 +362,16 @@ def _tabulate_gradients(gradients: Mapping[str, Any]) -> Table:
 
 
 def _describe_methods(run: Run) -> Iterator[str]:
-    places = [f"{_describe_test_set(run)} that no site trained on"] if run.results else []
+    if run.results:
+        places = [f"{_describe_test_set(run)} that no site trained on"]
+    else:
+        places = []
     places += ["each site's own held-out rows"] if any(client.own for client in run.by_client) else []
     if not places:
         return
-    outside = ", without noise and outside the privacy guarantee" if run.private else ""
+    outside = ""
+    if run.private:
+        outside = ", without noise and outside the privacy guarantee"
     yield f"Models were also scored on {series(places)}{outside}."
     results = [*run.results.values(), *(result for client in run.by_client for result in client.results.values())]
     if any("alone" in result.values for result in results):

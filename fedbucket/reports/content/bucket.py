@@ -35,10 +35,14 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
     """Return the content of summary.json and rounds.jsonl, as far as the bucket records it. Raises NotFound."""
     settings = read_settings(store, federation)
     study = study_status(store, settings) if settings.study else None
-    if (newest := study.round if study else newest_model(store, federation)) is None:
+    newest = study.round if study else newest_model(store, federation)
+    if newest is None:
         raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
     limited = study.limited if study else not can_read_rounds(store, federation)
-    prefix = keys.public(federation) if limited else keys.everything(federation)
+    if limited:
+        prefix = keys.public(federation)
+    else:
+        prefix = keys.everything(federation)
     parsed = ((keys.parse(info.key), info) for info in store.list(prefix))
     objects = {key: info for key, info in parsed if key is not None and getattr(key, "federation", None) == federation}
     rounds = [] if limited else [_line(store, settings, round_, objects) for round_ in range(newest)]
@@ -59,13 +63,20 @@ def _summary(
     has_model = keys.Model(settings.name, newest) in objects
     dated = objects[keys.Model(settings.name, newest) if has_model else keys.Settings(settings.name)].created
     is_timed = has_model and not (study and study.copied)  # copies have the time of the copying
-    seconds = dated - objects[keys.Model(settings.name, 0)].created if is_timed else None
+    seconds = None
+    if is_timed:
+        seconds = dated - objects[keys.Model(settings.name, 0)].created
     finished = None
     if keys.Finished(settings.name) in objects and (study is None or study.finished):
         key = str(keys.Finished(settings.name))
         finished = Finished.from_bytes(store.read(key), key)
-    tensors = open_model(store, settings.name, newest).layout.floating if has_model else None
-    noise = None if tensors is None else describe_noise(settings, sum(tensor.count for tensor in tensors))
+    tensors = None
+    if has_model:
+        tensors = open_model(store, settings.name, newest).layout.floating
+    if tensors is None:
+        noise = None
+    else:
+        noise = describe_noise(settings, sum(tensor.count for tensor in tensors))
     ending: dict[str, Any] = {"limited": LIMITED} if limited else {}
     if study is not None:
         ending |= _study_fields(settings, study)
@@ -127,7 +138,9 @@ def _device(store: Store, update: str) -> str | None:
         statement = json.loads(open_weights(store, update).layout.metadata.get("privacy", "{}"))
     except (InvalidTensorFile, Refused, ValueError):  # a rejected or unreadable update, which its round reports
         return None
-    device = statement.get("unshown_device") if isinstance(statement, dict) else None
+    device = None
+    if isinstance(statement, dict):
+        device = statement.get("unshown_device")
     return device if isinstance(device, str) else None
 
 
@@ -148,7 +161,9 @@ def _line(store: Store, settings: FederationSettings, round_: int, objects: _Obj
 
 def _sizes(store: Store, settings: FederationSettings, round_: int, objects: _Objects) -> list[int]:
     """Return the size in bytes of each update of a round, including pruned ones."""
-    pruned = read_pruned(store, settings.name, round_) if keys.Pruned(settings.name, round_) in objects else None
+    pruned = None
+    if keys.Pruned(settings.name, round_) in objects:
+        pruned = read_pruned(store, settings.name, round_)
     sizes = {each.key: each.size for each in pruned.removed} if pruned else {}
     updates = [keys.Answer(settings.name, client, round_) for client in settings.roster]
     sizes |= {str(update): objects[update].size for update in updates if update in objects}
@@ -157,14 +172,16 @@ def _sizes(store: Store, settings: FederationSettings, round_: int, objects: _Ob
 
 def _spans(summary: Summary, objects: _Objects) -> list[Span]:
     """Return the round's spans, in seconds since model 0 was created."""
-    name, round_ = summary.federation, summary.round
+    name = summary.federation
+    round_ = summary.round
     started = objects[keys.Model(name, 0)].created
 
     def first(*candidates: keys.Key) -> float:
         return next(round(objects[key].created - started, 4) for key in candidates if key in objects)
 
     next_model = keys.Model(name, round_ + 1)
-    opened, frozen = first(keys.Model(name, round_)), keys.Cohort(name, round_)
+    opened = first(keys.Model(name, round_))
+    frozen = keys.Cohort(name, round_)
     spans: list[Span] = [("aggregate", None, first(frozen, next_model), first(next_model))]
     for client in (*summary.averaged, *summary.left_out, *summary.rejected, *summary.withdrawn):
         receipt = keys.Receipt(name, round_, client)

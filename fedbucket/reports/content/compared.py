@@ -87,7 +87,8 @@ def compare(runs: Mapping[str, Recorded]) -> Compared:
 def _beside(each: Recorded, first: Recorded) -> Beside:
     run = each.run
     gained_over = {} if each is first or not _same_rows(each, first) else _gains(each, first)
-    metrics, errors = _last_metrics(each), {}
+    metrics = _last_metrics(each)
+    errors = {}
     if not metrics:
         metrics = {name: estimate.value for name, estimate in each.result.estimates.items()}
         errors = {name: estimate.error for name, estimate in each.result.estimates.items()}
@@ -133,7 +134,9 @@ def results_table(found: Compared) -> list[list[str]]:
     for run_name, each in found.runs.items():
         row = [run_name, str(len(each.run.rounds) or each.run.hidden_rounds)]
         for name in found.metrics:
-            error = f" ± {significant(each.errors[name], 2)}" if name in each.errors else ""
+            error = ""
+            if name in each.errors:
+                error = f" ± {significant(each.errors[name], 2)}"
             row.append(metric(name, each.metrics[name]) + error if name in each.metrics else DASH)
             if name in some_gains:
                 row.append(gained(name, each.gains[name]) if name in each.gains else "")
@@ -144,7 +147,9 @@ def results_table(found: Compared) -> list[list[str]]:
 def _format_spent(cost: Spent | None) -> list[str]:
     if cost is None:
         return ["no guarantee", "", ""]
-    unmasked = f" ({cost.epsilon_if_masks_fail:.4g} if secure aggregation fails)" if cost.epsilon_if_masks_fail else ""
+    unmasked = ""
+    if cost.epsilon_if_masks_fail:
+        unmasked = f" ({cost.epsilon_if_masks_fail:.4g} if secure aggregation fails)"
     status = "agreed" if cost.agreed else "spent"
     return [f"{cost.epsilon:.3g} {status}{unmasked}", cost.unit, short(cost.delta)]
 

@@ -9,14 +9,20 @@ from fedbucket.wording import count, sentence
 
 def ending(run: Run) -> str:
     """Return how the run ended, or how far it has come, as a clause."""
-    done, planned = len(run.rounds) or run.hidden_rounds, run.planned_rounds
-    rounds = f"{done} of {planned} rounds" if planned and planned != done else count(done, "round")
+    done = len(run.rounds) or run.hidden_rounds
+    planned = run.planned_rounds
+    if planned and planned != done:
+        rounds = f"{done} of {planned} rounds"
+    else:
+        rounds = count(done, "round")
     if run.waiting:
         return "Waiting for approvals"
     if run.finished is not None and never_started(run):
         return sentence(endings.ending(0, run.finished))
     if run.finished is None:
-        return f"Not finished: {rounds} so far" if done else "Not finished: no round has closed yet"
+        if done:
+            return f"Not finished: {rounds} so far"
+        return "Not finished: no round has closed yet"
     if run.finished == "rounds":
         return f"Finished: {'its one round is' if done == 1 else f'all {done} rounds are'} done"
     return f"Stopped after {rounds}: {endings.REASONS.get(run.finished, run.finished)}"
@@ -45,7 +51,11 @@ def explain_no_answer(run: Run) -> str:
     if run.hidden_rounds:
         return "Per-round results are not shown: the credentials that made this page cannot read rounds/."
     if not run.rounds:
-        return "No round was run." if run.finished else "No round has closed yet."
+        if run.finished:
+            return "No round was run."
+        return "No round has closed yet."
     if not run.trained:
         return "No round averaged an update: the last model is the first one, untrained."
-    return "There is no result." if run.finished else "The answer and the baselines follow once the run has finished."
+    if run.finished:
+        return "There is no result."
+    return "The answer and the baselines follow once the run has finished."

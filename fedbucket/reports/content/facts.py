@@ -121,7 +121,9 @@ class Run:
 
     def measured(self, each: ReportedRound) -> Mapping[str, float]:
         """Return a round's metrics on the test set or, where there is none, as clients shared them."""
-        return each.metrics if self.tested else each.shared_mean
+        if self.tested:
+            return each.metrics
+        return each.shared_mean
 
     @property
     def private(self) -> bool:
@@ -201,7 +203,8 @@ def _unmasking(value: object) -> Unmasking | None:
 
 def _spans(spans: Iterable[Sequence[Any]]) -> Iterable[Span]:
     for step, client, start, end in spans:
-        begin, finish = number(start), number(end)
+        begin = number(start)
+        finish = number(end)
         if begin is not None and finish is not None and finish >= begin:
             yield Span(str(step), None if client is None else str(client), begin, finish)
 

@@ -49,7 +49,9 @@ def privacy_of(settings: FederationSettings) -> dict[str, Any]:
     """Return the `privacy` field of summary.json. With secure aggregation, `epsilon` is that of the masked sum."""
     secure = settings.secure_aggregation
     statement = privacy_statement(settings)
-    criteria = describe_criteria(settings.table.include) if settings.table else ""
+    criteria = ""
+    if settings.table:
+        criteria = describe_criteria(settings.table.include)
     return settings.privacy.model_dump(mode="json") | {
         "statement": str(statement),
         "outside": dict(statement.outside),

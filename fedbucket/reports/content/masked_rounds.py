@@ -75,13 +75,16 @@ def _name_clients(clients: Sequence[str], roster: Sequence[str]) -> str:
         return "nobody"
     if not missing:
         return all_of(len(roster), "client")
-    return f"all but {some(missing)}" if len(missing) < len(clients) else some(clients)
+    if len(missing) < len(clients):
+        return f"all but {some(missing)}"
+    return some(clients)
 
 
 def _list_faults(unmasking: Unmasking) -> list[str]:
-    faults = (
-        [f"void: {VOID_REASONS.get(unmasking.void_because, unmasking.void_because)}"] if unmasking.void_because else []
-    )
+    if unmasking.void_because:
+        faults = [f"void: {VOID_REASONS.get(unmasking.void_because, unmasking.void_because)}"]
+    else:
+        faults = []
     faults += [f"{' and '.join(pair)} dispute a share" for pair in unmasking.disputes]
     faults += [f"{client} dealt inconsistent shares" for client in unmasking.faulty]
     return [*faults, *(f"{client} gave shares that it was not dealt" for client in unmasking.refused)]

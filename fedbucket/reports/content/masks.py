@@ -24,8 +24,10 @@ def unmasking(store: Store, settings: FederationSettings, summary: Summary, crea
     """
     if settings.secure_aggregation is None:
         return None
-    name, round_ = settings.name, summary.round
-    outcome, before = read_outcome(store, name, round_), read_last_outcome(store, settings, round_)
+    name = settings.name
+    round_ = summary.round
+    outcome = read_outcome(store, name, round_)
+    before = read_last_outcome(store, settings, round_)
     frozen = created(keys.Cohort(name, round_)) or 0.0
     answers = {client: created(keys.UnmaskAnswer(name, client, round_)) for client in settings.roster}
     seconds = {client: round(max(0.0, at - frozen), 3) for client, at in answers.items() if at is not None}

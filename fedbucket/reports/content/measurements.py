@@ -32,7 +32,9 @@ class Measurement(NamedTuple):
     @property
     def path(self) -> str:
         """The name followed by the client, for tools that have no field for it."""
-        return f"{self.name}/{self.client}" if self.client else self.name
+        if self.client:
+            return f"{self.name}/{self.client}"
+        return self.name
 
 
 class Account(NamedTuple):

@@ -31,7 +31,8 @@ def describe_population(run: Run, settings: FederationSettings | None, summary: 
         if run.data_split:
             yield f"{sentence(run.data_split).removesuffix('.')}."
         return
-    names, table = Names(settings), settings.table
+    names = Names(settings)
+    table = settings.table
     criteria = [criterion.describe(names.phrase(name)) for name, criterion in sorted(table.include.items())]
     yield f"We included the {names.nouns} of {sites}{f' where {series(criteria)}' if criteria else ''}."
     counts = read_counts(summary)
@@ -66,9 +67,11 @@ def describe_clipping(settings: FederationSettings | None, columns: list[str]) -
     """Yield the agreed range of each of these columns that has one."""
     if settings is None or settings.table is None:
         return
-    names, clipped = Names(settings), []
+    names = Names(settings)
+    clipped = []
     for name in columns:
-        if (ends := getattr(settings.table.columns[name], "range", None)) is not None:
+        ends = getattr(settings.table.columns[name], "range", None)
+        if ends is not None:
             low, high = (short(end) if isinstance(end, float) else str(end) for end in ends)
             unit = f" {names.unit(name)}" if names.unit(name) else ""
             clipped.append(f"{low} to {high}{unit} ({names.phrase(name)})")
@@ -81,10 +84,15 @@ def describe_protocol(run: Run, settings: FederationSettings | None, summary: Ma
     yield from _describe_missing_sites(run, summary)
     if run.finished not in (None, "rounds"):
         yield f"The study {ending(run)[0].lower()}{ending(run)[1:]}."
-    shared = "sums" if settings is not None and settings.uses_sums else "model updates"
+    if settings is not None and settings.uses_sums:
+        shared = "sums"
+    else:
+        shared = "model updates"
     if not run.shares_metrics_openly:
         shared = f"only {shared}"
-    masked = ", by secure aggregation" if run.privacy.get("secure_aggregation") else ""
+    masked = ""
+    if run.privacy.get("secure_aggregation"):
+        masked = ", by secure aggregation"
     if run.bucket_only:
         yield f"Each site kept its records and shared {shared}{masked}."
     else:

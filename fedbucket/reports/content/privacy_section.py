@@ -66,7 +66,8 @@ def describe_privacy(run: Run) -> PrivacySection | None:
     """Return the section; None for a run without differential privacy."""
     if not run.private:
         return None
-    mechanism, clip_norm = str(run.privacy["mechanism"]), number(run.privacy.get("clip_norm"))
+    mechanism = str(run.privacy["mechanism"])
+    clip_norm = number(run.privacy.get("clip_norm"))
     is_complete = bool(_format_epsilon(number(run.privacy.get("epsilon")), run.privacy))
     ledgers = _list_ledgers(run)
     return PrivacySection(
@@ -84,7 +85,9 @@ def _unit(privacy: Mapping[str, Any]) -> str:
     unit = privacy.get("unit")
     adjacency = privacy.get("adjacency")
     named = UNITS.get(str(unit), str(unit)) if unit else ""
-    return f"{named}, {adjacency}" if named and adjacency else named
+    if named and adjacency:
+        return f"{named}, {adjacency}"
+    return named
 
 
 def _format_epsilon(
@@ -95,7 +98,8 @@ def _format_epsilon(
     Args:
         unmasked: the ε if secure aggregation fails.
     """
-    unit, delta = _unit(privacy), number(privacy.get("delta")) if delta is None else delta
+    unit = _unit(privacy)
+    delta = number(privacy.get("delta")) if delta is None else delta
     if value is None or delta is None or not unit:
         return ""
     words = f"unit: {unit}; δ = {short(delta)}"
@@ -103,11 +107,15 @@ def _format_epsilon(
 
 
 def _explain_guarantee(privacy: Mapping[str, Any]) -> str:
-    value, delta = number(privacy.get("epsilon")), number(privacy.get("delta"))
+    value = number(privacy.get("epsilon"))
+    delta = number(privacy.get("delta"))
     unit = str(privacy.get("unit"))
     who = CHANGES.get((unit, str(privacy.get("adjacency"))))
     who = who or f"Changing {'the whole data set' if unit == 'client' else 'one example'} of one client"
-    factor = _round_up(math.exp(value)) if value is not None and value <= WEAK_EPSILON else "exp(ε)"
+    if value is not None and value <= WEAK_EPSILON:
+        factor = _round_up(math.exp(value))
+    else:
+        factor = "exp(ε)"
     chance = f", plus 1 in {grouped(round(1 / delta))}" if delta else ""
     drawn = " Which clients a round asks is public, so that the draw hides nobody: ε is that of all rounds."
     meant = f"{who} changes the chance of whatever is seen in its updates by a factor of at most {factor}{chance}."
@@ -116,7 +124,9 @@ def _explain_guarantee(privacy: Mapping[str, Any]) -> str:
 
 def _round_up(factor: float) -> str:
     """Return a bound rounded up: to three digits below 10, and else to a whole number."""
-    return f"{math.ceil(100 * factor) / 100:.2f}" if factor < 10 else grouped(math.ceil(factor))
+    if factor < 10:
+        return f"{math.ceil(100 * factor) / 100:.2f}"
+    return grouped(math.ceil(factor))
 
 
 def _list_ledgers(run: Run) -> list[SpentBudget]:
@@ -149,7 +159,9 @@ def _format_ledger(client: str, spent: float, budget: float | None, delta: float
 def _describe_spending(run: Run, ledgers: list[SpentBudget]) -> str:
     """Return one sentence on all ledgers."""
     if not ledgers:
-        return "What each client has spent is in its own ledger." if run.bucket_only else "No ledger was recorded."
+        if run.bucket_only:
+            return "What each client has spent is in its own ledger."
+        return "No ledger was recorded."
     order = sorted(ledgers, key=lambda ledger: float(ledger.spent))
     low, high = (
         _format_epsilon(float(each.spent), run.privacy, float(each.delta), each.if_masks_fail)
@@ -157,13 +169,17 @@ def _describe_spending(run: Run, ledgers: list[SpentBudget]) -> str:
     )
     whole = [ledger.client for ledger in ledgers if ledger.left == _NOTHING_LEFT]
     if low != high:
-        rest = f" {some(whole)} {'has' if len(whole) == 1 else 'have'} nothing left." if whole else ""
+        rest = ""
+        if whole:
+            rest = f" {some(whole)} {'has' if len(whole) == 1 else 'have'} nothing left."
         return f"Clients have spent from {low} to {high}.{rest}"
     who = "The client" if len(ledgers) == 1 else "Each client"
     if len(whole) == len(ledgers):
         return f"{who} has spent its whole budget: {low}."
     left = {ledger.left for ledger in ledgers}
-    rest = f"; {left.pop()} of its budget is left" if len(left) == 1 and "not limited" not in left else ""
+    rest = ""
+    if len(left) == 1 and "not limited" not in left:
+        rest = f"; {left.pop()} of its budget is left"
     return f"{who} has spent {low}{rest}."
 
 
@@ -181,7 +197,10 @@ def _list_outside(run: Run) -> list[tuple[str, str]]:
     (absences, _), (skips, _), (rejections, _) = incidents(run.rounds)
     codes = sorted({reason for each in run.rounds for reason in each.rejected.values()})
     gone = [count(amount, word) for amount, word in ((absences, "absence"), (skips, "skipped round")) if amount]
-    refused = f"{count(rejections, 'rejection')} ({some(codes)})" if rejections else "none in this run"
+    if rejections:
+        refused = f"{count(rejections, 'rejection')} ({some(codes)})"
+    else:
+        refused = "none in this run"
     happened = {
         "Metrics shared openly": _describe_shared_metrics(run),
         "Timing": "when each client answered",
@@ -191,10 +210,14 @@ def _list_outside(run: Run) -> list[tuple[str, str]]:
     listed = [(subject, happened.get(subject, str(how))) for subject, how in _stated_outside(run).items()]
     if run.privacy.get("ledgers") == "scratch":
         listed.append(("Other runs on the same data", SCRATCH_LEDGERS))
-    if secure := mapping(run.privacy.get("secure_aggregation")):
+    secure = mapping(run.privacy.get("secure_aggregation"))
+    if secure:
         wrong = count(int(number(secure.get("colluding")) or 0), "client")
         shares_noise = number(run.privacy.get("epsilon_if_masks_fail")) is not None
-        effect = "leaves only the larger ε" if shares_noise else "can reveal single updates, at the same ε"
+        if shares_noise:
+            effect = "leaves only the larger ε"
+        else:
+            effect = "can reveal single updates, at the same ε"
         listed.append((f"More than {wrong} colluding, lying or wrong", effect))
     exact = ("Exact figures on test and held-out rows", "computed from the data itself, without noise")
     is_exact = run.by_client or run.tested

@@ -37,12 +37,12 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
     Raises:
         InvalidDocument, SettingsError: a field of the summary is damaged.
     """
-    run, settings = read(summary, rounds), read_settings(summary)
-    own = (
-        StudyResult("Federated model")
-        if settings is None
-        else _read_own_findings(settings, summary, not run.is_unfitted)
-    )
+    run = read(summary, rounds)
+    settings = read_settings(summary)
+    if settings is None:
+        own = StudyResult("Federated model")
+    else:
+        own = _read_own_findings(settings, summary, not run.is_unfitted)
     compared = present_comparison(run, summary)
     if summary.get("evaluation") and own.answer and compared.answer and run.by_client and run.finished:
         own, compared = _add_exact_figures(run, own, compared)
@@ -66,12 +66,16 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
         ),
         privacy=privacy,
     )
-    return result if run.finished else replace(result, notices=(*_list_interim(run, result), *result.notices))
+    if run.finished:
+        return result
+    return replace(result, notices=(*_list_interim(run, result), *result.notices))
 
 
 def read_settings(summary: Mapping[str, Any]) -> FederationSettings | None:
     """Return the settings that ran; None for a summary of the first release, which lacks them."""
-    return validate(FederationSettings, summary["settings"], "summary.json") if summary.get("settings") else None
+    if summary.get("settings"):
+        return validate(FederationSettings, summary["settings"], "summary.json")
+    return None
 
 
 def read_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fitted: bool = True) -> StudyResult:
@@ -86,7 +90,8 @@ def read_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fi
 
 
 def _read_own_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fitted: bool) -> StudyResult:
-    result, stored = kind_of(settings).present(fields), tables_in(fields)
+    result = kind_of(settings).present(fields)
+    stored = tables_in(fields)
     if not is_fitted:
         result = replace(result, answer=None, context=(), methods=())
     row_flow = fields.get("row_flow") or {}
@@ -179,7 +184,9 @@ def state_privacy(stated: Mapping[str, Any], settings: FederationSettings | None
         units |= {"example": "row", "person": Names(settings).noun}
     if settings is None or settings.guarantee is None:
         return read_privacy(stated, units)
-    true_bound = epsilon_of_both_totals(settings.guarantee) if can_cost_both_totals(settings) else None
+    true_bound = None
+    if can_cost_both_totals(settings):
+        true_bound = epsilon_of_both_totals(settings.guarantee)
     privacy = read_privacy(stated, units, true_bound)
     if settings.table is None or not settings.table.learned or not kind_of(settings).has_model:
         return privacy
@@ -192,7 +199,9 @@ def _mark_small_counts(result: StudyResult) -> StudyResult:
     """Return the result with a note below each exhibit that has an unsafe count, and with a warning if any has."""
 
     def annotate(exhibit: Exhibit) -> Exhibit:
-        return replace(exhibit, notes=(*exhibit.notes, _SMALL_COUNTS)) if _has_small_count(exhibit) else exhibit
+        if _has_small_count(exhibit):
+            return replace(exhibit, notes=(*exhibit.notes, _SMALL_COUNTS))
+        return exhibit
 
     flow: Flow | None = result.flow
     if flow is not None and _has_small_count(flow.table):
@@ -202,7 +211,10 @@ def _mark_small_counts(result: StudyResult) -> StudyResult:
     warning = (
         f"Counts from 1 to {LARGEST_UNSAFE}, marked with {UNSAFE}, can identify someone and are unsafe to publish."
     )
-    notices = (*result.notices, Notice("small-counts", warning)) if is_marked else result.notices
+    if is_marked:
+        notices = (*result.notices, Notice("small-counts", warning))
+    else:
+        notices = result.notices
     return replace(result, exhibits=exhibits, details=details, flow=flow, notices=notices)
 
 

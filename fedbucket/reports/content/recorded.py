@@ -78,5 +78,8 @@ def spent(privacy: Mapping[str, Any]) -> Spent | None:
     accounts = [(each["epsilon_spent"], each["delta"]) for each in (privacy.get("by_client") or {}).values()]
     epsilon, delta = max(accounts, default=(privacy["epsilon"], privacy["delta"]))
     unmasked = [each.get("epsilon_spent_if_masks_fail") for each in (privacy.get("by_client") or {}).values()]
-    largest = max(filter(None, unmasked), default=None) if accounts else privacy.get("epsilon_if_masks_fail")
+    if accounts:
+        largest = max(filter(None, unmasked), default=None)
+    else:
+        largest = privacy.get("epsilon_if_masks_fail")
     return Spent(epsilon, unit, delta, not accounts, largest)

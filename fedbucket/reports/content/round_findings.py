@@ -11,19 +11,29 @@ from fedbucket.wording import all_of, count, duration, ranges, series, size, som
 
 def rounds_reading(run: Run) -> str:
     """Return how many rounds had every client, and what was missing from the others."""
-    rounds, everybody = run.rounds, len(run.clients)
+    rounds = run.rounds
+    everybody = len(run.clients)
     full = sum(1 for each in rounds if everybody and len(each.cohort) == everybody)
     void = run.void_rounds
-    parts = [f"{count(len(void), 'void round')} ({ranges(void)})"] if void else []
+    if void:
+        parts = [f"{count(len(void), 'void round')} ({ranges(void)})"]
+    else:
+        parts = []
     parts += [count(amount, word) for amount, word in incidents(rounds) if amount]
-    if left_out := sum(len(each.left_out) for each in rounds):
+    left_out = sum(len(each.left_out) for each in rounds)
+    if left_out:
         parts.append(count(left_out, "update left out", "updates left out"))
-    which = f"{full or 'None'} of {count(len(rounds), 'round')}" if full < len(rounds) else "Every round"
+    if full < len(rounds):
+        which = f"{full or 'None'} of {count(len(rounds), 'round')}"
+    else:
+        which = "Every round"
     begin = f"{which} averaged the update{'s' if everybody > 1 else ''} of {all_of(everybody, 'client')}"
     averaged = {client for each in rounds for client in each.cohort}
     never = [client for client in run.clients if client not in averaged]
     told = begin + (f"; {series(parts)}." if parts else ".")
-    return f"{told} Never averaged: {some(never)}." if never else told
+    if never:
+        return f"{told} Never averaged: {some(never)}."
+    return told
 
 
 def is_incomplete(run: Run) -> bool:

@@ -28,7 +28,10 @@ def list_study_notices(
         total: what one member's ledger will charge; None for the cost at the study's own δ.
         weights: how many weights a task trains; None if that is unknown.
     """
-    forecasts = list_noise_warnings(settings, weights) if weights else forecast_study(settings, event_rate).notices
+    if weights:
+        forecasts = list_noise_warnings(settings, weights)
+    else:
+        forecasts = forecast_study(settings, event_rate).notices
     return without_repeats([*_list_terms(settings, total), *forecasts])
 
 
@@ -47,7 +50,10 @@ def list_launch_notices(settings: FederationSettings, with_terms: bool) -> list[
     Args:
         with_terms: whether a person must see the terms before the result repeats them.
     """
-    notices = list_study_notices(settings) if with_terms else forecast_study(settings).notices
+    if with_terms:
+        notices = list_study_notices(settings)
+    else:
+        notices = forecast_study(settings).notices
     return [*list_setting_notices(settings), *(notice for notice in notices if notice.severity != "danger")]
 
 
@@ -57,7 +63,10 @@ def _list_terms(settings: FederationSettings, total: TotalEpsilon | None = None)
     if total is not None:
         notices += _list_weaknesses(settings, total)
     elif all(notice.code != "reconstruction" for notice in notices):
-        leak = EXACT_SUMS if settings.sends_exact_sums else "Updates and models can leak training data."
+        if settings.sends_exact_sums:
+            leak = EXACT_SUMS
+        else:
+            leak = "Updates and models can leak training data."
         notices.insert(0, Notice("no-privacy", _NO_DP, leak))
     if settings.secure_aggregation is not None and not settings.secure_aggregation.colluding:
         notices.append(NO_COLLUSION)

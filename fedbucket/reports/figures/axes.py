@@ -51,7 +51,10 @@ class FittedAxis:
         """Return the labelled values."""
         if self.axis.scale == "date":
             return _date_ticks(self.low, self.high)
-        values = _ratio_ticks(self.low, self.high) if self.axis.scale == "log" else ticks(self.low, self.high, most)
+        if self.axis.scale == "log":
+            values = _ratio_ticks(self.low, self.high)
+        else:
+            values = ticks(self.low, self.high, most)
         return [(value, self.write(value)) for value in values]
 
     def write(self, value: float) -> str:
@@ -65,7 +68,8 @@ class FittedAxis:
 
     def draw_below(self, height: float) -> list[Markup]:
         """Return the vertical grid lines, the reference line, and the labels below a plot."""
-        parts, labelled = [], self.list_ticks()
+        parts = []
+        labelled = self.list_ticks()
         for index, (value, label) in enumerate(labelled):
             x = self.across(value)
             crowded = " crowded" if index % 2 and len(labelled) > 4 else ""  # hidden on a phone
@@ -99,7 +103,8 @@ def fit_axis(axis: Axis, values: Iterable[float | None]) -> FittedAxis:
         logs = [math.log(min(max(value, _RATIO_LIMITS[0]), _RATIO_LIMITS[1])) for value in known] or [0.0]
         margin = _MARGIN * (max(logs) - min(logs)) or 0.1
         return FittedAxis(axis, math.exp(min(logs) - margin), math.exp(max(logs) + margin))
-    low, high = min(known, default=0.0), max(known, default=1.0)
+    low = min(known, default=0.0)
+    high = max(known, default=1.0)
     if high - low <= max(10 * SMALLEST, 1e-9 * abs(high)):
         margin = 0.1 * abs(high) if abs(high) > 1000 * SMALLEST else 1.0
         return FittedAxis(axis, low - margin, high + margin)
@@ -121,7 +126,10 @@ def _ratio_ticks(low: float, high: float) -> tuple[float, ...]:
 
 def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
     first, last = (int(_day(end)[:4]) for end in (low, high))
-    years = [int(year) for year in ticks(first + 1, last, 5) if year == int(year)] if last > first + 1 else []
+    if last > first + 1:
+        years = [int(year) for year in ticks(first + 1, last, 5) if year == int(year)]
+    else:
+        years = []
     if len(years) > 1:
         return [(float(date(year, 1, 1).toordinal()), str(year)) for year in years]
     inset = (high - low) / 6  # whole dates are too wide for the ends

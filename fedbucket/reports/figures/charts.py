@@ -38,18 +38,22 @@ def readable(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
     A `welcome` value is covered only if it is near them, since an outlying first round would flatten the rest.
     """
     known = [limited(value) for value in needed if isfinite(value)] or [0.0]
-    low, high = min(known), max(known)
+    low = min(known)
+    high = max(known)
     room = high - low
     if _is_one_value(low, high):
         room = 0.1 * abs(high) if abs(high) > 1000 * SMALLEST else 1.0
     near = [value for value in welcome if low - room <= value <= high + room]
-    low, high = min([low, *near]), max([high, *near])
+    low = min([low, *near])
+    high = max([high, *near])
     if _is_one_value(low, high):
-        low, high = low - room / 2, high + room / 2
+        low = low - room / 2
+        high = high + room / 2
     for _ in range(2):  # twice, since a longer axis can have a larger step
         marks = ticks(low, high, 6)
         step = float(f"{marks[1] - marks[0] if len(marks) > 1 else high - low:.3g}")
-        low, high = rounded(step * floor(low / step + 1e-9)), rounded(step * ceil(high / step - 1e-9))
+        low = rounded(step * floor(low / step + 1e-9))
+        high = rounded(step * ceil(high / step - 1e-9))
     return Scale(low, high)
 
 
@@ -76,7 +80,8 @@ def curve_chart(result: Result, scored: Scores, void: Sequence[int], constant: s
     known = [value for _, value in scored if value is not None]
     drawn = _choose_baselines(result)
     others = {model: result.values[model] for model in drawn if model in result.values}
-    late, early = known[len(known) // 2 :], known[: len(known) // 2]
+    late = known[len(known) // 2 :]
+    early = known[: len(known) // 2]
     levels = readable([*late, *others.values()], [*early, *result.values.values()])
     across = Scale(scored[0][0], scored[-1][0])
     parts = _void_bands(void, across, height)
@@ -126,7 +131,9 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
 
 def _written(name: str, scale: Scale) -> Write:
     digits = 0 if scale.high - scale.low > 0.05 else 1
-    return (lambda share: f"{100 * share:.{digits}f} %") if name == "accuracy" else short
+    if name == "accuracy":
+        return lambda share: f"{100 * share:.{digits}f} %"
+    return short
 
 
 def _void_bands(void: Sequence[int], across: Scale, height: int) -> list[Markup]:

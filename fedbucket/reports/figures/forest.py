@@ -30,7 +30,8 @@ class Forest:
 
     def draw_head(self) -> Markup:
         """Return the axis's labels, for the head of the plot's column."""
-        labels, labelled = [], self.axis.list_ticks(3 if len(self.table.head) > 4 else 5)
+        labels = []
+        labelled = self.axis.list_ticks(3 if len(self.table.head) > 4 else 5)
         kept = next((index for index, (value, _) in enumerate(labelled) if value == self.axis.axis.reference), 0)
         for index, (value, label) in enumerate(labelled):
             crowded = " crowded" if (index - kept) % 2 else ""
@@ -53,11 +54,13 @@ class Forest:
         heading = Row(table.head[0], tuple(each.replace("\n", " ") for each in table.head[1:]), is_strong=True)
         labels = [brief(row.label, _LONGEST_LABEL) for row in (heading, *table.rows)]
         numbers = [row.cells[table.plotted] if row.cells else "" for row in (heading, *table.rows)]
-        left, right = gutter(labels) + _INDENT, round(max(map(len, numbers)) * LETTER) + 24
+        left = gutter(labels) + _INDENT
+        right = round(max(map(len, numbers)) * LETTER) + 24
         height = _ROW * len(table.rows)
         parts = self.axis.draw_below(height)
         for place, (row, label, number) in enumerate(zip((heading, *table.rows), labels, numbers, strict=True)):
-            y, style = _ROW * (place - 0.5), "name strong" if row.is_strong else "name"
+            y = _ROW * (place - 0.5)
+            style = "name strong" if row.is_strong else "name"
             parts.append(text(label, x=_INDENT * row.is_indented - left, y=y + 4, class_=style))
             parts.append(text(number, x="100%", dx=right, y=y + 4, class_=f"{style} end"))
             if row.mark is not None:

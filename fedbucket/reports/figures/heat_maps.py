@@ -16,9 +16,12 @@ _LINE = 14  # px, between staggered labels
 def draw_heat_map(plot: HeatMap) -> Chart:
     """Return the cells, with the first row at the bottom, and a key to their colours."""
     row_height = min(max(_HEIGHT // len(plot.rows), _LOWEST_ROW), _HIGHEST_ROW)
-    height, width = row_height * len(plot.rows), 100 / len(plot.columns)
+    height = row_height * len(plot.rows)
+    width = 100 / len(plot.columns)
     labels = [brief(row, _LONGEST_LABEL) for row in plot.rows]
-    left, parts, cells = gutter(labels), [], []
+    left = gutter(labels)
+    parts = []
+    cells = []
     for place, (row, label, values) in enumerate(zip(plot.rows, labels, plot.values, strict=True)):
         y = height - row_height * (place + 1)
         parts.append(text(label, x=-8, y=y + row_height / 2 + 4, class_="tick end"))

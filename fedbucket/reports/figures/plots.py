@@ -28,7 +28,9 @@ def draw_plot(plot: Plot, height: int) -> Chart:
         return draw_heat_map(plot)
     if isinstance(plot, RoundsPlot):
         return curve_chart(plot.result, plot.scored, plot.void, plot.constant, height)
-    return _draw_dots(plot) if isinstance(plot, DotPlot) else _draw_lines(plot, height)
+    if isinstance(plot, DotPlot):
+        return _draw_dots(plot)
+    return _draw_lines(plot, height)
 
 
 def draw_mark(mark: Mark, axis: FittedAxis, y: float | str, series: int = 0) -> list[Markup]:
@@ -54,7 +56,10 @@ def _draw_lines(plot: LinePlot, height: int) -> Chart:
     if plot.has_diagonal:
         parts.append(tag("line", x1="0%", y1=height, x2="100%", y2=0, class_="reference pooled"))
     for index, series in enumerate(plot.series):
-        drawn = _draw_scatter(series, x, y, height) if series.is_scatter else _draw_curve(series, x, y, height)
+        if series.is_scatter:
+            drawn = _draw_scatter(series, x, y, height)
+        else:
+            drawn = _draw_curve(series, x, y, height)
         parts.append(tag("g", tag("title", series.name), *drawn, class_=f"series-{index % COLOURS}"))
     left = gutter([label for _, label in y.list_ticks()])
     legend = _draw_legend([series.name for series in plot.series], has_lines=True, above=_LINE * bool(plot.y.label))
@@ -72,7 +77,8 @@ def _draw_curve(series: Series, x: FittedAxis, y: FittedAxis, height: int) -> li
     def join(corners: Sequence[tuple[float, float | None]]) -> str:
         return " ".join(f"{100 * x.share(at):.2f},{y.down(value or 0.0, height)}" for at, value in corners)
 
-    shapes, banded = [], [point for point in series.points if point.low is not None]
+    shapes = []
+    banded = [point for point in series.points if point.low is not None]
     if banded:
         outline = [(point.x, point.high) for point in banded] + [(point.x, point.low) for point in reversed(banded)]
         shapes.append(tag("polygon", points=join(outline), class_="band"))
@@ -84,7 +90,8 @@ def _draw_curve(series: Series, x: FittedAxis, y: FittedAxis, height: int) -> li
 def _draw_scatter(series: Series, x: FittedAxis, y: FittedAxis, height: int) -> list[Markup]:
     parts = []
     for point in series.points:
-        across, down = x.across(point.x), y.down(point.y, height)
+        across = x.across(point.x)
+        down = y.down(point.y, height)
         if point.low is not None and point.high is not None:
             ends = {"y1": y.down(point.low, height), "y2": y.down(point.high, height)}
             parts.append(tag("line", x1=across, x2=across, class_="bar", **ends))
@@ -127,7 +134,10 @@ def _describe_lines(plot: LinePlot, x: FittedAxis, y: FittedAxis) -> str:
     """Return the first, middle and last point of each series, for a screen reader."""
     described = []
     for series in plot.series:
-        places = sorted({0, len(series.points) // 2, len(series.points) - 1}) if series.points else []
+        if series.points:
+            places = sorted({0, len(series.points) // 2, len(series.points) - 1})
+        else:
+            places = []
         points = (f"{y.write(series.points[place].y)} at {x.write(series.points[place].x)}" for place in places)
         described.append(f"{series.name}: {', '.join(points)}")
     return f"{'; '.join(described)}."
@@ -138,14 +148,18 @@ def _draw_dots(plot: DotPlot) -> Chart:
     axis = fit_axis(plot.axis, (value for mark in marks for value in (mark.value, mark.low, mark.high)))
     row_height = 16 + 7 * len(plot.series)
     height = row_height * len(plot.rows)
-    parts, labels = axis.draw_below(height), [brief(label, _LONGEST_LABEL) for label, _ in plot.rows]
+    parts = axis.draw_below(height)
+    labels = [brief(label, _LONGEST_LABEL) for label, _ in plot.rows]
     for place, ((label, row), shown) in enumerate(zip(plot.rows, labels, strict=True)):
         middle = row_height * (place + 0.5)
         parts.append(text(tag("title", label), shown, x=-10, y=middle + 4, class_="name end"))
         for index, mark in enumerate(row):
             if mark is not None:
                 y = middle + 7 * (index - (len(row) - 1) / 2)
-                drawn = [_draw_bar(mark, axis, y)] if plot.has_bars else draw_mark(mark, axis, y, index)
+                if plot.has_bars:
+                    drawn = [_draw_bar(mark, axis, y)]
+                else:
+                    drawn = draw_mark(mark, axis, y, index)
                 hover = tag("title", f"{label}, {plot.series[index]}: {axis.write(mark.value)}")
                 parts.append(tag("g", hover, *drawn, class_=f"series-{index % COLOURS}"))
     legend = _draw_legend(plot.series, has_lines=False)

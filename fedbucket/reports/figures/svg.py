@@ -38,7 +38,8 @@ class Scale:
 
     def share(self, value: float) -> float:
         """Return where a value lies, from 0 at `low` to 1 at `high`; ½ for NaN, and on an axis of one value."""
-        low, high = limited(self.low), limited(self.high)
+        low = limited(self.low)
+        high = limited(self.high)
         if isnan(value) or not high > low:
             return 0.5
         return min(max((limited(value) - low) / (high - low), -_FAR), _FAR)
@@ -52,7 +53,9 @@ class Scale:
 
 def limited(value: float) -> float:
     """Return a value within ±`LARGEST`, and 0 for NaN."""
-    return 0.0 if isnan(value) else min(max(value, -LARGEST), LARGEST)
+    if isnan(value):
+        return 0.0
+    return min(max(value, -LARGEST), LARGEST)
 
 
 def tag(name: str, *inside: str, **attributes: object) -> Markup:
@@ -72,14 +75,16 @@ def canvas(label: str, description: str, height: float, parts: Sequence[Markup])
 
 def ticks(low: float, high: float, most: int, steps: Sequence[float] = (1, 2, 5)) -> list[float]:
     """Return at most `most` round values within [low, high], a step of 1, 2 or 5 times a power of ten apart."""
-    low, high = limited(low), limited(high)
+    low = limited(low)
+    high = limited(high)
     if high - low <= max(SMALLEST, 1e-12 * max(abs(low), abs(high))):
         return [low]
     exponent = floor(log10((high - low) / most)) - 1
     while True:
         for factor in steps:
             step = factor * 10.0**exponent
-            first, last = ceil(low / step - 1e-9), floor(high / step + 1e-9)
+            first = ceil(low / step - 1e-9)
+            last = floor(high / step + 1e-9)
             if last - first < most:
                 return [rounded(index * step) for index in range(first, last + 1)]
         exponent += 1

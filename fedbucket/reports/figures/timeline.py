@@ -13,7 +13,8 @@ from fedbucket.wording import brief, duration
 
 PARENT_STEPS = ("publish", "record", "aggregate", "evaluate", "sweep")
 THICK, THIN = 18, 6  # row heights in px, with and without a label
-MINUTE, HOUR = 60, 3600
+MINUTE = 60
+HOUR = 3600
 
 
 def typical(rounds: Sequence[ReportedRound]) -> ReportedRound | None:
@@ -39,7 +40,8 @@ def slowest(each: ReportedRound) -> str:
 def timeline_chart(each: ReportedRound, clients: Sequence[str]) -> Chart:
     """Draw the round's spans to scale. With more than 30 rows, the clients get thin rows without labels."""
     rows = _rows(each.spans, clients)
-    start, end = min(span.start for span in each.spans), max(span.end for span in each.spans)
+    start = min(span.start for span in each.spans)
+    end = max(span.end for span in each.spans)
     scale = Scale(0, end - start)
     parts: list[Markup] = []
     y = 0

@@ -55,7 +55,10 @@ def list_downloads(result: StudyResult, name: str, title: str, data: Iterable[Da
         yield Download("Tables, figures and methods (Word)", f"{name}.docx", _WORD, write_document(result, title))
     for file_name, _, content in list_files(result, with_details=False):
         stem = file_name.removesuffix(".svg").replace("-", " ").capitalize()
-        label = "Flow diagram" if stem == "Flow" else stem.replace("Roc ", "ROC ").replace("Auc ", "AUC ")
+        if stem == "Flow":
+            label = "Flow diagram"
+        else:
+            label = stem.replace("Roc ", "ROC ").replace("Auc ", "AUC ")
         yield Download(f"{label} (SVG)", f"{name}-{file_name}", "image/svg+xml", content.encode())
     archive = io.BytesIO()
     with ZipFile(archive, "w") as files:

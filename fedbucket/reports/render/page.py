@@ -36,7 +36,8 @@ def render(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]], paus
 
 def describe_page(recorded: Recorded, pause: int | None = None) -> dict[str, Any]:
     """Return the values of the template report.html. `pause` is as for `render`."""
-    run, result = recorded.run, recorded.result
+    run = recorded.run
+    result = recorded.result
     downloads = []
     if run.finished and result.answer:
         downloads = list(list_downloads(result, run.name, recorded.title, list_data(recorded)))

@@ -21,7 +21,8 @@ from fedbucket.reports.render.text import plain_text
 
 _MARGIN, _LINE = 16, 18  # px
 _REASON_LENGTH = 60  # characters in a line of the flow diagram
-_INK, _SOFT = "#1b1f24", "#565d66"
+_INK = "#1b1f24"
+_SOFT = "#565d66"
 _SERIES = ("#0b57a4", "#ab4a0a", "#1b7340", "#7b3fa0", "#4a5058", "#a02c5a")
 _DASHES = ("none", "7 4", "2 4", "11 4 2 4", "4 4", "14 5")
 # The attributes of each class of report.css. COLOUR and DASHES stand for those of the enclosing series.
@@ -54,7 +55,8 @@ _BASELINE_LINES = {
 def list_files(result: StudyResult, with_details: bool = True) -> Iterator[tuple[str, str, str]]:
     """Yield the name, the caption and the content of each figure's file, and last those of the flow diagram."""
     for exhibit in (*result.exhibits, *result.details) if with_details else result.exhibits:
-        if (content := draw_exhibit(exhibit)) is not None:
+        content = draw_exhibit(exhibit)
+        if content is not None:
             yield f"{exhibit.name}.svg", exhibit.caption, content
     if result.flow is not None:
         yield "flow.svg", result.flow.title, _compose(result.flow.title, [("", _draw_flow(result.flow))], 600)
@@ -64,7 +66,9 @@ def draw_exhibit(exhibit: Exhibit) -> str | None:
     """Return a figure or a forest plot as the text of an SVG file; None for a plain table."""
     if isinstance(exhibit, Figure):
         return _compose(exhibit.caption, draw_figure(exhibit), 520 if len(exhibit.plots) == 1 else 300)
-    return _compose(exhibit.caption, [("", Forest(exhibit).draw_whole())], 300) if exhibit.is_forest else None
+    if exhibit.is_forest:
+        return _compose(exhibit.caption, [("", Forest(exhibit).draw_whole())], 300)
+    return None
 
 
 def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int) -> str:
@@ -102,7 +106,8 @@ def _resolve(element: Element, width: int, series: int) -> Element:
     classes = element.attrib.pop("class", "").split()
     series = next((int(name[-1]) for name in classes if re.fullmatch(r"series-\d", name)), series)
     if "viewBox" in element.attrib:  # it stretches its shapes' points from 100 units to the plot's width
-        element.tag, element.attrib = "g", {}
+        element.tag = "g"
+        element.attrib = {}
         for shape in element:
             corners = (corner.split(",") for corner in shape.attrib["points"].split())
             shape.set("points", " ".join(f"{float(x) * width / 100:.1f},{y}" for x, y in corners))

@@ -29,7 +29,10 @@ def one_line(text: str) -> str:
 def wrap_line(text: str, indent: str = "") -> list[str]:
     """Return text as lines of at most `COLUMNS` columns. Further lines start with `indent`."""
     text = one_line(text)
-    columns = COLUMNS * len(text) // max(_width(text), 1) if _width(text) > len(text) else COLUMNS
+    if _width(text) > len(text):
+        columns = COLUMNS * len(text) // max(_width(text), 1)
+    else:
+        columns = COLUMNS
     return wrap(text, columns, subsequent_indent=indent, break_on_hyphens=False)
 
 
@@ -41,7 +44,10 @@ def list_warnings(result: StudyResult) -> list[str]:
 def mark_notices(notices: Sequence[Notice]) -> list[str]:
     """Return what an overview puts beside an answer: the number of its warnings, and each note."""
     warnings = len(list_warning_texts(notices))
-    marks = [f"see {count(warnings, 'warning')} in the report"] if warnings else []
+    if warnings:
+        marks = [f"see {count(warnings, 'warning')} in the report"]
+    else:
+        marks = []
     return marks + [notice.sentence.removesuffix(".") for notice in notices if notice.severity == "note"]
 
 

@@ -58,7 +58,9 @@ def write_document(result: StudyResult, title: str) -> bytes:
 def _create_document(title: str, is_wide: bool) -> WordDocument:
     document = Document()
     properties = document.core_properties
-    properties.title, properties.author, properties.comments = plain_text(title)[:255], "", ""
+    properties.title = plain_text(title)[:255]
+    properties.author = ""
+    properties.comments = ""
     (section,) = document.sections
     section.orientation = WD_ORIENT.LANDSCAPE if is_wide else WD_ORIENT.PORTRAIT
     section.page_width, section.page_height = _PAGE[::-1] if is_wide else _PAGE

@@ -81,11 +81,13 @@ def open_federation(client: ClientSettings, name: str, source: str) -> PrunableS
     Raises:
         ConsentRefused: the published settings are not those that the client pinned, or was first shown.
     """
-    if (membership := client.membership_of(keys.consortium_of(name))) is not None:
+    membership = client.membership_of(keys.consortium_of(name))
+    if membership is not None:
         store = open_studies(client, membership)
         pinned = None if membership.relayed else _copied_digest(client, name)
     elif (agreement := client.agreement_on(name)) is not None and agreement.parent is not None:
-        store, pinned = open_store(agreement.parent, client.identity), agreement.settings_sha256
+        store = open_store(agreement.parent, client.identity)
+        pinned = agreement.settings_sha256
     else:
         raise SettingsError(source, [f"agreement on {name}: has no `parent`; for a local run, name the run: {name}"])
     if not exists(store, str(keys.Settings(name))):
@@ -119,4 +121,6 @@ def _copied_digest(client: ClientSettings, study: str) -> str | None:
     if not client.state:
         return None
     state = open_state(client.state, client.identity)
-    return read_settings(state, study).sha256 if exists(state, str(keys.Settings(study))) else None
+    if exists(state, str(keys.Settings(study))):
+        return read_settings(state, study).sha256
+    return None

@@ -35,7 +35,10 @@ def to_docx(recorded: Recorded, folder: Path) -> Path:
     """Write the answer, the tables and the methods as a Word document, and return its path. `folder` may be that."""
     from fedbucket.reports.render.word import write_document  # imports python-docx
 
-    path = folder if folder.suffix == ".docx" else folder / f"{recorded.run.name}.docx"
+    if folder.suffix == ".docx":
+        path = folder
+    else:
+        path = folder / f"{recorded.run.name}.docx"
     path.parent.mkdir(parents=True, exist_ok=True)
     with replacing(path) as draft:
         draft.write_bytes(write_document(recorded.result, recorded.title))
@@ -146,14 +149,20 @@ def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
 
 def _open_run(client: Any, recorded: Recorded) -> Any:
     """Return the run with this last model, or that of these settings which is still running in MLflow, or a new one."""
-    name, settings = recorded.run.name, recorded.summary["settings_sha256"]
+    name = recorded.run.name
+    settings = recorded.summary["settings_sha256"]
     experiment = client.get_experiment_by_name(name)
-    number = experiment.experiment_id if experiment else client.create_experiment(name)
+    if experiment:
+        number = experiment.experiment_id
+    else:
+        number = client.create_experiment(name)
     known = [f"tags.`fedbucket.settings_sha256` = '{settings}' and attributes.status = 'RUNNING'"]
-    if model := recorded.summary.get("model_sha256"):
+    model = recorded.summary.get("model_sha256")
+    if model:
         known.insert(0, f"tags.`fedbucket.model_sha256` = '{model}'")
     for same in known:
-        if there := client.search_runs([number], same, max_results=1):
+        there = client.search_runs([number], same, max_results=1)
+        if there:
             return there[0]
     tags = {"fedbucket.settings_sha256": settings, _ROUNDS: "0"}
     return client.create_run(number, start_time=round(1000 * _read_day(recorded)), run_name=name, tags=tags)
@@ -163,7 +172,8 @@ def _log_rounds(client: Any, run: Any, recorded: Recorded) -> int:
     """Log the parameters, the metrics of those rounds that the run lacks, and the ledgers; return the last time."""
     from mlflow.entities import Metric, Param, RunTag
 
-    started, lacking = _read_day(recorded), int(run.data.tags[_ROUNDS])
+    started = _read_day(recorded)
+    lacking = int(run.data.tags[_ROUNDS])
     metrics = [
         Metric(each.path, each.value, round(1000 * (started + each.ended)), each.round)
         for each in measurements(recorded.run)

@@ -22,7 +22,10 @@ def export_publication(found: Recorded, form: str, out: Path) -> list[Path]:
     if found.result.answer is None:
         reason = found.run.warning or explain_no_answer(found.run)
         raise RunStopped(f"{found.run.name} has no result to export. {reason} See `fedbucket status`.")
-    paths = [export.to_docx(found, out)] if form == "docx" else export.to_svg(found, out)
+    if form == "docx":
+        paths = [export.to_docx(found, out)]
+    else:
+        paths = export.to_svg(found, out)
     if not paths:
         raise RunStopped(f"{found.run.name} has no figure: `--to docx` writes its methods")
     return paths
@@ -62,7 +65,9 @@ def _format_file(found: Recorded, run: str, federation: str | None, suffix: str)
 def find_recorded_task(run: str, federation: str | None) -> Path | None:
     """Return the task module of a local run; None if it has recorded none."""
     task = str(recorded(run, federation).summary.get("task"))
-    return run_path(run) / task if task.endswith((".py", "/")) else None
+    if task.endswith((".py", "/")):
+        return run_path(run) / task
+    return None
 
 
 def export_adapter(weights: bytes, task_path: Path, folder: Path) -> list[str]:
@@ -73,7 +78,8 @@ def export_adapter(weights: bytes, task_path: Path, folder: Path) -> list[str]:
     from fedbucket.learners.neural.task import load_task
     from fedbucket.learners.neural.weights import load_into
 
-    task, header = load_task(task_path), layout.layout_of(weights)
+    task = load_task(task_path)
+    header = layout.layout_of(weights)
     module = task.model(0)
     load_into(module, weights)
     owner = header.metadata.get(PERSONALIZED)

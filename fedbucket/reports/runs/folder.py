@@ -166,7 +166,9 @@ class RunFolder:
 
     def trial_holdout_key(self, client: str, settings: FederationSettings) -> bytes | None:
         """Return the hold-out key of a run on scratch ledgers; None if the client's real ledger decides."""
-        return None if self.named_state else public_holdout_key(client, settings.train.seed)
+        if self.named_state:
+            return None
+        return public_holdout_key(client, settings.train.seed)
 
     def state(self, client: str) -> PrunableStore:
         """The private state of `client`."""

@@ -73,7 +73,9 @@ class Journal:
         return round_line(summary, metrics, self._count_bytes(round_, summary), self._spans.pop(round_, []), unmasked)
 
     def _read_creation_time(self, key: keys.Key) -> float | None:
-        return self.store.stat(str(key)).created if exists(self.store, str(key)) else None
+        if exists(self.store, str(key)):
+            return self.store.stat(str(key)).created
+        return None
 
     def _count_bytes(self, round_: int, summary: Summary) -> dict[str, int]:
         name = self.settings.name

@@ -41,7 +41,10 @@ def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> 
         {path.parent.name for name in ("buckets", "summary.json") for path in Path("runs").glob(f"*/{name}")}
     )
     expected = "expected a run's folder, or the name of one under runs/"
-    hint = f"found {', '.join(existing)}" if existing else f"found none in {Path('runs').resolve()}"
+    if existing:
+        hint = f"found {', '.join(existing)}"
+    else:
+        hint = f"found none in {Path('runs').resolve()}"
     buckets = "for a bucket give its URL or your client.toml, for a bucket in a folder file:///…"
     raise SettingsError(run, [f"{expected}: {hint}; {buckets}"])
 
@@ -53,7 +56,9 @@ def is_bucket(run: str) -> bool:
 
 def run_folder(run: str) -> RunFolder | None:
     """Return the folder of a run as `run_path` finds it; None for a bucket."""
-    return None if is_bucket(run) else RunFolder(run_path(run))
+    if is_bucket(run):
+        return None
+    return RunFolder(run_path(run))
 
 
 def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]:
@@ -72,13 +77,19 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
                 "read it"
             ],
         )
-    store = open_store(run) if "://" in run else RunFolder(run_path(run)).parent
+    if "://" in run:
+        store = open_store(run)
+    else:
+        store = RunFolder(run_path(run)).parent
     if federation and _has_federation(store, federation):
         return store, federation  # without listing the bucket, which a client may not be permitted to do
     try:
         folders = list_federations(store)
     except (AccessDenied, PermissionError) as error:
-        advice = f"{federation} was not found" if federation else "name the federation with --study"
+        if federation:
+            advice = f"{federation} was not found"
+        else:
+            advice = "name the federation with --study"
         advice += " (a study goes by CONSORTIUM.STUDY)"
         raise AccessDenied(f"{error}\nThe bucket cannot be listed with these credentials: {advice}") from error
     matches = [name for name in folders if federation in (None, name, name.partition(".")[2])]
@@ -115,7 +126,10 @@ def recorded(run: str, federation: str | None = None) -> Recorded:
         raise RunStopped(f"{folder.summary}: is not a valid run summary; `fedbucket run` recreates it")
     if "settings" not in summary:  # written by an earlier version
         summary["settings"] = read_settings(*parent_bucket(run, federation)).model_dump(mode="json")
-    compared = _read_json(folder.comparison) if folder.comparison.exists() else {}
+    if folder.comparison.exists():
+        compared = _read_json(folder.comparison)
+    else:
+        compared = {}
     return Recorded(summary, read_rounds(folder.rounds), _combine_scores(compared))
 
 
@@ -157,7 +171,8 @@ def model_file(run: str, federation: str | None = None, round_: int | None = Non
 
 def require_newest_model(store: Store, federation: str) -> int:
     """Return the number of the newest global model; raises NotFound, with the reason, if there is none."""
-    if (number := newest_model(store, federation)) is not None:
+    number = newest_model(store, federation)
+    if number is not None:
         return number
     if keys.consortium_of(federation) is None:
         reason = "start it with `fedbucket start`"
@@ -173,7 +188,8 @@ def find_fitted_model(source: str) -> FittedModel:
     path = Path(source)
     if not path.is_file():
         return FittedModel(model_file(source), _list_clients(source))
-    data, folder = path.read_bytes(), str(path.parent)
+    data = path.read_bytes()
+    folder = str(path.parent)
     is_of_run = (path.parent / "summary.json").exists() and model_file(folder) == data
     return FittedModel(data, _list_clients(folder) if is_of_run else None)
 

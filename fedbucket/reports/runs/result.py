@@ -93,17 +93,22 @@ def remove_exact_figures(result: Result, model_fields: Collection[str]) -> Resul
 
 
 def _describe_privacy(recorded: Recorded) -> str:
-    privacy, run = recorded.result.privacy, recorded.run
+    privacy = recorded.result.privacy
+    run = recorded.run
     assert privacy is not None, "a run's result states its privacy"
     if run.bucket_only:
         return f"{privacy.brief}."
-    uncharged = "" if run.privacy.get("ledgers") == "named" else ", and no real budget is charged"
+    if run.privacy.get("ledgers") == "named":
+        uncharged = ""
+    else:
+        uncharged = ", and no real budget is charged"
     return f"{privacy.brief}. {_REHEARSAL}{uncharged}."
 
 
 def _tabulate_marks(table: Table) -> DataTable:
     """Return the numbers of a forest plot, on the scale that it shows, with the caption that says what they are."""
-    rows, heading = [], ""
+    rows = []
+    heading = ""
     for row in table.rows:
         if not row.cells:
             heading = row.label
@@ -116,7 +121,8 @@ def _tabulate_marks(table: Table) -> DataTable:
 
 def _tabulate_comparison(recorded: Recorded) -> Iterator[DataTable]:
     """Yield what each model reaches on each site's held-out rows, on a common test set, and on average."""
-    rows, run = [], recorded.run
+    rows = []
+    run = recorded.run
     sites = [(each.client, each.rows, each.results) for each in run.by_client]
     for site, size, results in [("(test set)", run.test_examples, run.results), *sites]:
         for metric, result in results.items():

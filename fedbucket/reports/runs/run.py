@@ -53,7 +53,9 @@ class Run:
         reword: Callable[[str], str] = str,
     ) -> None:
         self._reword = reword
-        self.place, self._federation, self._tasks = place, federation, tasks
+        self.place = place
+        self._federation = federation
+        self._tasks = tasks
         with own_errors():
             self._recorded = recorded(place, federation)
         self.summary = self._recorded.summary

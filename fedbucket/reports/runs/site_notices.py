@@ -67,5 +67,8 @@ def _describe_combined_cost(settings: FederationSettings, sites: int) -> str:
     if settings.privacy.mechanism == "dp-sgd" or settings.samples_rounds:
         return "The stated ε does not hold for them."
     combined = combine_epsilon(total.epsilon, total.delta, sites, settings.secure_aggregation is not None)
-    unit = "person" if settings.protects_persons else "person with one row at each site"
+    if settings.protects_persons:
+        unit = "person"
+    else:
+        unit = "person with one row at each site"
     return f"Their combined guarantee is ε = {format_spent(combined)} per {unit}, δ = {short(total.delta)}."

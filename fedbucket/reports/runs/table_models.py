@@ -79,8 +79,12 @@ def _read_client_model(client: ClientSettings, source: str, federation: str | No
 
 def read_bucket_model(store: Store, federation: str, round_: int | None = None) -> TableModel:
     """Return a global model, by default the newest. A client's permissions suffice: only the public folder is read."""
-    settings, source = read_settings(store, federation), f"{federation} in {store.url}"
-    number = require_newest_model(store, federation) if round_ is None else round_
+    settings = read_settings(store, federation)
+    source = f"{federation} in {store.url}"
+    if round_ is None:
+        number = require_newest_model(store, federation)
+    else:
+        number = round_
     if settings.table is None or (settings.study is not None and settings.study.task_sha256):
         raise TaskError(f"{source} {_CUSTOM_TASK}")
     data = store.read(str(keys.Model(federation, number)), limit=ANY_SIZE)
@@ -135,12 +139,16 @@ def _find_settings_beside(model: Path) -> Path:
 
 def _build_model(data: bytes, source: str, settings: FederationSettings | None, has_moved: bool = True) -> TableModel:
     metadata = layout.layout_of(data).metadata
-    if (file := read_model_file(data, source)) is None:
+    file = read_model_file(data, source)
+    if file is None:
         if settings is None or settings.table is None:
             raise TaskError(f"{source} {_CUSTOM_TASK}")
         if metadata.get("federation", settings.name) != settings.name:
             raise TaskError(f"{source} belongs to {metadata['federation']!r}, but the settings to {settings.name!r}")
-        privacy = NOT_COVERED if PERSONALIZED in metadata else str(privacy_statement(settings))
+        if PERSONALIZED in metadata:
+            privacy = NOT_COVERED
+        else:
+            privacy = str(privacy_statement(settings))
         file = TableModelFile(settings.table, layout.load(data), privacy)
     file = replace(file, has_moved=has_moved and metadata.get("round") != "0")
     model = replace(kind_named(file.table.model).load(file, source), federation=metadata.get("federation"))

@@ -74,7 +74,9 @@ class Watch:
     """
 
     def __init__(self, store: Store, federation: str, run: RunFolder | None) -> None:
-        self._store, self._federation, self._run = store, federation, run
+        self._store = store
+        self._federation = federation
+        self._run = run
         self._settings = read_settings(store, federation)
         self._shared: dict[int, Metrics] = {}
 
@@ -99,12 +101,16 @@ class Watch:
         return self._shared
 
     def _describe_privacy(self, current: Status) -> str | None:
-        if (guarantee := self._settings.guarantee) is None:
+        guarantee = self._settings.guarantee
+        if guarantee is None:
             return None
         released = current.round
         if any(answer.state in _RELEASED for answer in current.answers):
             released += 1
-        spent = guarantee.epsilon_after(spent_share(self._settings, range(released))) if released else 0.0
+        if released:
+            spent = guarantee.epsilon_after(spent_share(self._settings, range(released)))
+        else:
+            spent = 0.0
         amount = "a part" if spent is None else f"ε = {spent:.3g}"
         return f"{amount} of the agreed {privacy_statement(self._settings).guarantee}"
 

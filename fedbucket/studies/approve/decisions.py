@@ -69,7 +69,8 @@ def select_study_to_review(member: Member, wanted: str | None, source: str) -> s
 
 def require_undecided(member: Member, study: str) -> None:
     """Raise ConsentRefused if the member has decided on a study, or it takes no more decisions."""
-    if (decision := read_own_decision(member, study)) != "undecided":
+    decision = read_own_decision(member, study)
+    if decision != "undecided":
         advice = " To leave the study, run `fedbucket withdraw`. To accept a changed table, add --confirm-table."
         advice *= decision == "approved"
         raise ConsentRefused(f"{member.id} has already decided on {study}: {decision}. That cannot be changed.{advice}")
@@ -110,7 +111,9 @@ def approve(
 
 def require_confirmable(member: Member, review: Review) -> None:
     """Raise ConsentRefused unless the study's approval could hold for the table that answers it now."""
-    name, approval, payment = review.settings.name, review.approval, review.payment
+    name = review.settings.name
+    approval = review.approval
+    payment = review.payment
     if approval is None or has_ended(member, name):
         raise ConsentRefused(f"{member.id} has no approval of {name} in force, so there is no table to confirm")
     require_approvable(review)
@@ -137,7 +140,8 @@ def confirm_table(member: Member, review: Review, confirmed: Collection[Topic], 
 
 
 def _require_answers(review: Review, confirmed: Collection[Topic]) -> None:
-    if unanswered := [question.text for question in list_questions(review) if question.topic not in confirmed]:
+    unanswered = [question.text for question in list_questions(review) if question.topic not in confirmed]
+    if unanswered:
         raise ConsentRefused(f"nothing was recorded. Not confirmed: {' '.join(unanswered)}")
 
 

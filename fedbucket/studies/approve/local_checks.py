@@ -98,9 +98,15 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         else:
             preflight = run_preflight(client, folder, settings, task_path, cache, is_table_judged=True)
         is_read = checks.data in {"fits", "unchecked"}
-        repeats = _warn_of_repeats(client, folder, settings, cache) if is_read else []
+        if is_read:
+            repeats = _warn_of_repeats(client, folder, settings, cache)
+        else:
+            repeats = []
         is_in_cloud = checks.data == "fits" and is_deployed(member, settings.name)
-        limits = _warn_of_functions(client_source(folder, client, cache), settings) if is_in_cloud else []
+        if is_in_cloud:
+            limits = _warn_of_functions(client_source(folder, client, cache), settings)
+        else:
+            limits = []
     details = [*checks.details, *(preflight.describe() if preflight else ())]
     notices = [*checks.notices, *repeats, *limits, *(_list_task_notices(preflight) if preflight else ())]
     weights = _count_proposed_weights(member, settings)
@@ -171,7 +177,10 @@ def _check_data(
     details = [*describe_counts(found, client.data), NOT_NOISED]
     if task_path is None and not settings.uses_sums:
         details.append("not checked without PyTorch and the task: whether each row is encoded by itself")
-    problems = [Notice("data-unfit", _UNFIT, " ".join(map(full_stop, found.problems)))] if not found.fits else []
+    if not found.fits:
+        problems = [Notice("data-unfit", _UNFIT, " ".join(map(full_stop, found.problems)))]
+    else:
+        problems = []
     notices = [*problems, *filter(None, [found.row_dependence]), *found.notices]
     return LocalChecks(None, "fits" if found.fits else "unfit", details, notices=notices)
 
@@ -207,10 +216,13 @@ def _warn_of_functions(source: str, settings: FederationSettings) -> list[Notice
 
 def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationSettings, cache: Path) -> list[Notice]:
     """Return a notice for each identifier that several of the protected rows or persons share."""
-    guarantee, table = settings.guarantee, settings.table
+    guarantee = settings.guarantee
+    table = settings.table
     if guarantee is None or guarantee.unit == "client":
         return []
-    person = table.person if table is not None and settings.protects_persons else None
+    person = None
+    if table is not None and settings.protects_persons:
+        person = table.person
     try:
         repeats = find_repeats(client_source(folder, client, cache), person, table.read_columns if table else ())
     except (FedbucketError, OSError):  # a custom task's data need be no table
@@ -231,7 +243,8 @@ def _require_declared_person(client: ClientSettings, table: Table, source: str) 
     """Raise ConsentRefused if the header has both the study's person column and the declared one, spelled alike."""
     if table.version == 1 or table.person is None or client.person is None:
         return
-    names, declared = read_names(source), declaration_of(source)
+    names = read_names(source)
+    declared = declaration_of(source)
     (named,), (own,) = (locate_columns(names, [each], declared).values() for each in (table.person, client.person))
     if named and own and named != own:
         raise ConsentRefused(f"the study identifies a person by {table.person!r}, and this table by {client.person!r}")

@@ -65,7 +65,8 @@ def ask_to_withdraw(member: Member, study: str) -> str:
     question = f"Withdraw {member.id} from {study}? It cannot rejoin."
     with suppress(FedbucketError, OSError):  # nothing may prevent a withdrawal
         settings = read_settings(member.state, study)
-        if (quorum := settings.round.quorum) >= len(settings.roster):
+        quorum = settings.round.quorum
+        if quorum >= len(settings.roster):
             return f"{question} This ends the study for all members: its quorum of {quorum} needs {member.id}."
     return f"{question} If too few remain for the quorum, this ends the study for all members."
 

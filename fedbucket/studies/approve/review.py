@@ -107,7 +107,9 @@ class Review:
     def affordable_rounds(self) -> int | None:
         """How many rounds the budget pays for, if that is fewer than all."""
         rounds = self.payment.cost.affordable_rounds if self.payment else None
-        return rounds if rounds != self.settings.total_rounds else None
+        if rounds != self.settings.total_rounds:
+            return rounds
+        return None
 
 
 def review_study(
@@ -129,7 +131,9 @@ def review_study(
     members = read_members(member.state, membership.name, settings.study.members_sha256)
     grants = list_grants(member)
     table = review_table(member, settings, with_query=checks is not None and checks.data != "unreadable")
-    payment = _plan_payment(member, settings, grants, other_epsilon) if table.current else None
+    payment = None
+    if table.current:
+        payment = _plan_payment(member, settings, grants, other_epsilon)
     return Review(
         client=member.id,
         parent=membership.parent,
@@ -154,7 +158,8 @@ def review_study(
 
 def approve_study(member: Member, review: Review, approver: str, lifetime: int) -> Approval:
     """Open the paying ledger if it is new, reserve the affordable rounds, and store an approval for `lifetime` s."""
-    settings, payment = review.settings, review.payment
+    settings = review.settings
+    payment = review.payment
     assert settings.study is not None, "only a study is approved"
     _open_new_ledger(member, payment)
     now = int(member.clock())
@@ -222,10 +227,14 @@ def _compute_total(member: Member, settings: FederationSettings, payment: Paymen
 def _plan_payment(
     member: Member, settings: FederationSettings, grants: dict[str, Budget], other_epsilon: float | None
 ) -> Payment | None:
-    client, guarantee = select_table(member.client.settings, settings), settings.guarantee
+    client = select_table(member.client.settings, settings)
+    guarantee = settings.guarantee
     is_other = guarantee is not None and not is_same_unit(client.budget, guarantee)
     if other_epsilon is not None and not is_other:
-        reason = "is paid from the [budget] of client.toml" if guarantee else "has no differential privacy"
+        if guarantee:
+            reason = "is paid from the [budget] of client.toml"
+        else:
+            reason = "has no differential privacy"
         raise FedbucketError(f"--other-budget does not apply: {settings.name} {reason}")
     if guarantee is None:
         return None
@@ -257,7 +266,8 @@ def _list_refusals(
             raise ConsentRefused("the member list that the study names was not published: ask the parent")
         check_members(member, settings, members)
         check_mechanism(member, settings)
-        if objection := describe_other_person(select_table(member.client.settings, settings), settings):
+        objection = describe_other_person(select_table(member.client.settings, settings), settings)
+        if objection:
             raise ConsentRefused(f"{objection}: use --decline data")
         if payment is not None or settings.guarantee is None:
             study_settings(member, settings, "", payment.budget if payment else None)

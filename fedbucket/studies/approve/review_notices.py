@@ -55,7 +55,8 @@ def describe_member_changes(review: Review, most: int) -> str:
     """Return how the member list differs from the last confirmed one, with `most` names per change; empty if not."""
     if review.members is None or review.confirmed is None:
         return ""
-    now, before = review.members.signing_keys, review.confirmed.signing_keys
+    now = review.members.signing_keys
+    before = review.confirmed.signing_keys
     groups = {
         "joined": [client for client in now if client not in before],
         "left": [client for client in before if client not in now],
@@ -65,7 +66,8 @@ def describe_member_changes(review: Review, most: int) -> str:
 
 
 def _list_table_notices(review: Review) -> Iterator[Notice]:
-    table, settings = review.table, review.settings
+    table = review.table
+    settings = review.settings
     if table.current is None:
         yield Notice("table-missing", f"The study asks for the table {table.label!r}, which is not offered here.")
     changed = describe_changes(table, settings.name)
@@ -77,7 +79,8 @@ def _list_table_notices(review: Review) -> Iterator[Notice]:
 
 
 def _list_budget_notices(review: Review) -> Iterator[Notice]:
-    settings, guarantee = review.settings, review.settings.guarantee
+    settings = review.settings
+    guarantee = review.settings.guarantee
     if review.needs_budget and guarantee is not None:
         yield Notice(
             "no-budget", f"There is no budget for this study's unit (one {guarantee.unit}, {guarantee.adjacency})."
@@ -108,7 +111,8 @@ def _list_charged_weakenings(review: Review) -> list[str]:
     if not weakenings or previous is None or previous.guarantee is None or review.total is None:
         return weakenings
     before = compute_total_epsilon(review.client, previous, review.total.delta)
-    earlier, later = _as_charged(previous, before), _as_charged(review.settings, review.total)
+    earlier = _as_charged(previous, before)
+    later = _as_charged(review.settings, review.total)
     weakenings = list_weakenings(earlier, later)
     if earlier.guarantee and later.guarantee and earlier.guarantee.in_words == later.guarantee.in_words:
         return [each.replace(f" ({later.guarantee.in_words})", "") for each in weakenings]  # the cost states these

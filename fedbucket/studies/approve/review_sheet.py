@@ -52,7 +52,9 @@ def write_draft_sheet(
 
 
 def _without_findings(notice: Notice) -> Notice:
-    return replace(notice, detail="") if notice.code in FOLDED_ON_SHEET else notice
+    if notice.code in FOLDED_ON_SHEET:
+        return replace(notice, detail="")
+    return notice
 
 
 def _write(path: Path, settings: FederationSettings, client: str | None, sections: Sections, now: float) -> None:

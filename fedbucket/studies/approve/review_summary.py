@@ -22,8 +22,13 @@ from fedbucket.studies.budget.balances import Balance
 from fedbucket.studies.budget.budget_text import describe_total_epsilon, format_left
 from fedbucket.wording import count, full_stop, some
 
-ASKED, TABLE, LEAVES, COSTS, FIT = "Asked", "Table", "Leaves us", "Costs", "Data fit"
-_PURPOSE_WORDS, _NAME_WORDS = 16, 6
+ASKED = "Asked"
+TABLE = "Table"
+LEAVES = "Leaves us"
+COSTS = "Costs"
+FIT = "Data fit"
+_PURPOSE_WORDS = 16
+_NAME_WORDS = 6
 _NAMED_COLUMNS = 30
 _WITHOUT_DP = ("no-privacy", "reconstruction")
 _SITE_EFFECTS = ("site-effects", "noised-site-effects")
@@ -114,7 +119,8 @@ def shorten(text: str, most_words: int) -> str:
 
 
 def _describe_question(settings: FederationSettings) -> Line:
-    question, table = full_stop(kind_of(settings).describe().model), settings.table
+    question = full_stop(kind_of(settings).describe().model)
+    table = settings.table
     if table is None:
         return Line("", question, ("The code decides what is read.",))
     notes = list(_name_columns(table))
@@ -137,7 +143,9 @@ def _name_columns(table: Table) -> Iterator[str]:
 
 
 def _count_columns(settings: FederationSettings) -> str:
-    return f", {count(len(settings.table.read_columns), 'column')}" if settings.table else ""
+    if settings.table:
+        return f", {count(len(settings.table.read_columns), 'column')}"
+    return ""
 
 
 def _describe_updates(settings: FederationSettings) -> Line:
@@ -145,9 +153,15 @@ def _describe_updates(settings: FederationSettings) -> Line:
     times = {1: "once", 2: "twice"}.get(rounds, f"{rounds} times")
     notes = (f"The coordinator sees {_describe_visible_updates(settings)}.",)
     if settings.guarantee is None:
-        key = "Exact sums" if settings.uses_sums else "Model updates without noise"
+        if settings.uses_sums:
+            key = "Exact sums"
+        else:
+            key = "Model updates without noise"
         return Line(key, f", {times}.", notes, "exact")
-    key = "Sums with noise" if settings.uses_sums else "Model updates with noise"
+    if settings.uses_sums:
+        key = "Sums with noise"
+    else:
+        key = "Model updates with noise"
     return Line(key, f", {times}. No rows.", notes)
 
 
@@ -169,7 +183,10 @@ def _describe_guarantee(settings: FederationSettings, total: TotalEpsilon | None
 
 
 def _describe_table(review: Review) -> Line:
-    table = review.table.current if review.table.changes else review.table.approved or review.table.current
+    if review.table.changes:
+        table = review.table.current
+    else:
+        table = review.table.approved or review.table.current
     if table is None:
         return Line(f"{review.table.label!r} is not offered here.", tone="warn")
     columns = _count_columns(review.settings)
@@ -188,7 +205,10 @@ def _describe_cost(review: Review, payment: Payment, guarantee: str) -> Line:
     if cost.share is None or cost.share_after is None:
         key = f"The total rises to ε = {format_spent(cost.after)}"
         return Line(key, f" from {format_spent(cost.committed)}; {budget} is {payment.budget.epsilon:g}.", notes)
-    left = "more than is left" if cost.after > payment.budget.epsilon else f"leaving {format_left(cost.share_after)}"
+    if cost.after > payment.budget.epsilon:
+        left = "more than is left"
+    else:
+        left = f"leaving {format_left(cost.share_after)}"
     return Line(f"{format_percent(cost.share)} of {budget}", f", {left}.", notes)
 
 

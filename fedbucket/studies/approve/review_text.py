@@ -67,7 +67,8 @@ def _describe_data(review: Review, brief: bool) -> list[str]:
 
 def describe_budget(review: Review) -> Iterator[str]:
     """Yield the balance of every ledger, and what the study would make of the one that pays."""
-    guarantee, payment = review.settings.guarantee, review.payment
+    guarantee = review.settings.guarantee
+    payment = review.payment
     for balance in review.balances:
         yield f"Ledger {balance.title}: {balance}."
     if not review.balances and (uncovered := describe_without_dp(review.without_dp)):
@@ -99,14 +100,20 @@ def describe_budget(review: Review) -> Iterator[str]:
 
 def describe_decision(review: Review) -> str:
     """Return who decided what, and when."""
-    if (approval := review.approval) is None:
+    approval = review.approval
+    if approval is None:
         return "Not decided."
     when = f"by {approval.approver} on {format_time(approval.decided_at)}"
     if approval.answer != "ready":
         return f"{sentence(review.decision)} {when}."
-    part = f" for the first {approval.rounds} of {review.settings.total_rounds} rounds" if approval.rounds else ""
-    since = f" The approval has ended: {review.decision}." if review.decision != "approved" else ""
-    if (revocation := review.revocation) is not None:
+    part = ""
+    if approval.rounds:
+        part = f" for the first {approval.rounds} of {review.settings.total_rounds} rounds"
+    since = ""
+    if review.decision != "approved":
+        since = f" The approval has ended: {review.decision}."
+    revocation = review.revocation
+    if revocation is not None:
         since = f" Withdrawn by {revocation.approver} on {format_time(revocation.decided_at)}."
     return f"Approved{part} {when}, valid until {format_time(approval.expires_at)}.{since}"
 
@@ -118,7 +125,9 @@ def format_time(seconds: float) -> str:
 
 def review_json(review: Review) -> dict[str, Any]:
     """Return what `approve --json` prints."""
-    settings, payment, approval = review.settings, review.payment, review.approval
+    settings = review.settings
+    payment = review.payment
+    approval = review.approval
     return {
         "client": review.client,
         "federation": settings.name,
@@ -147,23 +156,34 @@ def review_json(review: Review) -> dict[str, Any]:
 
 
 def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
-    settings, members = review.settings, review.members
-    counted = "persons" if settings.protects_persons else "rows" if settings.table else "examples"
+    settings = review.settings
+    members = review.members
+    if settings.protects_persons:
+        counted = "persons"
+    else:
+        counted = "rows" if settings.table else "examples"
     shown = sorted(settings.roster, key=lambda client: client != review.client)
     clients = [f"{client} ({settings.declared(client).examples})" for client in shown]
-    most = SHEET_NAMES // 2 if brief else len(clients) + len(members.members if members else ())
+    if brief:
+        most = SHEET_NAMES // 2
+    else:
+        most = len(clients) + len(members.members if members else ())
     yield f"Clients, with their declared {counted}: {some(clients, most)}."
     coordinator = describe_coordinator(settings.study.coordinator if settings.study else None)
     yield f"{coordinator} It receives the updates in {review.parent}. Every member can read the models."
     if members is None:
         return
-    if others := [client for client in members.signing_keys if settings.entry(client) is None]:
+    others = [client for client in members.signing_keys if settings.entry(client) is None]
+    if others:
         yield f"Members outside this study: {some(others, most)}."
     if not review.needs_fingerprint:
         yield f"Member list {members.fingerprint}: unchanged since it was confirmed."
         return
     changes = describe_member_changes(review, most)
-    status = "confirmed with this approval" if review.approval and review.approval.members else "not yet confirmed"
+    if review.approval and review.approval.members:
+        status = "confirmed with this approval"
+    else:
+        status = "not yet confirmed"
     yield f"Member list {members.fingerprint}: {status}" + (f" ({changes})." if changes else ".")
 
 
@@ -173,14 +193,18 @@ def _describe_working_files(review: Review) -> list[str]:
     has_embeddings = table is not None and table.encoder is not None
     if review.settings.uses_sums and not has_embeddings:
         return []
-    files = "embeddings of its rows" if has_embeddings else "training checkpoints"
+    if has_embeddings:
+        files = "embeddings of its rows"
+    else:
+        files = "training checkpoints"
     if review.is_deployed:
         return [f"{review.client}'s function may not delete the {files}: run `fedbucket client prune` after the study."]
     return [f"{review.client} deletes the {files} when the study or its approval ends."]
 
 
 def _describe_changes(review: Review, brief: bool) -> list[str]:
-    if (previous := review.previous) is None:
+    previous = review.previous
+    if previous is None:
         return [f"{review.client} has approved no earlier study of this consortium."]
     changes = describe_changes(previous, review.settings, _SHEET_VALUE if brief else None)
     if not changes:
@@ -193,4 +217,6 @@ def _describe_changes(review: Review, brief: bool) -> list[str]:
 
 
 def _find_changes(review: Review) -> dict[str, tuple[Any, Any]]:
-    return find_changes(review.previous, review.settings) if review.previous else {}
+    if review.previous:
+        return find_changes(review.previous, review.settings)
+    return {}

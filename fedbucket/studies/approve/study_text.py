@@ -55,7 +55,8 @@ def _describe_model(settings: FederationSettings) -> Iterator[str]:
 
 
 def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str]:
-    if (table := settings.table) is None:
+    table = settings.table
+    if table is None:
         code = "each member's" if settings.is_external else "the task's"
         yield f"No schema is declared: {code} code decides what is read."
         return
@@ -64,7 +65,8 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
     yield f"Target {table.target!r}. Inputs: {some(names, SHEET_NAMES if brief else len(names)) or 'none'}."
     if table.include:
         yield f"Inclusion criteria: {describe_criteria(table.include)}. Other rows are not used."
-    if (survival := table.survival) is not None:
+    survival = table.survival
+    if survival is not None:
         grid = some([f"{time:g}" for time in survival.grid], SHEET_NAMES // 3 if brief else len(survival.grid))
         groups = f", by {survival.group!r}" if survival.group else ""
         yield f"Events are counted over the time {survival.time!r}, up to {grid}{groups}."
@@ -75,7 +77,8 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
 
 
 def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
-    statement, secure = privacy_statement(settings), settings.secure_aggregation
+    statement = privacy_statement(settings)
+    secure = settings.secure_aggregation
     if settings.guarantee is None:
         yield NO_PRIVACY
     else:
@@ -99,9 +102,16 @@ def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
 
 
 def _explain_epsilon(guarantee: Guarantee, has_both_totals: bool) -> str:
-    epsilon = epsilon_of_both_totals(guarantee) if has_both_totals else guarantee.epsilon
-    unit, is_presence = _UNITS[guarantee.unit], guarantee.adjacency == "add-or-remove"
-    change = f"adding or removing {unit}" if is_presence else f"replacing {unit}"
+    if has_both_totals:
+        epsilon = epsilon_of_both_totals(guarantee)
+    else:
+        epsilon = guarantee.epsilon
+    unit = _UNITS[guarantee.unit]
+    is_presence = guarantee.adjacency == "add-or-remove"
+    if is_presence:
+        change = f"adding or removing {unit}"
+    else:
+        change = f"replacing {unit}"
     if epsilon > _LARGEST_FACTOR:
         return f"This ε is so large that {change} can make an outcome of the study almost certain."
     factor = math.ceil(10 * math.exp(epsilon)) / 10
@@ -116,7 +126,9 @@ def _describe_retention(settings: FederationSettings) -> Iterator[str]:
         "The parent keeps the updates until it deletes them: no time limit is enforced, so agree on one. The parent "
         "and every member can keep the models and results indefinitely."
     )
-    key = " It deletes its masking key when the study or its approval ends." if settings.secure_aggregation else ""
+    key = ""
+    if settings.secure_aggregation:
+        key = " It deletes its masking key when the study or its approval ends."
     yield f"A member keeps its decision and ledger permanently, and a copy of its updates until it prunes them.{key}"
 
 

@@ -40,7 +40,8 @@ def made_up_rows(table: Table, count: int, generator: np.random.Generator, extre
 
 def honest_states(learner: SumLearner, rows: Columns) -> Iterator[State]:
     """Yield the global model that each round starts from, in a run without noise on `rows`."""
-    state, split = learner.initial_state(), Split(rows, rows)
+    state = learner.initial_state()
+    split = Split(rows, rows)
     for round_ in range(len(learner.plan)):
         yield state
         state = learner.advance(round_, state, Total(learner.row_sum(round_, state, split), 0.0))

@@ -47,7 +47,10 @@ def _played(mechanism: Mechanism, client: str, weights: int, present: bool, norm
     secrets = {name: X25519PrivateKey.generate() for name in mechanism.settings.roster}
     settings = _with_keys(mechanism.settings, secrets)
     parent = _begun(settings, weights)
-    absent = -mechanism.canary_norm if mechanism.privacy.adjacency == "replace-one" else 0.0
+    if mechanism.privacy.adjacency == "replace-one":
+        absent = -mechanism.canary_norm
+    else:
+        absent = 0.0
     canary = np.full(weights, mechanism.canary_norm if present else absent)
     honest = _honest(settings, client)
     clients = [

@@ -69,7 +69,9 @@ def audit_round(
     mechanism = mechanism_of(settings, client)
     if mechanism is None:
         raise SettingsError(settings.name, ['privacy.mechanism: expected one that adds noise, got "none"'])
-    each, delta, found = (1 + confidence) / 2, mechanism.privacy.delta, None
+    each = (1 + confidence) / 2
+    delta = mechanism.privacy.delta
+    found = None
     single = mechanism.canary_norm is not None
     if not single:
         log.info("the steps sample their examples: there is no single release to test with canaries")
@@ -79,7 +81,9 @@ def audit_round(
         from fedbucket.studies.audit.masked import audit_sum  # here and not above: few federations need its library
 
         found = audit_sum(mechanism, client, trials, each, normals)
-    trained, general, trainings = None, None, max(_TRAININGS, trials // 10)
+    trained = None
+    general = None
+    trainings = max(_TRAININGS, trials // 10)
     if _trains_networks(mechanism):
         with one_thread():
             hostile = list(probes(_ROWS, _PROBES, seed=int(uniforms(1)[0] * 2.0**53)))
@@ -88,7 +92,8 @@ def audit_round(
                 for chosen in (hostile, list(stateful_probes(_GENERAL_ROWS)))
             )
             trained, general = (audit(game, trainings, delta, (1 + each) / 2, gaussian=single) for game in games)
-    claimed, alone = epsilon([mechanism.event], delta), epsilon_without_masks([mechanism.event], delta)
+    claimed = epsilon([mechanism.event], delta)
+    alone = epsilon_without_masks([mechanism.event], delta)
     return Audited(
         mechanism.privacy.unit,
         mechanism.privacy.adjacency,
@@ -107,7 +112,10 @@ def _canaries(mechanism: Mechanism, client: str, normals: Source) -> Callable[[b
     assert mechanism.canary_norm is not None, "there is a single release to try"
     canary = np.zeros(_DIMENSION)
     canary[0] = _length(mechanism, mechanism.canary_norm)
-    absent = -canary if mechanism.privacy.adjacency == "replace-one" else np.zeros(_DIMENSION)
+    if mechanism.privacy.adjacency == "replace-one":
+        absent = -canary
+    else:
+        absent = np.zeros(_DIMENSION)
     model = {"weights": np.zeros(_DIMENSION)}
 
     def play(present: bool) -> float:
@@ -119,7 +127,9 @@ def _canaries(mechanism: Mechanism, client: str, normals: Source) -> Callable[[b
 
 def _length(mechanism: Mechanism, norm: float) -> float:
     """Return the norm of the canary: the most that one unit can move, or far more where clipping is to hold it."""
-    return _BEYOND * norm if mechanism.privacy.unit == "client" else norm
+    if mechanism.privacy.unit == "client":
+        return _BEYOND * norm
+    return norm
 
 
 def _trains_networks(mechanism: Mechanism) -> bool:
@@ -157,7 +167,9 @@ class _World:
     """
 
     def __init__(self, mechanism: Mechanism, client: str, probe: Probe, normals: Source, uniforms: Source) -> None:
-        self._mechanism, self._client, self._normals = mechanism, client, normals
+        self._mechanism = mechanism
+        self._client = client
+        self._normals = normals
         self._model = arrays_of(floating(probe.model))
         own = client_settings(mechanism, client)
         learns = {
@@ -167,7 +179,8 @@ class _World:
             }
             for source in (normals, np.zeros)  # the latter for `apart`, which is without noise
         }
-        self._learns, self._noiseless = learns[normals], learns[np.zeros]
+        self._learns = learns[normals]
+        self._noiseless = learns[np.zeros]
         spacing = np.spacing(np.abs(_flat(self._model, self._model)))
         seen = spacing < (mechanism.noise_sd(spacing.size) or _noise_of_a_step(mechanism))
         self.apart = np.where(seen, self._learned(True) - self._learned(False), 0.0)
@@ -178,7 +191,8 @@ class _World:
         return _flat(uploaded, self._model) - _flat(self._model, self._model)
 
     def _learned(self, present: bool) -> NDArray[np.float64]:
-        settings, model = self._mechanism.settings, layout.dump(self._model, {})
+        settings = self._mechanism.settings
+        model = layout.dump(self._model, {})
         agreement = client_settings(self._mechanism, self._client).agreement[0]
         assignment = Assignment(agreement, settings, 0, model, self._mechanism.whole_step, NO_CHECKPOINTS)
         return _flat(self._noiseless[present](assignment).difference, self._model)
@@ -202,7 +216,8 @@ def _upload(
     mechanism: Mechanism, client: str, model: Mapping[str, NDArray[Any]], learn: Learn, normals: Source
 ) -> dict[str, NDArray[Any]]:
     """Return what the parent reads of one round in which the client learned from `model`."""
-    settings, parent = mechanism.settings, MemoryStore(lambda: 0.0)
+    settings = mechanism.settings
+    parent = MemoryStore(lambda: 0.0)
     parent_rounds.start(parent, settings, layout.dump(model, {"federation": settings.name, "round": "0"}))
     client_rounds.train(player(mechanism, client, parent, learn, normals), settings.name, 0)
     return layout.load(parent.read(str(keys.Answer(settings.name, client, 0))))

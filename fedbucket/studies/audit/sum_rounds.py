@@ -51,7 +51,9 @@ def audit_plan(
     generator = np.random.default_rng(int(uniforms(1)[0] * 2.0**53))
     first = {(planned.kind, planned.size): round_ for round_, planned in reversed([*enumerate(learner.plan)])}
     rounds = {*first.values(), len(learner.plan) - 1}
-    rows, each, found = made_up_rows(learner.study.table, _ROWS, generator), 1 - (1 - confidence) / 2 / len(rounds), []
+    rows = made_up_rows(learner.study.table, _ROWS, generator)
+    each = 1 - (1 - confidence) / 2 / len(rounds)
+    found = []
     for round_, state in enumerate(honest_states(learner, rows)):
         if round_ in rounds:
             mechanism = mechanism_of(settings, client, round_)
@@ -70,7 +72,9 @@ def _audit_round(
     normals: Source,
 ) -> Audited:
     """Return the audit of one round. `confidences` are that of the whole audit and that of one bound."""
-    privacy, size, apart = mechanism.privacy, mechanism.planned.size, worlds[True] - worlds[False]
+    privacy = mechanism.privacy
+    size = mechanism.planned.size
+    apart = worlds[True] - worlds[False]
 
     def canaries(value: float) -> Floats:
         releases = [_released(mechanism, np.full(size, value), normals) for _ in range(math.ceil(trials / size))]

@@ -43,7 +43,10 @@ class FurtherStudies:
     count: int
 
     def __str__(self) -> str:
-        amount = f"at least {self.count}" if self.count == _MOST_STUDIES else self.count or "no"
+        if self.count == _MOST_STUDIES:
+            amount = f"at least {self.count}"
+        else:
+            amount = self.count or "no"
         return f"the budget allows {amount} more stud{'y' if self.count < 2 else 'ies'} like {self.like}"
 
 
@@ -161,8 +164,10 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
     """
     chain = Ledger(state, dataset).chain()
     refuse_other_unit(chain.genesis, "the budget", budget)
-    charges, reserved = list(chain.charges.values()), chain.reserved_charges()
-    events, all_events = events_of(charges), events_of([*charges, *reserved])
+    charges = list(chain.charges.values())
+    reserved = chain.reserved_charges()
+    events = events_of(charges)
+    all_events = events_of([*charges, *reserved])
     spent = epsilon(events, budget.delta)
     committed = epsilon(all_events, budget.delta) if reserved else spent
     committed_share = share_of_events(all_events, budget)
@@ -244,7 +249,8 @@ def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | 
     Those that are reserved are already counted as spent. Returns None if no such study is known.
     """
     client = member.client.settings
-    if (settings := _find_newest_study(member, balance.dataset)) is None:
+    settings = _find_newest_study(member, balance.dataset)
+    if settings is None:
         return None
     chain = Ledger(member.state, balance.dataset).chain()
     committed = events_of([*chain.charges.values(), *chain.reserved_charges()])
@@ -261,7 +267,8 @@ def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | 
 
 def _find_newest_study(member: Member, dataset: str) -> FederationSettings | None:
     """Return the settings of the last study with this member on its roster that the ledger `dataset` would pay."""
-    client, proposals = member.client.settings, []
+    client = member.client.settings
+    proposals = []
     for membership in client.consortium:
         with suppress(FedbucketError, OSError):  # the list of studies reports it
             store = study_store(member, membership.name)
@@ -297,4 +304,6 @@ def _largest_next(events: list[PrivacyEvent], committed: float, budget: Budget) 
     if not committed:
         return budget.epsilon
     left = gaussian_mu(budget.epsilon, budget.delta) ** 2 - gaussian_mu(committed, budget.delta) ** 2
-    return math.floor(100 * gaussian_epsilon(math.sqrt(left), budget.delta)) / 100 if left > 0 else 0.0
+    if left > 0:
+        return math.floor(100 * gaussian_epsilon(math.sqrt(left), budget.delta)) / 100
+    return 0.0

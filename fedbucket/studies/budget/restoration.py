@@ -77,4 +77,6 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
 def _find_paying_ledger(member: Member, settings: FederationSettings) -> str:
     """Return the ledger that the approval bound or, if the backup lacks that too, that of the table which answers."""
     bound = find_bound_table(member, settings.name)
-    return bound.ledger if bound else ledger_for(select_table(member.client.settings, settings), settings)
+    if bound:
+        return bound.ledger
+    return ledger_for(select_table(member.client.settings, settings), settings)

@@ -52,7 +52,8 @@ def find_task_file(folder: Path, client: ClientSettings, settings: FederationSet
     """
     if settings.uses_sums:
         return None
-    if (agreement := client.agreement_on(settings.name)) is not None:
+    agreement = client.agreement_on(settings.name)
+    if agreement is not None:
         return task_file(folder, agreement.task)
     return task_file(folder, find_task(Installed(tasks=list_task_files(folder), has_torch=True), settings))
 
@@ -67,7 +68,10 @@ def _find_study(path: Path, client: ClientSettings, wanted: str | None) -> Feder
             problem = f"has no study yet: expected a draft in {draft}, or --study FILE. {advice}"
             raise SettingsError(str(path), [problem])
         return read_federation(draft)
-    names = [select_federation(studies, wanted, str(path))] if wanted else studies
+    if wanted:
+        names = [select_federation(studies, wanted, str(path))]
+    else:
+        names = studies
     stores = {name: open_federation(client, name, str(path)) for name in names}
     newest = max(names, key=lambda name: stores[name].stat(proposal_key(name)).created)
     return read_settings(stores[newest], newest)
@@ -78,15 +82,15 @@ def _read_nearby(path: Path, agreement: Agreement) -> FederationSettings:
     candidates = [folder / "federation.toml", folder.parent / "federation.toml"]
     mismatch = None
     for candidate in filter(Path.is_file, candidates):
-        if (settings := read_federation(candidate)).name == agreement.federation:
+        settings = read_federation(candidate)
+        if settings.name == agreement.federation:
             return _check_pin(candidate, settings, agreement)
         problem = f"expected the settings of {agreement.federation}, got those of {settings.name}"
         mismatch = mismatch or SettingsError(str(candidate), [problem])
-    cause = (
-        f"it has not started in {agreement.parent}: expected"
-        if agreement.parent
-        else "parent: is missing: expected the parent's bucket there, or"
-    )
+    if agreement.parent:
+        cause = f"it has not started in {agreement.parent}: expected"
+    else:
+        cause = "parent: is missing: expected the parent's bucket there, or"
     problem = f"{cause} the agreed settings in {candidates[0]} or {candidates[1]}, or --study with their file"
     raise mismatch or SettingsError(str(path), [f"agreement on {agreement.federation}: {problem}"])
 

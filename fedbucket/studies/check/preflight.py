@@ -99,11 +99,15 @@ def run_preflight(
 
 
 def _check_and_time(site: Site[Any]) -> Preflight:
-    notes, guarantee = site.check().notes, site.settings.guarantee
-    dependence = site.find_row_dependence() if guarantee is not None and guarantee.unit == "example" else None
+    notes = site.check().notes
+    guarantee = site.settings.guarantee
+    dependence = None
+    if guarantee is not None and guarantee.unit == "example":
+        dependence = site.find_row_dependence()
     if dependence is not None:
         return Preflight("refused", [str(dependence)], notices=(dependence,))
-    estimate, deadline = site.estimate_round(), site.settings.round.deadline
+    estimate = site.estimate_round()
+    deadline = site.settings.round.deadline
     seconds = total = None
     if estimate is not None:
         seconds = float(f"{estimate.seconds:.2g}")
@@ -111,7 +115,10 @@ def _check_and_time(site: Site[Any]) -> Preflight:
         if seconds > deadline:
             notes = [*notes, f"a round may take longer than round.deadline, {duration(deadline)}: agree on a later one"]
         notes = [*notes, *estimate.notes]
-    warnings = {notice.sentence: notice for notice in site.list_model_notices()} if notes else {}
+    if notes:
+        warnings = {notice.sentence: notice for notice in site.list_model_notices()}
+    else:
+        warnings = {}
     notices = tuple(
         warnings.get(text) or Notice("task-remark", "The trial of the task has a remark.", text)
         for text in map(sentence, notes)

@@ -34,7 +34,9 @@ def check_table(
         site: tries the task's encoding of rows, and counts the rows of an exact sum; None skips that.
         size: the warning of `judge_size`.
     """
-    checked, table, entry = fitness.checked, settings.table, settings.entry(client.id)
+    checked = fitness.checked
+    table = settings.table
+    entry = settings.entry(client.id)
     assert table is not None, "only a table has a schema"
     requirements = site.list_missing_requirements() if site else []  # only a note: rounds may run elsewhere
     findings = TableFindings(
@@ -50,7 +52,8 @@ def check_table(
     )
     if site is None or fitness.problems or checked.missing_columns:
         return findings
-    usable, unusable = site.count_summed_rows(), site.count_unusable_held_out()
+    usable = site.count_summed_rows()
+    unusable = site.count_unusable_held_out()
     return replace(
         findings,
         checked=checked.model_copy(
@@ -96,7 +99,10 @@ def _describe_copies(checked: Checked, table: Table) -> Iterator[str]:
     if table.encoder is None or not checked.copies:
         return
     is_split_by_content = table.person is None and (table.holdout == "secret" or table.encoder.reads == "text")
-    effect = "narrow the intervals" if is_split_by_content else "can be both trained on and held out"
+    if is_split_by_content:
+        effect = "narrow the intervals"
+    else:
+        effect = "can be both trained on and held out"
     yield (
         f"{table.encoder.column!r} has {count(checked.copies, 'identical copy', 'identical copies')} of other "
         f"{table.encoder.reads}s. Copies count as separate rows, and {effect}: remove any that are mistakes"
@@ -106,7 +112,9 @@ def _describe_copies(checked: Checked, table: Table) -> Iterator[str]:
 def _describe_quartiles(checked: Checked, table: Table) -> Iterator[str]:
     for name, quartiles in checked.quartiles.items():
         if isinstance(column := table.columns[name], Numeric):
-            plausible = "the plausible range is {:g} to {:g}".format(*column.plausible) if column.plausible else ""
+            plausible = ""
+            if column.plausible:
+                plausible = "the plausible range is {:g} to {:g}".format(*column.plausible)
             values = series([f"{each:.4g}" for each in quartiles])
             expected = plausible or "the agreed unit is"
             unit = f" “{column.unit}”" if column.unit else ""
@@ -137,14 +145,17 @@ def describe_counts(findings: TableFindings, source: str) -> Iterator[str]:
     if checked.unknown_columns:
         yield f"ignored, because they are not in the schema: {some(checked.unknown_columns)}"
     if not checked.missing_columns:
-        rows, trained, held_out = checked.rows, checked.trained, checked.held_out
+        rows = checked.rows
+        trained = checked.trained
+        held_out = checked.held_out
         yield f"{rows} rows: {trained} to train on, {held_out} held out for evaluation"
         yield from _describe_rows(findings)
         yield from _describe_minimum(findings)
     if findings.invalid_columns:
         invalid = some(findings.invalid_columns)
         yield f"most cells do not match the schema in {invalid}: check their unit, spelling and format"
-    if lines := checked.skipped_lines:
+    lines = checked.skipped_lines
+    if lines:
         yield f"left out as malformed: {count(len(lines), 'line')} ({some([str(line) for line in lines])})"
     yield from (f"note: {note}" for note in findings.notes)
     if findings.fitness.proposed:
@@ -152,7 +163,8 @@ def describe_counts(findings: TableFindings, source: str) -> Iterator[str]:
 
 
 def _describe_minimum(findings: TableFindings) -> Iterator[str]:
-    settings, min_rows = findings.settings, findings.min_rows
+    settings = findings.settings
+    min_rows = findings.min_rows
     if min_rows and settings.guarantee is None and not settings.uses_sums:
         yield f"min_rows = {min_rows} does not apply: this model sends trained weights, not sums"
     if not findings.cells:
@@ -173,7 +185,8 @@ def _describe_minimum(findings: TableFindings) -> Iterator[str]:
 
 
 def _describe_rows(findings: TableFindings) -> Iterator[str]:
-    checked, guarantee = findings.checked, findings.settings.guarantee
+    checked = findings.checked
+    guarantee = findings.settings.guarantee
     included = checked.rows - checked.excluded
     criteria = describe_criteria(findings.table.include)
     if criteria:
@@ -185,11 +198,13 @@ def _describe_rows(findings: TableFindings) -> Iterator[str]:
         yield f"left out: {count(incomplete, 'row')} with an input that is missing, unlisted or not valid"
     yield from (f"counts as missing: {path!r} {reason}" for path, reason in findings.unreadable_files.items())
     yield from _describe_invalid_cells(checked)
-    if classes := [f"{level} {percent(number / (included or 1))}" for level, number in checked.classes.items()]:
+    classes = [f"{level} {percent(number / (included or 1))}" for level, number in checked.classes.items()]
+    if classes:
         yield f"classes: {series(classes)}"
     if guarantee is not None and guarantee.unit == "person":
         most = max(checked.people.values(), default=0)
-        persons, declared = checked.trained_persons, findings.declared
+        persons = checked.trained_persons
+        declared = findings.declared
         yield f"{persons} persons to train on ({declared} declared), up to {most} rows each"
         yield f"ε = {guarantee.epsilon:g} covers all rows of a person together ({guarantee.in_words})"
         return
@@ -214,7 +229,8 @@ def _describe_invalid_cells(checked: Checked) -> Iterator[str]:
 
 def _describe_repeated_rows(findings: TableFindings) -> Iterator[str]:
     """Yield the groups of rows that may belong to one person, and the ε of the largest group."""
-    checked, guarantee = findings.checked, findings.settings.guarantee
+    checked = findings.checked
+    guarantee = findings.settings.guarantee
     group_sizes = {f"the same {name}": rows for name, rows in checked.people.items() if rows > 1}
     if checked.indistinguishable > 1:
         group_sizes["the same cells, and no identifier that tells them apart"] = checked.indistinguishable

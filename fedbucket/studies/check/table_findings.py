@@ -72,12 +72,16 @@ class TableFindings:
     @property
     def summed_persons(self) -> int | None:
         """The number of persons in exact sums; None if no column identifies them."""
-        return self.cells[0].size if self.cells and self.cells[0].unit == "person" else None
+        if self.cells and self.cells[0].unit == "person":
+            return self.cells[0].size
+        return None
 
     @property
     def fits(self) -> bool:
         """Whether the client can answer the study. Under privacy, the lack of rows never decides a verdict."""
-        settings, fitness, counts = self.settings, self.fitness, self.fitness.checked
+        settings = self.settings
+        fitness = self.fitness
+        counts = self.fitness.checked
         is_verdict = fitness.warnings is not None
         is_unfit = bool(fitness.problems)
         if self.table.version == 1 and not is_verdict:  # an unknown category is no problem: it is encoded as "other"
@@ -92,10 +96,8 @@ class TableFindings:
     @property
     def epsilon_of_most_rows(self) -> float | None:
         """The ε of the largest group of rows that may be one person's, if ε protects one row."""
-        guarantee, most_rows = (
-            self.settings.guarantee,
-            max([self.checked.indistinguishable, *self.checked.people.values()]),
-        )
+        guarantee = self.settings.guarantee
+        most_rows = max([self.checked.indistinguishable, *self.checked.people.values()])
         if guarantee is None or guarantee.unit != "example" or not most_rows:
             return None
         return guarantee.epsilon_together(most_rows)
@@ -107,7 +109,10 @@ class TableFindings:
             Notice("data-doubt", "Some of the data are not as agreed.", sentence(text))
             for text in self.fitness.warnings or ()
         ]
-        incomplete = 0 if self.usable_rows is None else max(self.checked.trained - self.usable_rows, 0)
+        if self.usable_rows is None:
+            incomplete = 0
+        else:
+            incomplete = max(self.checked.trained - self.usable_rows, 0)
         is_empty = self.usable_rows == 0 or (self.fits and not self.checked.trained)
         return [
             *doubts,
@@ -121,7 +126,8 @@ class TableFindings:
 
     def to_json(self) -> dict[str, Any]:
         """Return what `check --json` prints."""
-        guarantee, proposed = self.settings.guarantee, self.fitness.proposed
+        guarantee = self.settings.guarantee
+        proposed = self.fitness.proposed
         smallest = self.cells[1] if self.cells[1:] else None
         return {
             "client": self.client,
@@ -161,7 +167,9 @@ class TableFindings:
 
 def count_units(checked: Checked, settings: FederationSettings) -> tuple[int, int]:
     """Return the rows or persons to train on, and the held-out rows."""
-    return (checked.trained_persons or 0, 0) if settings.protects_persons else (checked.trained, checked.held_out)
+    if settings.protects_persons:
+        return (checked.trained_persons or 0, 0)
+    return (checked.trained, checked.held_out)
 
 
 def _warn_of_duration(name: str) -> Notice:
@@ -175,14 +183,17 @@ def _warn_of_duration(name: str) -> Notice:
 
 def _warn_of_growth(findings: TableFindings) -> Iterator[Notice]:
     """Yield a notice if a member's table is larger than its study expects. The parent sets that size: never refuse."""
-    settings, declared = findings.settings, findings.declared
+    settings = findings.settings
+    declared = findings.declared
     if settings.study is None or declared is None:
         return
     size = sum(count_units(findings.checked, settings))
     if settings.study.table is not None:
-        has_grown, command = size > declared, f"offer client.toml --table {settings.study.table}"
+        has_grown = size > declared
+        command = f"offer client.toml --table {settings.study.table}"
     else:
-        has_grown, command = not findings.as_declared and size > _GROWN * declared, "join"
+        has_grown = not findings.as_declared and size > _GROWN * declared
+        command = "join"
     if has_grown:
         yield Notice(
             "outgrown-offer",

@@ -14,7 +14,8 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import check_identifier
 from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE, TEST_SET, Kind, PrivateSettings
 
-DEFAULT_SITES, MOST_SITES = 3, len(ascii_lowercase)
+DEFAULT_SITES = 3
+MOST_SITES = len(ascii_lowercase)
 _SIZES = (200, 150, 100)  # of the sites, in turn
 _FEWEST_ROWS = 40
 _SMALLEST_EPSILON = 1e-3  # for which noise can be calibrated

@@ -31,7 +31,8 @@ def flower_task(app: str, project: Path) -> str:
     Raises:
         SettingsError: these are not what a Flower app has.
     """
-    if not (names := re.fullmatch(r"([\w.]+):(\w+)", app)):
+    names = re.fullmatch(r"([\w.]+):(\w+)", app)
+    if not names:
         raise SettingsError(app or "MODULE:APP", ["expected MODULE:APP, such as quickstart.client_app:app"])
     if not project.exists():
         raise SettingsError(str(project), ["is not in this folder: run the command in the folder of the Flower app"])
@@ -44,10 +45,14 @@ def flower_task(app: str, project: Path) -> str:
         log.warning(
             "TRAIN_CONFIG in the task was inferred; compare it with your ServerApp: %s", json.dumps(train_config)
         )
-    if missing := list_missing_keys(client, run_config | train_config):
+    missing = list_missing_keys(client, run_config | train_config)
+    if missing:
         keys = visible(", ".join(missing))
         log.warning("warning: the app reads %s from the server's config: add values to TRAIN_CONFIG in the task", keys)
-    template = "flower_numpy_task.py" if uses_numpy_client(client) else "flower_task.py"
+    if uses_numpy_client(client):
+        template = "flower_numpy_task.py"
+    else:
+        template = "flower_task.py"
     return fill(template, module=names[1], app=names[2], config=_toml(run_config), train_config=_toml(train_config))
 
 

@@ -22,7 +22,8 @@ from fedbucket.studies.create.sampling import add_sampling
 from fedbucket.studies.create.task_privacy import FULL_BATCH_SECTIONS
 from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE
 
-DEFAULT_ROUNDS, DEFAULT_CLIP_NORM = 10, 1.0
+DEFAULT_ROUNDS = 10
+DEFAULT_CLIP_NORM = 1.0
 
 _FEDERATION = """\
 # What the parties agree on. Every setting: docs/reference/settings.md.
@@ -117,11 +118,17 @@ def write_external_federation(path: Path, request: ExternalRequest) -> Federatio
         weights = given_weights(initial)
         if request.epsilon is not None:  # only noise separates the names of a tied weight
             request = replace(request, tied=group_tied_names(find_shared_memory(weights)))
-        base = read_base(initial.read_bytes()) if request.unit == "example" else {}
+        if request.unit == "example":
+            base = read_base(initial.read_bytes())
+        else:
+            base = {}
         initial = layout.dump(weights, base)  # without the user's other metadata
     (path / "clients").mkdir(parents=True)
     try:
-        public_keys = create_keys(path / "clients", list(request.examples)) if is_masked else {}
+        if is_masked:
+            public_keys = create_keys(path / "clients", list(request.examples))
+        else:
+            public_keys = {}
         text = _format_federation(path.name, request, public_keys)
         settings = validate(FederationSettings, tomllib.loads(text), "federation.toml")
         (path / "federation.toml").write_text(text, encoding="utf-8")
@@ -147,7 +154,10 @@ def _format_training(request: ExternalRequest) -> list[str]:
     for setting, names in (("untrained", request.untrained), ("tied", request.tied)):
         if names:
             tensor_roles += f"{setting} = {json.dumps(names, ensure_ascii=False)}\n"
-    clipped = "an example's gradient" if request.unit == "example" else "(trained − global weights)"
+    if request.unit == "example":
+        clipped = "an example's gradient"
+    else:
+        clipped = "(trained − global weights)"
     clipping = f"clip_norm = {request.clip_norm}         # the largest L2 norm of {clipped}"
     privacy = format_privacy(request.epsilon, request.unit).replace("clip_norm = 1.0", clipping)
     if request.unit == "example":
@@ -164,7 +174,10 @@ def _format_training(request: ExternalRequest) -> list[str]:
 def _format_federation(name: str, request: ExternalRequest, public_keys: Mapping[str, str]) -> str:
     quorum = request.quorum
     if quorum is None:
-        quorum = len(request.examples) if public_keys else len(request.examples) // 2 + 1
+        if public_keys:
+            quorum = len(request.examples)
+        else:
+            quorum = len(request.examples) // 2 + 1
     sections = [
         _FEDERATION.format(name=name, trainer=EXTERNAL, initial=INITIAL_WEIGHTS, rounds=request.rounds, quorum=quorum),
         *_format_training(request),
@@ -183,7 +196,8 @@ def _format_federation(name: str, request: ExternalRequest, public_keys: Mapping
 
 
 def _format_client(settings: FederationSettings, client: str) -> str:
-    guarantee, unmasked = settings.guarantee, epsilon_if_masks_fail(settings)
+    guarantee = settings.guarantee
+    unmasked = epsilon_if_masks_fail(settings)
     budget = _BUDGET.format(**guarantee.model_dump()) if guarantee else ""
     mechanism = settings.privacy.mechanism
     text = _CLIENT.format(client=client, budget=budget, name=settings.name, trainer=EXTERNAL, mechanism=mechanism)

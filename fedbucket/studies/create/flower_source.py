@@ -94,7 +94,9 @@ def _resolve(node: ast.AST, server: ast.Module, run_config: Mapping[str, Any], s
             return run_config.get(key)
         case ast.Call(ast.Name("float" | "int" as cast), [argument]):
             number = _resolve(argument, server, run_config, steps)
-            return {"float": float, "int": int}[cast](number) if isinstance(number, int | float) else None
+            if isinstance(number, int | float):
+                return {"float": float, "int": int}[cast](number)
+            return None
         case ast.Name(name) if steps and len(definitions := list(_list_definitions(name, server))) == 1:
             return _resolve(definitions[0], server, run_config, steps - 1)
     return None
@@ -106,7 +108,9 @@ def _meaning(key: str) -> str:
 
 
 def _string(node: ast.AST | None) -> str | None:
-    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else None
+    if isinstance(node, ast.Constant) and isinstance(node.value, str):
+        return node.value
+    return None
 
 
 def _last_name(node: ast.AST) -> str | None:

@@ -15,7 +15,8 @@ from fedbucket.wording import series, some
 
 def note_sampling(proposal: Proposal, sites: Sites, checked: Mapping[str, Checked]) -> Proposal:
     """Return the proposal with a note on what rests on a sample, and the exact number of rows without a target."""
-    table, sampled = proposal.table, [name for name in sites.names if sites.is_sampled(name)]
+    table = proposal.table
+    sampled = [name for name in sites.names if sites.is_sampled(name)]
     if proposal.unknown and table.target in sampled:
         proposal = replace(proposal, unknown=sum(each.columns[table.target].missing for each in checked.values()))
     choices = ["the time grid"] if table.survival else []

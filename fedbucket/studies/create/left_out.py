@@ -22,8 +22,10 @@ def note_left_out_rows(proposal: Proposal, sources: Mapping[str, Source], checke
     Raises:
         TaskError: no site has a usable row.
     """
-    table, kind = proposal.table, kind_named(proposal.table.model)
-    pooled, losses = OutcomeLosses(table), {client: OutcomeLosses(table) for client in sources}
+    table = proposal.table
+    kind = kind_named(proposal.table.model)
+    pooled = OutcomeLosses(table)
+    losses = {client: OutcomeLosses(table) for client in sources}
     empty = [client for client, each in checked.items() if not each.trained]
     if issubclass(kind, SumKind) and kind.needs_complete_rows and table.encoder is None:
         for client, source in sources.items():

@@ -45,7 +45,8 @@ def limit_unmasked_epsilon(settings: FederationSettings) -> float:
 
 def format_client(settings: FederationSettings, client: str, data: str) -> str:
     """Return a client.toml whose agreement and budget admit these settings. `data` is a TOML value."""
-    names, guarantee = {"name": settings.name, "client": client, "data": data}, settings.guarantee
+    names = {"name": settings.name, "client": client, "data": data}
+    guarantee = settings.guarantee
     if guarantee is None:
         text = fill("table-exact-client.toml", **names)
     else:
@@ -85,7 +86,8 @@ def generate_keys(clients: Sequence[str]) -> tuple[dict[str, str], dict[str, str
     """Return each client's private masking key, and its public one."""
     from fedbucket.client.masking.private_key import new_key  # needs the extra "secure"
 
-    private_keys, public_keys = {}, {}
+    private_keys = {}
+    public_keys = {}
     for client in clients:
         private_keys[client], public_keys[client] = new_key()
     return private_keys, public_keys

@@ -103,4 +103,6 @@ def _toml(value: Any) -> str:
 def _shorten_numbers(value: Any) -> Any:
     if isinstance(value, list):
         return [_shorten_numbers(each) for each in value]
-    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) < 1e15 else value
+    if isinstance(value, float) and value.is_integer() and abs(value) < 1e15:
+        return int(value)
+    return value

@@ -81,11 +81,10 @@ def _protect_federation(text: str, epsilon: float, private: PrivateSettings, pub
         rounds = private.rounds
         sections = _DP_SGD.format(rate=private.learning_rate, privacy=privacy, probability=private.sampling_probability)
     else:
-        rounds, sections = (
-            FULL_BATCH_ROUNDS,
-            FULL_BATCH_SECTIONS.format(more_training="", rate=private.server_rate, privacy=privacy),
-        )
-    head, roster = text[: text.index("[train]")], text[text.index("[[client]]") :]
+        rounds = FULL_BATCH_ROUNDS
+        sections = FULL_BATCH_SECTIONS.format(more_training="", rate=private.server_rate, privacy=privacy)
+    head = text[: text.index("[train]")]
+    roster = text[text.index("[[client]]") :]
     head = re.sub(r"(?m)^rounds = \d+", f"rounds = {rounds}", head)
     if public_keys:
         head = re.sub(r"(?m)^quorum = \d+", f"quorum = {len(public_keys)}", head)

@@ -8,7 +8,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-FULL_BATCH, DP_SGD = "ornstein-uhlenbeck", "dp-sgd"
+FULL_BATCH = "ornstein-uhlenbeck"
+DP_SGD = "dp-sgd"
 TEST_SET = -1  # in place of a client's number
 
 _SIZE = 28  # pixels

@@ -156,7 +156,10 @@ def draft_trial(
         checked = {client: _check_site(client, source, proposal.table) for client, source in sources.items()}
         proposal = note_left_out_rows(proposal, sources, checked)
         persons = proposal.persons if found.ids else None
-        sites_per_person = count_sites_per_person(sites.sources, persons.column) if persons else 1
+        if persons:
+            sites_per_person = count_sites_per_person(sites.sources, persons.column)
+        else:
+            sites_per_person = 1
         proposal, federation, private_keys = _draft_federation(
             path, proposal, request, scope, epsilon, masked, clients, checked
         )
@@ -199,7 +202,10 @@ def _draft_federation(
     rounds = request.count_rounds(table, scope.is_private)
     protection = format_privacy(epsilon, unit)
     if is_masked:
-        fallback_quorum = None if kind_named(model).keeps_full_quorum else _choose_quorum(table, len(clients))
+        if kind_named(model).keeps_full_quorum:
+            fallback_quorum = None
+        else:
+            fallback_quorum = _choose_quorum(table, len(clients))
         protection += format_masks(masked is None, fallback_quorum)
     federation = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
     settings = validate(FederationSettings, tomllib.loads(federation), str(path / "federation.toml"))
@@ -247,7 +253,9 @@ def _choose_masks(masked: bool | None, clients: int, table: Table) -> bool:
 
 def _choose_quorum(table: Table, clients: int) -> int:
     """Return the quorum without secure aggregation."""
-    return min(_QUORUM, clients) if table.holds_out_rows else clients
+    if table.holds_out_rows:
+        return min(_QUORUM, clients)
+    return clients
 
 
 def _require_new(folder: Path) -> None:
@@ -310,7 +318,8 @@ def _format_federation(
     public_keys: Mapping[str, str],
 ) -> str:
     """Return the federation.toml for clients that declare so many examples. With keys, it has secure aggregation."""
-    table, entries = proposal.table, []
+    table = proposal.table
+    entries = []
     for client, declared in examples.items():
         key = f'key = "{public_keys[client]}"\n' if public_keys else ""
         entries.append(f'[[client]]\nid = "{client}"\nexamples = {declared}\n{key}')
@@ -332,7 +341,9 @@ def _choose_template(table: Table) -> str:
         return "table-report.toml"
     if table.entry.uses_all_rows:
         return "table-regression.toml"
-    return "table-additive.toml" if table.uses_sums else "table.toml"
+    if table.uses_sums:
+        return "table-additive.toml"
+    return "table.toml"
 
 
 def _complete_declaration(source: Source, table: Table, accepted: Sequence[str]) -> FileFormat:
@@ -348,7 +359,8 @@ def declared_examples(file: Path | str, checked: Checked, table: Table, unit: st
     A site without any still answers with sums. It declares all its rows, so that the number does not give it away.
     """
     rows = checked.trained_persons if unit == "person" else checked.trained
-    if not (rows := rows or checked.rows * table.uses_sums):
+    rows = rows or checked.rows * table.uses_sums
+    if not rows:
         included = " that meet the inclusion criteria" if table.include else ""
         raise TaskError(f"{file}: expected rows with a value in {table.target!r}{included}, got none to train on")
     step = int("1" + "0" * max(1, len(str(rows)) - 2))

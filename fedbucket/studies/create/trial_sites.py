@@ -89,7 +89,9 @@ class TrialSites:
         if in_bucket(str(table)):
             return str(table)
         path = Path(table).resolve()
-        return str(path) if self.ids else os.path.relpath(path, folder.resolve() / "clients")
+        if self.ids:
+            return str(path)
+        return os.path.relpath(path, folder.resolve() / "clients")
 
 
 def find_sites(data: SiteData, person: str | None, uses_all_columns: bool = False) -> TrialSites:
@@ -100,7 +102,9 @@ def find_sites(data: SiteData, person: str | None, uses_all_columns: bool = Fals
     """
     if isinstance(data, OneTable):
         return _divide(data, person, uses_all_columns)
-    return _name_sites(data) if isinstance(data, Mapping) else TrialSites(_name_files(data))
+    if isinstance(data, Mapping):
+        return _name_sites(data)
+    return TrialSites(_name_files(data))
 
 
 @contextmanager
@@ -133,7 +137,9 @@ def _make_local(table: TableSource, scratch: Path, name: str) -> str | Path:
             path.touch(0o600)
             path.write_bytes(table.content)
         return Source.of(path, table.declared)
-    return data_source(Path(), table, scratch) if isinstance(table, str) else table
+    if isinstance(table, str):
+        return data_source(Path(), table, scratch)
+    return table
 
 
 def _divide(data: OneTable, person: str | None, uses_all_columns: bool) -> TrialSites:
@@ -178,7 +184,8 @@ def _make_unique(wanted: Sequence[str], reserved: Sequence[str] = ()) -> list[st
     ids: list[str] = []
     for number, client in enumerate(wanted, start=1):
         while not client or client in ids:
-            client, number = f"site-{number}", number + len(wanted)
+            client = f"site-{number}"
+            number = number + len(wanted)
             client = "" if client in reserved else client
         ids.append(client)
     return ids

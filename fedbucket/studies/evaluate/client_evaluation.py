@@ -51,7 +51,8 @@ def evaluate_global_model(
     site = open_agreed_site(settings, SiteAccess(client, folder, cache))
     model = site.open_model(parent.read(str(keys.Model(federation, newest)), limit=ANY_SIZE))
     if settings.uses_sums and settings.table is not None and not settings.table.holds_out_rows:
-        if (in_sample := site.score_own_rows(model)) is None:
+        in_sample = site.score_own_rows(model)
+        if in_sample is None:
             raise TaskError(f"{client.data}: expected complete rows (for survival, with an event) to score, got none")
         return ClientEvaluation(
             federation=federation, round=newest, federated=in_sample, alone=None, constant=None, held_out=False

@@ -22,12 +22,14 @@ def open_study(path: Path, study: str) -> tuple[Store, ClientSettings]:
     member = open_member(path)
     store = open_federation(member.client.settings, study, str(path))
     require_newest_model(store, study)
-    settings, approval = read_settings(store, study), find_approval(member, study)
+    settings = read_settings(store, study)
+    approval = find_approval(member, study)
     if settings.study and settings.study.task_sha256 and (approval is None or approval.answer != "ready"):
         raise ConsentRefused(f"{member.id} has not approved {study}, so its task is not run")
     task = find_task(Installed(tasks=dict(member.list_tasks()), has_torch=True), settings)
     other = None  # nothing is charged, so the study's own ε can stand in for another unit's budget
-    if (stated := settings.guarantee) is not None:
+    stated = settings.guarantee
+    if stated is not None:
         other = Budget(unit=stated.unit, adjacency=stated.adjacency, epsilon=stated.epsilon, delta=stated.delta)
     return store, study_settings(member, settings, task, other)
 

@@ -93,7 +93,10 @@ def personalize(
     refitted = site.refit_personalized(global_model) if after else None
     file = dump_personalized(refitted or personalized, global_model, client.id, site.schema)
     before = site.score(site.open_model(global_model)) if after else None
-    scores = {"federated": before, "personalized": after} if before and after else {}
+    if before and after:
+        scores = {"federated": before, "personalized": after}
+    else:
+        scores = {}
     own = site.find_own_models() if scores else None
     best_alone = site.score_predictor(own.better) if own else None
     if best_alone is not None:

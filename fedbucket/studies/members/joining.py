@@ -120,7 +120,8 @@ def add_budget(
     draft: Draft, invitation: Invitation, epsilon: float | None, delta: float | None = None, unit: str | None = None
 ) -> Draft:
     """Return the draft with a budget, by default in the invitation's unit and δ. A budget in use is never changed."""
-    settings, guarantee = draft.own, invitation.guarantee
+    settings = draft.own
+    guarantee = invitation.guarantee
     given = {"epsilon": epsilon, "delta": delta, "unit": unit}
     if settings.budget is not None and settings.state is not None:
         for name, value in given.items():
@@ -129,26 +130,35 @@ def add_budget(
     if epsilon is None and settings.budget is None:
         if guarantee is None and delta is None and unit is None:
             return draft
-        proposed = f" The draft study costs ε = {guarantee.epsilon:g} ({guarantee.in_words})." if guarantee else ""
+        proposed = ""
+        if guarantee:
+            proposed = f" The draft study costs ε = {guarantee.epsilon:g} ({guarantee.in_words})."
         raise SettingsError(
             "--budget", [f"is missing: the ε that all studies together may spend on these data.{proposed}"]
         )
     usual = settings.budget or guarantee
-    budget = usual.model_dump(include={"unit", "adjacency", "epsilon", "delta"}) if usual else dict(_DEFAULT_BUDGET)
+    if usual:
+        budget = usual.model_dump(include={"unit", "adjacency", "epsilon", "delta"})
+    else:
+        budget = dict(_DEFAULT_BUDGET)
     if usual is None or unit not in (None, usual.unit):
         budget["adjacency"] = "replace-one" if unit == "client" else "add-or-remove"
     values = {"budget": budget | {name: value for name, value in given.items() if value is not None}}
     is_shared = settings.dataset == draft.settings.dataset
-    return draft.with_values(values) if is_shared else draft.with_table_values(values)
+    if is_shared:
+        return draft.with_values(values)
+    return draft.with_table_values(values)
 
 
 def add_stores(draft: Draft, given: Mapping[str, str | None]) -> Draft:
     """Return the draft with its buckets: those it has, those `given` by setting, or folders in private/ID beside it."""
-    settings, values = draft.settings, {}
+    settings = draft.settings
+    values = {}
     for name, url in given.items():
         if url is not None:
             values[name] = url if "://" in url else Path(url).resolve().as_uri()
-            if (current := getattr(settings, name)) is not None:
+            current = getattr(settings, name)
+            if current is not None:
                 _refuse_change(draft.path, name, current, values[name])
     defaults = {name: (draft.folder / "private" / settings.id / folder).as_uri() for name, folder in _STORES.items()}
     draft = draft.with_values({name: url for name, url in defaults.items() if not getattr(settings, name)} | values)
@@ -160,7 +170,8 @@ def add_stores(draft: Draft, given: Mapping[str, str | None]) -> Draft:
 def add_membership(draft: Draft, invitation: Invitation, *, relayed: bool = False) -> Draft:
     """Return the draft with a `[[consortium]]` section; raises SettingsError if it has another one of that name."""
     name = invitation.consortium
-    if (joined := draft.settings.membership_of(name)) is not None:
+    joined = draft.settings.membership_of(name)
+    if joined is not None:
         if (joined.id, joined.parent) != (invitation.id, invitation.parent):
             problem = (
                 f"has joined {name} in {joined.parent}, and this invitation is for another consortium or bucket under "
@@ -222,7 +233,10 @@ def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Dr
         is_private: whether the draft has differential privacy. The parent sees a refusal, so `judge_table` decides.
     """
     settings = draft.own
-    data = settings.data if in_bucket(settings.data) else os.path.normpath(draft.folder / settings.data)
+    if in_bucket(settings.data):
+        data = settings.data
+    else:
+        data = os.path.normpath(draft.folder / settings.data)
     with private_scratch(choose_download_scratch(settings)) as cache:  # the draft's folder may not exist yet
         source = client_source(Path(), settings.model_copy(update={"data": data}), cache)
         judge = judge_table if is_private else assess
@@ -266,7 +280,8 @@ def open_ledger(
     settings = draft.own
     assert settings.budget is not None, "only a budget needs a ledger"
     assert settings.state is not None, "the draft has its buckets"
-    ledger, marks = Ledger(state, settings.dataset), data_marks(draft.folder, settings.data)
+    ledger = Ledger(state, settings.dataset)
+    marks = data_marks(draft.folder, settings.data)
     is_new = not has_ledger(state, settings.dataset)
     if not is_new:
         refuse_other_unit(ledger.chain().genesis, "the budget", settings.budget)

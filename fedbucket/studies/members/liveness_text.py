@@ -39,7 +39,9 @@ def list_side_effect_warnings(store: Store, settings: FederationSettings, livene
         reason = f"this one needs {liveness.required_version}, even if it is left out"
     else:
         unknown = liveness.select_members(lambda party: party.version is None)
-        newer = find_newer_study(store, keys.consortium_of(settings.name) or "") if unknown else None
+        newer = None
+        if unknown:
+            newer = find_newer_study(store, keys.consortium_of(settings.name) or "")
         if newer is None:
             return []
         reason = f"{newer} needs a later version"
@@ -106,7 +108,9 @@ def list_liveness_warnings(liveness: Liveness, is_waiting: bool = True) -> list[
         detail = f"A party that has sent no sign of life has not started yet, or runs {FIRST_VERSION} and must upgrade."
         notices.append(Notice("old-party", f"{needs}, and the version of {series(unknown)} is unknown.", detail))
     if silent:
-        detail = "The study does not open while a member that it needs is silent." if is_waiting else ""
+        detail = ""
+        if is_waiting:
+            detail = "The study does not open while a member that it needs is silent."
         notices.append(
             Notice("silent-party", f"There is no sign of life for over a day from {series(silent)}.", detail)
         )
@@ -129,7 +133,9 @@ def _describe_presence(presence: Presence) -> str:
 
 
 def _age(presence: Presence) -> float:
-    return float("inf") if presence.last_seen is None else presence.last_seen
+    if presence.last_seen is None:
+        return float("inf")
+    return presence.last_seen
 
 
 def _has_answered(store: Store, consortium: str, client: str) -> bool:

@@ -46,7 +46,9 @@ def open_member(path: Path) -> Member:
 
 def study_store(member: Member, study: str) -> Store:
     """Return the bucket in which a person reads a study, or all studies of a consortium."""
-    return member.state if member.membership(study).relayed else member.open_parent(study)
+    if member.membership(study).relayed:
+        return member.state
+    return member.open_parent(study)
 
 
 def is_waiting(store: Store, study: str) -> bool:
@@ -85,14 +87,18 @@ def read_own_decision(member: Member, study: str) -> str:
     """Return "undecided", "approved", "withdrawn", "expired", "declined" or "declined (CODE)"."""
     approval = find_approval(member, study)
     if approval is not None and approval.answer != "ready":
-        return "declined" if approval.answer == "declined" else f"declined ({approval.answer})"
+        if approval.answer == "declined":
+            return "declined"
+        return f"declined ({approval.answer})"
     reason = departure_reason(member, study, approval)
     if reason is None and not member.membership(study).relayed:
         with suppress(FedbucketError, OSError):  # after a restored backup, only the parent bucket has the departure
             reason = find_departure(member.open_parent(study), study, member.id)
     if approval is None:
         return reason or "undecided"
-    return "approved" if reason is None or (reason == "expired" and has_finished(member, study)) else reason
+    if reason is None or (reason == "expired" and has_finished(member, study)):
+        return "approved"
+    return reason
 
 
 def is_deployed(member: Member, study: str) -> bool:
@@ -135,7 +141,9 @@ def _awaits_encoder(member: Member, study: str) -> bool:
 
 def describe_relay(not_sent: str | None) -> str:
     """Return a sentence for the result of `relay_decision`."""
-    return f"The parent has not been informed yet: {not_sent}." if not_sent else "The parent has been informed."
+    if not_sent:
+        return f"The parent has not been informed yet: {not_sent}."
+    return "The parent has been informed."
 
 
 def _open_client(path: Path) -> Client:

@@ -55,7 +55,10 @@ class MemberLoop:
     def poll(self) -> int:
         """Do what is due in every study; return the worst exit status of this poll."""
         self.send_heartbeats()
-        cleaned = AS_INTENDED if self._is_clean else self._guarded("clean-up", self._clean_up)
+        if self._is_clean:
+            cleaned = AS_INTENDED
+        else:
+            cleaned = self._guarded("clean-up", self._clean_up)
         names = [membership.name for membership in self._member.client.settings.consortium]
         status = _worst([cleaned, *(self._guarded(name, partial(self._poll_consortium, name)) for name in names)])
         # Only a study that is not closed can have a key or a reservation.
@@ -126,18 +129,22 @@ class MemberLoop:
         self._is_closed[federation] = relay.close_if_finished(self._member, federation)
         erase_ended_studies(self._member)
         self._has_progressed = True
-        if (participation := self._running.pop(federation, None)) is not None:
+        participation = self._running.pop(federation, None)
+        if participation is not None:
             participation.evaluate_ended()
         self.statuses[federation] = _worst([status, self._ending_status(finished, federation)])
         return self.statuses[federation]
 
     def _take_part(self, federation: str) -> int:
-        if (client := relay.prepare_study(self._member, federation, partial(self._note_decision, federation))) is None:
+        client = relay.prepare_study(self._member, federation, partial(self._note_decision, federation))
+        if client is None:
             return AS_INTENDED
         if federation not in self._running or self._running[federation].settings != client.settings:  # a moved task
             self._running[federation] = self._participate(client)
         participation = self._running[federation]
-        return FAILED if participation.has_refused else participation.once()
+        if participation.has_refused:
+            return FAILED
+        return participation.once()
 
     def _note_decision(self, federation: str) -> None:
         self._has_progressed |= federation not in self._decided

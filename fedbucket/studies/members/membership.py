@@ -33,21 +33,27 @@ def create_consortium(store: Store, members: Members) -> None:
 def name_coordinator(members: Members, organisation: str | None) -> Members:
     """Return the member list with the parent's organisation; None keeps the list's. Raises SettingsError."""
     content = members.model_dump(mode="json") | {"coordinator": organisation}
-    return members if organisation is None else validate(Members, content, "--coordinator")
+    if organisation is None:
+        return members
+    return validate(Members, content, "--coordinator")
 
 
 def find_consortium(store: Store, name: str | None) -> Members:
     """Return the newest member list of a consortium, or of the bucket's only one; raises SettingsError."""
     if name is not None:
         check_identifier(name)
-        if (members := read_members(store, name)) is not None:
+        members = read_members(store, name)
+        if members is not None:
             return members
     names = list_consortiums(store)
     if name is None and len(names) == 1:
         return find_consortium(store, names[0])
     if not names:
         raise SettingsError(store.url, ["has no consortium: check --parent, or create one with `fedbucket invite`"])
-    problem = f"has no consortium {name!r}" if name else "has several consortiums: choose one with --consortium"
+    if name:
+        problem = f"has no consortium {name!r}"
+    else:
+        problem = "has several consortiums: choose one with --consortium"
     raise SettingsError(store.url, [f"{problem}; it has {', '.join(names)}"])
 
 
@@ -115,9 +121,13 @@ def _describe(before: MemberEntry | None, after: MemberEntry | None) -> str:
 
 
 def _refuse_card(current: Members, card: Card, replaced: Collection[str]) -> str | None:
-    client, key = card.member.id, card.member.signing_key
+    client = card.member.id
+    key = card.member.signing_key
     if (card.consortium, card.id) != (current.consortium, current.id):
-        other = repr(card.consortium) if card.consortium != current.consortium else "of the same name"
+        if card.consortium != current.consortium:
+            other = repr(card.consortium)
+        else:
+            other = "of the same name"
         return f"{client}: its card is for another consortium, {other}: send it this consortium's invitation"
     if current.signing_keys.get(client, key) != key and client not in replaced:
         return (

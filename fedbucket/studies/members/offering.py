@@ -79,7 +79,9 @@ def list_offer_notices(member: Member, draft: Draft, index: LedgerIndex) -> Iter
     for other in index.find(data_marks(draft.folder, own.data)):
         if (other.state, other.dataset) != (member.client.settings.state, own.dataset):
             yield Notice("other-ledger", f"These data also have the ledger {other.dataset!r} of {other.client}.")
-    undeclared = describe_undeclared_person(member, own) if joining.has_ledger(member.state, own.dataset) else None
+    undeclared = None
+    if joining.has_ledger(member.state, own.dataset):
+        undeclared = describe_undeclared_person(member, own)
     if undeclared:
         yield Notice("other-ledger", sentence(undeclared))
 
@@ -125,7 +127,8 @@ def choose_consortium(client: ClientSettings, wanted: str | None, source: str) -
 
 def add_table_budget(draft: Draft, epsilon: float | None) -> Draft:
     """Return the draft in which a table's own ledger has a budget, with the unit and δ of the member's."""
-    own, usual = draft.own, draft.settings.budget
+    own = draft.own
+    usual = draft.settings.budget
     if own.budget is not None and epsilon in (None, own.budget.epsilon):
         return draft
     if own.budget is not None:

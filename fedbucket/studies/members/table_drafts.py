@@ -30,7 +30,8 @@ def choose_table(draft: Draft, consortium: str, label: str | None, data: str | N
         SettingsError: no table answers yet, and there are no `data`.
         LedgerError: these data would get a second ledger.
     """
-    settings, source = draft.settings, data and locate_data(draft, data)
+    settings = draft.settings
+    source = data and locate_data(draft, data)
     tables = settings.list_tables()
     current = _find_current(settings, consortium, label)
     if source is None:
@@ -79,7 +80,8 @@ def unassign_table(draft: Draft, consortium: str, label: str) -> Draft:
 
 def ask_about_persons(before: ClientSettings | None, draft: Draft) -> str | None:
     """Return what a new person column declares about the other tables of its ledger; None if nothing."""
-    own, tables = draft.own, draft.settings.list_tables()
+    own = draft.own
+    tables = draft.settings.list_tables()
     earlier = before.list_tables().get(draft.table) if before else None
     if own.person is None or (earlier is not None and (earlier.person, earlier.dataset) == (own.person, own.dataset)):
         return None
@@ -100,7 +102,9 @@ def _find_current(settings: ClientSettings, consortium: str, label: str | None) 
     membership = settings.membership_of(consortium)
     if label is None:
         return (membership and membership.default_table) or DEFAULT_TABLE
-    return membership.tables.get(label) if membership else None
+    if membership:
+        return membership.tables.get(label)
+    return None
 
 
 def _is_used_elsewhere(settings: ClientSettings, name: str, use: tuple[str, str | None], dataset: str | None) -> bool:

@@ -50,7 +50,10 @@ def review_table(member: Member, settings: FederationSettings, *, with_query: bo
     name = find_table_name(member.client.settings, settings)
     current = _observe(member, settings, with_query) if name else None
     person = member.client.settings.with_table(name).person if name else None
-    renamed = _list_renamed(member.client.settings.with_table(name), settings) if name else {}
+    if name:
+        renamed = _list_renamed(member.client.settings.with_table(name), settings)
+    else:
+        renamed = {}
     review = TableReview(label, current, person, renamed=renamed)
     approval = find_approval(member, settings.name)
     if approval is None or approval.answer != "ready":
@@ -60,7 +63,10 @@ def review_table(member: Member, settings: FederationSettings, *, with_query: bo
         return replace(review, approved=approved)
     if current is None:
         return replace(review, approved=approved, changes=("it is no longer offered",))
-    changes = bindings.list_changes(approved, current, member.folder) if approved else []
+    if approved:
+        changes = bindings.list_changes(approved, current, member.folder)
+    else:
+        changes = []
     can_confirm = not bindings.has_released(member, settings.name)
     other_person = _find_other_person(member.client.settings.with_table(current.name), settings)
     return replace(
@@ -83,7 +89,10 @@ def _list_renamed(client: ClientSettings, settings: FederationSettings) -> dict[
 
 def describe_table(review: TableReview) -> Iterator[str]:
     """Yield the table's part of a review. It holds nothing that was counted in the data."""
-    table = review.current if review.changes or review.approved is None else review.approved
+    if review.changes or review.approved is None:
+        table = review.current
+    else:
+        table = review.approved
     if table is not None:
         yield _name_table(review, table)
     if review.renamed:
@@ -109,8 +118,13 @@ def table_json(review: TableReview) -> dict[str, Any]:
 
 
 def _name_table(review: TableReview, table: BoundTable) -> str:
-    own = "Your default table" if table.name == DEFAULT_TABLE else f"Your table {table.name!r}"
-    asked = f", offered as {review.label!r}" if review.label not in (None, table.name) else ""
+    if table.name == DEFAULT_TABLE:
+        own = "Your default table"
+    else:
+        own = f"Your table {table.name!r}"
+    asked = ""
+    if review.label not in (None, table.name):
+        asked = f", offered as {review.label!r}"
     facts = [table.source]
     if table.sheet:
         facts.append(f"sheet {table.sheet!r}")

@@ -27,7 +27,8 @@ class _Use(NamedTuple):
 
 def refuse_forgetting(member: Member, draft: Draft, index: LedgerIndex) -> None:
     """Raise LedgerError if the draft puts a used table, or a copy of it, under a ledger that lacks its studies."""
-    own, before = draft.own, member.client.settings.list_tables().get(draft.table)
+    own = draft.own
+    before = member.client.settings.list_tables().get(draft.table)
     if before is not None and (before.dataset, before.data) == (own.dataset, own.data):
         return
     indexed = [
@@ -38,7 +39,8 @@ def refuse_forgetting(member: Member, draft: Draft, index: LedgerIndex) -> None:
     for use in _list_uses(member):
         if use.ledger in list_unit_ledgers(own.dataset):
             continue
-        earlier, now = member.folder / use.source, draft.folder / own.data
+        earlier = member.folder / use.source
+        now = draft.folder / own.data
         is_copy = earlier.is_file() and now.is_file() and filecmp.cmp(earlier, now, shallow=False)
         is_moved = not earlier.exists() and any(use.ledger in list_unit_ledgers(each) for each in indexed)
         if use.table == draft.table or is_same_source(member.folder, use.source, own.data) or is_copy or is_moved:
@@ -56,7 +58,9 @@ def _list_uses(member: Member) -> Iterator[_Use]:
     for dataset in {client.with_table(name).dataset for name in client.list_tables()}:
         used.update((name, dataset) for name in list_without_dp(member.state, dataset))
     for name, ledger in sorted(used):
-        bound = find_bound_table(member, name) if keys.consortium_of(name) else None
+        bound = None
+        if keys.consortium_of(name):
+            bound = find_bound_table(member, name)
         if bound is not None:
             yield _Use(name, bound.name, bound.source, bound.ledger)
         elif ledger in list_unit_ledgers(client.dataset):  # agreements and early approvals know only the default table

@@ -143,12 +143,15 @@ def read_own_balances(path: Path) -> list[Balance]:
     client = read_client(path)
     if client.consortium:
         return read_balances(open_member(path))
-    return [read_balance(require_state(path, client), client.dataset, client.budget)] if client.budget else []
+    if client.budget:
+        return [read_balance(require_state(path, client), client.dataset, client.budget)]
+    return []
 
 
 def list_agreed_federations(path: Path) -> list[StudyDetails]:
     """Return the stand-alone federations that a client has agreed to."""
-    client, ledger = read_client(path), None
+    client = read_client(path)
+    ledger = None
     if client.budget and client.agreement:
         chain = Ledger(require_state(path, client), client.dataset).chain()
         ledger = chain.genesis, [*chain.charges.values(), *chain.reserved_charges()]
@@ -160,7 +163,9 @@ def read_without_dp(path: Path) -> list[str]:
     client = read_client(path)
     if client.consortium:
         return list_studies_without_dp(open_member(path))
-    return list_without_dp(require_state(path, client), client.dataset) if client.state else []
+    if client.state:
+        return list_without_dp(require_state(path, client), client.dataset)
+    return []
 
 
 def read_study(store: Store, name: str) -> Study:
@@ -234,7 +239,9 @@ def list_member_studies(
 def read_own_part(path: Path, store: Store, name: str) -> OwnPart:
     """Return the part of the client.toml at `path` in the federation `name` of `store`."""
     client = read_client(path).id
-    decision = read_own_decision(open_member(path), name) if consortium_of(name) else None
+    decision = None
+    if consortium_of(name):
+        decision = read_own_decision(open_member(path), name)
     return OwnPart(client, decision, _read_codes(store, name, client))
 
 
@@ -260,10 +267,14 @@ def _concerns(details: StudyDetails, client: str) -> bool:
 
 
 def _add_own_part(member: Member, store: Store, details: StudyDetails, balances: Sequence[Balance]) -> Study:
-    study, name = details.study, details.study.federation
+    study = details.study
+    name = details.study.federation
     if details.upgrade is not None:
-        state, decision = _read_newer_state(store, name), read_own_decision(member, name)
-        advice = ", or run `fedbucket approve --decline`" if (state, decision) == ("waiting", "undecided") else ""
+        state = _read_newer_state(store, name)
+        decision = read_own_decision(member, name)
+        advice = ""
+        if (state, decision) == ("waiting", "undecided"):
+            advice = ", or run `fedbucket approve --decline`"
         return Study(name, state, result=f"{details.upgrade}{advice}", decision=decision)
     if details.settings is None:
         return study
@@ -292,7 +303,9 @@ def _read_newer_state(store: Store, name: str) -> State:
         return "waiting"
     if opening.outcome != "started":
         return opening.outcome
-    return "finished" if exists(store, str(keys.Finished(name))) else "running"
+    if exists(store, str(keys.Finished(name))):
+        return "finished"
+    return "running"
 
 
 def _read_codes(store: Store, name: str, client: str) -> dict[int, str]:
@@ -307,7 +320,9 @@ def _mark_terms(store: Store, settings: FederationSettings) -> str | None:
     except FedbucketError as error:  # such as a table that is too wide for its model
         return str(error)
     warnings = list_warning_texts([*notices, *warn_of_custom_code(settings)])
-    return f"{count(len(warnings), 'warning')} on its terms" if warnings else None
+    if warnings:
+        return f"{count(len(warnings), 'warning')} on its terms"
+    return None
 
 
 def _read_findings(store: Store, settings: FederationSettings, status: Status) -> StudyResult | None:
@@ -324,14 +339,17 @@ def _describe_result(status: Status, findings: StudyResult | None) -> str | None
         parts.insert(0, one_line(str(findings.answer)).removesuffix(".") + (f" ({marks})" if marks else ""))
     elif findings is not None:
         parts.insert(0, sentence("; ".join(mark_notices(findings.notices))))
-    if outcome := status.outcome:
+    outcome = status.outcome
+    if outcome:
         parts = [ending(outcome.rounds, outcome.reason), *parts, outcome.warning or ""]
     return ". ".join(filter(None, parts)) or None
 
 
 def _state(status: Status) -> State:
     if status.outcome is None:
-        return "stopping" if status.stopping else "waiting" if status.waiting else "running"
+        if status.stopping:
+            return "stopping"
+        return "waiting" if status.waiting else "running"
     if status.finished == "declined":
         return "declined"
     if status.finished == "unapproved":

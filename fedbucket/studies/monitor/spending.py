@@ -86,11 +86,15 @@ def _add_by_unit(costs: Sequence[_Cost]) -> tuple[Total, ...]:
 def _add(costs: Sequence[_Cost]) -> Total:
     """Gaussian studies compose by μ². Of studies with DP-SGD, which have no μ, only the largest complete one counts."""
     terms = max((guarantee for guarantee, _ in costs), key=lambda guarantee: guarantee.delta)
-    squares, others = 0.0, [0.0]
+    squares = 0.0
+    others = [0.0]
     for guarantee, share in costs:
         if guarantee.epsilon_after(1.0) is not None:
             squares += share * gaussian_mu(guarantee.epsilon, guarantee.delta) ** 2
         elif share == 1 and guarantee.delta == terms.delta:
             others.append(guarantee.epsilon)
-    composed = gaussian_epsilon(math.sqrt(squares), terms.delta) if squares else 0.0
+    if squares:
+        composed = gaussian_epsilon(math.sqrt(squares), terms.delta)
+    else:
+        composed = 0.0
     return Total(max(composed, *others), terms, len(costs))

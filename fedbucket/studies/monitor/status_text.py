@@ -17,9 +17,12 @@ OVERDUE = 120  # seconds: twice the longest pause of `parent run`
 
 def describe_blockers(found: inspection.Status) -> Iterator[str]:
     """Yield whom the federation waits for, and since when."""
-    if (blocking := found.blocking) is not None:
+    blocking = found.blocking
+    if blocking is not None:
         lacks_quorum = blocking.awaited == "update" and blocking.limit > found.deadline
-        reason = ", because the deadline applies only once there is a quorum" if lacks_quorum else ""
+        reason = ""
+        if lacks_quorum:
+            reason = ", because the deadline applies only once there is a quorum"
         yield (
             f"Waiting for the {_AWAITED[blocking.awaited]} of {some(blocking.clients, most=8)}: for "
             f"{format_wait(blocking.since)} so far, and at most {format_wait(blocking.limit)}{reason}."
@@ -46,7 +49,9 @@ def list_notes(found: inspection.Status, with_blockers: bool = True) -> list[str
 
 def status_table(found: inspection.Status, by_state: bool = False) -> str:
     """Return the open round as lines, one a client or one a state, or how it all ended."""
-    void = f"round {found.round}/{found.rounds} was void: {found.last_void}\n" if found.last_void else ""
+    void = ""
+    if found.last_void:
+        void = f"round {found.round}/{found.rounds} was void: {found.last_void}\n"
     notes = list_notes(found, with_blockers=not by_state)
     if found.liveness is not None and not by_state:
         notes = [*format_presences(found.liveness), *notes]
@@ -58,7 +63,10 @@ def status_table(found: inspection.Status, by_state: bool = False) -> str:
 
 def _approvals(found: inspection.Status, by_state: bool) -> Iterable[str]:
     approved = sum(standing.state == "approved" for standing in found.decisions)
-    tally = f"needs {found.quorum}" if found.limited else f"{approved} approved, needs {found.quorum}"
+    if found.limited:
+        tally = f"needs {found.quorum}"
+    else:
+        tally = f"{approved} approved, needs {found.quorum}"
     waited = f"for {format_wait(found.age)}, at most {format_wait(found.deadline)}"
     yield f"{found.federation}: waiting for approvals {waited}; {tally}"
     if by_state:
@@ -70,13 +78,17 @@ def _approvals(found: inspection.Status, by_state: bool) -> Iterable[str]:
 
 def format_wait(seconds: float) -> str:
     """Return a duration, in days from two on."""
-    return f"{seconds / 86400:.0f} days" if seconds >= 2 * 86400 else duration(seconds)
+    if seconds >= 2 * 86400:
+        return f"{seconds / 86400:.0f} days"
+    return duration(seconds)
 
 
 def _rounds(found: inspection.Status, table: Callable[[Sequence[inspection.Answer]], Iterable[str]]) -> str:
     if found.outcome:
         told = f"{found.federation}: {ending(found.outcome.rounds, found.outcome.reason)}"
-        return f"{found.outcome.warning}\n{told}" if found.outcome.warning else told
+        if found.outcome.warning:
+            return f"{found.outcome.warning}\n{told}"
+        return told
     if found.copied:
         return "\n".join(
             [f"{found.federation}: round {found.round + 1}/{found.rounds} or later", *table(found.answers)]
@@ -96,7 +108,8 @@ def _clients(answers: Sequence[inspection.Answer]) -> Iterable[str]:
 def _states(answers: Sequence[inspection.Answer]) -> Iterable[str]:
     """Say how many clients are in each state, and who; what may need a person comes first."""
     for state in ("rejected", "withdrawn", "late", "waiting", "uploaded", "accepted"):
-        if clients := [answer.client for answer in answers if answer.state == state]:
+        clients = [answer.client for answer in answers if answer.state == state]
+        if clients:
             yield f"  {name_state(state):<9}  {len(clients):>3}  {some(clients, most=8)}"
 
 
@@ -108,6 +121,11 @@ def name_state(state: str) -> str:
 def _told(answer: inspection.Answer) -> str:
     state = name_state(answer.state)
     if answer.since is None:
-        return f"{state:<9}  {answer.detail}" if answer.detail else state
-    since = f"for {duration(answer.since)}" if answer.state == "late" else f"{duration(answer.since)} ago"
+        if answer.detail:
+            return f"{state:<9}  {answer.detail}"
+        return state
+    if answer.state == "late":
+        since = f"for {duration(answer.since)}"
+    else:
+        since = f"{duration(answer.since)} ago"
     return f"{state:<9}  {since}{f'  {answer.detail}' if answer.detail else ''}"

@@ -31,7 +31,8 @@ def stop_federation(store: Store, name: str, url: str) -> str | None:
 
 def describe_ending(store: Store, name: str) -> str | None:
     """Return how the federation ended; None while it runs."""
-    if (newest := newest_model(store, name)) is None:
+    newest = newest_model(store, name)
+    if newest is None:
         if consortium_of(name):
             return None
         raise NotFound(f"{name} in {store.url} has settings but no model yet: it was not started")

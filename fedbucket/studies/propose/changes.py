@@ -39,7 +39,9 @@ class Change(NamedTuple):
     setting: str | None = None
 
     def __str__(self) -> str:
-        return f"{self.sentence} ({self.setting})" if self.setting else self.sentence
+        if self.setting:
+            return f"{self.sentence} ({self.setting})"
+        return self.sentence
 
 
 def parse_value(written: str) -> Any:
@@ -47,7 +49,9 @@ def parse_value(written: str) -> Any:
     try:
         return tomllib.loads(f"value = {written}")["value"]
     except tomllib.TOMLDecodeError:
-        return float(f"0{written}") if written[:1] == "." and written[1:].isdecimal() else written
+        if written[:1] == "." and written[1:].isdecimal():
+            return float(f"0{written}")
+        return written
 
 
 def find_changes(earlier: FederationSettings, later: FederationSettings) -> dict[str, tuple[Any, Any]]:
@@ -124,14 +128,20 @@ def _name(path: str) -> str:
 def _describe_step(old: Any, new: Any, longest: int | None) -> str:
     def show(value: Any) -> str:
         text = _as_json(value).removesuffix(".0")
-        return f"{text[:longest]}…" if longest and len(text) > longest else text
+        if longest and len(text) > longest:
+            return f"{text[:longest]}…"
+        return text
 
     if old is None or new is None:
-        return f"is now {show(new)}" if old is None else "is no longer set"
+        if old is None:
+            return f"is now {show(new)}"
+        return "is no longer set"
     are_numbers = type(old) in (int, float) and type(new) in (int, float)
     verb = ("rises" if new > old else "falls") if are_numbers else "changes"
     return f"{verb} from {show(old)} to {show(new)}"
 
 
 def _as_json(value: Any) -> str:
-    return "unset" if value is None else json.dumps(value, ensure_ascii=False)
+    if value is None:
+        return "unset"
+    return json.dumps(value, ensure_ascii=False)

@@ -58,7 +58,10 @@ class Derivation:
 
 def read_study(store: Store, members: Members, study: str) -> FederationSettings:
     """Return the settings of a study, given with or without its consortium; raises SettingsError."""
-    name = study if keys.consortium_of(study) else keys.study_name(members.consortium, study)
+    if keys.consortium_of(study):
+        name = study
+    else:
+        name = keys.study_name(members.consortium, study)
     if name not in (studies := list_studies(store, members.consortium)):
         raise SettingsError("STUDY", [f"{name} is not a study in {store.url}; it has {', '.join(studies) or 'none'}"])
     return read_settings(store, name)
@@ -85,7 +88,9 @@ def derive_study(store: Store, members: Members, study: str, request: StudyReque
 
 def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
     """Yield why more clients raise the ε that remains without masks, and how to keep it."""
-    before, after, guarantee = epsilon_if_masks_fail(earlier), epsilon_if_masks_fail(derived), derived.guarantee
+    before = epsilon_if_masks_fail(earlier)
+    after = epsilon_if_masks_fail(derived)
+    guarantee = derived.guarantee
     if guarantee is None or before is None or after is None or after <= before or noises(derived) <= noises(earlier):
         return
     yield (
@@ -100,5 +105,6 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
         kept = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100
         if kept:
             yield f"To keep the earlier fallback, at the cost of more noise, add --set privacy.epsilon={kept:g}."
-    if added := [client for client in derived.roster if client not in earlier.roster]:
+    added = [client for client in derived.roster if client not in earlier.roster]
+    if added:
         yield f"To keep the earlier roster, add {' '.join(f'--without {client}' for client in added)}."

@@ -20,7 +20,8 @@ def _describe_facts(settings: FederationSettings) -> Iterator[str]:
     for name, column in table.columns.items():
         role = "target" if name == table.target else "column"
         yield f"{role} {name!r}: {_describe_column(column)}{_quote_labels(column)}"
-    if (encoder := table.encoder) is not None:
+    encoder = table.encoder
+    if encoder is not None:
         size = f"{encoder.size} {'pixels' if encoder.reads == 'image' else 'tokens'}"
         yield f"column {encoder.column!r}: {encoder.reads}s, read at {size} by the encoder {encoder.name!r}"
     if table.person is not None:
@@ -38,7 +39,9 @@ def _describe_facts(settings: FederationSettings) -> Iterator[str]:
 def _describe_column(column: Numeric | Category | Date) -> str:
     if isinstance(column, Category):
         return f"categories {', '.join(map(repr, column.levels))}"
-    extent = f" from {column.range[0]} to {column.range[1]}" if column.range else ""
+    extent = ""
+    if column.range:
+        extent = f" from {column.range[0]} to {column.range[1]}"
     missing = ", with missing values" if column.missing is not None else ""
     return f"{column.kind}{extent}{missing}"
 

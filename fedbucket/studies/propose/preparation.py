@@ -150,7 +150,10 @@ def _assess(settings: FederationSettings, event_rate: float | None) -> PreparedS
 
 def _warn_of_held_keys(settings: FederationSettings, file: Path) -> Iterator[Notice]:
     """Yield a warning if a table study is deployed with the keys that `new` made for its trial."""
-    held = list_held_keys(file.parent / "clients", settings) if settings.table else []
+    if settings.table:
+        held = list_held_keys(file.parent / "clients", settings)
+    else:
+        held = []
     if held:
         yield Notice(
             "held-keys",
@@ -205,12 +208,18 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
     derivation: Derivation | None
     if isinstance(basis, FromStudy):
         derivation = derive_study(basis.store, basis.members, basis.study, request)
-        plan, base, file = derivation.plan, derivation.earlier, None
+        plan = derivation.plan
+        base = derivation.earlier
+        file = None
     else:
-        offers = read_offers(basis.store, basis.members) if request.choose_table(basis.draft) else []
+        if request.choose_table(basis.draft):
+            offers = read_offers(basis.store, basis.members)
+        else:
+            offers = []
         plan = plan_first_study(basis.draft, str(basis.file or "the new study"), basis.members, request, offers)
         derivation = Derivation(basis.earlier, plan) if basis.earlier else None
-        base, file = None, basis.file
+        base = None
+        file = basis.file
     liveness = read_liveness(basis.store, plan.settings, required_version(plan.settings))
     settings, left_out = suit_older_parties(plan.settings, liveness, request.changes)
     plan = replace(plan, settings=settings)
@@ -248,14 +257,17 @@ def _add_study_model(
     prepared: PreparedStudy, request: StudyRequest, store: Store, base: FederationSettings | None, file: Path | None
 ) -> PreparedStudy:
     """Return a consortium's study with its initial model. That of `base` is reused where nothing has changed it."""
-    settings, init_file = prepared.settings, kind_of(prepared.settings).init_file
+    settings = prepared.settings
+    init_file = kind_of(prepared.settings).init_file
     assert settings.study is not None, "the plan has the section"
     if settings.study.task_sha256 is not None and request.task in BUILT_IN.values():
         raise RequestError("task", "these settings name a custom task; start from a federation.toml without it")
     is_carried = base is not None and bool(init_file)
     if _find_init(settings, request, file) or (request.task is not None and not is_carried):
         return _add_model(prepared, request, file)
-    pinned = request.analysis.files.get(init_file or "") if request.analysis else None
+    pinned = None
+    if request.analysis:
+        pinned = request.analysis.files.get(init_file or "")
     model = proposing.default_model(store, settings, base, pinned)
     if model is None:
         raise RequestError(

@@ -14,7 +14,9 @@ from fedbucket.studies.propose.disclosure import list_public_facts
 
 def list_facts_to_confirm(settings: FederationSettings) -> list[str]:
     """Return what every party will see outside of ε; nothing for settings that `publish` refuses."""
-    return [] if starting.describe_learned_columns(settings) else list(list_public_facts(settings))
+    if starting.describe_learned_columns(settings):
+        return []
+    return list(list_public_facts(settings))
 
 
 def default_model(
@@ -33,7 +35,9 @@ def default_model(
         return starting.first_model_with(settings, pinned)
     if base is not None and _has_same_model(base, settings) and not settings.uses_sums:
         return starting.initial_model_from(store, base.name, settings)
-    return None if settings.study.task_sha256 else starting.first_model(BUILT_IN["table"], settings)
+    if settings.study.task_sha256:
+        return None
+    return starting.first_model(BUILT_IN["table"], settings)
 
 
 def _has_same_model(earlier: FederationSettings, later: FederationSettings) -> bool:

@@ -35,7 +35,8 @@ def list_weakenings(earlier: FederationSettings, derived: FederationSettings) ->
 
 def _at_comparable_epsilon(earlier: FederationSettings, derived: FederationSettings) -> FederationSettings:
     """Return the earlier study with the ε of `derived`, if the other kind of study alone explains that it is larger."""
-    before, after = earlier.guarantee, derived.guarantee
+    before = earlier.guarantee
+    after = derived.guarantee
     if before is None or after is None or _default_epsilon(derived) <= _default_epsilon(earlier):
         return earlier
     if not before.epsilon < after.epsilon <= _default_epsilon(derived):
@@ -44,7 +45,9 @@ def _at_comparable_epsilon(earlier: FederationSettings, derived: FederationSetti
 
 
 def _default_epsilon(settings: FederationSettings) -> float:
-    return settings.table.entry.default_epsilon if settings.table else MODEL_EPSILON
+    if settings.table:
+        return settings.table.entry.default_epsilon
+    return MODEL_EPSILON
 
 
 def _has_site_effects(settings: FederationSettings) -> bool:
@@ -80,7 +83,8 @@ def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsil
 
 
 def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
-    before, after = earlier.secure_aggregation, derived.secure_aggregation
+    before = earlier.secure_aggregation
+    after = derived.secure_aggregation
     is_per_site = derived.table is not None and derived.table.per_site  # which has a warning of its own
     if before is not None and after is None and not is_per_site:
         yield "secure aggregation is off, so the parent sees each client's own update"

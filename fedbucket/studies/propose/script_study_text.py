@@ -92,4 +92,6 @@ def _describe_quorum(settings: FederationSettings, option: str) -> str:
     if masks is None or any(masks.contradictions(sites, sites - 1)):
         return text
     text += f". {option}{sites - 1} tolerates one absent site"
-    return f"{text}, with more noise" if settings.shares_noise else text
+    if settings.shares_noise:
+        return f"{text}, with more noise"
+    return text

@@ -65,7 +65,8 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
         return describe_plan(settings)
     weights = layout.load(model)
     for client in settings.roster:
-        if (mechanism := mechanism_of(settings, client)) is not None:
+        mechanism = mechanism_of(settings, client)
+        if mechanism is not None:
             mechanism.refuse_impossible_release(weights)
     refuse_unreachable_tolerance(settings, weights)
     return describe_noise_size(settings, layout.count_floating(weights))
@@ -74,7 +75,9 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
 def check_noise(settings: FederationSettings, model: bytes) -> list[Notice]:
     """Return why the noise will spoil a task's model of this size; raises as `describe_noise_level` does."""
     describe_noise_level(settings, model)
-    return [] if settings.uses_sums else list_noise_warnings(settings, layout.count_floating(layout.load(model)))
+    if settings.uses_sums:
+        return []
+    return list_noise_warnings(settings, layout.count_floating(layout.load(model)))
 
 
 def count_initial_weights(store: Store, settings: FederationSettings) -> int | None:
@@ -90,7 +93,8 @@ def count_initial_weights(store: Store, settings: FederationSettings) -> int | N
 
 def describe_absences(settings: FederationSettings) -> str:
     """Return how many clients a round can do without, and what happens beyond that."""
-    quorum, asked = settings.round.quorum, settings.asked
+    quorum = settings.round.quorum
+    asked = settings.asked
     absent = f"{asked - quorum} of {asked} clients may be absent from a round (quorum {quorum})"
     if settings.study is None:
         return f"{absent}; otherwise the round is void."
@@ -142,7 +146,8 @@ def describe_learned_columns(settings: FederationSettings) -> str | None:
 
 def describe_differences(store: Store, settings: FederationSettings) -> str:
     """Return what differs between the federation of that name in `store` and the one with these settings."""
-    if changes := differences(settings, read_settings(store, settings.name)):
+    changes = differences(settings, read_settings(store, settings.name))
+    if changes:
         return "different settings: " + "; ".join(changes)
     return "the same settings but a different initial model"
 
@@ -150,7 +155,9 @@ def describe_differences(store: Store, settings: FederationSettings) -> str:
 def find_required_version(settings: FederationSettings, model: bytes) -> str:
     """Return the oldest version that reads a study's settings, and any model file that its initial model carries."""
     carried = kind_of(settings).extract_init(model)
-    file = read_model_file(carried, "the model to validate") if carried else None
+    file = None
+    if carried:
+        file = read_model_file(carried, "the model to validate")
     return required_version(settings, [file.table] if file else [])
 
 
@@ -161,7 +168,8 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> list[str]
         DifferentContent: the bucket holds another federation of that name; nothing of it was changed.
         SettingsError: the settings would publish what was learned from data, in a federation that promises privacy.
     """
-    if problem := describe_learned_columns(settings):
+    problem = describe_learned_columns(settings)
+    if problem:
         raise SettingsError(settings.name, [problem])
     if settings.study is None and list_member_lists(store, settings.name):
         raise SettingsError("name", [f"{settings.name} is a consortium in {store.url}: choose another name"])

@@ -96,24 +96,35 @@ def plan_first_study(
 ) -> StudyPlan:
     """Return the study of a federation.toml's content, whose roster gives way to the members; raises SettingsError."""
     listed = draft.get("client")
-    given = {each.get("id"): each for each in listed if isinstance(each, dict)} if isinstance(listed, list) else {}
+    if isinstance(listed, list):
+        given = {each.get("id"): each for each in listed if isinstance(each, dict)}
+    else:
+        given = {}
     roster = {
         client: entry | {"validation_examples": given.get(client, {}).get("validation_examples")}
         for client, entry in _roster(members, request).items()
     }
     content = _requested(draft, source, members, roster, request, offers)
-    has_masks, is_optional = "secure_aggregation" in content, are_masks_optional(draft, request.changes)
+    has_masks = "secure_aggregation" in content
+    is_optional = are_masks_optional(draft, request.changes)
     is_chosen = has_masks and not is_optional
-    fallback = None if "round.quorum" in request.changes else find_fallback_quorum(draft)
+    if "round.quorum" in request.changes:
+        fallback = None
+    else:
+        fallback = find_fallback_quorum(draft)
     keeps_quorum = is_chosen or (has_masks and fallback is None)
-    wanted, asked = fallback or content["round"].get("quorum"), _asked(content)
+    wanted = fallback or content["round"].get("quorum")
+    asked = _asked(content)
     if "round.quorum" in request.changes or not isinstance(wanted, int | None):
         masked_quorums = open_quorums = [wanted]
     elif _needs_all_clients(content) and not (wanted and wanted < len(given)):
         masked_quorums = open_quorums = [asked]
     else:
         open_quorums = [min(wanted or asked, asked)]
-        least = open_quorums[0] if keeps_quorum else max(open_quorums[0], asked - max(1, int(_ABSENT_SHARE * asked)))
+        if keeps_quorum:
+            least = open_quorums[0]
+        else:
+            least = max(open_quorums[0], asked - max(1, int(_ABSENT_SHARE * asked)))
         masked_quorums = list(range(least, asked + 1))
     is_required = request.masked or (is_chosen and request.masked is None)
     plan = _choose(content, source, masked_quorums if request.masked is not False else [], open_quorums, is_required)
@@ -165,14 +176,18 @@ def plan_next_study(
     if earlier.uses_sums:
         base["table"].pop("holdout", None)  # a new study does not inherit an outdated rule
     content = _requested(base, source, members, roster, request, offers)
-    asked, was_masked = _asked(content), earlier.secure_aggregation is not None
+    asked = _asked(content)
+    was_masked = earlier.secure_aggregation is not None
     if "round.quorum" in request.changes:
         masked_quorums = open_quorums = [content["round"]["quorum"]]
     elif _needs_all_clients(content):
         masked_quorums = open_quorums = [asked]
     else:
         open_quorums = [min(earlier.round.quorum, asked)]
-        masked_quorums = _closest_quorums(content, source, earlier) if was_masked else [*range(1, asked + 1)][-2:]
+        if was_masked:
+            masked_quorums = _closest_quorums(content, source, earlier)
+        else:
+            masked_quorums = [*range(1, asked + 1)][-2:]
     is_asked_for = any(name.startswith("secure_aggregation") for name in request.changes)
     is_required = request.masked or (is_asked_for and request.masked is None)
     is_tried = is_required or (was_masked and request.masked is None)
@@ -181,7 +196,8 @@ def plan_next_study(
 
 
 def _roster(members: Members, request: StudyRequest) -> dict[str, dict[str, Any]]:
-    if strangers := sorted({*request.without, *request.including} - members.signing_keys.keys()):
+    strangers = sorted({*request.without, *request.including} - members.signing_keys.keys())
+    if strangers:
         known = ", ".join(members.signing_keys) or "none"
         raise SettingsError(members.consortium, [f"{', '.join(strangers)}: not a member; the members are {known}"])
     return {
@@ -202,7 +218,8 @@ def _requested(
     """Return the content of the study's settings, before its quorum and secure aggregation are chosen."""
     if not roster:
         raise SettingsError(members.consortium, ["no member is left for this study: add some with `fedbucket admit`"])
-    if problems := list(_refuse_changes(request.changes, roster)):
+    problems = list(_refuse_changes(request.changes, roster))
+    if problems:
         raise SettingsError("--set", problems)
     content = deepcopy(dict(base)) | {"client": deepcopy(roster)}
     drop_calibration(content)  # it depends on the roster and the quorum
@@ -212,7 +229,8 @@ def _requested(
     for path, value in (changes | _identify_study(base, members, request)).items():
         apply_change(content, path, deepcopy(value), source)
     content["study"].pop("table", None)
-    if table := request.choose_table(base):
+    table = request.choose_table(base)
+    if table:
         content["study"]["table"] = table
         _declare_offered_sizes(content, table, offers, request)
     _complete_table(content, changes)
@@ -229,10 +247,12 @@ def _requested(
 
 def _declare_offered_sizes(content: dict[str, Any], table: str, offers: Sequence[Offer], request: StudyRequest) -> None:
     """Give each client the size of its offer, unless one is set; raises SettingsError for those without either."""
-    offered, privacy = select_offers(offers, table), content.get("privacy")
+    offered = select_offers(offers, table)
+    privacy = content.get("privacy")
     counts_persons = isinstance(privacy, dict) and privacy.get("unit") == "person"
     unset = [client for client in content["client"] if f"client.{client}.examples" not in request.changes]
-    if missing := [client for client in unset if client not in offered]:
+    missing = [client for client in unset if client not in offered]
+    if missing:
         others = sorted({offer.table for offer in offers} - {table})
         problem = (
             f"{table!r} is not offered by {', '.join(missing)}. Each runs `fedbucket offer client.toml --table {table} "
@@ -333,7 +353,9 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
 
 def _find_sum_model(content: Mapping[str, Any]) -> str | None:
     table = content.get("table")
-    return table["model"] if isinstance(table, dict) and table.get("model") in SUM_MODELS else None
+    if isinstance(table, dict) and table.get("model") in SUM_MODELS:
+        return table["model"]
+    return None
 
 
 def _needs_all_clients(content: Mapping[str, Any]) -> bool:
@@ -346,7 +368,8 @@ def _is_private(privacy: Any) -> bool:
 
 def _choose_epsilon(content: dict[str, Any], base: Mapping[str, Any], request: StudyRequest) -> None:
     """Give a study that becomes another kind that kind's ε, unless the user has set one."""
-    model, privacy = _find_sum_model(content), content.get("privacy")
+    model = _find_sum_model(content)
+    privacy = content.get("privacy")
     is_other_kind = request.analysis is not None or request.changes.get("table.model") in REPORTS
     if model is None or not is_other_kind or request.changes.keys() & {"privacy", "privacy.epsilon"}:
         return
@@ -368,7 +391,9 @@ def _refuse_changes(changes: Mapping[str, Any], roster: Collection[str]) -> Iter
 
 def _asked(content: Mapping[str, Any]) -> int:
     sample = content["round"].get("sample")
-    return sample if isinstance(sample, int) and 0 < sample < len(content["client"]) else len(content["client"])
+    if isinstance(sample, int) and 0 < sample < len(content["client"]):
+        return sample
+    return len(content["client"])
 
 
 def _with_quorum(content: Mapping[str, Any], source: str, quorum: Any, *, masked: bool) -> FederationSettings:
@@ -383,7 +408,8 @@ def _closest_quorums(content: Mapping[str, Any], source: str, earlier: Federatio
     With h honest clients in any readable sum, each adds 1/h of the noise. So if they share it, a larger h
     raises the ε that remains if secure aggregation fails. Otherwise a smaller h hides an update among fewer others.
     """
-    asked, ranks = _asked(content), {}
+    asked = _asked(content)
+    ranks = {}
     if (len(content["client"]), asked) == (len(earlier.client), earlier.asked):
         return list(range(earlier.round.quorum, asked + 1))
     for quorum in range(asked // 2 + 1, asked + 1):
@@ -418,13 +444,20 @@ def _choose(
             "include more, or start it with --no-secure-aggregation"
         )
         raise SettingsError(source, [problem]) from refusal
-    reason = "it needs at least 3 clients" if is_too_small else "; ".join(refusal.problems)
+    if is_too_small:
+        reason = "it needs at least 3 clients"
+    else:
+        reason = "; ".join(refusal.problems)
     return StudyPlan(plan.settings, (*plan.notes, _NO_MASKS + reason))
 
 
 def _noting_quorum(content: Mapping[str, Any], settings: FederationSettings) -> StudyPlan:
-    if (wanted := content["round"].get("quorum")) in (None, settings.round.quorum):
+    wanted = content["round"].get("quorum")
+    if wanted in (None, settings.round.quorum):
         return StudyPlan(settings)
-    clients = "1 client" if len(settings.client) == 1 else f"{len(settings.client)} clients"
+    if len(settings.client) == 1:
+        clients = "1 client"
+    else:
+        clients = f"{len(settings.client)} clients"
     reason = clients + (" with secure aggregation" if settings.secure_aggregation else "")
     return StudyPlan(settings, (f"round.quorum is {settings.round.quorum} instead of {wanted}, to suit {reason}",))

@@ -33,17 +33,22 @@ def describe_privacy(settings: FederationSettings) -> str:
     if settings.secure_aggregation and not settings.shares_noise:
         return f"{text} (ε is the same if it fails)"
     unmasked = epsilon_if_masks_fail(settings)
-    return text if unmasked is None else f"{text} (ε = {format_spent(unmasked)} if it fails)"
+    if unmasked is None:
+        return text
+    return f"{text} (ε = {format_spent(unmasked)} if it fails)"
 
 
 def describe_quorum(settings: FederationSettings) -> str:
     """Return what follows the list of sites."""
-    return "; all must answer each round" if settings.secure_aggregation else ""
+    if settings.secure_aggregation:
+        return "; all must answer each round"
+    return ""
 
 
 def list_fields(trial: Trial) -> dict[str, str]:
     """Return a table study's sites, inputs, rows and privacy, by their headings."""
-    settings, proposal = trial.settings, trial.proposal
+    settings = trial.settings
+    proposal = trial.proposal
     names = {client: name for name, client in trial.sites.ids.items() if make_id(name) != client}
     sites = [f"{client} ({names[client]})" if client in names else client for client in settings.roster]
     table = proposal.table
@@ -90,7 +95,8 @@ def _describe_unused_columns(proposal: Proposal) -> Iterator[str]:
 def _describe_unused_values(proposal: Proposal) -> Iterator[str]:
     target = proposal.table.target
     if proposal.rare_levels:
-        values, columns = count(sum(proposal.rare_levels.values()), "value"), [*map(repr, proposal.rare_levels)]
+        values = count(sum(proposal.rare_levels.values()), "value")
+        columns = [*map(repr, proposal.rare_levels)]
         yield f"{values} of {some(columns, _SHOWN)} that fewer than {FEWEST_PERSONS} persons have"
     for name, surplus in proposal.surplus_levels.items():
         if name in proposal.table.columns:

@@ -71,12 +71,14 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     Raises:
         TaskError: the table is malformed, has too many rows or changed meanwhile, or the disk has too little space.
     """
-    before, rows = fingerprint(Path(source)), count_rows(source)
+    before = fingerprint(Path(source))
+    rows = count_rows(source)
     if rows > limits.MAX_ROWS:
         refuse_too_many_rows(source, plan.wanted[0], limits.MAX_ROWS)
     require_space(folder.parent, plan.disk_per_row * rows)
     log.info("dividing about %s rows into blocks in %s", f"{rows:,}", folder.parent)
-    build, block_rows = folder / uuid4().hex, rows_within(limits.BLOCK_VALUES, len(plan.wanted))
+    build = folder / uuid4().hex
+    block_rows = rows_within(limits.BLOCK_VALUES, len(plan.wanted))
     build.mkdir(0o700)
     partitioner = Partitioner(build / "part", plan, int(rows / (_FILL * block_rows)) + 1, block_rows)
     skipped: list[Skipped] = []
@@ -103,7 +105,8 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
 
 def with_progress(source: str | Path, results: Iterator[Result], sizes: Sequence[int]) -> Iterator[Result]:
     """Yield exactly one result for each file of a table's blocks, and report the progress by their sizes."""
-    total, done = sum(sizes), 0
+    total = sum(sizes)
+    done = 0
     with track_reading(Path(f"blocks of {Path(source).name}"), total) as advance:
         for size, result in zip(sizes, results, strict=True):
             yield result
@@ -112,7 +115,8 @@ def with_progress(source: str | Path, results: Iterator[Result], sizes: Sequence
 
 
 def _encode(source: str | Path, partitions: list[Partition], engine: Engine) -> tuple[list[BlockInfo], LeftOut]:
-    blocks, left_out = [], np.zeros(len(LeftOut._fields), np.int64)
+    blocks = []
+    left_out = np.zeros(len(LeftOut._fields), np.int64)
     sizes = [each.path.stat().st_size for each in partitions]
     results = with_progress(source, engine(encode_partition, partitions), sizes)
     for partition, (written, persons) in zip(partitions, results, strict=True):

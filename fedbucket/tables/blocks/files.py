@@ -40,7 +40,9 @@ class BlockFile(NamedTuple):
         Args:
             with_persons: keep the table's persons, even if the plan does not.
         """
-        plan, info, path = self.plan, self.info, self.folder / self.info.name
+        plan = self.plan
+        info = self.info
+        path = self.folder / self.info.name
         try:
             words = np.fromfile(path, np.uint64)
         except OSError as error:
@@ -68,7 +70,9 @@ def write_block(path: Path, rows: Columns, training: int) -> BlockInfo:
     arrays = [
         each for each in (*rows.values.values(), rows.weights, rows.persons, rows.own_persons) if each is not None
     ]
-    unfinished, size, checksum = path.with_name(f"unfinished-{uuid4().hex}"), 0, 0
+    unfinished = path.with_name(f"unfinished-{uuid4().hex}")
+    size = 0
+    checksum = 0
     with open_private(unfinished) as file:
         for array in arrays:
             data = array.tobytes() + bytes(-array.nbytes % 8)

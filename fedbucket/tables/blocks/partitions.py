@@ -41,10 +41,12 @@ class Partition(NamedTuple):
 
     def read_pieces(self) -> Iterator[Words]:
         """Yield the records of a partition by content, after deciding which are held out."""
-        plan, duplicates = self.plan, DuplicateCounter()
+        plan = self.plan
+        duplicates = DuplicateCounter()
         for records in self.read(self.piece_rows):
             if plan.holds_out_by_content:
-                cells, agreed = _list_cells(records), len(plan.cell_types)
+                cells = _list_cells(records)
+                agreed = len(plan.cell_types)
                 parsed = dict(zip(plan.cell_types, cells[:agreed], strict=True))
                 codes = dict(zip(plan.categories, cells[agreed:], strict=True))
                 indices = duplicates.index(cells)
@@ -60,14 +62,17 @@ class Partitioner:
     """
 
     def __init__(self, stem: Path, plan: RowPlan, count: int, piece_rows: int) -> None:
-        self._stem, self._plan, self._piece_rows = stem, plan, piece_rows
+        self._stem = stem
+        self._plan = plan
+        self._piece_rows = piece_rows
         self._paths = [stem.with_name(f"{stem.name}-{index}") for index in range(count)]
         self._rows = np.zeros(count, np.int64)
         self.statuses = np.zeros(USED + 1, np.int64)
 
     def add(self, block: Block) -> None:
         """Add the next rows of the table."""
-        plan, statuses = self._plan, find_statuses(self._plan.table, block)
+        plan = self._plan
+        statuses = find_statuses(self._plan.table, block)
         self.statuses += np.bincount(statuses, minlength=len(self.statuses))
         is_used = statuses == USED
         used = _make_records(plan, block, is_used)
@@ -80,7 +85,8 @@ class Partitioner:
         records = np.zeros((len(statuses), plan.record_width), np.uint64)
         records[is_used] = used
         hashes, pseudonyms = _hash_identifiers(identifiers, plan.partition_key)
-        records[:, STATUS], records[:, PERSON] = statuses, pseudonyms
+        records[:, STATUS] = statuses
+        records[:, PERSON] = pseudonyms
         self._append(records[~identifiers.missing], hashes[~identifiers.missing])
 
     def finish(self) -> list[Partition]:
@@ -114,8 +120,13 @@ class Partitioner:
 
 def encode_partition(partition: Partition) -> tuple[list[BlockInfo], LeftOut]:
     """Write a partition's blocks. Return them, and the persons none of whose rows is used. It may be repeated."""
-    plan, blocks, left_out = partition.plan, [], LeftOut()
-    pieces = partition.read(partition.rows) if plan.groups_persons else partition.read_pieces()
+    plan = partition.plan
+    blocks = []
+    left_out = LeftOut()
+    if plan.groups_persons:
+        pieces = partition.read(partition.rows)
+    else:
+        pieces = partition.read_pieces()
     for index, records in enumerate(pieces):
         blocks.append(write_records(partition.path.with_name(f"{partition.path.name}-{index}.block"), plan, records))
         if plan.per_person:
@@ -128,14 +139,22 @@ def encode_partition(partition: Partition) -> tuple[list[BlockInfo], LeftOut]:
 
 def write_records(path: Path, plan: RowPlan, records: Words) -> BlockInfo:
     """Write the used records as a block."""
-    is_used, is_held_out = records[:, STATUS] == USED, records[:, IS_HELD_OUT] > 0
+    is_used = records[:, STATUS] == USED
+    is_held_out = records[:, IS_HELD_OUT] > 0
     training = np.flatnonzero(is_used & ~is_held_out)
     records = records[np.append(training, np.flatnonzero(is_used & is_held_out))]
     typed = zip(plan.cell_types.items(), _list_cells(records), strict=False)
     values = {name: cells.astype(dtype, copy=False) for (name, dtype), cells in typed}
-    persons = np.unique(records[:, PERSON], return_inverse=True)[1] if plan.table.person else None
-    weights = person_weights(persons) if plan.per_person and persons is not None else np.ones(len(records))
-    own_persons = records[:, OWN_PERSON].astype(np.int64) if plan.own_person else None
+    persons = None
+    if plan.table.person:
+        persons = np.unique(records[:, PERSON], return_inverse=True)[1]
+    if plan.per_person and persons is not None:
+        weights = person_weights(persons)
+    else:
+        weights = np.ones(len(records))
+    own_persons = None
+    if plan.own_person:
+        own_persons = records[:, OWN_PERSON].astype(np.int64)
     return write_block(path, Columns(values, weights, persons, own_persons), len(training))
 
 
@@ -165,7 +184,8 @@ def _list_cells(records: Words) -> list[Floats]:
 
 def _hash_identifiers(identifiers: ParsedCells, key: bytes) -> Words:
     """Return two independent words for each row's person, shape (2, n)."""
-    keyed, digests = blake2b(key=key, digest_size=16), bytearray()
+    keyed = blake2b(key=key, digest_size=16)
+    digests = bytearray()
     for identifier in identifiers.keys:
         hasher = keyed.copy()
         hasher.update(identifier.encode(errors="surrogatepass"))

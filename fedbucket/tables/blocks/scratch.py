@@ -26,7 +26,9 @@ with suppress(ImportError):  # on Windows, the command line must still start, to
 
 VARIABLE = "FEDBUCKET_SCRATCH"
 
-_IN_USE, _WRITING, _KEPT = "in-use.lock", "writing.lock", "kept"
+_IN_USE = "in-use.lock"
+_WRITING = "writing.lock"
+_KEPT = "kept"
 _NOTE_PREFIX = "elsewhere-"
 _STAGING_PREFIX = ".fedbucket-staging-"
 _NAME_LENGTH = 12  # hexadecimal digits; a folder may hold a socket, whose path has at most 104 bytes
@@ -119,7 +121,9 @@ def open_private(path: Path) -> BinaryIO:
 def list_folders(root: Path, prefix: str = "") -> list[Path]:
     """Return the folders whose names start with `prefix`; none if `root` is missing or not private."""
     try:
-        return [each for each in root.iterdir() if each.name.startswith(prefix)] if _is_private(root) else []
+        if _is_private(root):
+            return [each for each in root.iterdir() if each.name.startswith(prefix)]
+        return []
     except OSError:
         return []
 

@@ -26,7 +26,8 @@ class SpillFile:
     def append(self, values: NDArray[Any]) -> int:
         """Write an array, and return its offset in bytes."""
         with explaining_disk_errors(self._root):
-            offset, unwritten = self._file.seek(0, 2), memoryview(values.tobytes())
+            offset = self._file.seek(0, 2)
+            unwritten = memoryview(values.tobytes())
             while unwritten:
                 unwritten = unwritten[self._file.write(unwritten) :]
         return offset

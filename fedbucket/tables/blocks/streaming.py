@@ -49,7 +49,8 @@ class PooledRows(StoredRows):
     """
 
     def __init__(self, sources: Sequence[str | Path], table: Table) -> None:
-        self._rows, self._width = 0, len(table.columns)
+        self._rows = 0
+        self._width = len(table.columns)
         self._file: SpillFile | None = None
         parts = [[self._store(rows, source) for rows in stream_rows(source, table)] for source in sources]
         super().__init__([part for own in parts for part in own])

@@ -70,7 +70,9 @@ class TableRows(ABC):
     def sample_share(self, share: float) -> Split:
         """Return a sample that has each person with probability `share`."""
         counts = self.counts
-        training, held_out, first_person = list[Columns](), list[Columns](), 0
+        training = list[Columns]()
+        held_out = list[Columns]()
+        first_person = 0
         for part in self.parts(with_persons=True):
             for rows, drawn in zip(part, (training, held_out), strict=True):
                 if rows.persons is not None:
@@ -108,14 +110,18 @@ class MemoryRows(TableRows):
         yield self._split
 
     def sample_share(self, share: float) -> Split:
-        return self._split if share >= 1 else super().sample_share(share)
+        if share >= 1:
+            return self._split
+        return super().sample_share(share)
 
 
 class BlockRows(TableRows):
     """Rows in the blocks of a leased folder, which are built unless they are there; raises TaskError."""
 
     def __init__(self, source: str | Path, plan: RowPlan, lease: Lease, engine: Engine = map_here) -> None:
-        self._source, self._lease, self._engine = source, lease, engine
+        self._source = source
+        self._lease = lease
+        self._engine = engine
         try:
             with lease.writing():
                 manifest = read_manifest(lease.path)
@@ -125,7 +131,8 @@ class BlockRows(TableRows):
         except BaseException:
             lease.release()
             raise
-        self._manifest, blocks = manifest, manifest.blocks
+        self._manifest = manifest
+        blocks = manifest.blocks
         self._files = [BlockFile(lease.path / manifest.build, plan, info, LeftOut()) for info in blocks]
         self._files[0] = self._files[0]._replace(left_out=manifest.left_out)
         self.counts = RowCounts(
@@ -186,7 +193,10 @@ def name_blocks(source: str | Path, plan: RowPlan, data_version: object) -> str:
 
 def _draw_persons(rows: Columns, share: float, first_row: int) -> Columns:
     """Return each person's rows with probability `share`. A row that names nobody is a person of its own."""
-    units = first_row + np.arange(len(rows)) if rows.persons is None else rows.persons
+    if rows.persons is None:
+        units = first_row + np.arange(len(rows))
+    else:
+        units = rows.persons
     if rows.persons is None and rows.own_persons is not None:
         units = np.where(rows.own_persons == 0, -units, rows.own_persons)
     return rows.take(np.flatnonzero(hash_rows_by_key([units], b"sample") / 2.0**64 <= share))

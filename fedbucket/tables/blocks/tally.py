@@ -91,7 +91,8 @@ class Tally:
     def _spill(self) -> None:
         values, counts = np.unique(np.concatenate(self._held), return_counts=True)
         records = np.empty(len(values), _record_type(values))
-        records["value"], records["count"] = values, counts
+        records["value"] = values
+        records["count"] = counts
         self._file = self._file or SpillFile(self._source)
         offset = self._file.append(records)
         self._runs.append(_Run(offset, len(values), values[::_PAGE].copy()))
@@ -102,7 +103,10 @@ class Tally:
         assert self._file is not None, "a run is in the file"
         record = _record_type(run.marks)
         start = _PAGE * max(int(np.searchsorted(run.marks, low)) - 1, 0)
-        stop = run.length if high is None else min(_PAGE * int(np.searchsorted(run.marks, high)), run.length)
+        if high is None:
+            stop = run.length
+        else:
+            stop = min(_PAGE * int(np.searchsorted(run.marks, high)), run.length)
         records = self._file.read(run.offset + start * record.itemsize, record, stop - start)
         is_wanted = records["value"] >= low
         if high is not None:
@@ -122,7 +126,8 @@ def hash_texts(texts: Sequence[str]) -> NDArray[np.int64]:
 
 def find_ranked(parts: Iterable[Counted], ranks: NDArray[Any]) -> NDArray[np.float64]:
     """Return the numbers that have these positions, from 0 on, in the ascending order of all."""
-    numbers, passed = np.full(len(ranks), np.nan), 0
+    numbers = np.full(len(ranks), np.nan)
+    passed = 0
     for values, counts in parts:
         ends = passed + np.cumsum(counts)
         is_here = (passed <= ranks) & (ranks < ends[-1])
@@ -136,5 +141,6 @@ def find_quantiles(values: Sequence[float], counts: Sequence[int], shares: Seque
     order = np.argsort(values)
     counted = [(np.array(values)[order], np.array(counts, np.int64)[order])]
     ranks = np.array(shares) * (sum(counts) - 1)
-    below, above = find_ranked(counted, np.floor(ranks)), find_ranked(counted, np.ceil(ranks))
+    below = find_ranked(counted, np.floor(ranks))
+    above = find_ranked(counted, np.ceil(ranks))
     return [float(each) for each in below + (above - below) * (ranks % 1)]

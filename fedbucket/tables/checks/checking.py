@@ -93,7 +93,9 @@ class Checked(Document):
     @property
     def indistinguishable(self) -> int:
         """How many identical rows may be one person's although no identifier says so."""
-        return self.alike if self.unidentified is None else min(self.alike, self.unidentified + 1)
+        if self.unidentified is None:
+            return self.alike
+        return min(self.alike, self.unidentified + 1)
 
     @property
     def copies(self) -> int:
@@ -114,8 +116,10 @@ def check(
     if missing:
         return Checked(missing_columns=missing, unknown_columns=unknown)
     identifier_columns = [*filter(None, [table.person]), *(name for name in unused if _may_identify(table, name))]
-    is_streamed, skipped = needs_streaming(path, table), list[Skipped]()
-    cells, groups = _CellCounts(path, table), RowGroups(path, table, holdout_key, is_streamed)
+    is_streamed = needs_streaming(path, table)
+    skipped = list[Skipped]()
+    cells = _CellCounts(path, table)
+    groups = RowGroups(path, table, holdout_key, is_streamed)
     identifiers = {name: Tally(path) for name in identifier_columns}
     wanted = [*table.columns, *table.embedded, *identifier_columns]
     for block in read_blocks(path, table, wanted, skipped, observe, is_streamed=is_streamed and table.uses_sums):
@@ -141,7 +145,8 @@ class _CellCounts:
     """The counts to which each row adds by itself."""
 
     def __init__(self, path: str | Path, table: Table) -> None:
-        self._path, self._table = path, table
+        self._path = path
+        self._table = table
         self._totals: Counter[str] = Counter()
         self._invalid = {name: Counter[str]() for name in table.columns}
         self._strays = {name: Counter[str]() for name in table.columns}
@@ -210,7 +215,8 @@ def _may_identify(table: Table, name: str) -> bool:
 
 def _count_rows(table: Table, block: Block) -> Mapping[str, int]:
     """Count a block's rows: in total, left out by reason, and per class."""
-    labelled, included = has_target(table, block), is_included(table, block)
+    labelled = has_target(table, block)
+    included = is_included(table, block)
     totals = {
         "rows": len(labelled),
         "without_target": int((included & ~labelled).sum()),
@@ -281,10 +287,14 @@ def _find_possible_range(table: Table, name: str) -> tuple[float, float] | None:
     """Return the values that a column can have by its role, whatever its agreed range."""
     if name == table.risk_column:
         return 0.0, 1.0
-    return (0.0, np.inf) if name in table.non_negative else None
+    if name in table.non_negative:
+        return (0.0, np.inf)
+    return None
 
 
 def _expected_range(column: Numeric | Date) -> tuple[float, float]:
     if isinstance(column, Numeric) and column.plausible:
         return column.plausible
-    return (-np.inf, np.inf) if column.range is None else ends(column)
+    if column.range is None:
+        return (-np.inf, np.inf)
+    return ends(column)

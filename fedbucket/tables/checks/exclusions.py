@@ -47,7 +47,9 @@ class OutcomeLosses:
 
     def __init__(self, table: Table) -> None:
         self._table = table
-        self._all, self._usable, self._gaps = Tally(), Tally(), Counter[str]()
+        self._all = Tally()
+        self._usable = Tally()
+        self._gaps = Counter[str]()
 
     @property
     def usable(self) -> int:
@@ -68,12 +70,15 @@ class OutcomeLosses:
 
     def warn(self, where: str = "") -> Iterator[Notice]:
         """Yield a notice if the share of rows that are left out differs strongly between outcomes."""
-        contrast = max(self._list_contrasts(), default=None) if self.usable and self.lost else None
+        contrast = None
+        if self.usable and self.lost:
+            contrast = max(self._list_contrasts(), default=None)
         if contrast is None:
             return
         own, others, outcome = contrast
         detail = f"{_percent(own)} of the rows with {outcome} are left out, and {_percent(others)} of the others"
-        table, remedy = self._table, _REMEDY
+        table = self._table
+        remedy = _REMEDY
         if table.survival or (table.validation and table.validation.time):
             remedy += " A censored row needs the time of its last follow-up."
         sentence = f"Which rows are left out{where} depends strongly on the outcome, which biases the result."
@@ -86,7 +91,8 @@ class OutcomeLosses:
         for outcome, low, high in self._list_outcomes():
             before, after = (each.count_between(low, high) for each in (self._all, self._usable))
             if 0 < before < rows:
-                own, others = 1 - after / before, 1 - (self.usable - after) / (rows - before)
+                own = 1 - after / before
+                others = 1 - (self.usable - after) / (rows - before)
                 error = math.sqrt(overall * (1 - overall) * (1 / before + 1 / (rows - before)))
                 if own - others > max(_STRONG, _SIGNIFICANT * error) and before - after > 2:
                     yield own, others, outcome
@@ -114,7 +120,9 @@ def _count_gaps(table: Table, rows: Columns) -> Counter[str]:
 
 def _name_causes(gaps: Counter[str], lost: int) -> str:
     columns = [repr(name) for name, cells in gaps.most_common() if cells > MANY * lost]
-    return f", mainly for lack of a valid {some(columns)}" if columns else ""
+    if columns:
+        return f", mainly for lack of a valid {some(columns)}"
+    return ""
 
 
 def _percent(share: float) -> str:

@@ -63,7 +63,10 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
     refused = losses
     if is_private:
         has_selection = bool(table.include) and not checked.missing_columns
-        unfiltered = check(detection.source, table.model_copy(update={"include": {}})) if has_selection else checked
+        if has_selection:
+            unfiltered = check(detection.source, table.model_copy(update={"include": {}}))
+        else:
+            unfiltered = checked
         refused = dict(_list_broad_losses(unfiltered, table, losses))
     for name, loss in (losses | refused).items():
         if name not in detection.ambiguous and not given.column(name).accept:
@@ -82,7 +85,10 @@ def describe_negative_amounts(table: Table, rows: int) -> list[str]:
     """Return a note for the site's own people on so many negative targets; none if there are none."""
     if not rows:
         return []
-    effect = "which the log link counts as 0" if table.has_log_link else "but the model predicts none"
+    if table.has_log_link:
+        effect = "which the log link counts as 0"
+    else:
+        effect = "but the model predicts none"
     return [f"{table.target!r} has {count(rows, 'negative value')}, {effect}"]
 
 
@@ -105,7 +111,8 @@ def detect_and_check(
     source: Source, table: Table, least_cells: int = 1, *, holdout_key: bytes = b""
 ) -> tuple[Detection, Checked]:
     """Return the detected format and the counts under it. A file that is written as declared is read only once."""
-    survey, checked = Survey({name: Counter() for name in table.columns}), None
+    survey = Survey({name: Counter() for name in table.columns})
+    checked = None
     try:
         survey.is_large = needs_streaming(source, table)
         checked = check(source, table, survey.add_block, holdout_key=holdout_key)
@@ -128,8 +135,10 @@ def refuse_unfit(source: str | Path, table: Table) -> None:
 def list_losses(checked: Checked, table: Table) -> Iterator[tuple[str, str]]:
     """Yield each column that loses a class or most of its values, with the cause and the setting that corrects it."""
     for name, counts in checked.columns.items():
-        column, strays = table.columns[name], checked.strays.get(name, {})
-        examples, present = ", ".join(map(repr, list(strays)[:3])), checked.rows - counts.missing
+        column = table.columns[name]
+        strays = checked.strays.get(name, {})
+        examples = ", ".join(map(repr, list(strays)[:3]))
+        present = checked.rows - counts.missing
         invalid = counts.outside + counts.unreadable
         if name in table.non_negative and invalid:
             yield name, f"{invalid} values are negative or not numbers: correct them, or declare `missing` codes"
@@ -161,7 +170,8 @@ def _list_broad_losses(checked: Checked, table: Table, losses: dict[str, str]) -
         losses: the descriptions of `list_losses`, by column.
     """
     for name, counts in checked.columns.items():
-        column, strays = table.columns[name], checked.strays.get(name, {})
+        column = table.columns[name]
+        strays = checked.strays.get(name, {})
         if name in table.non_negative:
             is_broad = counts.outside + counts.unreadable >= FREQUENT
         elif name == table.risk_column and counts.outside >= FREQUENT:
@@ -183,7 +193,10 @@ def _list_broad_losses(checked: Checked, table: Table, losses: dict[str, str]) -
 
 def _describe_unfit(column: Numeric | Date, unreadable: str) -> str:
     if isinstance(column, Date):
-        cause = f"such as {unreadable}, are not dates" if unreadable else "as they are read, lie outside the range"
+        if unreadable:
+            cause = f"such as {unreadable}, are not dates"
+        else:
+            cause = "as they are read, lie outside the range"
         return f'most values, {cause}: declare `date_format` ("excel" for day numbers)'
     if unreadable:
         return f"most values, such as {unreadable}, are not numbers: declare `missing` codes"

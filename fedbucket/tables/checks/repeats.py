@@ -53,7 +53,8 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
         person: the column that identifies a protected unit; None if each row is one.
         agreed: the study's own columns. Only their names can mark them as identifiers.
     """
-    names, declared = read_names(source), declaration_of(source)
+    names = read_names(source)
+    declared = declaration_of(source)
     source = Source.of(source, declared.model_copy(update={"columns": {}, "skip_malformed": True}))
     own_names = {
         name: names[places[0]]
@@ -64,16 +65,24 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     unique = [name for name, places in locate_columns(names, names, source.declared).items() if len(places) == 1]
     others = [name for name in unique if name != unit and (name not in own_names.values() or _is_named(name))]
     leading = unique[:_ATTRIBUTES]
-    first = next(read_raw(source, list(dict.fromkeys([*leading, *others]))), None) if others else None
+    first = None
+    if others:
+        first = next(read_raw(source, list(dict.fromkeys([*leading, *others]))), None)
     if first is None:
         return []
     is_whole = not is_large(source, len(names))
     columns = _read_candidates(source, first, others, unit, is_whole)
-    attributes = [first.columns[name].distinct()[1] for name in leading] if columns and unit is None else []
+    if columns and unit is None:
+        attributes = [first.columns[name].distinct()[1] for name in leading]
+    else:
+        attributes = []
     units = columns.pop(unit or "", None)
     repeats = []
     for name, cells in columns.items():
-        by_unit = cells if units is None else [cell for cell, _ in dict.fromkeys(zip(cells, units, strict=True))]
+        if units is None:
+            by_unit = cells
+        else:
+            by_unit = [cell for cell, _ in dict.fromkeys(zip(cells, units, strict=True))]
         counts = Counter(filter(None, by_unit))
         if units is not None and 2 * counts["1"] > len(set(units)):  # it numbers each person's visits
             continue
@@ -93,10 +102,15 @@ def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> li
         return []
     tallies = {name: Tally(source) for name in names}
     for block in read_raw(source, [*names, *filter(None, [unit])]):
-        units = hash_texts(_list_keys(block.columns[unit], source)) if unit else None
+        units = None
+        if unit:
+            units = hash_texts(_list_keys(block.columns[unit], source))
         for name, tally in tallies.items():
             codes = hash_texts(_list_keys(block.columns[name], source))
-            values = codes if units is None else np.column_stack([codes, units]).view("S16").ravel()
+            if units is None:
+                values = codes
+            else:
+                values = np.column_stack([codes, units]).view("S16").ravel()
             tally.add(values[codes != hash("")])
     groups = {name: (_drop_units(tally, source) if unit else tally).summarise() for name, tally in tallies.items()}
     return [Repeat(name, each.largest) for name, each in groups.items() if each.largest > 1 and each.distinct > 2]
@@ -172,7 +186,8 @@ def _are_mostly(texts: Sequence[str], has_form: Callable[[str], object]) -> bool
 def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
     """Return whether whole numbers look assigned. Ages, years and amounts repeat too, and must not."""
     numbers = sorted(map(int, counts))
-    low, high = numbers[0], numbers[-1]
+    low = numbers[0]
+    high = numbers[-1]
     if (low >= 1850 and high <= 2100) or 2 * sum(number % 10 == 0 for number in numbers) > len(numbers):
         return False
     if len(counts) >= _MANY and _fix_an_attribute(cells, attributes):

@@ -25,12 +25,16 @@ class RowGroups:
     """
 
     def __init__(self, source: str | Path, table: Table, holdout_key: bytes, is_streamed: bool) -> None:
-        self._source, self._table, self._holdout_key, self._is_streamed = source, table, holdout_key, is_streamed
+        self._source = source
+        self._table = table
+        self._holdout_key = holdout_key
+        self._is_streamed = is_streamed
         self._splitter = Splitter(table, source, holdout_key)
         self._persons = [np.empty(0, np.int64)]  # of the splitter's rows
         self._rows = self._held_out = 0
         self._contents: Counter[bytes] = Counter()
-        self._row_hashes, self._trained_persons = Tally(source), Tally(source)
+        self._row_hashes = Tally(source)
+        self._trained_persons = Tally(source)
         self._numbers = {
             name: Tally(source)
             for name, column in table.columns.items()
@@ -54,7 +58,8 @@ class RowGroups:
         """Return the counts as fields of `Checked`."""
         if not self._is_streamed:
             self._count_split()
-        alike, held_out = self._row_hashes.summarise().largest, self._held_out
+        alike = self._row_hashes.summarise().largest
+        held_out = self._held_out
         if alike > 1 and self._is_streamed and self._splits_identical_rows():
             with open_rows(self._source, self._table, holdout_key=self._holdout_key) as rows:
                 held_out = rows.counts.held_out
@@ -79,7 +84,9 @@ class RowGroups:
 
     def _count_split(self) -> None:
         """Count the splitter's rows, and forget them."""
-        table, is_held_out, parsed = self._table, self._splitter.held_out(), self._splitter.parsed()
+        table = self._table
+        is_held_out = self._splitter.held_out()
+        parsed = self._splitter.parsed()
         self._rows += len(is_held_out)
         self._held_out += int(is_held_out.sum())
         self._contents.update(filter(None, self._splitter.contents()))

@@ -39,7 +39,10 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
         checked = check(source, table)
         return Fitness(checked, list(_list_refused_losses(checked, table, FileFormat()).values()), warnings=[])
     given = declaration_of(source)
-    tolerant = skipping_malformed(source) if table.uses_sums else Source.of(source, given)
+    if table.uses_sums:
+        tolerant = skipping_malformed(source)
+    else:
+        tolerant = Source.of(source, given)
     detection, checked = detect_and_check(tolerant, table, FREQUENT, holdout_key=holdout_key)
     losses = _list_refused_losses(checked, table, given)
     problems = list_format_problems(detection, checked)
@@ -49,7 +52,8 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
     if checked.skipped_lines and not given.skip_malformed:
         skipped = f"{count(len(checked.skipped_lines), 'malformed line')} would be left out of the study"
         if has_too_many_malformed(len(checked.skipped_lines), checked.rows):
-            problems, warnings = [*problems, skipped, *warnings], []
+            problems = [*problems, skipped, *warnings]
+            warnings = []
         else:
             warnings = [skipped, *warnings]
     layout = (strict.proposed or given).model_dump(include=set(_LAYOUT), exclude_defaults=True)
@@ -80,8 +84,11 @@ def _assess_strictly(source: str | Path, table: Table, checked: Checked) -> Fitn
 
 
 def _list_refused_losses(checked: Checked, table: Table, declared: FileFormat) -> dict[str, str]:
-    described, generic = dict(list_losses(checked, table)), "many values are not as agreed: correct or declare them"
-    remedy = ", or `accept = true` to use it as it is" if table.version > 1 else ""
+    described = dict(list_losses(checked, table))
+    generic = "many values are not as agreed: correct or declare them"
+    remedy = ""
+    if table.version > 1:
+        remedy = ", or `accept = true` to use it as it is"
     return {
         name: f"{name!r}: {described.get(name, generic)} in {column_heading(name)}{remedy}"
         for name in _list_lost_columns(checked, table)

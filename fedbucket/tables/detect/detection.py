@@ -19,7 +19,8 @@ from fedbucket.tables.formats.sources import Source, locate_columns, read_names
 from fedbucket.tables.rows.parsing import index_levels
 
 MOSTLY = 0.95  # the share of a column's values that must parse for it to count as numeric or as dates
-_DAY_FIRST, _MONTH_FIRST = "%d/%m/%Y", "%m/%d/%Y"
+_DAY_FIRST = "%d/%m/%Y"
+_MONTH_FIRST = "%m/%d/%Y"
 _ENCODINGS = ("cp1250", "mac_roman", "cp850", "cp1251", "cp1253", "cp1254", "cp1257", "shift_jis", "gb18030", "euc_kr")
 _SENTINELS = frozenset({-1, -7, -8, -9, -77, -88, -99, -888, -999, -9999, -99999, 99, 777, 888, 999, 9999, 99999})
 
@@ -106,7 +107,8 @@ def detect(
 
 
 def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:
-    given, separator = detection.declared, detection.survey.separator
+    given = detection.declared
+    separator = detection.survey.separator
     undeclared = {name: detection.survey.present(name) for name in names if not given.column(name).decimal}
     marks = {name: _list_marks(texts, detection.least_cells) for name, texts in undeclared.items()}
     proven = Counter(mark for each in marks.values() for mark in each if mark in (".", ","))
@@ -117,7 +119,8 @@ def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:
         examples = {mark[1]: text for mark, text in evidence.items() if mark.startswith("?")}
         if not examples:
             continue
-        example, certain = next(iter(examples.values())), evidence.keys() & {".", ","}
+        example = next(iter(examples.values()))
+        certain = evidence.keys() & {".", ","}
         is_unclear = is_undeclared and not proven and separator != "," and (separator == ";" or "," in examples)
         if len(certain) == 2 or is_unclear:
             guess = "," if separator == ";" and "," in examples else "."
@@ -134,7 +137,8 @@ def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:
 
 def _list_marks(texts: Counter[str], least_cells: int) -> dict[str, str]:
     """Return an example of each kind of `decimal_evidence` that enough cells of a column give."""
-    examples, cells = {}, Counter[str]()
+    examples = {}
+    cells = Counter[str]()
     for text, rows in texts.items():
         whole, point, fraction = text.partition(".")
         adds_nothing = cells["."] >= least_cells and whole.lstrip("-").isdigit() and len(fraction) < 3
@@ -151,9 +155,11 @@ def count_dates(texts: Mapping[str, int], form: str | None) -> int:
 
 
 def _detect_dates(detection: Detection, agreed: Mapping[str, str | None], is_agreed: bool) -> None:
-    proven, undecided = set(), {}
+    proven = set()
+    undecided = {}
     for name, form in agreed.items():
-        texts, current = detection.survey.present(name), detection.date_format(name, form)
+        texts = detection.survey.present(name)
+        current = detection.date_format(name, form)
         probe = dict(texts.most_common(20))
         if detection.declared.column(name).date_format or _need_no_format(probe):
             continue
@@ -192,7 +198,9 @@ def _guess_date_format(texts: Mapping[str, int]) -> str:
 
 def _day_of_month(text: str, form: str) -> int:
     day = parse_day(text, form)
-    return 0 if math.isnan(day) else date.fromordinal(int(day)).day
+    if math.isnan(day):
+        return 0
+    return date.fromordinal(int(day)).day
 
 
 def _detect_encoding(detection: Detection, table: Table) -> None:
@@ -220,10 +228,8 @@ def _western_byte(character: str) -> bytes:
 
 def read_numbers(detection: Detection, name: str) -> Counter[float]:
     """Return the numbers that a column's survey holds, without declared missing-value codes."""
-    mark, declared = (
-        thousands_mark(detection.declared, name, detection.survey.separator),
-        detection.declared.column(name),
-    )
+    mark = thousands_mark(detection.declared, name, detection.survey.separator)
+    declared = detection.declared.column(name)
     codes = {parse_number(code, "") for code in (*detection.declared.missing, *declared.missing)}
     numbers: Counter[float] = Counter()
     for text, rows in detection.survey.present(name).items():
@@ -237,7 +243,8 @@ def _note_sentinel(detection: Detection, name: str) -> None:
     others = numbers.keys() - _SENTINELS
     if len(others) < 10:
         return
-    low, high = min(others), max(others)
+    low = min(others)
+    high = max(others)
     codes = [
         f'"{value:g}"'
         for value in sorted(numbers.keys() & _SENTINELS)

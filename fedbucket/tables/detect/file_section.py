@@ -25,7 +25,9 @@ def toml_value(value: Any) -> str:
 
 def toml_key(name: str) -> str:
     """Return a name as a TOML key."""
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else toml_value(name)
+    if re.fullmatch(r"[A-Za-z0-9_-]+", name):
+        return name
+    return toml_value(name)
 
 
 def column_heading(name: str) -> str:
@@ -46,7 +48,9 @@ def format_declaration(declared: FileFormat) -> str:
 
 def place_headings(text: str, table: str) -> str:
     """Return a text in which the headings of `[file]` are those of one of the client's tables."""
-    return text if table == DEFAULT_TABLE else re.sub(r"\[file(?=[.\]])", f"[tables.{table}.file", text)
+    if table == DEFAULT_TABLE:
+        return text
+    return re.sub(r"\[file(?=[.\]])", f"[tables.{table}.file", text)
 
 
 def update_declaration(text: str, declared: FileFormat, table: str = DEFAULT_TABLE) -> str:

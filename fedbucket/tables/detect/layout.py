@@ -24,8 +24,10 @@ _MAX_FOOTER_LINES = 3
 
 def detect_header(source: Source, agreed: Sequence[str] = ()) -> Source:
     """Return the source with its sheet, title lines and row names declared. Existing declarations are kept."""
-    path, declared = list_shards(Path(source))[0], source.declared
-    kind, detected = detect_kind(path), dict[str, Any]()
+    path = list_shards(Path(source))[0]
+    declared = source.declared
+    kind = detect_kind(path)
+    detected = dict[str, Any]()
     if kind == "workbook":
         detected = _find_sheet(path, declared, agreed)
     elif kind == "text":
@@ -76,7 +78,8 @@ def _find_header(rows: list[list[str]]) -> dict[str, Any]:
     width, _ = _usual_width(rows)
     filled = [(number, row) for number, row in enumerate(rows) if any(cell.strip() for cell in row)]
     for index, (number, row) in enumerate(filled[:-1]):
-        names, below = sum(bool(cell.strip()) for cell in row), filled[index + 1][1]
+        names = sum(bool(cell.strip()) for cell in row)
+        below = filled[index + 1][1]
         if _has_number(row) and 2 * names > width:
             break  # a data row
         if 2 * names > width and (len(row) >= width or _has_number(below)):

@@ -57,7 +57,8 @@ class Survey:
 
     def add(self, name: str, cells: RawColumn) -> None:
         """Count the next cells of a column."""
-        counts, cells = self.values[name], self._read_type(name, cells)
+        counts = self.values[name]
+        cells = self._read_type(name, cells)
         if self.is_large:
             self._add_evenly(name, cells)
             return
@@ -72,7 +73,8 @@ class Survey:
 
     def _add_evenly(self, name: str, cells: RawColumn) -> None:
         """Count each cell with the column's rate, which is halved, also for earlier cells, until few values remain."""
-        rate, has_empty = self._rates.get(name, 1.0), "" in self.values[name] or cells.has_empty()
+        rate = self._rates.get(name, 1.0)
+        has_empty = "" in self.values[name] or cells.has_empty()
         if rate < 1:
             cells = cells.take(np.flatnonzero(self._random.random(len(cells)) < rate))
         self._count(name, cells)
@@ -84,11 +86,15 @@ class Survey:
             self.sampled.add(name)
         if has_empty:  # however rare they are, the proposal must provide for them
             counts.setdefault("", 1)
-        self.values[name], self._rates[name] = counts, rate
+        self.values[name] = counts
+        self._rates[name] = rate
 
     def _limit_distinct(self, name: str) -> int:
         most = min(max(_LARGE_DISTINCT // len(self.values), _FEWEST_KEPT), _MOST_KEPT)
-        fewest = _FEWEST_SAMPLED if name in self.sampled else min(most, _MAX_DISTINCT)
+        if name in self.sampled:
+            fewest = _FEWEST_SAMPLED
+        else:
+            fewest = min(most, _MAX_DISTINCT)
         return max(most // self.files, fewest)
 
     def _count(self, name: str, cells: RawColumn) -> None:

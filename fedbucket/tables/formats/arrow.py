@@ -48,7 +48,8 @@ class ArrowText(ArrowColumn):
         return [text or "" for text in encoded.dictionary.to_pylist()], encoded.indices.to_numpy().astype(np.intp)
 
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
-        cells, values = self._without_oversized(), None
+        cells = self._without_oversized()
+        values = None
         if thousands != ".":
             with suppress(pa.ArrowInvalid):
                 cells[:64].cast(pa.float64())  # a cast that fails is slow
@@ -107,7 +108,9 @@ def _normalise_number(text: str) -> str:
     """Return a number as `typed_text` does. An integer keeps all digits, since it may be an identifier."""
     whole, _, fraction = text.partition(".")
     is_integer = whole.removeprefix("-").isdigit() and not fraction.strip("0")
-    return whole if is_integer or not text else typed_text(float(text))
+    if is_integer or not text:
+        return whole
+    return typed_text(float(text))
 
 
 def _to_floats(cells: Any) -> NDArray[np.float64]:
@@ -153,7 +156,8 @@ def open_parquet(path: Path) -> RawTable:
     from pyarrow import parquet
 
     def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
-        wanted, rows_read = [names[place] for place in places], 0
+        wanted = [names[place] for place in places]
+        rows_read = 0
         try:
             with parquet.ParquetFile(
                 path, coerce_int96_timestamp_unit="ms", buffer_size=_BUFFER_BYTES, pre_buffer=False
@@ -174,7 +178,8 @@ def open_parquet(path: Path) -> RawTable:
         schema = parquet.read_schema(path)
     except (pa.ArrowException, OSError) as error:
         raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
-    names, categoricals = list(schema.names), _list_categoricals(schema)
+    names = list(schema.names)
+    categoricals = _list_categoricals(schema)
     return RawTable(names, read)
 
 
@@ -190,7 +195,8 @@ def _list_categoricals(schema: Any) -> set[str]:
 
 def _wrap_with_levels(cells: Any, is_categorical: bool) -> RawColumn:
     """Return a column with its declared levels. An unordered dictionary alone may be mere compression."""
-    column, has_dictionary = _wrap_column(cells), pa.types.is_dictionary(cells.type)
+    column = _wrap_column(cells)
+    has_dictionary = pa.types.is_dictionary(cells.type)
     is_ordered = has_dictionary and cells.type.ordered
     column.is_category = is_categorical or is_ordered
     if has_dictionary and column.is_category and len(cells.dictionary) <= _MOST_DECLARED_LEVELS:

@@ -54,13 +54,18 @@ def word(cell: str) -> str:
         text
     ):  # pandas writes integers as floats if their column has missing values
         return whole[1]
-    return text.lower() if text.lower() in {"true", "false"} else text
+    if text.lower() in {"true", "false"}:
+        return text.lower()
+    return text
 
 
 def _parse_formatted_number(text: str) -> float:
     text = re.sub(r"[\s'_]", "", text).removesuffix("%")
     if _THOUSANDS.fullmatch(text):
-        point = max(text.rfind(","), text.rfind(".")) if {",", "."} <= set(text) else len(text)
+        if {",", "."} <= set(text):
+            point = max(text.rfind(","), text.rfind("."))
+        else:
+            point = len(text)
         text = re.sub("[,.]", "", text[:point]) + "." + text[point + 1 :]
     try:
         return float(text.replace(",", "."))
@@ -71,7 +76,10 @@ def _parse_formatted_number(text: str) -> float:
 @lru_cache(2**16)
 def _parse_day(text: str, form: str | None) -> float:
     try:
-        parsed = datetime.strptime(text, form) if form else datetime.fromisoformat(text)
+        if form:
+            parsed = datetime.strptime(text, form)
+        else:
+            parsed = datetime.fromisoformat(text)
     except ValueError:
         return math.nan
     return float(date.toordinal(parsed))

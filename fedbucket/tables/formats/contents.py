@@ -13,14 +13,17 @@ from fedbucket.tables.formats.sources import remote_images_of
 
 def folder_of(source: str | Path) -> Path:
     """Return what the image paths of a table are relative to: the folder that it is, or lies in."""
-    return Path(source) if Path(source).is_dir() else Path(source).parent
+    if Path(source).is_dir():
+        return Path(source)
+    return Path(source).parent
 
 
 def digest_contents(encoder: Encoder, cells: Iterable[str], source: str | Path) -> list[bytes]:
     """Return the SHA-256 of each text or image file; empty for an empty text, and for a file that cannot be read."""
     if encoder.reads == "text":
         return [hashlib.sha256(cell.encode(errors="replace")).digest() if cell else b"" for cell in cells]
-    remote, folder = remote_images_of(source), folder_of(source)
+    remote = remote_images_of(source)
+    folder = folder_of(source)
     if remote is not None:
         return [remote.digest(cell) for cell in cells]
     return [_digest_image(folder / cell) for cell in cells]

@@ -89,9 +89,12 @@ def split_row(line: str, separator: str, quoting: bool = True) -> list[str] | st
     """Return the cells of a row; "open" if a quoted cell is not closed; "stray" if text follows a closing quote."""
     if not quoting or '"' not in line:
         return line.split(separator)
-    cells, position, pattern = [], 0, _cell_pattern(separator)
+    cells = []
+    position = 0
+    pattern = _cell_pattern(separator)
     while position <= len(line):
-        if (cell := pattern.match(line, position)) is None:
+        cell = pattern.match(line, position)
+        if cell is None:
             return "stray"
         if cell[2] is not None:
             return "open"
@@ -102,14 +105,16 @@ def split_row(line: str, separator: str, quoting: bool = True) -> list[str] | st
 
 def _read_header(path: Path, file: IO[str], declared: FileFormat) -> tuple[list[str], str, int]:
     """Return the names, the separator, and the number of the header's last line."""
-    separator, number = declared.separator, 0
+    separator = declared.separator
+    number = 0
     while line := file.readline(MAX_ROW):
         number += 1
         if number == 1 and (named := re.fullmatch(r'"?sep=(.)"?[,;]*\n', line)):
             separator = separator or named[1]
         elif number > declared.title_lines and line.strip(f' \n"{SEPARATORS}'):
             break
-    if other_format := _name_other_format(line):
+    other_format = _name_other_format(line)
+    if other_format:
         raise TaskError(f"{path}: expected a table with a header, got {other_format}: export it as CSV or Parquet")
     if len(line) == MAX_ROW:
         raise LimitExceeded(f"{path}: expected lines of at most {MAX_ROW:,} characters, got a longer header")
@@ -138,7 +143,9 @@ def _name_other_format(line: str) -> str | None:
         return "an empty file"
     if "\0" in line:
         return "binary data"
-    return "JSON" if re.match(r'\s*(\{\s*("|$)|\[\s*(\{|\[|$))', line) else None
+    if re.match(r'\s*(\{\s*("|$)|\[\s*(\{|\[|$))', line):
+        return "JSON"
+    return None
 
 
 def open_delimited(path: Path, declared: FileFormat) -> RawTable:
@@ -179,8 +186,12 @@ class _RowSplitter:
     def __init__(
         self, path: Path, declared: FileFormat, separator: str, width: int, line: int, skipped: list[Skipped]
     ) -> None:
-        self._path, self._declared, self._separator, self._width = path, declared, separator, width
-        self._line, self._skipped = line, skipped
+        self._path = path
+        self._declared = declared
+        self._separator = separator
+        self._width = width
+        self._line = line
+        self._skipped = skipped
         self._pending: list[str] = []  # the lines of a row whose quoted cell is not closed yet
         self._pending_size = 0
         self._blank_lines = 0
@@ -189,7 +200,8 @@ class _RowSplitter:
         if self._width > 1 and not self._pending and find_spec("pyarrow"):
             from fedbucket.tables.formats.arrow import split_lines
 
-            if columns := split_lines(text, self._separator, self._declared.quoting, self._width, places):
+            columns = split_lines(text, self._separator, self._declared.quoting, self._width, places)
+            if columns:
                 self._line += text.count("\n")
                 return columns
         rows = [[row[place] for place in places] for line in text.split("\n")[:-1] for row in self._parse_line(line)]
@@ -215,7 +227,8 @@ class _RowSplitter:
             self._continue_row(line)
             return
         first_line = self._line - len(self._pending)
-        self._pending, self._pending_size = [], 0
+        self._pending = []
+        self._pending_size = 0
         if isinstance(cells, list) and not any(cells):
             cells = [""] * self._width
         if isinstance(cells, list) and len(cells) >= self._width and not "".join(cells[self._width :]).strip():

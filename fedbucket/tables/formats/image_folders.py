@@ -8,7 +8,8 @@ from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.progress import Advance
 from fedbucket.tables.formats.raw import BLOCK_ROWS, RawColumn, RawTable
 
-IMAGE, CLASS = "image", "class"
+IMAGE = "image"
+CLASS = "class"
 # Some cannot be decoded. They are rows nevertheless, so that `check` reports them.
 _SUFFIXES = (".jpg", ".jpeg", ".jfif", ".png", ".bmp", ".webp", ".tif", ".tiff", ".gif", ".heic", ".avif", ".dcm")
 MANIFESTS = ("manifest.csv", "manifest.parquet")

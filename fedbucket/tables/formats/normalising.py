@@ -84,7 +84,8 @@ def level_key(cell: str) -> str:
         text = cell.lower()
         return "" if text in _UNKNOWN else text
     text = fold_text(cell)
-    if number := _DECIMAL.fullmatch(text):
+    number = _DECIMAL.fullmatch(text)
+    if number:
         return f"{number[1]}.{number[2]}".rstrip("0").removesuffix(".")
     return "" if text in _UNKNOWN else text
 
@@ -123,9 +124,11 @@ def parse_number(cell: str, thousands: str = ",") -> float:
 def decimal_evidence(cell: str) -> str:
     """Return the decimal mark that a number proves; "?." or "?," if its mark is ambiguous; "" if it has none."""
     _, digits, exponent = _split_number(cell)
-    if ambiguous := _AMBIGUOUS.fullmatch(digits):
+    ambiguous = _AMBIGUOUS.fullmatch(digits)
+    if ambiguous:
         return ambiguous[1] if exponent else f"?{ambiguous[1]}"
-    if (grouped := _GROUPED.fullmatch(digits)) and grouped[2] is None:
+    grouped = _GROUPED.fullmatch(digits)
+    if grouped and grouped[2] is None:
         return {",": ".", ".": ","}.get(grouped[1], "")
     return next((mark for mark in reversed(digits) if mark in ".,"), "")
 
@@ -157,13 +160,17 @@ def parse_day(cell: str, form: str | None = None) -> float:
     """
     text = fold_text(cell)
     try:
-        if (iso := _ISO.match(text)) and (iso[2] or not form):
+        iso = _ISO.match(text)
+        if iso and (iso[2] or not form):
             return float(date(int(iso[1]), int(iso[3]), int(iso[4])).toordinal())
         if form == "excel":
             return float(date.fromordinal(_EXCEL_EPOCH + int(parse_number(text, ""))).toordinal())
-        if (parts := _THREE_PARTS.fullmatch(text)) and (day := _arrange_date(parts, form)):
+        parts = _THREE_PARTS.fullmatch(text)
+        if parts and (day := _arrange_date(parts, form)):
             return float(day.toordinal())
-        return float(datetime.strptime(cell.strip(), form).toordinal()) if form else math.nan
+        if form:
+            return float(datetime.strptime(cell.strip(), form).toordinal())
+        return math.nan
     except (ValueError, OverflowError, re.error):
         return math.nan
 

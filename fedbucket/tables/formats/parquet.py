@@ -24,7 +24,8 @@ def open_parquet(path: Path, wanted: Sequence[str] | None = None) -> tuple[list[
     except (arrow.ArrowException, OSError) as error:
         raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
     names = list(file.schema_arrow.names)
-    if duplicates := [name for name, count in Counter(names).items() if count > 1]:
+    duplicates = [name for name, count in Counter(names).items() if count > 1]
+    if duplicates:
         raise TaskError(f"{path}: expected every name once, got {duplicates[0]!r} twice")
     return names, _read_rows(path, file, names, None if wanted is None else list(wanted))
 

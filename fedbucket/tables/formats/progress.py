@@ -27,7 +27,8 @@ _report: ContextVar[Report | None] = ContextVar("report", default=None)
 @contextmanager
 def track_reading(path: Path, size: int) -> Iterator[Advance]:
     """Yield the function that a reader calls during one pass over a table of `size` bytes."""
-    if (report := _report.get()) is None or size < _LARGE:
+    report = _report.get()
+    if report is None or size < _LARGE:
         yield lambda share: None
         return
     try:
@@ -53,7 +54,8 @@ def show_reading(out: TextIO | None, clock: Callable[[], float] = time.monotonic
 
     The live line is erased after each pass, since a run's workers share it.
     """
-    is_drawn, logged_at = False, clock()
+    is_drawn = False
+    logged_at = clock()
 
     def draw(path: Path, share: float) -> None:
         nonlocal is_drawn

@@ -83,7 +83,9 @@ def count_days(value: Any) -> float:
     """Return a duration of Python, pandas or NumPy in days; NaN for any other value."""
     if isinstance(value, np.timedelta64):
         return float(value / np.timedelta64(1, "D"))
-    return value / timedelta(days=1) if isinstance(value, timedelta) else np.nan
+    if isinstance(value, timedelta):
+        return value / timedelta(days=1)
+    return np.nan
 
 
 class Skipped(NamedTuple):
@@ -119,7 +121,8 @@ def require_library(path: Path, library: str, extra: str) -> None:
 def thousands_mark(declared: FileFormat, name: str, separator: str = "") -> str:
     """Return the mark that groups digits in a column. Files with semicolons have none unless it is declared."""
     opposite = {".": ",", ",": "."}
-    if decimal := declared.column(name).decimal:
+    decimal = declared.column(name).decimal
+    if decimal:
         return opposite[decimal]
     if declared.thousands is not None:
         return declared.thousands
@@ -135,4 +138,6 @@ def typed_text(value: Any) -> str:
     if isinstance(value, float):
         text = repr(float(value)).removesuffix(".0")
         return f"{text}0" if text[-4:-3] == "." and "e" not in text else text  # 1.234 could be read as 1234
-    return value.isoformat() if isinstance(value, date) else str(value)
+    if isinstance(value, date):
+        return value.isoformat()
+    return str(value)

@@ -100,7 +100,8 @@ def _read_blocks(
     names, rows, has_decimal_commas = table
     places = {name: place for place, name in enumerate(names)}
     wanted = names if wanted is None else wanted
-    if missing := [name for name in dict.fromkeys([*wanted, *kept]) if name not in places]:
+    missing = [name for name in dict.fromkeys([*wanted, *kept]) if name not in places]
+    if missing:
         raise TaskError(f"{path}: {describe_missing(missing, names)}")
     while block := list(islice(rows, size)):
         columns = list(zip(*block, strict=True))
@@ -119,7 +120,9 @@ def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:
     """Return the message for agreed columns that a header lacks."""
 
     def list_names(columns: Sequence[str]) -> str:
-        more = f" and {len(columns) - _MAX_LISTED_COLUMNS} more" if len(columns) > _MAX_LISTED_COLUMNS else ""
+        more = ""
+        if len(columns) > _MAX_LISTED_COLUMNS:
+            more = f" and {len(columns) - _MAX_LISTED_COLUMNS} more"
         return ", ".join(visible(repr(name)) for name in columns[:_MAX_LISTED_COLUMNS]) + more
 
     return f"expected the agreed columns, and {list_names(missing)} missing; the file has {list_names(names)}"
@@ -156,7 +159,8 @@ def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
         )
     if all(_NUMBER.fullmatch(name) for name in names):
         raise TaskError(f"{path}: expected the names of the columns in the first line, got numbers: add such a line")
-    if duplicates := [name for name, count in Counter(names).items() if count > 1]:
+    duplicates = [name for name, count in Counter(names).items() if count > 1]
+    if duplicates:
         raise TaskError(f"{path}: expected every name once in the first line, got {visible(repr(duplicates[0]))} twice")
     if len(names) == 1:
         separator = "\t"  # so that a comma stays in its cell
@@ -205,7 +209,8 @@ def _read_records(
         size: the file's size in bytes, for reporting progress; 0 reports none.
     """
     with path.open(encoding=encoding, errors=WESTERN, newline="") as file, track_reading(path, size) as advance:
-        rows, line = csv.reader(_without_nul(file), delimiter=separator, strict=True), 0
+        rows = csv.reader(_without_nul(file), delimiter=separator, strict=True)
+        line = 0
         keeps_empty = False
         while True:
             line += 1

@@ -55,17 +55,23 @@ class Source(str):
 
 def remote_images_of(source: str | Path) -> RemoteImages | None:
     """Return the images that a path carries; None if they are files beside it."""
-    return source.images if isinstance(source, Source) else None
+    if isinstance(source, Source):
+        return source.images
+    return None
 
 
 def scratch_of(source: str | Path) -> Path | None:
     """Return the scratch folder that a path carries; None selects the default."""
-    return source.scratch if isinstance(source, Source) else None
+    if isinstance(source, Source):
+        return source.scratch
+    return None
 
 
 def declaration_of(source: str | Path) -> FileFormat:
     """Return the declaration that a path carries, or the defaults."""
-    return source.declared if isinstance(source, Source) else FileFormat()
+    if isinstance(source, Source):
+        return source.declared
+    return FileFormat()
 
 
 class RawBlock(NamedTuple):
@@ -119,7 +125,9 @@ def detect_kind(path: Path) -> str:
         return "parquet"
     if path.suffix.lower() in workbooks.STATISTICAL:
         return "statistical"
-    return "workbook" if workbooks.is_workbook(path, head) else "text"
+    if workbooks.is_workbook(path, head):
+        return "workbook"
+    return "text"
 
 
 def open_file(path: Path, declared: FileFormat) -> RawTable:
@@ -165,7 +173,8 @@ def read_names(source: str | Path) -> list[str]:
 
 def require_header(source: str | Path, wanted: Sequence[str]) -> None:
     """Raise TaskError unless every shard has each wanted column once, as `read_raw` requires."""
-    path, declared = Path(source), declaration_of(source)
+    path = Path(source)
+    declared = declaration_of(source)
     for shard in list_shards(path):
         names = open_file(shard, declared).names
         partitions = [name for name in _partitions(path, shard) if name not in names]
@@ -198,7 +207,8 @@ def read_raw(source: str | Path, wanted: Sequence[str], skipped: list[Skipped] |
     """
     path = Path(source)
     sizes = {shard: shard.stat().st_size if shard.is_file() else 0 for shard in list_shards(path)}
-    total, done = sum(sizes.values()), 0
+    total = sum(sizes.values())
+    done = 0
     with track_reading(path, total) as advance:
         for shard, size in sizes.items():
             advance_shard = partial(_advance_part, advance, done, size, total)
@@ -228,7 +238,8 @@ def _read_shard(
         if name not in stored
     }
     for block in table.read(list(stored.values()) or [0], advance):
-        if rows := len(block[0]):
+        rows = len(block[0])
+        if rows:
             columns = dict(zip(stored, block, strict=False))
             columns |= {name: RawColumn([value] * rows) for name, value in constants.items()}
             yield RawBlock(columns, table.separator)
@@ -238,8 +249,10 @@ def _read_shard(
 
 def _require_columns(path: Path, names: list[str], wanted: Sequence[str], declared: FileFormat) -> dict[str, int]:
     positions = locate_columns(names, wanted, declared)
-    if missing := [name for name, places in positions.items() if not places]:
+    missing = [name for name, places in positions.items() if not places]
+    if missing:
         raise TaskError(f"{path}: {describe_missing(missing, names)}")
-    if duplicates := [name for name, places in positions.items() if len(places) > 1]:
+    duplicates = [name for name, places in positions.items() if len(places) > 1]
+    if duplicates:
         raise TaskError(f"{path}: expected the column {duplicates[0]!r} once in the header, got it twice: rename one")
     return {name: place for name, (place,) in positions.items()}

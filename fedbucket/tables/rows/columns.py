@@ -96,7 +96,9 @@ def read_split(
     Raises:
         TaskError: the file is not a table, or lacks an agreed column.
     """
-    splitter, counter, skipped = Splitter(table, path, holdout_key), LeftOutCounter(table, per_person), list[Skipped]()
+    splitter = Splitter(table, path, holdout_key)
+    counter = LeftOutCounter(table, per_person)
+    skipped = list[Skipped]()
     wanted = list(dict.fromkeys([*table.read_columns, *filter(None, [own_person])]))
     codes = [np.empty(0, np.int64)]
     for block in read_blocks(path, table, wanted, skipped):
@@ -105,7 +107,10 @@ def read_split(
         splitter.add(block)
         counter.add(block)
     is_held_out = splitter.held_out()
-    weights = person_weights(splitter.persons()) if per_person else np.ones(len(is_held_out))
+    if per_person:
+        weights = person_weights(splitter.persons())
+    else:
+        weights = np.ones(len(is_held_out))
     keeps_persons = table.needs_persons or (with_persons and table.person is not None)
     rows = Columns(
         splitter.parsed(),
@@ -122,7 +127,9 @@ def code_persons(cells: Sequence[str]) -> NDArray[np.int64]:
     """Return `Columns.own_persons` for the cells of a person column."""
     identifiers = parse_identifiers(cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells))
     codes = np.array([text_code(key) if key else 0 for key in identifiers.keys], np.int64)[identifiers.key_indices]
-    return np.where(cells.missing, 0, codes) if isinstance(cells, ParsedCells) else codes
+    if isinstance(cells, ParsedCells):
+        return np.where(cells.missing, 0, codes)
+    return codes
 
 
 def person_weights(persons: NDArray[np.int64]) -> Floats:

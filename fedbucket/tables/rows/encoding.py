@@ -85,7 +85,8 @@ def read_rows(path: str | Path, table: Table) -> Rows:
 def _read_rows(path: str, cache_key: object, table_json: bytes, format_json: bytes) -> Rows:
     table = Table.from_bytes(table_json, "[table]")
     source = Source.of(path, FileFormat.from_bytes(format_json, "[file]"))
-    splitter, total = Splitter(table, source), 0
+    splitter = Splitter(table, source)
+    total = 0
     coarse_width = 2 ** (width(table).bit_length() - 1)  # so that the number of levels cannot aim the limit at one row
     for block in read_blocks(source, table, table.read_columns):
         total += len(block[table.target]) * coarse_width
@@ -115,7 +116,9 @@ class Splitter:
     """
 
     def __init__(self, table: Table, source: str | Path = "", holdout_key: bytes = b"") -> None:
-        self._table, self._source, self._holdout_key = table, source, holdout_key
+        self._table = table
+        self._source = source
+        self._holdout_key = holdout_key
         self._parsed = {name: [parse_column(table.columns[name], ())] for name in sorted(table.columns)}
         self._codes = {name: [np.empty(0)] for name in self._parsed if isinstance(table.columns[name], Category)}
         self._parsed |= {name: [np.empty(0, object)] for name in table.embedded}
@@ -128,7 +131,10 @@ class Splitter:
         selected = select_rows(self._table, block)
         for name, parts in self._parsed.items():
             column = self._table.columns.get(name)
-            whole_block = parse_column(column, block[name]) if column else read_contents(block[name])
+            if column:
+                whole_block = parse_column(column, block[name])
+            else:
+                whole_block = read_contents(block[name])
             parts.append(whole_block[selected])
         if self._table.version == 1:
             self._held_out.append(select_held_out(self._table, block)[selected])
@@ -180,7 +186,9 @@ class Splitter:
     def contents(self) -> list[bytes]:
         """Return the digest of each row's text or image, as `digest_contents` does; none without an encoder."""
         encoder = self._table.encoder
-        return digest_contents(encoder, self.parsed()[encoder.column], self._source) if encoder else []
+        if encoder:
+            return digest_contents(encoder, self.parsed()[encoder.column], self._source)
+        return []
 
     def _hold_out_by_key(self, key: bytes) -> NDArray[np.bool_]:
         if self._table.person is not None:
@@ -233,8 +241,11 @@ def encode_block(table: Table, block: Block) -> Rows:
 
 def _encode(table: Table, parsed: Mapping[str, NDArray[Any]]) -> tuple[NDArray[np.float32], NDArray[Any]]:
     """Return the inputs and targets of parsed rows that have a target. The inputs are allocated once."""
-    target, cells, features = table.columns[table.target], parsed[table.target], table.features
-    inputs, start = np.zeros((len(cells), width(table)), np.float32), 0
+    target = table.columns[table.target]
+    cells = parsed[table.target]
+    features = table.features
+    inputs = np.zeros((len(cells), width(table)), np.float32)
+    start = 0
     for name, column in features.items():
         stop = start + _count_column_inputs(column)
         column_inputs = inputs[:, start:stop]
@@ -269,7 +280,8 @@ def is_included(table: Table, block: Block) -> NDArray[np.bool_]:
 
 def has_target(table: Table, block: Block) -> NDArray[np.bool_]:
     """Return which rows of a block have a valid target and an identifier, as far as the table needs them."""
-    column, cells = table.columns[table.target], block[table.target]
+    column = table.columns[table.target]
+    cells = block[table.target]
     if table.outcome is None:
         is_labelled = np.ones(len(cells), np.bool_)
     elif isinstance(column, Category):

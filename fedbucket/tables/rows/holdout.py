@@ -26,7 +26,8 @@ _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 def held_out_by_key(messages: Iterable[bytes], key: bytes) -> NDArray[np.bool_]:
     """Return which of some persons, contents or rows are held out, each by the keyed BLAKE2b of its message."""
-    keyed, digests = blake2b(key=key, digest_size=8), bytearray()
+    keyed = blake2b(key=key, digest_size=8)
+    digests = bytearray()
     for message in messages:
         hasher = keyed.copy()
         hasher.update(message)
@@ -52,7 +53,8 @@ class DuplicateCounter:
 
     def index(self, columns: Sequence[NDArray[Any]]) -> Words:
         """Return how many rows with the same cells came before each of the next rows."""
-        counts, indices = self._counts, []
+        counts = self._counts
+        indices = []
         for row in _pack_rows(columns):
             earlier = counts.get(row, 0)
             counts[row] = earlier + 1
@@ -120,7 +122,8 @@ def _duplicate_index(columns: Sequence[NDArray[Any]], hashes: Words) -> Words:
     candidates = np.flatnonzero(sizes[group] > 1)
     cells = np.array([_bits(column[candidates]) for column in columns])
     order = np.lexsort(cells)
-    cells, position = cells[:, order], np.arange(len(order))
+    cells = cells[:, order]
+    position = np.arange(len(order))
     starts = np.ones(len(order), np.bool_)
     starts[1:] = (cells[:, 1:] != cells[:, :-1]).any(axis=0)
     index = np.zeros(len(hashes), np.uint64)

@@ -33,7 +33,8 @@ def meets_criteria(table: Table, parsed: Mapping[str, NDArray[Any]], rows: int) 
     """
     meets = np.ones(rows, np.bool_)
     for name in table.include.keys() & parsed.keys():
-        column, cells = table.columns[name], parsed[name]
+        column = table.columns[name]
+        cells = parsed[name]
         if isinstance(column, Category):
             meets &= np.isin(cells, table.included_levels(name))
             continue
@@ -71,7 +72,8 @@ def _parse_condition(table: Table, condition: str) -> tuple[str, dict[str, Any]]
         if condition.startswith(name) and (match := _CONDITION.fullmatch(condition, len(name))):
             if name in table.ignore:
                 raise ValueError(f"{name!r} is not an agreed column: add it to [table.columns] by hand")
-            column, sign = table.columns[name], _SPELLINGS.get(match[1], match[1])
+            column = table.columns[name]
+            sign = _SPELLINGS.get(match[1], match[1])
             if isinstance(column, Category):
                 return name, {"one_of": _parse_levels(column, sign, match[2])}
             if sign not in _BOUNDS:
@@ -88,7 +90,8 @@ def _parse_levels(column: Category, sign: str, text: str) -> tuple[str, ...]:
         listed = text[1:-1] if text[0] + text[-1] in ("()", "[]") else text
         named = next(csv.reader([" ".join(listed.splitlines())], skipinitialspace=True), [])
     named = [level if level in column.levels else level.strip().strip("'\"") for level in named]
-    if unknown := [level for level in named if level not in column.levels]:
+    unknown = [level for level in named if level not in column.levels]
+    if unknown:
         raise ValueError(f"expected levels among {', '.join(map(repr, column.levels))}, got {unknown[0]!r}")
     if sign in ("=", "in"):
         return tuple(level for level in column.levels if level in named)
@@ -103,5 +106,8 @@ def _parse_bound(column: Numeric | Date, text: str) -> float | date:
             return bound
     except ValueError:
         pass
-    expected = "a date such as 2026-12-31" if isinstance(column, Date) else "a number"
+    if isinstance(column, Date):
+        expected = "a date such as 2026-12-31"
+    else:
+        expected = "a number"
     raise ValueError(f"expected {expected}, got {text!r}; give each condition separately")

@@ -41,7 +41,8 @@ class LeftOutCounter:
     """
 
     def __init__(self, table: Table, per_person: bool) -> None:
-        self._table, self._per_person = table, per_person
+        self._table = table
+        self._per_person = per_person
         self._rows = np.zeros(USED + 1, np.int64)
         self._persons: dict[str, int] = {}
 

@@ -35,7 +35,9 @@ class ParsedCells(Sequence[str]):
     """
 
     def __init__(self, raw: RawColumn, values: NDArray[Any], missing: NDArray[np.bool_]) -> None:
-        self.raw, self.values, self.missing = raw, values, missing
+        self.raw = raw
+        self.values = values
+        self.missing = missing
         self.keys: list[str] = []
         self.key_indices = np.empty(0, np.intp)
 
@@ -73,7 +75,11 @@ def read_blocks(
     if table.version == 1:
         yield from read_text_blocks(Path(source), wanted)
         return
-    rows, most = 0, limits.MAX_ROWS if is_streamed else count_rows_in_memory(len(set(wanted)))
+    rows = 0
+    if is_streamed:
+        most = limits.MAX_ROWS
+    else:
+        most = count_rows_in_memory(len(set(wanted)))
     recount_from = most if is_streamed else most // 8  # early, before the caller has stored gigabytes
     for raw in read_raw(source, wanted, skipped):
         previous = rows
@@ -118,7 +124,8 @@ def parse_raw(columns: Mapping[str, Numeric | Category | Date], raw: RawBlock, d
     """Return a block with its columns as `ParsedCells`. Columns that are not in `columns` are identifiers."""
     parsed: dict[str, Sequence[str]] = {}
     for name, cells in raw.columns.items():
-        column, column_format = columns.get(name), declared.column(name)
+        column = columns.get(name)
+        column_format = declared.column(name)
         codes = {level_key(code) for code in (*declared.missing, *column_format.missing)}
         if isinstance(column, Category):
             parsed[name] = _parse_levels(cells, column, column_format.levels or {}, codes)
@@ -145,7 +152,8 @@ def parse_identifiers(raw: RawColumn, codes: Set[str] = frozenset()) -> ParsedCe
     texts, indices = raw.distinct()
     keys = ["" if key in codes else key for key in map(level_key, texts)]
     cells = ParsedCells(raw, indices, np.array([not key for key in keys], np.bool_)[indices])
-    cells.keys, cells.key_indices = keys, indices
+    cells.keys = keys
+    cells.key_indices = indices
     return cells
 
 
@@ -182,7 +190,8 @@ def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], 
     exact, folded = index_levels(column.levels)
     mapped = dict.fromkeys(codes - {""}, "") | {level_key(text): level for text, level in renamed.items()}
     texts, indices = raw.distinct()
-    places, keys = [], []
+    places = []
+    keys = []
     for text in texts:
         text = renamed.get(text, mapped.get(level_key(text), text))
         place = exact.get(tidy_text(text), folded.get(level_key(text), len(column.levels)))
@@ -190,7 +199,8 @@ def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], 
         keys.append(level_key(column.levels[place] if place < len(column.levels) else text))
     is_empty = [not key and not any(column.levels[place : place + 1]) for key, place in zip(keys, places, strict=True)]
     cells = ParsedCells(raw, np.array(places, np.int64)[indices], np.array(is_empty, np.bool_)[indices])
-    cells.keys, cells.key_indices = keys, indices
+    cells.keys = keys
+    cells.key_indices = indices
     return cells
 
 

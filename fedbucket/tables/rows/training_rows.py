@@ -32,7 +32,8 @@ def read_training_rows(
 def list_training_rows(split: Split, with_held_out: bool = False) -> tuple[Columns, NDArray[np.int64]]:
     """Return what `read_training_rows` does, of rows that have been read."""
     parts = list(split) if with_held_out else [split.training]
-    rows, named = join_columns(parts), [part.persons for part in parts if part.persons is not None]
+    rows = join_columns(parts)
+    named = [part.persons for part in parts if part.persons is not None]
     persons = np.concatenate(named) if named else np.arange(len(rows))
     if rows.own_persons is not None:
         _, first_rows, person_of_row = np.unique(rows.own_persons, return_index=True, return_inverse=True)

@@ -45,7 +45,10 @@ _NUMBERED = re.compile(
 def propose_target(file: Path, name: str, counts: Seen, task: str | None = None) -> dict[str, Any]:
     distinct = len(counts.words)
     if distinct < 2:
-        only = f"{next(iter(counts.words))!r} in every row" if distinct else "nothing but empty cells"
+        if distinct:
+            only = f"{next(iter(counts.words))!r} in every row"
+        else:
+            only = "nothing but empty cells"
         raise RequestError(
             "target", f"{file}: expected a target with two values or more, {name!r} has {only}: name another"
         )
@@ -110,7 +113,8 @@ def propose_sampled_input(
     sites: Sites, name: str, counts: Seen, is_coded: bool, is_requested: bool = False
 ) -> dict[str, Any] | str:
     """Do the same for a column of which only some rows were counted."""
-    files, rows = len(sites.files), sum(each.survey.rows for each in sites.detections)
+    files = len(sites.files)
+    rows = sum(each.survey.rows for each in sites.detections)
     if not sites.is_large:
         return propose_input(name, counts, files, rows, is_coded, is_requested)
     # A thin sample of whole amounts has no repeats either, so only all rows tell them from row numbers.

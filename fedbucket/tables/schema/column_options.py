@@ -12,14 +12,16 @@ def match_leading_name(text: str, names: Collection[str]) -> str:
     ends = [len(text), *(place for place in reversed(range(1, len(text))) if text[place] in _AFTER_NAME)]
     for end in ends:
         written = text[:end].rstrip()
-        if (name := match_name(written, names)) in names:
+        name = match_name(written, names)
+        if name in names:
             return name + text[len(written) :]
     return text
 
 
 def match_term(text: str, names: Collection[str]) -> str:
     """Return COLUMN, log(COLUMN), or two of those joined by a colon, with the headers' spelling."""
-    if (name := match_name(text, names)) in names:
+    name = match_name(text, names)
+    if name in names:
         return name
     if ":" in text:
         return ":".join(match_term(part, names) for part in text.split(":", 1))
@@ -31,4 +33,6 @@ def match_term(text: str, names: Collection[str]) -> str:
 def split_level(text: str, names: Collection[str]) -> tuple[str, str | None]:
     """Return the column and the level of COLUMN=LEVEL. A column's name may contain the sign too."""
     name, equals, level = text.partition("=")
-    return (name, level) if equals and text not in names else (text, None)
+    if equals and text not in names:
+        return (name, level)
+    return (text, None)

@@ -91,7 +91,9 @@ def _make_storable(column: Any) -> Any:
         return pa.array([typed_text(value) for value in column.to_pylist()], pa.string())
     if pa.types.is_binary_view(kind):
         return column.cast(pa.binary())
-    return column.cast(pa.string()) if pa.types.is_string_view(kind) else column
+    if pa.types.is_string_view(kind):
+        return column.cast(pa.string())
+    return column
 
 
 def _name_level(level: Any) -> str:

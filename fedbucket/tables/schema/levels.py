@@ -36,12 +36,16 @@ def find_event(levels: Sequence[str]) -> str | None:
         if _EVENTS.fullmatch(_simplify(event)) and _NON_EVENTS.fullmatch(_simplify(other)):
             return event
         if _negates(other, event):
-            return other if _NON_EVENTS.fullmatch(_simplify(event)) else event
+            if _NON_EVENTS.fullmatch(_simplify(event)):
+                return other
+            return event
     cases = [level for level in levels if _simplify(level) in ("case", "cases", "dead", "death", "died", "deceased")]
     if len(cases) == 1 and not all(_EVENTS.fullmatch(_simplify(level)) for level in levels):
         return cases[0]
     controls = [level for level in levels if _simplify(level) in ("control", "controls", "censored", "healthy")]
-    return next(level for level in levels if level not in controls) if len(controls) == 1 else None
+    if len(controls) == 1:
+        return next(level for level in levels if level not in controls)
+    return None
 
 
 def find_baseline(levels: Sequence[str]) -> str | None:
@@ -80,5 +84,6 @@ def _simplify(level: str) -> str:
 
 
 def _negates(negated: str, level: str) -> bool:
-    whole, stem = _simplify(negated), _simplify(level)
+    whole = _simplify(negated)
+    stem = _simplify(level)
     return whole.endswith(stem) and _NEGATION.fullmatch(whole.removesuffix(stem)) is not None

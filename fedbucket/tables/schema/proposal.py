@@ -101,9 +101,13 @@ def propose(
         TaskError: a file is not a table, or there is no usable target or input.
     """
     sites = files if isinstance(files, Sites) else Sites(files)
-    files, names = [Path(file) for file in sites.files], _require_common_columns(sites)
+    files = [Path(file) for file in sites.files]
+    names = _require_common_columns(sites)
     target = choose_target(files[0], names, target)
-    persons = None if person == "" else find_persons(sites, [name for name in names if name != target], person)
+    if person == "":
+        persons = None
+    else:
+        persons = find_persons(sites, [name for name in names if name != target], person)
     seeks_person = person is None
     person = persons.column if persons and (person or persons.most_rows > 1) else None
     counts = count_values(sites, target, person, requested)
@@ -132,7 +136,9 @@ def propose(
         content |= {"learned": [], "columns": {target: without_range(target_column)} | inputs}
     codes = _rank_codes(features, counts, requested)
     _order_levels(sites, {name: column for name, column in content["columns"].items() if name not in codes}, target)
-    event = _find_unnamed_event(sites, target, target_column.get("levels", ()), classes) if is_prediction else None
+    event = None
+    if is_prediction:
+        event = _find_unnamed_event(sites, target, target_column.get("levels", ()), classes)
     if event is not None:
         content["event_first"] = event == content["columns"][target]["levels"][0]
         content["columns"][target]["levels"] = put_last(target_column["levels"], event)
@@ -221,7 +227,8 @@ def _list_doubts(sites: Sites, counts: Mapping[str, Seen], columns: Mapping[str,
         if is_measurement(name, counts[name], len(sites.files)) and not COUNTED.search(name):
             doubtful[name] = "is taken for a count: if it is an identifier, move it to `ignore`"
     for name, column in columns.items():
-        if doubts := [*filter(None, [doubtful.get(name)]), *sites.list_doubts(name, column["kind"])]:
+        doubts = [*filter(None, [doubtful.get(name)]), *sites.list_doubts(name, column["kind"])]
+        if doubts:
             doubtful[name] = "; it also ".join(doubts)
     return doubtful
 

@@ -14,7 +14,8 @@ class CsvFile:
     """A text file that receives Arrow tables of strings."""
 
     def __init__(self, path: Path, separator: str) -> None:
-        self._path, self._separator = path, separator
+        self._path = path
+        self._separator = separator
 
     def append(self, rows: Any) -> None:
         """Write more rows."""
@@ -43,7 +44,9 @@ class ParquetFolder:
 
     def __init__(self, path: Path) -> None:
         path.mkdir(0o700)
-        self._path, self._parts, self._groups = path, 0, 0
+        self._path = path
+        self._parts = 0
+        self._groups = 0
         self._writer: Any = None
 
     def append(self, rows: Any) -> None:
@@ -52,7 +55,8 @@ class ParquetFolder:
             self.close()
             part = self._path / f"part-{self._parts:06}.parquet"
             part.touch(0o600)
-            self._writer, self._groups = parquet.ParquetWriter(part, rows.schema), 0
+            self._writer = parquet.ParquetWriter(part, rows.schema)
+            self._groups = 0
             self._parts += 1
         self._writer.write_table(rows)
         self._groups += 1

@@ -67,7 +67,10 @@ def divide_by_column(whole: Sites, column: str) -> Division:
             problem = f"{first!r} and {name!r} in {column!r} are the same number: spell them alike, or add a letter"
             raise RequestError("site", problem)
     if not 2 <= len(spellings) <= MOST_SITES:
-        remedy = "group them, or name another column" if len(spellings) > 1 else "deal the rows out at random"
+        if len(spellings) > 1:
+            remedy = "group them, or name another column"
+        else:
+            remedy = "deal the rows out at random"
         problem = f"expected 2 to {MOST_SITES} sites in {column!r}, got {len(spellings):,}: {remedy}"
         raise RequestError("site", problem, related=["sites"])
     keys = sorted(spellings, key=lambda key: (make_id(key), key))
@@ -94,7 +97,10 @@ def _list_site_names(whole: Sites, column: str) -> list[str]:
 
 def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callable[[int], Indices]) -> Division:
     """Return sites of equally many rows or persons. `person` is a column, "" for none, or None to look for one."""
-    persons = None if person == "" else find_persons(whole, whole.names, person and match_name(person, whole.names))
+    if person == "":
+        persons = None
+    else:
+        persons = find_persons(whole, whole.names, person and match_name(person, whole.names))
     if whole.is_large:
         names = _number_sites(sites, persons.count if persons else MOST_SITES)
         column = persons.column if persons else whole.names[0]
@@ -140,7 +146,8 @@ def _read_column(source: Source, name: str) -> RawColumn:
 def _divide(whole: Sites, names: Sequence[str], places: Indices) -> Division:
     """Return the rows by their site's place in `names`, which is -1 for none."""
     detection = whole.detections[0]
-    table, separator = _load(detection.source, whole.names), detection.survey.separator
+    table = _load(detection.source, whole.names)
+    separator = detection.survey.separator
     parts = ((name, table.filter(places == place)) for place, name in enumerate(names))
     contents = {name: _format_csv(part, separator) if separator else format_parquet(part) for name, part in parts}
     return _describe_division(detection, contents, int((places < 0).sum()))
@@ -150,8 +157,10 @@ def _divide_on_disk(
     whole: Sites, names: Sequence[str], column: str, place_rows: Callable[[RawColumn], Indices]
 ) -> Division:
     """Do the same block by block. `place_rows` returns the places for some cells of `column`."""
-    detection, root = whole.detections[0], scratch_root()
-    lease, separator = Lease(root, uuid4().hex), detection.survey.separator
+    detection = whole.detections[0]
+    root = scratch_root()
+    lease = Lease(root, uuid4().hex)
+    separator = detection.survey.separator
     paths = [lease.path / f"site-{place}" for place in range(len(names))]
     sizes = np.zeros(len(names), np.int64)
     with explaining_disk_errors(root), ExitStack() as stack:
@@ -172,7 +181,9 @@ def _divide_on_disk(
 
 def _to_array(cells: RawColumn, is_text: bool) -> Any:
     if is_text:
-        return cells.array if isinstance(cells, ArrowText) else pa.array(cells.texts(), pa.string())
+        if isinstance(cells, ArrowText):
+            return cells.array
+        return pa.array(cells.texts(), pa.string())
     if isinstance(cells, ArrowColumn) and not cells.is_category and cells.durations() is None:
         return cells.array
     return _join_cells([cells])

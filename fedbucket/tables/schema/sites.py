@@ -23,7 +23,8 @@ from fedbucket.tables.formats.sources import Source, declaration_of, read_names
 from fedbucket.tables.rows.parsing import index_levels
 
 _MAX_CODES = 10  # distinct values that may be classes or codes
-_DIGITS, _YES_NO = {"0", "1"}, {"yes", "y", "no", "n"}
+_DIGITS = {"0", "1"}
+_YES_NO = {"yes", "y", "no", "n"}
 _PLAIN = re.compile(r"-?\d+([.,]\d+)?")
 
 
@@ -55,7 +56,8 @@ class Sites:
         self.names = [name for name in first if all(name in local_names for local_names in self._local_names)]
         self.partial: dict[str, str] = {}
         for detection, local_names in zip(self.detections, self._local_names, strict=True):
-            used, header = {local_names[name] for name in self.names}, Counter(read_names(detection.source))
+            used = {local_names[name] for name in self.names}
+            header = Counter(read_names(detection.source))
             self.partial |= {
                 name: "is not in all files" if times == 1 else "is in the header twice"
                 for name, times in header.items()
@@ -179,7 +181,8 @@ class Sites:
                 return
 
     def _compare_numbers(self, name: str) -> Iterator[str]:
-        if code := next((text for each in self.values(name) for text in each if re.fullmatch(r"0\d{2,}", text)), None):
+        code = next((text for each in self.values(name) for text in each if re.fullmatch(r"0\d{2,}", text)), None)
+        if code:
             yield f'is read as numbers, but {code!r} looks like a code: if so, make it a kind = "category"'
         if len(self.files) == 1:
             return
@@ -190,7 +193,8 @@ class Sites:
         spans = [_Span(*_find_central_range(counts), file) for counts, file in numbers if len(counts) > _MAX_CODES]
         if not spans:
             return
-        lowest, highest = min(spans, key=lambda span: span.high), max(spans)
+        lowest = min(spans, key=lambda span: span.high)
+        highest = max(spans)
         if lowest.high < highest.low:
             yield (
                 f"is mostly {lowest.low:g} to {lowest.high:g} in {lowest.file}, and {highest.low:g} to "
@@ -206,7 +210,8 @@ class Sites:
                 f"{column_heading(name)}"
             )
         keys = [{merged.get(key, key) for key in each} for each in keys if len(each) > 1]
-        if disjoint := next(((one, other) for one in keys for other in keys if not one & other), None):
+        disjoint = next(((one, other) for one in keys for other in keys if not one & other), None)
+        if disjoint:
             yield (
                 f"has {min(disjoint[0])!r} in one file and {min(disjoint[1])!r} in another, and no value in both: "
                 f"if the spellings differ, declare `levels` in {column_heading(name)}"
@@ -214,7 +219,8 @@ class Sites:
 
     def _label(self, detection: Detection) -> str:
         """Return a file's name, with as many parent folders as are needed to make it unique."""
-        parts, others = Path(detection.source).parts, [Path(file).parts for file in self.files]
+        parts = Path(detection.source).parts
+        others = [Path(file).parts for file in self.files]
         unique = (
             depth for depth in range(1, len(parts)) if sum(each[-depth:] == parts[-depth:] for each in others) == 1
         )
@@ -241,7 +247,8 @@ def _choose_spellings(counts: Counter[str]) -> dict[str, str]:
     """Return the most frequent spelling of each level, by its key."""
     spellings: dict[str, str] = {}
     for text, _ in counts.most_common():
-        key, tidy = level_key(text), tidy_text(text)
+        key = level_key(text)
+        tidy = tidy_text(text)
         spellings.setdefault(key, key if _PLAIN.fullmatch(tidy) else word(tidy))
     return spellings | {key: spellings.get(kept, kept) for key, kept in _merge_booleans(list(spellings)).items()}
 
@@ -266,13 +273,15 @@ def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
 
 
 def _match_names(names: Sequence[str], header: Sequence[str]) -> dict[str, str]:
-    exact, folded = set(header), {name_key(name): name for name in set(header) - set(names)}
+    exact = set(header)
+    folded = {name_key(name): name for name in set(header) - set(names)}
     matches = {name: name if name in exact else folded.get(name_key(name)) for name in names}
     return {name: match for name, match in matches.items() if match is not None}
 
 
 def _holds_dates(detection: Detection, name: str) -> bool:
-    texts, form = detection.survey.present(name), detection.date_format(name)
+    texts = detection.survey.present(name)
+    form = detection.date_format(name)
     return bool(count_dates(dict(texts.most_common(20)), form)) and count_dates(texts, form) >= MOSTLY * texts.total()
 
 

@@ -17,7 +17,8 @@ from fedbucket.tables.formats.sources import read_raw
 from fedbucket.tables.rows.parsing import ParsedCells, parse_identifiers
 from fedbucket.tables.schema.sites import Sites
 
-MAX_CLASSES, MAX_LEVELS = 50, 100
+MAX_CLASSES = 50
+MAX_LEVELS = 100
 FEWEST_PERSONS = 20  # who must share a level; fewer could be identified by its name
 MIN_EVIDENCE = 5  # values that establish a pattern, and persons in each of the two largest classes
 _DATE_FORMATS = ("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%Y/%m/%d", "%d-%m-%Y")
@@ -53,7 +54,8 @@ class Seen:
                 self.words[word(cell)] += rows
                 continue
             self.absent += rows
-            if marker := word(cell):
+            marker = word(cell)
+            if marker:
                 self.markers[marker] += rows
 
     def add_persons(self, text: str, persons: Iterable[object]) -> None:
@@ -86,7 +88,8 @@ def count_values(sites: Sites, target: str, person: str | None, coded: Collectio
     Args:
         coded: columns that may become categories with any number of levels, and so need the persons of each value.
     """
-    counts, spellings = {}, {}
+    counts = {}
+    spellings = {}
     for name in sites.names:
         counts[name], spellings[name] = Seen(), sites.standardise(name, name == target)
         for file_counts, texts in zip(sites.values(name), spellings[name], strict=True):
@@ -151,7 +154,8 @@ def find_number_range(counts: Seen) -> list[float] | None:
 
 
 def propose_date(counts: Seen) -> dict[str, Any] | None:
-    if days := _find_range({text: day(text, None) for text in counts.words}, counts):
+    days = _find_range({text: day(text, None) for text in counts.words}, counts)
+    if days:
         return {"kind": "date", "range": [date.fromordinal(int(end)).isoformat() for end in days]}
     return None
 
@@ -166,5 +170,6 @@ def _find_range(values: Mapping[str, float], counts: Seen) -> list[float] | None
     low = known[bisect_right(shares, _TAILS)][0]
     high = known[bisect_left(shares, 1 - _TAILS)][0]
     if not low < high:
-        low, high = known[0][0], known[-1][0]
+        low = known[0][0]
+        high = known[-1][0]
     return [low, high] if low < high else None

@@ -47,7 +47,9 @@ def build_schema(dialect: str, description: Sequence[Sequence[Any]]) -> Any:
 
 
 def _choose_type(column: Sequence[Any]) -> Any:
-    code, precision, scale = column[1], column[4], column[5]
+    code = column[1]
+    precision = column[4]
+    scale = column[5]
     if code == _POSTGRESQL_NUMERIC and precision and scale is not None and 0 <= scale <= precision <= _MAX_PRECISION:
         return pa.decimal128(precision, scale)
     return _POSTGRESQL_TYPES.get(code, pa.string())
@@ -75,7 +77,10 @@ class RowConverter:
             try:
                 arrays.append(_convert_column(list(map(clean, values)) if clean else values, field.type))
             except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
-                problem = "expected dates in the years 1 to 9999" if pa.types.is_temporal(field.type) else error
+                if pa.types.is_temporal(field.type):
+                    problem = "expected dates in the years 1 to 9999"
+                else:
+                    problem = error
                 raise FedbucketError(f"column {field.name!r}: {problem}. Convert or omit it in the query") from None
             if clean:
                 self.dropped[field.name] += arrays[-1].null_count - values.count(None)

@@ -64,7 +64,8 @@ class Database:
         Raises:
             FedbucketError: the driver is missing, or the database reports an error, also inside the block.
         """
-        engine, stage = self._create_engine(), "cannot connect to the database"
+        engine = self._create_engine()
+        stage = "cannot connect to the database"
         try:
             with ExitStack() as folders, engine.connect() as connection, read_only_session(connection):
                 if connection.dialect.name == "duckdb":
@@ -92,7 +93,10 @@ class Database:
                 f"no driver for {self.url.drivername}:// is installed; expected a database URL, {_EXAMPLES}"
             ) from None
         except ImportError as error:
-            remedy = "pip install 'psycopg[binary]'" if error.name == "psycopg" else "install it with pip"
+            if error.name == "psycopg":
+                remedy = "pip install 'psycopg[binary]'"
+            else:
+                remedy = "install it with pip"
             raise FedbucketError(f"the database driver is missing ({self._redact(error)}): {remedy}") from None
         except (SQLAlchemyError, TypeError, ValueError) as error:
             raise FedbucketError(f"the database URL is invalid: {self._redact(error)}") from None

@@ -104,7 +104,8 @@ def _fetch_batches(result: CursorResult[Any], converter: RowConverter) -> Iterat
 
 
 def _write_batches(path: Path, schema: Any, batches: Iterator[Any], on_rows: Callable[[int], None]) -> int:
-    rows, group = 0, []
+    rows = 0
+    group = []
     with parquet.ParquetWriter(path, schema) as writer:
         for batch in batches:
             group.append(batch)

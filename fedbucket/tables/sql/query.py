@@ -31,7 +31,8 @@ class Query:
 
         A Bernoulli sample does not count, because it draws each row independently.
         """
-        outer, replaced = _COMMENT_OR_QUOTED.sub(" ", self.text), 1
+        outer = _COMMENT_OR_QUOTED.sub(" ", self.text)
+        replaced = 1
         sample = _SAMPLE.search(outer)
         while replaced:
             outer, replaced = _PARENTHESES.subn(" # ", outer)

@@ -40,11 +40,15 @@ def is_calendar_interval(dialect: str, column: Sequence[Any]) -> bool:
 
 def _shorten_float32(value: float | None) -> float | None:
     """Return 0.1 for 0.10000000149, as the database shows it."""
-    return None if value is None else float(str(np.float32(value)))
+    if value is None:
+        return None
+    return float(str(np.float32(value)))
 
 
 def _drop_infinite(value: Any) -> Any:
-    return None if isinstance(value, str) and value in _INFINITE else value
+    if isinstance(value, str) and value in _INFINITE:
+        return None
+    return value
 
 
 def _drop_invalid_date(value: Any) -> Any:
@@ -68,7 +72,9 @@ def _read_bits(width: int, value: Any) -> Any:
 
 def _drop_extreme_date(value: Any) -> Any:
     """DuckDB's driver returns ±infinity as Python's first and last date."""
-    return None if value in (date.min, date.max, datetime.min, datetime.max) else value
+    if value in (date.min, date.max, datetime.min, datetime.max):
+        return None
+    return value
 
 
 def keep_unreadable_times(connection: Connection) -> None:

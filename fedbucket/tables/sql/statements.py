@@ -113,7 +113,9 @@ def _tokenize(text: str, backend: str, quoting: Mapping[str, list[str]]) -> Iter
         raise FedbucketError(
             f"the query was not sent: check that its quotes and comments are closed ({error})"
         ) from None
-    previous, depth, end = "", 0, 0
+    previous = ""
+    depth = 0
+    end = 0
     for token in tokens:
         comment = _EXECUTABLE_COMMENT.search(text, end, token.start)
         if comment and name == "mysql":
@@ -214,7 +216,9 @@ def _list_quoted_queries(words: Sequence[_Word]) -> Iterator[str]:
         after = [each.text for each in rest[end + 1 : end + 3]]
         if after in (["AS", "("], ["AS", "NOT"]) or word.previous in ("WITH", "RECURSIVE"):
             continue  # a WITH clause names its table "query"
-        string = _PLAIN_STRING.fullmatch(arguments[0]) if len(arguments) == 1 else None
+        string = None
+        if len(arguments) == 1:
+            string = _PLAIN_STRING.fullmatch(arguments[0])
         if string is None:
             _refuse(word.line, "query() of anything but one plain string")
         yield string["dollars"] or string["quotes"].replace("''", "'")

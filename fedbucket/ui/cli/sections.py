@@ -18,7 +18,8 @@ class SectionedCommand(click.Command):
         self, *args: Any, sections: Mapping[str, Sequence[click.Option]], examples: Mapping[str, str], **settings: Any
     ) -> None:
         super().__init__(*args, **settings)
-        self.sections, self.examples = sections, examples
+        self.sections = sections
+        self.examples = examples
         for options in sections.values():
             known = {param.name for param in self.params}
             self.params += [option for option in options if option.name not in known]

@@ -32,7 +32,9 @@ class TableSource(click.Path):
     """A table file or a folder of shards, as a Path; or the URL of an object or a prefix in a bucket, as a string."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        return value if in_bucket(str(value)) else super().convert(value, param, ctx)
+        if in_bucket(str(value)):
+            return value
+        return super().convert(value, param, ctx)
 
 
 TABLE = TableSource(exists=True, path_type=Path)

@@ -50,7 +50,10 @@ def create_app(source: str, guard: Guard) -> Flask:
     guard.protect(app)
     app.before_request(check_study_name)
     of_members = [member.pages, scoring.pages, personalization.pages]
-    own = of_members if party.is_member else [coordinator.pages, new_study.pages]
+    if party.is_member:
+        own = of_members
+    else:
+        own = [coordinator.pages, new_study.pages]
     for pages in (assets, study.pages, comparison.pages, *own):
         app.register_blueprint(pages, url_prefix=guard.prefix)
     app.register_error_handler(HTTPException, _explain_refusal)

@@ -69,14 +69,19 @@ def present_case(
         return CaseResult(Answer("This case has ", "no prediction", ": a value must be above 0."), (), None, ())
     risks = tuple(_list_risks(model, names, outputs))
     drivers = tuple(_list_drivers(explanation, names, case)) if explanation else ()
-    answer = _state_risk(risks) if risks else _state_value(model, names, outputs[0])
+    if risks:
+        answer = _state_risk(risks)
+    else:
+        answer = _state_value(model, names, outputs[0])
     return CaseResult(answer, risks, explanation, drivers)
 
 
 def describe_outcome(model: TableModel, names: Names) -> str:
     """Return what a model predicts, such as "readmitted = yes"."""
     level = model.outcome_class
-    return names.phrase(model.table.target) if level is None else names.condition(model.table.target, level)
+    if level is None:
+        return names.phrase(model.table.target)
+    return names.condition(model.table.target, level)
 
 
 def describe_trust(model: TableModel, names: Names, result: CaseResult | None) -> dict[str, list[str]]:
@@ -111,8 +116,14 @@ def _list_risks(model: TableModel, names: Names, outputs: list[float]) -> Iterat
 
 def _state_risk(risks: tuple[Risk, ...]) -> Answer:
     risk = max(risks, key=lambda each: each.own)
-    what = "estimated risk is" if len(risks) == 1 else f"highest probability, that of {risk.outcome}, is"
-    comparison = "." if risk.average is None else f", against an average of {format_percent(risk.average)}."
+    if len(risks) == 1:
+        what = "estimated risk is"
+    else:
+        what = f"highest probability, that of {risk.outcome}, is"
+    if risk.average is None:
+        comparison = "."
+    else:
+        comparison = f", against an average of {format_percent(risk.average)}."
     return Answer(f"This case’s {what} ", format_percent(risk.own), comparison)
 
 
@@ -122,7 +133,10 @@ def _state_value(model: TableModel, names: Names, value: float) -> Answer:
         return Answer("This case’s hazard is ", f"{format_significant(value)} times", rest)
     target = model.table.target
     unit = f"{SPACE}{names.unit(target)}" if names.unit(target) else ""
-    comparison = f", against an average of {format_significant(model.averages[0])}." if model.averages else "."
+    if model.averages:
+        comparison = f", against an average of {format_significant(model.averages[0])}."
+    else:
+        comparison = "."
     return Answer(f"The predicted {names.phrase(target)} is ", format_significant(value) + unit, comparison)
 
 
@@ -139,14 +153,18 @@ def _format_cell(names: Names, column: str, cell: str) -> str:
     if not cell:
         return "not known"
     unit = names.unit(column)
-    return f"{cell}{SPACE}{unit}" if unit else name_level(cell)
+    if unit:
+        return f"{cell}{SPACE}{unit}"
+    return name_level(cell)
 
 
 def _format_effect(effect: float, explanation: Explanation) -> str:
     if explanation.scale == "value":
         return ("+" if effect > 0 else "") + format_significant(effect)
     factor = math.exp(min(effect, 700.0))
-    return f"×{SPACE}{factor:.2f}" if 0.1 <= factor < 100 else f"×{SPACE}{format_significant(factor, 2)}"
+    if 0.1 <= factor < 100:
+        return f"×{SPACE}{factor:.2f}"
+    return f"×{SPACE}{format_significant(factor, 2)}"
 
 
 def _describe_calibration(evaluation: Evaluation, risk: float) -> str:
@@ -158,5 +176,6 @@ def _describe_calibration(evaluation: Evaluation, risk: float) -> str:
 
 
 def _holds(group: CalibrationBin, risk: float) -> bool:
-    low, high = group.predicted_from, group.predicted_below
+    low = group.predicted_from
+    high = group.predicted_below
     return low is not None and high is not None and low <= risk <= high

@@ -40,14 +40,16 @@ def open_health(party: Party) -> HealthFolder:
 def describe_client(party: Party, member: Member | None, studies: Sequence[StudyDetails]) -> ClientState:
     """Return the state of the client on this machine, or else what private state shows of a deployed one."""
     folder = open_health(party)
-    health, is_running = folder.read(), folder.is_running()
+    health = folder.read()
+    is_running = folder.is_running()
     memberships = member.client.settings.consortium if member else ()
     if not is_running and member is not None and any(is_deployed(member, each.name) for each in memberships):
         return _describe_elsewhere(Line("Our client runs in the cloud."), member, studies)
     if health is None:
         advice = " Unless it runs elsewhere, start `fedbucket client run`."
         return _describe_elsewhere(Line("Our client has not run here.", advice, tone="warn"), member, studies)
-    now, is_requested = time.time(), folder.is_retry_requested()
+    now = time.time()
+    is_requested = folder.is_retry_requested()
     subjects = defaultdict(list)  # one broken table fails every study alike
     for each in health.problems:
         subjects[each.message, _describe_attempt(each, health, now, is_running, is_requested)].append(each.subject)
@@ -56,7 +58,10 @@ def describe_client(party: Party, member: Member | None, studies: Sequence[Study
 
 
 def _describe_process(health: Health, is_running: bool, now: float) -> Line:
-    poll = "" if health.polled_at is None else f" Last poll {_format_span(now - health.polled_at)} ago."
+    if health.polled_at is None:
+        poll = ""
+    else:
+        poll = f" Last poll {_format_span(now - health.polled_at)} ago."
     if is_running and health.problems:
         return Line("Our client is running, but has failed.", poll, tone="warn")
     if is_running:
@@ -103,4 +108,6 @@ def _list_open_rounds(studies: Sequence[StudyDetails]) -> list[tuple[str, int]]:
 
 
 def _format_span(seconds: float) -> str:
-    return f"{max(0, round(seconds))}{SPACE}s" if seconds < 90 else duration(60 * round(seconds / 60))
+    if seconds < 90:
+        return f"{max(0, round(seconds))}{SPACE}s"
+    return duration(60 * round(seconds / 60))

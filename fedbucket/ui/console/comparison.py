@@ -20,7 +20,9 @@ def show() -> str | tuple[str, int]:
     names = list(dict.fromkeys(request.args.getlist("study")))
     if not 2 <= len(names) <= _MOST_STUDIES:
         rows = [row for row in list_rows(list_own_studies(current_party())) if row.details.has_results]
-        error = f"Tick from two to {_MOST_STUDIES} studies." if "chosen" in request.args else None
+        error = None
+        if "chosen" in request.args:
+            error = f"Tick from two to {_MOST_STUDIES} studies."
         return render("choose_studies.html", rows=rows, ticked=names, error=error), 422 if error else 200
     studies = {name: read_recorded(require_study_name(name)) for name in names}
     return render(

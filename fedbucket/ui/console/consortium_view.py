@@ -109,7 +109,10 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
         blocking = status.blocking
         if blocking is None or not (status.waiting or is_held_up(status)):
             continue
-        action = "to decide" if blocking.awaited == "decision" else "to look at their console"
+        if blocking.awaited == "decision":
+            action = "to decide"
+        else:
+            action = "to look at their console"
         reason = f"The study has waited for {format_wait(blocking.since)}."
         return NextStep(f"ask {some(blocking.clients)} {action}", reason, study=status.federation)
     if statuses:

@@ -28,7 +28,8 @@ _FIELDS = {"new_name": "name", "purpose": "study.purpose", "privacy.epsilon": "p
 @pages.get("/")
 def overview() -> str:
     """List the studies and each consortium's members."""
-    survey, order = survey_bucket(current_party()), read_order()
+    survey = survey_bucket(current_party())
+    order = read_order()
     return render("coordinator.html", survey=survey, rows=list_rows(survey.studies, order), order=order)
 
 
@@ -38,13 +39,17 @@ def stop(name: str) -> str:
     party = current_party()
     store = party.open_study(name)
     with party.changing:
-        if (ended := describe_ending(store, name)) is not None:
+        ended = describe_ending(store, name)
+        if ended is not None:
             raise ConsentRefused(f"{name} has already ended: {ended}")
         if request.method != "POST":
             return render("stop.html", name=name, question=ask_to_stop(name))
         denied = stop_federation(store, name, party.source)
     outcome = describe_ending(store, name) or "The final model follows at the aggregator's next sweep."
-    problems = [f"The final model could not be committed from here: {denied}"] if denied else []
+    if denied:
+        problems = [f"The final model could not be committed from here: {denied}"]
+    else:
+        problems = []
     return render_notice(f"Stop of {name} requested", "Clients start no new release.", outcome, *problems, name=name)
 
 
@@ -76,7 +81,8 @@ def propose(name: str) -> str:
 
 
 def _open_consortium(name: str) -> tuple[Store, Members]:
-    if (consortium := consortium_of(name)) is None:
+    consortium = consortium_of(name)
+    if consortium is None:
         abort(404, "Only a consortium's study can be the basis of another.")
     store = current_party().open_study(name)
     return store, find_consortium(store, consortium)

@@ -53,7 +53,8 @@ def find_drafted_kind(source: Source) -> str | None:
     if not source.is_whole_study:
         return None
     if schema.is_regression:
-        inputs, group = schema.regression.inputs, schema.survival.group if schema.survival else None
+        inputs = schema.regression.inputs
+        group = schema.survival.group if schema.survival else None
         has_column_twice = inputs is not None and len(inputs) > len(schema.features)
         has_group_apart = bool(inputs) and group is not None and group not in schema.features
         if has_column_twice or has_group_apart or schema.family not in (None, "binomial"):

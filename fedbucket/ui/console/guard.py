@@ -38,7 +38,9 @@ class Guard:
 
     def __init__(self, make_token: Callable[[int], str], origin: str | None = None) -> None:
         self.origin = _parse_origin(origin) if origin else None
-        self.secret, self.csrf_token, self._session = make_token(32), make_token(32), make_token(32)
+        self.secret = make_token(32)
+        self.csrf_token = make_token(32)
+        self._session = make_token(32)
         self.prefix = f"/{make_token(12)}"
         self._make_token = make_token
         self._single_use: list[str] = []
@@ -74,7 +76,9 @@ class Guard:
         host = request.headers.get("Host", "").lower()
         if self.origin and host == urlsplit(self.origin).netloc:
             return [self.origin]
-        return [f"http://{host}"] if is_loopback_host(host) else []
+        if is_loopback_host(host):
+            return [f"http://{host}"]
+        return []
 
     def _exchange_secret(self) -> Response:
         given = request.args.get("secret", "")

@@ -42,7 +42,8 @@ _REFUSAL_LIFETIME = decisions.DEFAULT_DAYS * 86400
 @pages.get("/")
 def overview() -> str:
     """List the studies and the budgets, as `fedbucket studies` does."""
-    survey, order = survey_member(current_party()), read_order()
+    survey = survey_member(current_party())
+    order = read_order()
     tables = read_client(current_party().client_file).list_tables()
     return render(
         "member.html",
@@ -136,7 +137,8 @@ def _read_confirmed(current: Review) -> list[questions.Topic]:
 
 
 def _require_shown_table(current: Review) -> None:
-    shown, table = read_field("table"), current.table.current
+    shown = read_field("table")
+    table = current.table.current
     if shown and table is not None and shown != table.sha256:
         raise ConsentRefused("nothing was recorded: the table has changed since this page was shown. Review it again")
 
@@ -144,7 +146,8 @@ def _require_shown_table(current: Review) -> None:
 @pages.post("/studies/<name>/decline")
 def decline(name: str) -> str:
     """Record a refusal."""
-    if (code := read_field("code")) not in get_args(DeclineCode):
+    code = read_field("code")
+    if code not in get_args(DeclineCode):
         abort(400, "Choose one of the reasons.")
     with current_party().changing:
         try:
@@ -202,7 +205,8 @@ def _build_review(member: Member, settings: FederationSettings) -> Review:
 
 
 def _render_review(member: Member, current: Review, error: str | None = None) -> str:
-    name, sections = current.settings.name, list_sections(current)
+    name = current.settings.name
+    sections = list_sections(current)
     is_open = current.approval is None and is_waiting(member.state, name)
     if is_open and current.needs_fingerprint and current.members:  # beside the field, it would be copied into it
         own = current.members.fingerprint
@@ -229,7 +233,8 @@ def _find_deadline(member: Member, settings: FederationSettings) -> float:
 
 
 def _read_decider() -> str:
-    if not (decider := read_field("decider")):
+    decider = read_field("decider")
+    if not decider:
         raise ConsentRefused("nothing was recorded: enter the name of the person who decides")
     return decider
 

@@ -65,7 +65,8 @@ def start() -> str:
 @pages.post("/new")
 def check() -> str | tuple[str, int]:
     """Take an upload, return to the form, or show the study as its members will see it. Nothing is published."""
-    consortium, source = _open_consortium(), None
+    consortium = _open_consortium()
+    source = None
     try:
         if "upload" in request.files:
             return _render_form(consortium, study_source.from_upload(request.files["upload"], consortium.members))
@@ -109,7 +110,9 @@ def _read_source(consortium: _Consortium) -> Source | None:
     if read_field("draft"):
         return study_source.read_carried(read_field("draft"))
     study = request.values.get("source")
-    return study_source.from_study(read_study(consortium.store, consortium.members, study)) if study else None
+    if study:
+        return study_source.from_study(read_study(consortium.store, consortium.members, study))
+    return None
 
 
 def _render_form(
@@ -136,7 +139,8 @@ def _render_form(
 
 
 def _suggest_name(consortium: _Consortium) -> str:
-    kind, prefix = read_field("kind"), consortium.members.consortium
+    kind = read_field("kind")
+    prefix = consortium.members.consortium
     taken = set(list_studies(consortium.store, prefix))
     names = (kind if number == 1 else f"{kind}-{number}" for number in count(1))
     return next(name for name in names if study_name(prefix, name) not in taken)
@@ -144,7 +148,8 @@ def _suggest_name(consortium: _Consortium) -> str:
 
 def _prepare(consortium: _Consortium, source: Source, name: str) -> PreparedStudy:
     """Return the study that the posted form asks for; raises FedbucketError."""
-    store, members = consortium.store, consortium.members
+    store = consortium.store
+    members = consortium.members
     form = StudyForm(request.form, source, _read_validated(consortium))
     analysis = form.read_analysis(partial(read_final_model, store, members))
     included = proposals.read_included()
@@ -236,7 +241,8 @@ def _render_other_table(consortium: _Consortium) -> str | None:
 
 def _read_other_settings() -> dict[str, Any]:
     changes = proposals.read_other_settings(read_field("settings").splitlines())
-    if repeated := [path for path in changes if path in _SET_BY_FIELDS]:
+    repeated = [path for path in changes if path in _SET_BY_FIELDS]
+    if repeated:
         raise RequestError("other_settings", f"{repeated[0]} has a field of its own in this form")
     return changes
 

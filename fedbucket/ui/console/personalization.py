@@ -29,7 +29,8 @@ def offer(name: str) -> str:
 def fit(name: str) -> str:
     """Do what `fedbucket client personalize` does, and show the comparison."""
     _require_table_model(name)
-    client_file, file = current_party().client_file, locate_own_model(name)
+    client_file = current_party().client_file
+    file = locate_own_model(name)
     store, client = open_agreed_study(client_file, name)
     settings, model = personalization.read_newest_model(client, store, name)
     personalization.refuse_overwriting(file, "move it away")

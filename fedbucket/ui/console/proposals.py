@@ -51,7 +51,9 @@ def describe_mistake(error: Exception) -> str:
     if isinstance(error, RequestError):
         others = [_label(field) for field in error.related if field != error.field]
         return f"{_label(error.field)}: {error.problem}" + (f" (see {', '.join(others)})" if others else "")
-    return "\n".join(error.problems) if isinstance(error, SettingsError) else str(error)
+    if isinstance(error, SettingsError):
+        return "\n".join(error.problems)
+    return str(error)
 
 
 def read_other_settings(lines: Sequence[str]) -> dict[str, Any]:
@@ -61,7 +63,8 @@ def read_other_settings(lines: Sequence[str]) -> dict[str, Any]:
         path, equals, value = line.partition("=")
         if not equals:
             raise RequestError("other_settings", f"expected SETTING=VALUE, such as round.deadline=2h, got {line!r}")
-        path, parsed = path.strip(), parse_value(value.strip())
+        path = path.strip()
+        parsed = parse_value(value.strip())
         if changes.get(path, parsed) != parsed:
             raise RequestError("other_settings", f"{path} is given twice, as {changes[path]} and as {parsed}")
         changes[path] = parsed
@@ -98,7 +101,8 @@ def render_preview(
     consortium = consortium_of(settings.name) or ""
     if settings.name in list_studies(store, consortium):
         raise RequestError("name", f"{settings.name} exists already: choose another")
-    if problem := starting.describe_learned_columns(settings):
+    problem = starting.describe_learned_columns(settings)
+    if problem:
         raise SettingsError(settings.name, [problem])
     return render(
         "proposal.html",

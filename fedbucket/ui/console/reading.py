@@ -36,7 +36,8 @@ class Reading:
     """
 
     def __init__(self, memory: Memory) -> None:
-        self._memory, self._used = memory, Memory()
+        self._memory = memory
+        self._used = Memory()
 
     def __enter__(self) -> Self:
         return self

@@ -60,7 +60,8 @@ def forms(name: str) -> str:
 @pages.post("/studies/<name>/score/table")
 def score_table(name: str) -> str | tuple[str, int]:
     """Score an uploaded table, as `fedbucket predict` does."""
-    model, upload = _open_model(name), request.files.get("table")
+    model = _open_model(name)
+    upload = request.files.get("table")
     if upload is None or not upload.filename:
         return _render_forms(name, model, "Choose a file."), 422
     keep = [read_field("keep")] if read_field("keep") else []
@@ -100,13 +101,19 @@ def _open_model(name: str) -> TableModel:
     party = current_party()
     store = party.open_study(name)
     settings = read_settings(store, name)
-    if reason := explain_no_scoring(settings):
+    reason = explain_no_scoring(settings)
+    if reason:
         raise TaskError(reason)
-    model = _open_own_model(name, store) if _wants_own_model() else find_table_model(party.source, name)
+    if _wants_own_model():
+        model = _open_own_model(name, store)
+    else:
+        model = find_table_model(party.source, name)
     model.require_fitted(name)
     model = model.at_site(read_client(party.client_file).id)
     early = _describe_early_end(store, settings)
-    return replace(model, notices=(Notice("unfinished", early), *model.notices)) if early else model
+    if early:
+        return replace(model, notices=(Notice("unfinished", early), *model.notices))
+    return model
 
 
 def _wants_own_model() -> bool:
@@ -132,8 +139,12 @@ def _describe_early_end(store: Store, settings: FederationSettings) -> str | Non
     reason = final_reason(open_model(store, settings.name, newest))
     if reason is None or reason not in (*DISCARDING, "void"):
         return None
-    done, plan = newest - (reason in DISCARDING), kind_of(settings).plan
-    lacks = ["is unfinished"] if not plan or not all(planned.held_out for planned in plan[done:]) else []
+    done = newest - (reason in DISCARDING)
+    plan = kind_of(settings).plan
+    if not plan or not all(planned.held_out for planned in plan[done:]):
+        lacks = ["is unfinished"]
+    else:
+        lacks = []
     if plan and not any(planned.held_out for planned in plan[:done]):
         lacks.append("was never evaluated")
     return f"The study ended early: {REASONS[reason]}. Its model {' and '.join(lacks) or 'may be unfinished'}."
@@ -165,7 +176,9 @@ def _at_horizon(model: TableModel, scratch: Path) -> TableModel:
         return model
     path = current_party().client_file
     client = read_client_for(path, model.federation)
-    own = client_source(path.resolve().parent, client, scratch / "own") if model.needs_own_rows else None
+    own = None
+    if model.needs_own_rows:
+        own = client_source(path.resolve().parent, client, scratch / "own")
     return model.at_horizon(float(horizon), own)
 
 
@@ -239,4 +252,6 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
 
 def _find_scratch() -> str | None:
     party = current_party()
-    return read_client(party.client_file).scratch if party.is_member else None
+    if party.is_member:
+        return read_client(party.client_file).scratch
+    return None

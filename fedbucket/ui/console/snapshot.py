@@ -30,7 +30,9 @@ class Snapshot:
 
     def __init__(self, store: Store, earlier: Contents, current: Contents) -> None:
         self.url = store.url
-        self._store, self._earlier, self._current = store, earlier, current
+        self._store = store
+        self._earlier = earlier
+        self._current = current
         self._groups: list[str] = []
         self._listings: dict[str, _Listing] = {}
         self._private_keys: Contents = {}
@@ -59,7 +61,10 @@ class Snapshot:
         if info is None or version not in (None, info.version) or info.size > min(limit, _LARGEST_KEPT):
             return self._store.read(key, version, limit)
         part = (self.url, key, info.version, None, info.size)
-        kept = self._private_keys if isinstance(keys.parse(key), keys.SigningKey) else self._current
+        if isinstance(keys.parse(key), keys.SigningKey):
+            kept = self._private_keys
+        else:
+            kept = self._current
         if part not in kept:
             kept[part] = self._earlier.get(part) or self._store.read(key, info.version, limit)
         return kept[part]

@@ -70,7 +70,9 @@ def read_recorded(name: str) -> Recorded:
 def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
     party = current_party()
     is_own = party.is_member and consortium_of(name)
-    decision = read_own_decision(open_member(party.client_file), name) if is_own else None
+    decision = None
+    if is_own:
+        decision = read_own_decision(open_member(party.client_file), name)
     try:
         progress = _read_progress(name)
         if prefers_report and progress["has_results"]:
@@ -106,9 +108,14 @@ def render_newer_study(name: str, error: UpgradeNeeded) -> str:
 def _read_progress(name: str) -> dict[str, Any]:
     party = current_party()
     store = party.open_study(name)
-    settings, view = read_settings(store, name), Watch(store, name, None).poll()
-    status, details = view.status, read_details(store, name, None)
-    rejected = read_own_part(party.client_file, store, name).rejected if party.is_member else {}
+    settings = read_settings(store, name)
+    view = Watch(store, name, None).poll()
+    status = view.status
+    details = read_details(store, name, None)
+    if party.is_member:
+        rejected = read_own_part(party.client_file, store, name).rejected
+    else:
+        rejected = {}
     notices = [
         *list_study_notices(settings, weights=count_initial_weights(store, settings)),
         *warn_of_custom_code(settings),
@@ -134,7 +141,9 @@ def _read_progress(name: str) -> dict[str, Any]:
 
 def _describe_own_client(details: StudyDetails) -> ClientState:
     party = current_party()
-    member = open_member(party.client_file) if consortium_of(details.study.federation) else None
+    member = None
+    if consortium_of(details.study.federation):
+        member = open_member(party.client_file)
     return describe_client(party, member, [details])
 
 
@@ -173,7 +182,8 @@ def download_model(name: str) -> Response:
 @pages.get("/studies/<name>/results.zip")
 def download_results(name: str) -> Response:
     """Send the CSV and JSON files of `fedbucket export`."""
-    found, content = read_recorded(name), io.BytesIO()
+    found = read_recorded(name)
+    content = io.BytesIO()
     with private_scratch() as folder, ZipFile(content, "w", ZIP_DEFLATED) as archive:
         export.to_csv(found, folder)
         export.to_json(found, folder)

@@ -104,7 +104,9 @@ class StudyForm:
         for name, criterion in (self.validated.include if self.validated else {}).items():
             criteria.setdefault(name, split_criterion(criterion))
         include = [f"{name} {sign} {value}" for name, conditions in criteria.items() for sign, value in conditions]
-        target = self._read_outcome() if self.kind in {"odds", "prediction"} else None
+        target = None
+        if self.kind in {"odds", "prediction"}:
+            target = self._read_outcome()
         return Scope(target, include=include, is_private=self._read("privacy") != "none")
 
     def read_analysis(self, find_model: FindModel) -> ModelRequest | None:
@@ -126,7 +128,8 @@ class StudyForm:
 
     def list_kept_settings(self) -> dict[str, Any]:
         """Return the settings of an uploaded draft for which the form has no field, by path."""
-        schema, draft = self.source.schema, self.source.draft
+        schema = self.source.schema
+        draft = self.source.draft
         is_other_method = self.kind == "prediction" and self._read("method") not in ("", schema.model)
         if not self.is_drafted_kind or self.kind == AS_DRAFTED or is_other_method:
             return {}
@@ -146,7 +149,8 @@ class StudyForm:
 
     def narrow_draft(self) -> dict[str, Any]:
         """Return the source's draft with only the chosen columns, and without another kind's own settings."""
-        schema, draft = self.source.schema, deepcopy(self.source.draft)
+        schema = self.source.schema
+        draft = deepcopy(self.source.draft)
         table = draft["table"]
         self._apply_words(table)
         if self.kind == AS_DRAFTED:
@@ -199,8 +203,10 @@ class StudyForm:
             return kept
         if self.kind != "prediction":
             return None
-        outcome, inputs = self._read_outcome(), self._read_inputs()
-        if unticked := [name for name in restricted if name not in (outcome, *inputs)]:
+        outcome = self._read_outcome()
+        inputs = self._read_inputs()
+        unticked = [name for name in restricted if name not in (outcome, *inputs)]
+        if unticked:
             raise RequestError("inputs", f"tick {unticked[0]!r} too: a prediction reads every column with a criterion")
         return [outcome, *inputs]
 
@@ -208,7 +214,8 @@ class StudyForm:
         """Return a column that can stand in as the target of a baseline table, which needs none."""
         columns = self.source.schema.columns
         fitting = (name for name in kept if columns[name].kind == "numeric" or _count_levels(columns[name]) > 1)
-        if (target := next(fitting, None)) is None:
+        target = next(fitting, None)
+        if target is None:
             raise RequestError("described", "tick a number or a category too")
         return target
 
@@ -231,7 +238,8 @@ class StudyForm:
         time = self._read_column("time")
         if time is None:
             raise RequestError("time", "choose the column with the follow-up time")
-        event, group = "=".join(self._read_event()), self._read_column("by")
+        event = "=".join(self._read_event())
+        group = self._read_column("by")
         times = {"time": time, "grid": self._read_grid(), "horizon": self._read_number("horizon")}
         return self._read_terms() | times | {"event": event, "group": group}
 
@@ -267,7 +275,8 @@ class StudyForm:
         return [f"log({name})" if name in logged else name for name in inputs]
 
     def _read_validation(self) -> dict[str, Any]:
-        validated, horizon = self._read("validated"), self._read_number("horizon")
+        validated = self._read("validated")
+        horizon = self._read_number("horizon")
         values: dict[str, Any] = {"by": self._read_column("by"), "per_site": self.is_per_site, "horizon": horizon}
         if validated not in (SCORE, COLUMN):
             return values | {"study": validated}
@@ -279,7 +288,10 @@ class StudyForm:
         return values | {"column": self._read_column("predictions")}
 
     def _read_outcome(self) -> str:
-        target = self._read_column("target") if self.kind == "prediction" else self._read_event()[0]
+        if self.kind == "prediction":
+            target = self._read_column("target")
+        else:
+            target = self._read_event()[0]
         if target is None:
             raise RequestError("target", "choose one")
         return target
@@ -317,7 +329,9 @@ class StudyForm:
         return number
 
     def _read_column(self, field: str) -> str | None:
-        return self._name_column(field, self._read(field)) if self._read(field) else None
+        if self._read(field):
+            return self._name_column(field, self._read(field))
+        return None
 
     def _read_columns(self, field: str) -> list[str]:
         return [self._name_column(field, place) for place in self.fields.getlist(field)]

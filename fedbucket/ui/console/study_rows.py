@@ -87,7 +87,8 @@ def is_held_up(status: Status | None) -> bool:
 
 
 def _build_row(details: StudyDetails) -> Row:
-    study, settings = details.study, details.settings
+    study = details.study
+    settings = details.settings
     terms = settings.study if settings else None
     deadline = None
     if terms is not None and details.proposed_at is not None and _needs_decision(details):
@@ -133,7 +134,9 @@ def _find_answer(details: StudyDetails) -> Answer:
 
 
 def _list_notes(details: StudyDetails) -> Iterable[str | None]:
-    study, status, findings = details.study, details.status, details.findings
+    study = details.study
+    status = details.status
+    findings = details.findings
     has_answer = findings is not None and findings.answer is not None
     if findings is not None and has_answer:
         yield from mark_notices(findings.notices)

@@ -54,7 +54,9 @@ class Source:
     @property
     def carried(self) -> dict[str, str]:
         """The hidden fields from which `read_carried` or `from_study` returns it again."""
-        return {"source": self.earlier.name} if self.earlier else {"draft": json.dumps(self.draft, default=str)}
+        if self.earlier:
+            return {"source": self.earlier.name}
+        return {"draft": json.dumps(self.draft, default=str)}
 
 
 def list_schemas(studies: Sequence[StudyDetails]) -> list[FederationSettings]:

@@ -57,7 +57,8 @@ class BucketSurvey:
 def survey_member(party: Party) -> MemberSurvey:
     """Return the studies and the budgets of a client.toml, as `fedbucket studies` lists them."""
     path = party.client_file
-    client, agreed = read_client(path), list_agreed_federations(path)
+    client = read_client(path)
+    agreed = list_agreed_federations(path)
     if not client.consortium:
         return MemberSurvey(
             client.id, describe_client(party, None, agreed), agreed, read_own_balances(path), read_without_dp(path)
@@ -89,7 +90,9 @@ def survey_bucket(party: Party) -> BucketSurvey:
 
 def list_own_studies(party: Party) -> list[StudyDetails]:
     """Return the studies of either party's overview."""
-    return survey_member(party).studies if party.is_member else survey_bucket(party).studies
+    if party.is_member:
+        return survey_member(party).studies
+    return survey_bucket(party).studies
 
 
 def _list_approved(member: Member, unreadable: list[str]) -> list[str]:

@@ -63,7 +63,9 @@ def list_options(request_class: type[ModelRequest]) -> dict[str, Option]:
 
 def _name_argument(option: Option) -> str:
     name = option.name.removeprefix("--").replace("-", "_")
-    return re.sub("y$", "ie", name) + "s" if option.is_repeatable else name
+    if option.is_repeatable:
+        return re.sub("y$", "ie", name) + "s"
+    return name
 
 
 def choose_request_class(model: str | None, given: Mapping[str, Any]) -> type[ModelRequest]:
@@ -103,7 +105,10 @@ def convert_value(name: str, option: Option, value: Any) -> Any:
         value = pairs[0] if len(pairs) == 1 else pairs
     if not option.is_repeatable and option.length == 1:
         return _convert_one(name, option, value)
-    values = list(value) if isinstance(value, Iterable) and not isinstance(value, str) else [value]
+    if isinstance(value, Iterable) and not isinstance(value, str):
+        values = list(value)
+    else:
+        values = [value]
     if option.length > 1 and len(values) != option.length:
         raise RequestError(name, f"expected {option.length} values, got {value!r}")
     return tuple(_convert_one(name, option, each) for each in values)
@@ -167,7 +172,9 @@ def _write_argument(match: re.Match[str]) -> str:
     flag, value = filter(None, match.groups())
     with suppress(ValueError):  # not quoted for a shell
         (value,) = shlex.split(value)
-    return f"categories={[value]!r}" if flag == "category" else f"{flag}={value!r}"
+    if flag == "category":
+        return f"categories={[value]!r}"
+    return f"{flag}={value!r}"
 
 
 def reword_flags(text: str) -> str:

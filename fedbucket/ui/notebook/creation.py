@@ -104,12 +104,16 @@ def new(
     given: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
     with own_errors("tables"), naming_arguments({}):
         _check_plain_arguments({"site": site, "target": target, "model": model, "person": person, "name": name}, task)
-        request_class, columns = choose_request_class(model, given), _list_texts("inputs", inputs)
+        request_class = choose_request_class(model, given)
+        columns = _list_texts("inputs", inputs)
         if columns is not None and "inputs" in list_options(request_class):
-            given["inputs"], columns = columns or ("",), None
-        request, criteria = build_request(request_class, model, given), _list_texts("include", include)
+            given["inputs"] = columns or ("",)
+            columns = None
+        request = build_request(request_class, model, given)
+        criteria = _list_texts("include", include)
         scope = Scope(target, person, criteria, privacy, labels or {}, units or {}, noun, columns=columns, task=task)
-        tables, epsilon = _read_sites(data, site, sites), _check_epsilon(epsilon, privacy)
+        tables = _read_sites(data, site, sites)
+        epsilon = _check_epsilon(epsilon, privacy)
         with naming_arguments(list_options(request_class)), private_scratch() as unused:
             basis = FromFiles(unused / (make_id(name) or "study"), tables, epsilon)
             prepared = prepare_study(basis, StudyRequest(analysis=request, scope=scope, masked=secure_aggregation))
@@ -127,7 +131,9 @@ def _check_plain_arguments(texts: Mapping[str, object], task: object) -> None:
 
 
 def _list_texts(name: str, value: object) -> tuple[str, ...] | None:
-    return None if value is None else tuple(convert_value(name, Option(name, name, "", is_repeatable=True), value))
+    if value is None:
+        return None
+    return tuple(convert_value(name, Option(name, name, "", is_repeatable=True), value))
 
 
 def _check_epsilon(epsilon: object, privacy: object) -> float | None:

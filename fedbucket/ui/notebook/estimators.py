@@ -77,7 +77,10 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         """Each column's share of the importances of an additive model or of trees; 0 for one that is left out."""
         check_is_fitted(self)
         importances = self.model_.importances
-        names = tidy_names(self._list_input_names()) if hasattr(self, "n_features_in_") else self.model_.table.inputs
+        if hasattr(self, "n_features_in_"):
+            names = tidy_names(self._list_input_names())
+        else:
+            names = self.model_.table.inputs
         values = np.array([importances.get(name, 0.0) for name in names])
         return np.asarray(values / (values.sum() or 1.0), np.float64)
 
@@ -116,7 +119,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             raise UnusableInput("expected either fit(X, y, sites=…) with each row's site, or n_sites for random sites")
         frame = self._read_inputs(X, reset=True)
         check_consistent_length(frame, y, sites, persons)
-        inputs, arguments = tidy_names(frame.columns), dict(self.options or {})
+        inputs = tidy_names(frame.columns)
+        arguments = dict(self.options or {})
         for name in sorted(arguments.keys() & _OWN_ARGUMENTS):
             raise UnusableInput(f"options: leave out {name!r}, which the estimator and fit have their own way to set")
         is_prediction = request_named(self.model) is request_named(None)
@@ -182,7 +186,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         given = np.asarray(sites, object).astype(str)
         if given.ndim and given.size != rows:
             raise UnusableInput(f"sites: expected one name, or one for each of {count(rows, 'row')}, got {given.size}")
-        names, unknown = np.broadcast_to(given.ravel(), rows), []
+        names = np.broadcast_to(given.ravel(), rows)
+        unknown = []
         for name in np.unique(names).tolist():
             client = self._find_client(name)
             if self.model_.sites and client not in self.model_.sites:
@@ -206,7 +211,9 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
     def _wrap(cls, model: TableModel) -> Self:
         model.require_fitted("the model")
         estimator = cls()
-        estimator.model_, estimator.result_, estimator.sites_ = model, None, {}
+        estimator.model_ = model
+        estimator.result_ = None
+        estimator.sites_ = {}
         notices = [notice for notice in model.notices if notice.code != "mean-intercept"]  # predictions say that
         warn_of(notice.reworded(reword_flags) for notice in notices)
         return estimator
@@ -285,7 +292,8 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         labels = np.asarray(_type_labels(model.classes) if classes is None else classes)
         if len(labels) != len(model.classes) or len(np.unique(labels)) != len(labels):
             raise UnusableInput(f"classes: expected a label for each of {model.classes}, got {labels.tolist()}")
-        estimator, order = cls._wrap(model), np.argsort(labels)
+        estimator = cls._wrap(model)
+        order = np.argsort(labels)
         estimator._set_classes(labels[order], [model.classes[place] for place in order])
         return estimator
 
@@ -357,7 +365,8 @@ def _check_target(y: Any) -> NDArray[Any]:
 
 def _add_column(frame: pd.DataFrame, role: str, values: Any) -> str:
     """Add values by position, under a name that no input has, and return that name."""
-    name, taken = role, {level_key(column) for column in frame.columns}
+    name = role
+    taken = {level_key(column) for column in frame.columns}
     while name in taken:
         name = f"row {name}"
     frame[name] = np.asarray(values).reshape(len(frame))

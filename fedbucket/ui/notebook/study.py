@@ -48,9 +48,11 @@ def warn_of(notices: Iterable[Notice]) -> None:
 
 def warn_caller(warning: Warning) -> None:
     """Warn at the user's own line. Python shows a text once per line, so a line of ours would hide later ones."""
-    frame, level = inspect.currentframe(), 1
+    frame = inspect.currentframe()
+    level = 1
     while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARIES:
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     warnings.warn(warning, stacklevel=level)
 
 
@@ -69,7 +71,9 @@ class Study:
 
     def __init__(self, prepared: PreparedStudy, request: ModelRequest) -> None:
         assert prepared.trial is not None, "tables give a trial"
-        self._trial, self._request, self._precision = prepared.trial, request, prepared.precision
+        self._trial = prepared.trial
+        self._request = request
+        self._precision = prepared.precision
         self.settings = prepared.settings
         self.notices = tuple(self._adapt(notice) for notice in prepared.notices)
         self.sites = dict(prepared.trial.sites.ids)
@@ -77,7 +81,8 @@ class Study:
 
     def _adapt(self, notice: Notice) -> Notice:
         """Return a notice without flags, and without the files that stand for a data frame."""
-        notice, files = notice.reworded(reword_flags), self._trial.sites.held_rows
+        notice = notice.reworded(reword_flags)
+        files = self._trial.sites.held_rows
         if not files:
             return notice
         if notice.code == "no-usable-rows":
@@ -118,7 +123,10 @@ class Study:
             raise RequestError("out", f"expected a new folder, but {out} exists")
         show = None if quiet else DelayedStream(sys.stderr, time.monotonic)
         with own_errors(), naming_arguments({}), ExitStack() as results, private_scratch() as scratch:
-            place = results.enter_context(private_scratch()) / "run" if out is None else Path(out)
+            if out is None:
+                place = results.enter_context(private_scratch()) / "run"
+            else:
+                place = Path(out)
             folder = scratch / self.settings.name
             replace(self._trial, folder=folder).write()
             file = folder / "federation.toml"
@@ -163,7 +171,9 @@ class DelayedStream(io.StringIO):
 
     def __init__(self, out: TextIO, clock: Callable[[], float]) -> None:
         super().__init__()
-        self._out, self._clock, self._start = out, clock, clock()
+        self._out = out
+        self._clock = clock
+        self._start = clock()
 
     def write(self, text: str) -> int:
         if self._clock() - self._start >= _SILENT_SECONDS:

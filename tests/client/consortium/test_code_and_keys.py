@@ -49,7 +49,8 @@ def test_cached_bytecode_of_other_code_does_not_run(tmp_path, code):
 @pytest.mark.parametrize("command", [("approve", "--show"), ("check",)], ids=["approve", "check"])
 @pytest.mark.parametrize(("place", "may_run"), [("stray.py", False), ("tasks/task.py", True)])
 def test_before_a_decision_only_an_installed_task_runs(tmp_path, command, place, may_run):
-    grove, code = MemberFolders(tmp_path), ARRAYS + "from pathlib import Path\nPath(__file__ + '.ran').touch()\n"
+    grove = MemberFolders(tmp_path)
+    code = ARRAYS + "from pathlib import Path\nPath(__file__ + '.ran').touch()\n"
     (tmp_path / "alder/tasks").mkdir()
     (tmp_path / "alder" / place).write_text(code)
     model = layout.dump({"w": np.zeros(1)}, {"federation": "grove.first", "round": "0"})
@@ -61,7 +62,9 @@ def test_before_a_decision_only_an_installed_task_runs(tmp_path, command, place,
 
 @pytest.mark.parametrize("killed", ["before the link", "after the link", "in an earlier version"])
 def test_deleting_a_key_deletes_what_a_killed_writer_left(tmp_path, monkeypatch, killed):
-    store, key, link = open_state((tmp_path / "keys").as_uri()), str(keys.MaskingKey("grove.first")), os.link
+    store = open_state((tmp_path / "keys").as_uri())
+    key = str(keys.MaskingKey("grove.first"))
+    link = os.link
     left = []
 
     def note_copy(source, target):

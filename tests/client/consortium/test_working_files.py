@@ -23,7 +23,8 @@ def store_working_files(state, study):
 
 def start_two(erasable=None):
     consortium = Consortium()
-    ending, waiting = consortium.start(), consortium.start("waiting")
+    ending = consortium.start()
+    waiting = consortium.start("waiting")
     consortium.approve(ending)
     member = consortium.member("alder")
     for study in (ending, waiting):

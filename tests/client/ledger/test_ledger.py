@@ -129,7 +129,8 @@ def test_an_account_is_not_begun_without_all_of_its_nonce(nonce: bytes):
 )
 def test_a_budget_for_another_unit_or_adjacency_than_the_account_is_refused(unit: str, adjacency: str, came: str):
     state = Bucket(Clock())
-    ledger, other = opened(state), RICH.model_copy(update={"unit": unit, "adjacency": adjacency})
+    ledger = opened(state)
+    other = RICH.model_copy(update={"unit": unit, "adjacency": adjacency})
     ledger.charge(RICH, spending(0))
     before = contents(state)
     for act in (ledger.check, ledger.charge):
@@ -183,7 +184,8 @@ def test_a_round_is_charged_once_though_the_budget_is_cut_or_the_federation_is_c
     state = Bucket(Clock())
     ledger = opened(state)
     done = [ledger.charge(RICH, spending(round_)) for round_ in range(3)]
-    before, attempts = contents(state), len(state.attempts)
+    before = contents(state)
+    attempts = len(state.attempts)
     poor = granted(1e-6)  # what is paid for is not weighed again
     for budget in (RICH, poor):
         for round_, hash_ in enumerate(done):
@@ -234,7 +236,8 @@ def test_a_charge_beyond_the_budget_says_what_it_would_cost_and_writes_nothing()
     state = Bucket(Clock())
     ledger = opened(state)
     ledger.charge(granted(1.5), spending(3, GaussianRelease(4.0)))
-    before, attempts = contents(state), len(state.attempts)
+    before = contents(state)
+    attempts = len(state.attempts)
     cost = gaussian_epsilon([4.0, 2.5])
     message = (
         f"round 4 of orchard would take the privacy ledger to ε = {cost:.4g}, but the budget is 1.5 "
@@ -273,7 +276,8 @@ def test_gaussian_releases_and_sampled_steps_are_weighed_together():
 
 
 def test_a_budget_is_for_the_data_set_over_all_federations():
-    ledger, budget = opened(), granted(gaussian_epsilon([5.0] * 3) * 1.0001)
+    ledger = opened()
+    budget = granted(gaussian_epsilon([5.0] * 3) * 1.0001)
     ledger.charge(budget, spending(0, settings="a" * 64))
     ledger.charge(budget, spending(0, settings="b" * 64, federation="apiary"))
     ledger.charge(budget, spending(1, settings="a" * 64))
@@ -283,7 +287,8 @@ def test_a_budget_is_for_the_data_set_over_all_federations():
 
 
 def test_data_sets_have_accounts_of_their_own():
-    state, budget = Bucket(Clock()), granted(gaussian_epsilon([5.0]) * 1.0001)
+    state = Bucket(Clock())
+    budget = granted(gaussian_epsilon([5.0]) * 1.0001)
     opened(state, "data").charge(budget, spending(0))
     with pytest.raises(LedgerError, match="'data-2' has no privacy ledger"):
         Ledger(state, "data-2").charge(budget, spending(0))
@@ -312,7 +317,8 @@ def released() -> Mapping[str, bytes]:
     opened(state)
     for round_ in range(3):
         account = replace(account_of(state), round=round_)
-        release, data = keys.Release("orchard", round_), layout.dump({}, {ENTRY: account.charge(MODEL)})
+        release = keys.Release("orchard", round_)
+        data = layout.dump({}, {ENTRY: account.charge(MODEL)})
         state.create(str(release), data)
         if round_ < 2:
             account.record_release(release, data)
@@ -482,7 +488,8 @@ def test_a_release_made_while_the_accounts_are_looked_through_is_not_taken_for_a
     counted = Crash()
     check_releases(CrashingStore(bucket_of(released), counted))
     for at in range(len(counted.calls)):
-        state, calls = bucket_of(released), count()
+        state = bucket_of(released)
+        calls = count()
 
         def before(call: str, at: int = at, state: Bucket = state, calls: Iterator[int] = calls) -> int:
             if next(calls) == at:
@@ -511,7 +518,8 @@ def test_two_charges_of_consecutive_rounds_never_share_an_entry_and_never_slip_u
     assert len(schedules) > 10
     for paid in (1, 2):
         for schedule in schedules:
-            turns, store = Turns(), Bucket(Clock())
+            turns = Turns()
+            store = Bucket(Clock())
             opened(store)
             turns.run(race(paid, turns, store), schedule)
             failed = [error for error in turns.errors if error is not None]

@@ -15,7 +15,8 @@ from tests.support.settings import PRIVATE
 OPEN: Mapping[str, Any] = {}
 NOISED = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform"}}
 MECHANISMS = pytest.mark.parametrize("sections", [OPEN, NOISED], ids=["none", "noised"])
-ANSWER, ASKED = keys.UnmaskAnswer("orchard", "alder", 0), keys.UnmaskRequest("orchard", "alder", 0)
+ANSWER = keys.UnmaskAnswer("orchard", "alder", 0)
+ASKED = keys.UnmaskRequest("orchard", "alder", 0)
 
 
 def answered_once(sections: Mapping[str, Any]) -> MaskedFederation:

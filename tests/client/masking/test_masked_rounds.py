@@ -252,5 +252,6 @@ def test_of_two_that_decide_at_once_by_other_answers_the_first_outcome_stands_an
 
     slow = replace(federation.parent, store=WatchedStore(federation.parent_bucket, before, lambda number: None))
     parent_rounds.aggregate(slow, "orchard", 0, "the slow one")
-    assert (outcome(federation).frozen_by, sorted(outcome(federation).answers)) == ("the other", list(FIVE))
+    assert outcome(federation).frozen_by == "the other"
+    assert sorted(outcome(federation).answers) == list(FIVE)
     same(federation.models, reference(federation.settings, [FIVE]))

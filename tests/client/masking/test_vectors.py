@@ -36,7 +36,8 @@ def vectors() -> dict[str, str]:
     model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": "orchard", "round": "0"})
     binding = Binding(settings.sha256, 0, sha256(model))
     party = Party(settings, "alder", key_of("alder"), binding)
-    own, pairs = int.from_bytes(ones(31)), {client: party.pair_secret(client) for client in THREE[1:]}
+    own = int.from_bytes(ones(31))
+    pairs = {client: party.pair_secret(client) for client in THREE[1:]}
     file = masked_file(party, ones, DIFFERENCE, model, {})
     share = split(own, 3, 3, ones)[1].to_bytes(32)
     return {
@@ -63,7 +64,8 @@ def test_the_format_has_the_vectors_that_the_code_makes() -> None:
 
 def test_the_upload_has_the_share_and_the_hashes_of_the_vectors() -> None:
     """What is dealt is what was committed to: the vectors are of the upload, not of functions beside it."""
-    found, settings = vectors(), masked_settings(THREE, quorum=3, secure_aggregation={"colluding": 0})
+    found = vectors()
+    settings = masked_settings(THREE, quorum=3, secure_aggregation={"colluding": 0})
     model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": "orchard", "round": "0"})
     binding = Binding(settings.sha256, 0, sha256(model))
     file = layout.load(masked_file(Party(settings, "alder", key_of("alder"), binding), ones, DIFFERENCE, model, {}))

@@ -33,7 +33,8 @@ def poisson(probability, multiplier, steps):
 
 def exact_delta(mu, epsilon):
     mp.dps = 60
-    mu, epsilon = mp.mpf(mu), mp.mpf(epsilon)
+    mu = mp.mpf(mu)
+    epsilon = mp.mpf(epsilon)
     return mp.ncdf(mu / 2 - epsilon / mu) - mp.exp(epsilon) * mp.ncdf(-mu / 2 - epsilon / mu)
 
 

@@ -11,7 +11,9 @@ from fedbucket.client.privacy.lattice import release
 from fedbucket.client.privacy.ou import calibrate
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon
 
-DELTA, TRIALS, CLIP = 1e-5, 1_000_000, 1.0
+DELTA = 1e-5
+TRIALS = 1_000_000
+CLIP = 1.0
 
 
 def claimed(multiplier, releases=1):
@@ -59,7 +61,10 @@ def test_the_same_noise_on_two_updates_is_caught(generator):
 
 
 def test_correlated_noise_composed_as_independent_is_caught(generator):
-    rounds, multiplier, rho, trials = 100, 10.0, 0.9, 20_000
+    rounds = 100
+    multiplier = 10.0
+    rho = 0.9
+    trials = 20_000
     signal = (-1.0) ** np.arange(rounds)  # the worst updates change sign every round
     noise = multiplier * generator.standard_normal((2 * trials, rounds))
     noise[:, 1:] *= math.sqrt(1 - rho**2)
@@ -92,7 +97,8 @@ def test_the_confidence_is_kept():
 def test_choosing_a_threshold_on_what_it_is_judged_by_is_avoided(generator):
     scores_in, scores_out = generator.standard_normal((2, 1000))
     result = audited_epsilon(scores_in, scores_out, DELTA)
-    judged_in, judged_out = scores_in[500:], scores_out[500:]
+    judged_in = scores_in[500:]
+    judged_out = scores_out[500:]
     assert result.true_positive_rate < (judged_in > result.threshold).mean()
     assert result.false_positive_rate > (judged_out > result.threshold).mean()
     moved = np.concatenate([scores_in[:500], judged_in + 100])
@@ -121,7 +127,8 @@ def test_a_release_function_is_played_in_both_worlds(generator):
 
 def test_a_blind_score_finds_nothing(generator):
     result = audited_epsilon(np.zeros(1000), np.zeros(1000), DELTA)
-    assert (result.epsilon, result.mu) == (0.0, 0.0)
+    assert result.epsilon == 0.0
+    assert result.mu == 0.0
 
 
 @pytest.mark.parametrize("scores", [np.zeros(3), np.zeros((4, 2)), np.array([0.0, 1.0, np.nan, 2.0])])

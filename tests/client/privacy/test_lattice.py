@@ -31,7 +31,8 @@ def test_what_is_clipped_never_exceeds_the_clip_norm_on_the_lattice(generator, d
 
 
 def test_rounding_is_towards_zero_and_exact(generator):
-    u, step = generator.standard_normal(1000), lattice_step(0.5)
+    u = generator.standard_normal(1000)
+    step = lattice_step(0.5)
     for value, rounded in zip(u, release(u, 0.5, silence), strict=True):
         assert Fraction(float(rounded)) == math.trunc(Fraction(float(value)) / Fraction(step)) * Fraction(step)
 

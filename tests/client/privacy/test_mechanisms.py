@@ -135,7 +135,9 @@ def test_a_budget_of_the_very_epsilon_that_was_agreed_pays_for_every_round(
     privacy: dict[str, Any], sections: dict[str, Any]
 ):
     agreed = settings(privacy, **sections)
-    own, found, state = client_settings("birch", agreed), mechanism_of(agreed, "birch"), Bucket(Clock())
+    own = client_settings("birch", agreed)
+    found = mechanism_of(agreed, "birch")
+    state = Bucket(Clock())
     own = own.model_copy(update={"budget": own.budget.model_copy(update={"epsilon": EPSILON})})
     Ledger(state, "data").open(agreed.privacy.unit, agreed.privacy.adjacency, bytes(32))
     for round_ in range(3):
@@ -277,7 +279,8 @@ def test_neighbours_end_no_further_apart_than_the_sensitivity(generator: np.rand
     }
     for seed in range(40):
         model = {"seed": seed, "bias": seed % 4 > 0, "scale": (1.0, 20.0)[seed % 2]}
-        rows, other = some_rows(generator), some_rows(generator)
+        rows = some_rows(generator)
+        other = some_rows(generator)
         here = moved(rows, start(**model))
         assert np.linalg.norm(here - moved(removed(rows), start(**model))) <= bounds["add-or-remove"]
         assert np.linalg.norm(here - moved(replaced(rows, other), start(**model))) <= bounds["replace-one"]
@@ -293,7 +296,8 @@ def test_the_bound_of_one_step_is_reached():
 
 
 def test_what_large_weights_round_off_is_less_than_what_one_example_moves():
-    inputs, classes = torch.ones(6, 64), torch.arange(6)
+    inputs = torch.ones(6, 64)
+    classes = torch.arange(6)
     torch.manual_seed(0)
     model = nn.Linear(64, 10)
     with torch.no_grad():
@@ -328,7 +332,8 @@ def test_weights_beside_which_a_row_is_rounded_off_are_refused_and_below_them_it
     declared: int, width: int, generator: np.random.Generator
 ):
     """Near 2⁵² float64 knows whole numbers only; on wide rows, outputs that cancel out are what was rounded off."""
-    inputs, classes = torch.ones(declared, 1, dtype=torch.float64), torch.ones(declared, dtype=torch.long)
+    inputs = torch.ones(declared, 1, dtype=torch.float64)
+    classes = torch.ones(declared, dtype=torch.long)
     direction = torch.ones(1, dtype=torch.float64)
     if width > 1:
         inputs = torch.nn.functional.normalize(torch.tensor(generator.standard_normal((declared, width))))
@@ -336,7 +341,8 @@ def test_weights_beside_which_a_row_is_rounded_off_are_refused_and_below_them_it
         direction = torch.tensor(generator.standard_normal(width))
         direction -= known @ (known.T @ direction)
     bound = 2 * 1.0 * 2.0 / declared * (1 + 2**-10)
-    moves, refused = [], []
+    moves = []
+    refused = []
     for exponent in range(53):
         model = nn.Linear(width, 2, bias=False, dtype=torch.float64)
         with torch.no_grad():
@@ -368,13 +374,16 @@ def test_steps_are_plain_gradient_descent_over_the_declared_number(generator: np
     inputs, classes = some_rows(generator, 4)
     inputs /= inputs.norm(dim=1, keepdim=True)
     weights = np.concatenate([parameter.detach().double().numpy().ravel() for parameter in start().parameters()])
-    weight, bias = weights[:12].reshape(3, 4), weights[12:]
+    weight = weights[:12].reshape(3, 4)
+    bias = weights[12:]
     first = weights.copy()
-    x, y = inputs.double().numpy(), np.eye(3)[classes.numpy()]
+    x = inputs.double().numpy()
+    y = np.eye(3)[classes.numpy()]
     for _ in range(STEPS):
         scores = x @ weight.T + bias
         share = np.exp(scores) / np.exp(scores).sum(axis=1, keepdims=True) - y
-        weight, bias = weight - RATE / DECLARED * share.T @ x, bias - RATE / DECLARED * share.sum(axis=0)
+        weight = weight - RATE / DECLARED * share.T @ x
+        bias = bias - RATE / DECLARED * share.sum(axis=0)
     assert moved((inputs, classes)) == pytest.approx(np.concatenate([weight.ravel(), bias]) - first, abs=1e-5)
 
 

@@ -21,7 +21,8 @@ def euler_maruyama(process, start, steps, paths, generator):
 
 
 def test_a_contracted_release_follows_the_exact_transition(normals):
-    process, u = OrnsteinUhlenbeck(theta=1.0, time=0.7, sigma=2.0), 3.0
+    process = OrnsteinUhlenbeck(theta=1.0, time=0.7, sigma=2.0)
+    u = 3.0
     released = process.contraction * release(np.full(50_000, u), process.debiased_sd, normals)
     a = math.exp(-0.7)
     s = 2.0 * math.sqrt((1 - math.exp(-1.4)) / 2)
@@ -29,7 +30,8 @@ def test_a_contracted_release_follows_the_exact_transition(normals):
 
 
 def test_a_fine_discretisation_follows_the_transition_and_a_coarse_one_does_not(generator):
-    process, start = OrnsteinUhlenbeck(theta=1.0, time=1.0, sigma=1.0), 1.0
+    process = OrnsteinUhlenbeck(theta=1.0, time=1.0, sigma=1.0)
+    start = 1.0
     law = norm(process.contraction * start, process.noise_sd).cdf
     assert kstest(euler_maruyama(process, start, 256, 20_000, generator), law).pvalue > 0.01
     assert kstest(euler_maruyama(process, start, 4, 20_000, generator), law).pvalue < 1e-6
@@ -37,7 +39,8 @@ def test_a_fine_discretisation_follows_the_transition_and_a_coarse_one_does_not(
 
 @pytest.mark.parametrize("theta", [0.0, 1e-9, 0.3, 2.0])
 def test_two_times_one_after_the_other_are_their_sum(theta):
-    first, second = OrnsteinUhlenbeck(theta, 0.4, 1.5), OrnsteinUhlenbeck(theta, 1.1, 1.5)
+    first = OrnsteinUhlenbeck(theta, 0.4, 1.5)
+    second = OrnsteinUhlenbeck(theta, 1.1, 1.5)
     both = OrnsteinUhlenbeck(theta, 1.5, 1.5)
     assert first.contraction * second.contraction == pytest.approx(both.contraction, rel=1e-14)
     variance = (second.contraction * first.noise_sd) ** 2 + second.noise_sd**2
@@ -45,7 +48,8 @@ def test_two_times_one_after_the_other_are_their_sum(theta):
 
 
 def test_a_path_that_goes_on_after_the_release_costs_nothing_more():
-    early, late = OrnsteinUhlenbeck(1.0, 0.25, 3.0), OrnsteinUhlenbeck(1.0, 0.5, 3.0)
+    early = OrnsteinUhlenbeck(1.0, 0.25, 3.0)
+    late = OrnsteinUhlenbeck(1.0, 0.5, 3.0)
     assert late.noise_multiplier(2.0) > early.noise_multiplier(2.0)
 
 
@@ -55,7 +59,8 @@ def test_after_a_long_time_the_stationary_law_is_reached():
 
 @pytest.mark.parametrize("theta", [5e-324, 1e-300, 1e-17, 1e-9, 1e-3, 1.0, 30.0])
 def test_every_rate_is_computed_to_the_last_digits(theta):
-    time, sigma = 0.25, 2.0
+    time = 0.25
+    sigma = 2.0
     mp.dps = 400
     process = OrnsteinUhlenbeck(theta, time, sigma)
     exponent = 2 * mp.mpf(theta) * mp.mpf(time)
@@ -69,7 +74,9 @@ def test_every_rate_is_computed_to_the_last_digits(theta):
 
 def test_without_reversion_it_is_brownian_motion():
     process = OrnsteinUhlenbeck(theta=0.0, time=0.25, sigma=2.0)
-    assert (process.contraction, process.noise_sd, process.debiased_sd) == (1.0, 1.0, 1.0)
+    assert process.contraction == 1.0
+    assert process.noise_sd == 1.0
+    assert process.debiased_sd == 1.0
     assert calibrate(3.0, 2.0, theta=0.0, time=0.25).sigma == 12.0
 
 
@@ -109,7 +116,9 @@ def test_a_mistaken_multiplier_would_claim_something_else(mistake, claim):
 
 
 def test_the_renyi_divergence_of_the_paper_is_that_of_the_gaussian_mechanism():
-    process, sensitivity, orders = OrnsteinUhlenbeck(0.8, 0.6, 4.0), 1.5, [1.5, 2.0, 8.0, 64.0]
+    process = OrnsteinUhlenbeck(0.8, 0.6, 4.0)
+    sensitivity = 1.5
+    orders = [1.5, 2.0, 8.0, 64.0]
     rho_squared = process.sigma**2 / 2
     growth = math.expm1(2 * process.theta * process.time)
     paper = [order * process.theta * sensitivity**2 / (2 * rho_squared * growth) for order in orders]
@@ -127,7 +136,10 @@ def test_the_scale_is_one_or_the_contraction():
 
 
 def test_the_optimal_scale_has_the_least_error(generator):
-    process, dimension, clients, bound = OrnsteinUhlenbeck(1.0, 0.25, 0.7), 50, 4, 2.0
+    process = OrnsteinUhlenbeck(1.0, 0.25, 0.7)
+    dimension = 50
+    clients = 4
+    bound = 2.0
     u = generator.standard_normal(dimension)
     u *= bound / np.linalg.norm(u)
     noise = process.debiased_sd * generator.standard_normal((20_000, clients, dimension)).mean(axis=1)

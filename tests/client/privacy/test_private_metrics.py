@@ -167,7 +167,8 @@ def model():
 @pytest.mark.filterwarnings("ignore:There is a performance drop:UserWarning")  # it is slow, and right
 def test_the_right_answers_of_an_lstm_are_counted(tmp_path: Path, generator: np.random.Generator):
     loaded = task(tmp_path, RECURRENT)
-    model, rows = loaded.model(0), torch.tensor(generator.standard_normal((40, 2)), dtype=torch.float32)
+    model = loaded.model(0)
+    rows = torch.tensor(generator.standard_normal((40, 2)), dtype=torch.float32)
     classes = model(rows).argmax(dim=1)
     classes[:7] = (classes[:7] + 1) % 3
     slots = random_slots(40, 48, generator.random)

@@ -81,7 +81,8 @@ def crashes(prepare: Callable[[], Scene]) -> list[tuple[Scene, Crash]]:
     scene.act()
     found = []
     for when, error, at in product(("before", "after"), (Unavailable, Killed), range(len(counted.calls))):
-        scene, plan = prepare(), Crash(at, when, error)
+        scene = prepare()
+        plan = Crash(at, when, error)
         scene.federation.watch = lambda store, plan=plan: CrashingStore(store, plan)
         with tolerated():
             scene.act()
@@ -236,7 +237,10 @@ def test_a_round_that_closed_while_it_trained_costs_nothing(mechanism: str, how:
 
     def closing(client: Client) -> Client:
         def learn(*arguments: Any) -> Learned:
-            key = keys.Model("orchard", 1) if how == "closed" else keys.Finished("orchard")
+            if how == "closed":
+                key = keys.Model("orchard", 1)
+            else:
+                key = keys.Finished("orchard")
             federation.parent_bucket.create(str(key), model_file(federation.settings, 1, FIRST))
             return client.learn(*arguments)
 
@@ -261,7 +265,9 @@ class Forgetful(WatchedStore):
         data = super().read(key, *arguments, **options)
         if key == RELEASE:
             return layout.dump({"read": np.ones(1)}, layout.layout_of(data).metadata)
-        return b"what was read back" if key == WITHDRAWN else data
+        if key == WITHDRAWN:
+            return b"what was read back"
+        return data
 
 
 @pytest.mark.parametrize("epsilon", [9.0, 0.5], ids=["released", "withdrawn"])
@@ -330,7 +336,8 @@ def test_two_federations_on_one_data_set_never_both_get_what_is_left_of_its_budg
         return orchard, apiary
 
     for seed in range(30):
-        federations, turns = prepare(), Turns()
+        federations = prepare()
+        turns = Turns()
         for federation in federations:
             federation.granted(EPSILON)  # each asks for all of it
             federation.watch = turns.watch

@@ -47,7 +47,8 @@ every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 # The noise. 30 rounds at ε = 8 and δ = 1e-5 take z = 3.2876, and θ = 1, t = 0.25 leave a = 0.7788 (the design's own
 # worked example); a client's difference is clipped to 1, so that Δ = 2; an example moves it by ηC/n = 0.1·1/100.
 
-Z, A = 3.2876, 0.7788
+Z = 3.2876
+A = 0.7788
 SIDE = 200
 WIDE: Arrays = {"weight": np.zeros((SIDE, SIDE), np.float32), "steps": np.array(12, np.int64)}
 DIMENSION = SIDE * SIDE
@@ -251,7 +252,8 @@ def model():
 def test_a_tied_weight_is_noised_once_and_moves_under_all_of_its_names(tmp_path: Path, mechanism: str):
     federation = real(tmp_path, agreed(mechanism), TIED)
     federation.train()
-    found, before = federation.update()[0], layout.load(federation.models[0])
+    found = federation.update()[0]
+    before = layout.load(federation.models[0])
     assert (found["first.weight"] != before["first.weight"]).all()
     assert np.array_equal(found["second.weight"], found["first.weight"])
 
@@ -329,12 +331,19 @@ def test_an_update_states_its_privacy_and_that_is_true(unit: str, theta: float, 
     for client, round_ in [(client, round_) for client in PAIR for round_ in range(3)]:
         said = federation.statement(client, round_)
         assert said.keys() == MANIFEST | {"debias"}
-        assert (said["mechanism"], said["unit"]) == ("ornstein-uhlenbeck", unit)
+        assert said["mechanism"] == "ornstein-uhlenbeck"
+        assert said["unit"] == unit
         assert said["adjacency"] == {"client": "replace-one", "example": "add-or-remove"}[unit]
-        assert (said["clip_norm"], said["delta"], said["debias"]) == (0.5, DELTA, "exact")
-        sensitivity = 2 * 0.5 if unit == "client" else 0.1 * 0.5 / {"alder": 100, "birch": 50}[client]
+        assert said["clip_norm"] == 0.5
+        assert said["delta"] == DELTA
+        assert said["debias"] == "exact"
+        if unit == "client":
+            sensitivity = 2 * 0.5
+        else:
+            sensitivity = 0.1 * 0.5 / {"alder": 100, "birch": 50}[client]
         assert said["sensitivity"] == pytest.approx(sensitivity, rel=1e-6)
-        assert (said["theta"], said["time"]) == (theta, time)
+        assert said["theta"] == theta
+        assert said["time"] == time
         assert said["contraction"] == pytest.approx(math.exp(-theta * time), rel=1e-12)
         z = said["noise_multiplier"]
         growth = math.expm1(2 * theta * time) / (2 * theta) if theta else time
@@ -366,8 +375,12 @@ def test_an_update_of_dp_sgd_states_its_steps_and_that_is_true():
     for round_ in range(2):
         said = federation.statement("birch", round_)
         assert said.keys() == MANIFEST - {"theta", "time", "sigma", "contraction"} | {"sampling_probability", "steps"}
-        assert (said["mechanism"], said["unit"], said["adjacency"]) == ("dp-sgd", "example", "add-or-remove")
-        assert (said["sensitivity"], said["clip_norm"], said["delta"]) == (1.0, 1.0, DELTA)
+        assert said["mechanism"] == "dp-sgd"
+        assert said["unit"] == "example"
+        assert said["adjacency"] == "add-or-remove"
+        assert said["sensitivity"] == 1.0
+        assert said["clip_norm"] == 1.0
+        assert said["delta"] == DELTA
         steps = (said["sampling_probability"], said["noise_multiplier"], said["steps"])
         assert steps[::2] == (0.5, 2)
         assert said["epsilon_round"] == pytest.approx(oracle_epsilon([], [steps]), rel=1e-6)

@@ -63,7 +63,8 @@ def test_a_bill_is_to_the_cent_what_a_person_adds_up(run: Path, prices: Path) ->
     birch = 4 * 0.0000065 + 5 * 0.0000005 + 1000 * 4 * 0.000026 + 0.087
     assert bill["a round", "parent"] == pytest.approx(parent)
     assert bill["a round", "clients"] == pytest.approx(alder + birch)
-    assert (round(parent, 2), round(alder + birch, 2)) == (0.12, 0.23)
+    assert round(parent, 2) == 0.12
+    assert round(alder + birch, 2) == 0.23
     # 4,464 firings, each 3 lists, 1 read and half a second; and what is paid whatever happens.
     month = 4464 * (3 * 0.000005 + 1 * 0.0000004 + 0.5 * (0.000024 + 0.0000025)) + 0.60
     assert bill["an idle month", "parent"] == pytest.approx(month)
@@ -96,7 +97,8 @@ def test_a_round_takes_the_requests_that_are_billed(count: int) -> None:
     """Each call by a new instance, which has read nothing before: the most that a small model takes."""
 
     def counted(rounds: int) -> tuple[Counter[str], Counter[str]]:
-        at_parent, at_clients = Counter[str](), Counter[str]()
+        at_parent = Counter[str]()
+        at_clients = Counter[str]()
 
         def watch(store: Store) -> Store:
             def note(call: str) -> int:
@@ -171,7 +173,8 @@ def test_an_idle_job_pays_for_every_scheduled_start(run: Path, options: list[obj
 
 
 def test_training_in_a_job_is_billed_at_the_prices_of_jobs(run: Path) -> None:
-    in_gcp, in_azure = 4 * 0.000018 + 16 * 0.000002, 4 * 0.000024 + 8 * 0.000003
+    in_gcp = 4 * 0.000018 + 16 * 0.000002
+    in_azure = 4 * 0.000024 + 8 * 0.000003
     assert dollars(run, "--job", "cpu")["clients", "train"] == pytest.approx(1000 * (in_gcp + in_azure))
 
 
@@ -183,7 +186,8 @@ def test_a_job_without_a_price_is_refused_and_not_counted_as_free(run: Path, pri
 
 def test_a_job_pays_while_it_waits_for_the_next_step(run: Path) -> None:
     """The parent aggregates for 100 s, and a poll may come 15 s later."""
-    in_gcp, in_azure = 4 * 0.000018 + 16 * 0.000002, 4 * 0.000024 + 8 * 0.000003
+    in_gcp = 4 * 0.000018 + 16 * 0.000002
+    in_azure = 4 * 0.000024 + 8 * 0.000003
     assert dollars(run, "--job", "cpu")["clients", "waiting"] == pytest.approx(115 * (in_gcp + in_azure))
 
 

@@ -84,8 +84,10 @@ def test_a_probe_of_yesterday_takes_none_of_the_timers_time() -> None:
 
 def test_a_parent_that_writes_into_an_inbox_gets_no_client_to_work() -> None:
     federation = Federation()
-    client, home = federation.client("alder"), federation.states["alder"]
-    asked, before = client_responder(client, lambda: 0.0, {}), list(home.list(""))
+    client = federation.client("alder")
+    home = federation.states["alder"]
+    asked = client_responder(client, lambda: 0.0, {})
+    before = list(home.list(""))
     asked.answer(PROBE, "event")
     assert list(home.list("")) == before
     home.create(keys.probe("", PROBE), b"")
@@ -109,14 +111,13 @@ def test_an_answer_that_takes_all_of_a_functions_time_takes_it_once() -> None:
 
 
 def test_an_answer_about_many_inboxes_ends_after_a_minute_and_says_what_it_left_out() -> None:
-    federation, seconds = Federation().start(), count(step=40.0)
+    federation = Federation().start()
+    seconds = count(step=40.0)
     told = make_responder(federation.parent, lambda: next(seconds), {})
     first, second = (list(told.examine(name)) for name in (PROBE, PROBE[::-1]))
     for found in (first, second):
-        assert (found[-1].sound, found[-1].came) == (
-            None,
-            "not checked: 2 of 4 buckets, because the time limit of 60 s was reached",
-        )
+        assert found[-1].sound is None
+        assert found[-1].came == "not checked: 2 of 4 buckets, because the time limit of 60 s was reached"
     assert {each.check for each in first} != {each.check for each in second}, "who asks again hears of others"
 
 
@@ -127,7 +128,8 @@ def doctor(*arguments: Path | str) -> Result:
 @contextmanager
 def functions(bucket: str) -> Iterator[None]:
     """Have the parent's functions run, woken by the timer and by the probe of whoever looks."""
-    over, opened = Event(), side({"FEDBUCKET_PARENT": f'bucket = "{bucket}"', "FEDBUCKET_ALERTS": "true"})
+    over = Event()
+    opened = side({"FEDBUCKET_PARENT": f'bucket = "{bucket}"', "FEDBUCKET_ALERTS": "true"})
 
     def wake() -> None:
         while not over.wait(0.05):

@@ -228,9 +228,11 @@ def swept(cloud: str, folder: Path, variables: Mapping[str, str], python: Path, 
     """Start an unpacked package in its host, fire its timer, and return what it logged."""
     settings = {**variables, "FEDBUCKET_QUEUE": "objects", "FEDBUCKET_TIMER": "0 */5 * * * *", "PYTHONPATH": ""}
     if cloud == "gcp":
-        running, path = gcp_function(folder, "on_timer", settings, log, python=python), "/"
+        running = gcp_function(folder, "on_timer", settings, log, python=python)
+        path = "/"
     else:
-        running, path = azure_function(folder, settings, log, python=python), "/admin/functions/on_timer"
+        running = azure_function(folder, settings, log, python=python)
+        path = "/admin/functions/on_timer"
     with running as host:
         status, failed = Caller().post(host, Request(path, {"Content-Type": "application/json"}, {}, timeout=300))
     assert failed is None, (status, log.read_text())

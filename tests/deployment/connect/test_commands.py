@@ -41,7 +41,8 @@ def test_files_go_through_all_rounds_and_the_last_fetch_writes_the_final_model(t
         federation.finish_round()
     assert run(*fetch).exit_code == 3
     with np.load("global.npz") as final:
-        assert (final["scale"], final["steps"]) == (9, 7)
+        assert final["scale"] == 9
+        assert final["steps"] == 7
 
 
 @pytest.mark.lengthy
@@ -78,7 +79,8 @@ def test_new_says_that_a_network_learns_nothing_at_three_sites(tmp_path):
 
 def test_the_emulator_marks_excess_noise_as_a_warning(tmp_path):
     create(tmp_path, "--epsilon", 4, initial={"w": np.zeros(10_000)})
-    placement, lines = Placement(read_folder(tmp_path / "loop/federation.toml"), "gcp"), []
+    placement = Placement(read_folder(tmp_path / "loop/federation.toml"), "gcp")
+    lines = []
     prepare_run(placement, RunFolder(tmp_path / "run"), None, lines.append)
     (line,) = [line for line in lines if "Nothing will be learned" in line]
     assert line.startswith("warning: ")
@@ -99,7 +101,8 @@ def test_the_report_warns_if_the_noise_exceeds_every_update(tmp_path, epsilon, s
 @pytest.mark.parametrize("sites", [3, 10, 100])
 def test_the_manual_gives_the_noise_that_new_computes(tmp_path, sites):
     np.savez("initial.npz", **INITIAL)
-    figures, examples = [], {f"site-{number}": 1 + number for number in range(sites)}
+    figures = []
+    examples = {f"site-{number}": 1 + number for number in range(sites)}
     for name, masked in (("masked", True), ("open", False)):
         settings = write_external_federation(
             tmp_path / name, ExternalRequest(tmp_path / "initial.npz", examples, 8, masked)

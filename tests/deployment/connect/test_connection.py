@@ -101,7 +101,8 @@ def test_a_state_dict_leaves_without_its_counters_and_extra_state(tmp_path):
 
 def test_a_second_submission_makes_no_second_release_or_charge(tmp_path, caplog):
     federation = Federation(tmp_path, *NOISED)
-    first, restarted = poll(federation.connect()), poll(federation.connect())
+    first = poll(federation.connect())
+    restarted = poll(federation.connect())
     first.submit(shifted(INITIAL, 1))
     uploaded = federation.upload()
     assert restarted.submit(shifted(INITIAL, -1)) is False
@@ -132,7 +133,8 @@ def test_a_round_that_has_closed_refuses_weights_without_a_charge(tmp_path):
 
 
 def test_a_model_that_the_parent_has_replaced_is_refused(tmp_path):
-    federation, key = Federation(tmp_path, *NOISED), str(keys.Model("loop", 0))
+    federation = Federation(tmp_path, *NOISED)
+    key = str(keys.Model("loop", 0))
     round_ = poll(federation.connect())
     federation.bucket.remove(key)
     federation.bucket.create(key, layout.dump(shifted(INITIAL, np.nan), {}))
@@ -161,7 +163,8 @@ def test_client_run_and_the_functions_never_train_such_a_study(tmp_path):
 
 
 def test_a_study_with_another_trainer_takes_no_weights(tmp_path):
-    federation, key = Federation(tmp_path), str(keys.Settings("loop"))
+    federation = Federation(tmp_path)
+    key = str(keys.Settings("loop"))
     other = federation.settings.model_copy(update={"trainer": None})
     federation.bucket.remove(key)
     federation.bucket.create(key, other.to_bytes())

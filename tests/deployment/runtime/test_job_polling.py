@@ -17,7 +17,9 @@ SCHEDULED = {"CLOUD_RUN_JOB": "job"}
 
 def execute(folder, environment, due, is_finished=False, stopped_at=inf):
     """Return how long an execution lasts, and how many of the steps that are `due` (seconds) it leaves."""
-    parent, slept, steps = open_store(folder.as_uri()), [], list(due)
+    parent = open_store(folder.as_uri())
+    slept = []
+    steps = list(due)
     parent.create(str(keys.Model("study", 0)), b"model")
     if is_finished:
         parent.create(str(keys.Finished("study")), b"{}")
@@ -66,7 +68,8 @@ def test_an_invalid_limit_is_named(tmp_path):
 
 @pytest.mark.parametrize("steps", [0, 5])
 def test_a_failing_study_fails_the_execution_only_after_the_steps_of_another(steps):
-    slept, answered = [], []
+    slept = []
+    answered = []
     polling = JobPolling(SCHEDULED, lambda: sum(slept), slept.append)
 
     def sweep():

@@ -66,7 +66,8 @@ def test_the_record_says_of_each_update_what_it_was_also_of_a_rejected_one() -> 
     prune_all(bucket, 1)
     record = read_pruned(bucket, "orchard", 0)
     assert record is not None
-    assert (record.federation, record.round) == ("orchard", 0)
+    assert record.federation == "orchard"
+    assert record.round == 0
     assert {each.key: (each.size, each.sha256) for each in record.removed} == {
         key: (len(data), sha256(data))
         for key, data in before.items()
@@ -155,7 +156,9 @@ class Dying(MemoryStore):
 
     def __init__(self, bucket: MemoryStore, lives: int) -> None:
         super().__init__(bucket._clock)
-        self._objects, self._keys, self._lives = bucket._objects, bucket._keys, lives
+        self._objects = bucket._objects
+        self._keys = bucket._keys
+        self._lives = lives
 
     def remove(self, key: str) -> None:
         if not self._lives:

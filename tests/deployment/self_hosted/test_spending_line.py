@@ -53,7 +53,10 @@ class Site:
         return line
 
     def release_elsewhere(self, name, round_=0, event=EVENT, held_out=False, **metadata):
-        mechanism = "ornstein-uhlenbeck" if isinstance(event, SampledSteps) else "test"
+        if isinstance(event, SampledSteps):
+            mechanism = "ornstein-uhlenbeck"
+        else:
+            mechanism = "test"
         spending = Spending(name, sha256(name.encode()), round_, mechanism, (event,), held_out=held_out)
         charge = Ledger(self.state, "data").charge(self.budget, spending)
         self.state.create(str(keys.Release(name, round_)), layout.dump(FIRST, {ENTRY: charge} | metadata))

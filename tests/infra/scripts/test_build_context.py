@@ -46,7 +46,8 @@ def git(*arguments: str) -> list[str]:
 @pytest.mark.skipif(shutil.which("gcloud") is None, reason="gcloud is not installed")
 def test_gcloud_uploads_everything_that_the_image_needs_and_nothing_else(tmp_path):
     """If this fails for a new kind of package data, add it to .gcloudignore."""
-    checkout, tracked = tmp_path / "checkout", git("ls-files", *PACKAGES)
+    checkout = tmp_path / "checkout"
+    tracked = git("ls-files", *PACKAGES)
     needed = {*OTHER_INPUTS, *TASKS, *(name for name in tracked if (ROOT / name).is_file())}
     for name in (*needed, *PRIVATE):
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)

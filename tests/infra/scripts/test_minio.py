@@ -106,7 +106,8 @@ def test_minio_passes_the_store_conformance_suite(minio):
 
 
 def test_a_client_cannot_read_list_write_or_delete_the_updates_of_another(parties):
-    lyon, theirs = parties["lyon"], "study/updates/lyon-2/000000.safetensors"
+    lyon = parties["lyon"]
+    theirs = "study/updates/lyon-2/000000.safetensors"
     assert parties["lyon-2"].get_object(Bucket="fenced", Key=theirs)["Body"].read() == b"first"
     assert is_denied(lyon.get_object, Bucket="fenced", Key=theirs)
     assert is_denied(lyon.delete_object, Bucket="fenced", Key=theirs)
@@ -147,7 +148,8 @@ def test_a_masked_private_federation_finishes_with_one_key_per_party(minio, tmp_
 
     def launch(party, line):
         (tmp_path / party).mkdir(exist_ok=True)
-        command, environment = [sys.executable, "-m", "fedbucket", *line.split()], os.environ | variables[party]
+        command = [sys.executable, "-m", "fedbucket", *line.split()]
+        environment = os.environ | variables[party]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return subprocess.Popen(command, cwd=tmp_path / party, env=environment, text=True, **pipes)
 

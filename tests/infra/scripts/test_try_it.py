@@ -131,7 +131,8 @@ def test_a_trial_has_a_default_region(script: str, region: str, tmp_path: Path) 
 
 @SCRIPTS
 def test_a_trial_keeps_the_region_it_was_given_until_it_is_destroyed(script: str, tmp_path: Path) -> None:
-    trial, applied = Trial(tmp_path, script), tmp_path / "tools" / "region"
+    trial = Trial(tmp_path, script)
+    applied = tmp_path / "tools" / "region"
     for arguments in (["north1"], []):
         assert trial.run(*arguments).returncode == 0
         assert set(applied.read_text().split()) == {"north1"}

@@ -32,7 +32,8 @@ def linear(train, test):
 
 @pytest.mark.parametrize(("epsilon", "loss"), [(4.0, 0.01), (1.5, 0.02)])
 def test_columns_far_from_zero_are_learned_as_well_as_by_pooled_logistic_regression(epsilon, loss, generator):
-    train, test = patients(3000, generator), patients(6000, generator)
+    train = patients(3000, generator)
+    test = patients(6000, generator)
     risks = fit(table_of(PATIENTS), train, epsilon)[0].outputs(test.values)[:, 1]
     assert roc_auc_score(test.values["y"], risks) > roc_auc_score(test.values["y"], linear(train, test)[:, 1]) - loss
 
@@ -96,7 +97,8 @@ def test_without_noise_the_model_is_as_good_as_logistic_regression_on_a_small_ta
 
 
 def test_the_metrics_are_those_of_scikit_learn(generator):
-    targets, logits = generator.integers(3, size=500), generator.normal(size=(500, 3)).round(0)
+    targets = generator.integers(3, size=500)
+    logits = generator.normal(size=(500, 3)).round(0)
     outputs = np.exp(logits) / np.exp(logits).sum(axis=1, keepdims=True)
     found = measure(outputs, targets)
     assert found["auc"] == pytest.approx(roc_auc_score(targets, outputs, multi_class="ovr"))
@@ -130,7 +132,8 @@ def test_with_too_few_held_out_rows_no_figure_is_released(generator):
 
 @pytest.mark.parametrize("epsilon", [None, 4.0])
 def test_a_fit_that_stopped_early_is_named(epsilon, generator):
-    table, rows = table_of(PATIENTS), patients(5000, generator)
+    table = table_of(PATIENTS)
+    rows = patients(5000, generator)
     assert "not converged" in list_warnings(table, fit(table, rows, epsilon, rounds=1)[1])[0]
     assert list_warnings(table, fit(table, rows, epsilon)[1]) == []
 

@@ -41,7 +41,9 @@ def test_differences_between_sites_are_not_attributed_to_an_input(classes, noise
 @pytest.mark.parametrize("noise_sd", [0.0, 1.3])
 def test_a_site_that_misses_rounds_keeps_its_effect(noise_sd, pair_rounds):
     def absent(round_, kind):  # the marginals, every release of the curvature, and the last steps
-        return ["port"] if round_ in (3, 4, 7, 11, 18, 35) else []
+        if round_ in (3, 4, 7, 11, 18, 35):
+            return ["port"]
+        return []
 
     model, _ = fit_sites(unequal_sites(), 2, noise_sd, pair_rounds, absent=absent)
     effects = model.predictor.site_effects
@@ -52,7 +54,8 @@ def test_a_site_that_misses_rounds_keeps_its_effect(noise_sd, pair_rounds):
 def test_a_site_that_never_answers_gets_the_average_and_a_warning():
     sites = unequal_sites()
     model, _ = fit_sites(sites, pair_rounds=17, absent=lambda *_: ["town"])
-    town, rows = model.at_site("port").at_site("town"), sites["town"].values
+    town = model.at_site("port").at_site("town")
+    rows = sites["town"].values
     assert model.sites == ("hill", "port")
     assert np.array_equal(town.predictor.scores(rows), model.predictor.scores(rows))
     assert "without rows of town" in town.warnings[-1]
@@ -81,7 +84,9 @@ def test_the_evaluation_uses_each_site_s_effect_and_only_predictions_warn_of_the
 
 @pytest.mark.parametrize("rate", [0.002, 0.05, 0.5])
 def test_true_risks_are_not_called_miscalibrated(rate):
-    table, rows, generator = table_of(INPUTS), draw(200, 0), np.random.default_rng(1)
+    table = table_of(INPUTS)
+    rows = draw(200, 0)
+    generator = np.random.default_rng(1)
     for _ in range(1000):
         rows.values["y"][:] = generator.random(200) < rate
         assert find_miscalibration(table, [(np.tile([1 - rate, rate], (200, 1)), rows)]) is None

@@ -46,7 +46,8 @@ def bucket():
 @pytest.fixture
 def downloads(monkeypatch):
     """The names of the images that are read from a bucket."""
-    names, read_into = [], CloudStore.read_into
+    names = []
+    read_into = CloudStore.read_into
 
     def counted(store, key, *more):
         if key.endswith(".png"):
@@ -61,13 +62,16 @@ class Function:
     """A client's function with 60 images in a bucket. Every call starts cold, and a second passes per image."""
 
     def __init__(self, folder, encoder, bucket):
-        self.folder, self.bucket, self.prefix = folder, bucket, f"our skin {next(_PREFIXES)}/"
+        self.folder = folder
+        self.bucket = bucket
+        self.prefix = f"our skin {next(_PREFIXES)}/"
         self.paths = []
         for path in write_images(folder / "north", 20):
             self.paths.append(f"{path.parent.name}/Läsion ({path.stem}).png")
             bucket.create(self.prefix + self.paths[-1], path.read_bytes())
         run("new", folder / "skin", "--images", "--encoder", encoder, "--from", folder / "north")
-        self.settings, self.state = read_federation(folder / "skin/federation.toml"), MemoryStore(lambda: 0.0)
+        self.settings = read_federation(folder / "skin/federation.toml")
+        self.state = MemoryStore(lambda: 0.0)
         Ledger(self.state, "data").open("example", "add-or-remove", bytes(32))
         self.client = read_client(folder / "skin/clients/north.toml").model_copy(
             update={"data": f"gs://photos/{self.prefix}"}
@@ -115,7 +119,8 @@ def test_cold_instances_pause_download_each_image_once_and_sum_what_a_full_copy_
 
 
 def test_only_a_changed_image_is_downloaded_again_and_an_erased_one_no_longer_counts(function, downloads):
-    before, (erased, replaced, copied, *_) = function.answer(), (function.prefix + path for path in function.paths)
+    before = function.answer()
+    (erased, replaced, copied, *_) = (function.prefix + path for path in function.paths)
     content = function.bucket.read(copied)
     function.bucket.remove(erased), function.bucket.remove(replaced)
     added = {
@@ -152,7 +157,8 @@ def test_the_hold_out_is_that_of_a_full_copy(function):
 def test_an_image_that_changes_meanwhile_is_missing_but_an_outage_loses_no_work(
     function, downloads, monkeypatch, error
 ):
-    expected, read_into = function.answer(is_deployed=False), CloudStore.read_into
+    expected = function.answer(is_deployed=False)
+    read_into = CloudStore.read_into
     for info in function.state.list(keys.working_files("skin")):
         function.state.remove(info.key)
     downloads.clear()
@@ -196,7 +202,8 @@ def test_the_encoder_is_taken_from_the_bucket_and_checked(function, encoders, su
 
 
 def test_a_member_is_ready_only_once_its_running_client_has_loaded_the_encoder(tmp_path, caplog):
-    parties, encoder = Parties(tmp_path), save_encoder(tmp_path / "encoder", "image")
+    parties = Parties(tmp_path)
+    encoder = save_encoder(tmp_path / "encoder", "image")
     write_images(tmp_path / "north/images", 20)
     parties.run("parent", f"new skin --images --encoder {encoder} --from ../north/images")
     parties.parent("invite skin/federation.toml --name cardio")

@@ -42,7 +42,8 @@ def test_other_rows_change_no_bit_of_an_embedding_and_none_stops_the_others(enco
 
 @pytest.mark.parametrize("name", ["config.json", "model.safetensors", "preprocessor_config.json"])
 def test_a_copy_is_accepted_unless_one_of_its_files_differs(encoders, tmp_path, name):
-    pinned, copy = pin_encoder(str(encoders["image"]), "image", "x"), tmp_path / "copy"
+    pinned = pin_encoder(str(encoders["image"]), "image", "x")
+    copy = tmp_path / "copy"
     shutil.copytree(encoders["image"], copy)
     assert read_pinned(pinned, copy) == read_pinned(pinned, None)
     (copy / name).write_bytes((copy / name).read_bytes() + b" ")
@@ -76,14 +77,16 @@ class Function:
     def __init__(self, folder, encoder):
         self.images = write_images(folder / "north", 20)
         federation_from(folder / "skin", [folder / "north"], encoder=EncoderRequest(name=str(encoder)))
-        self.settings, self.state = read_federation(folder / "skin/federation.toml"), MemoryStore(lambda: 0.0)
+        self.settings = read_federation(folder / "skin/federation.toml")
+        self.state = MemoryStore(lambda: 0.0)
         Ledger(self.state, "data").open("example", "add-or-remove", bytes(32))
         self.access = SiteAccess(
             read_client(folder / "skin/clients/north.toml"), folder / "skin/clients", state=self.state
         )
 
     def answer(self, seconds=np.inf):
-        kind, pace = kind_of(self.settings), Pace(count(1).__next__, stop_after=seconds)
+        kind = kind_of(self.settings)
+        pace = Pace(count(1).__next__, stop_after=seconds)
         saves = Checkpoints(self.state, "skin", 0, dict, pace, 0, lambda: True)
         assignment = Assignment(self.access.client.agreement[0], self.settings, 0, kind.initial_model(), None, saves)
         return kind.open_site(self.access).update(assignment).difference[SUM]
@@ -92,7 +95,8 @@ class Function:
 @pytest.fixture
 def embedded(monkeypatch):
     """The contents that the encoder is given."""
-    contents, embed_one = [], Network.embed
+    contents = []
+    embed_one = Network.embed
     monkeypatch.setattr(Network, "embed", lambda self, content: contents.append(content) or embed_one(self, content))
     return contents
 
@@ -118,7 +122,8 @@ def test_embedding_resumes_after_the_time_limit_and_no_row_is_embedded_twice(enc
 
 
 def test_a_renamed_and_relabelled_image_stays_in_its_set(encoders, tmp_path):
-    function, site = Function(tmp_path, encoders["image"]), tmp_path / "north"
+    function = Function(tmp_path, encoders["image"])
+    site = tmp_path / "north"
 
     def read_held_out():
         paths = read_split(site, function.settings.table).held_out.values["image"]
@@ -140,7 +145,8 @@ def test_under_the_earlier_rule_a_relabelled_image_stays_in_its_set(encoders, tm
 
 
 def test_an_erased_or_damaged_image_no_longer_counts_and_moves_no_other(encoders, tmp_path):
-    function, moves = Function(tmp_path, encoders["image"]), []
+    function = Function(tmp_path, encoders["image"])
+    moves = []
     before = function.answer()
     for number, path in enumerate(function.images):
         if number % 2:

@@ -48,7 +48,8 @@ def test_the_shares_of_each_set_of_rows_add_up_to_one(width):
 
 
 def test_other_rows_change_no_bit_of_a_prediction_under_any_model():
-    learner, generator = learner_of(width=131), np.random.default_rng(0)
+    learner = learner_of(width=131)
+    generator = np.random.default_rng(0)
     table = learner.study.table
     rows = made_up_rows(table, 67, generator, extreme=0.1)
     *_, honest = honest_states(learner, rows)
@@ -61,7 +62,8 @@ def test_other_rows_change_no_bit_of_a_prediction_under_any_model():
 @pytest.mark.parametrize("noise_sd", [0.0, 2.0])
 @pytest.mark.parametrize("scale", [0.0, 1.0, 1e4, 1e150])
 def test_no_total_stops_the_parent(noise_sd, scale):
-    learner, generator = learner_of(noise_sd=noise_sd), np.random.default_rng(3)
+    learner = learner_of(noise_sd=noise_sd)
+    generator = np.random.default_rng(3)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         total = Total(scale * generator.normal(size=planned.size), learner.study.noise_at(planned.share))
@@ -85,7 +87,8 @@ def test_the_fit_comes_close_to_a_pooled_logistic_regression():
 @pytest.mark.parametrize("declared", [4000, 9000])
 def test_a_rare_class_gets_its_frequency_as_mean_probability(declared):
     embeddings, labels = clusters(4000, [0.94, 0.06], 0.2)
-    learner, rows = learner_of(32, 2, 25, declared, PRIVATE), Columns({"x": embeddings, "y": labels}, np.ones(4000))
+    learner = learner_of(32, 2, 25, declared, PRIVATE)
+    rows = Columns({"x": embeddings, "y": labels}, np.ones(4000))
     state = run_in_memory(learner, Split(rows, rows), np.random.default_rng(0).standard_normal)
     assert state["fit.rows"][0] == pytest.approx(4000, rel=0.05)
     risks = Head.from_state(learner.study.table, state).outputs(rows.values)[:, 1]

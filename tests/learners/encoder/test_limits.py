@@ -34,7 +34,8 @@ def template(*pieces, ids=1):
     return {"post_processor": {"type": "TemplateProcessing", "single": pieces, "pair": [], "special_tokens": special}}
 
 
-TEXT, SPECIAL = {"Sequence": {"id": "A", "type_id": 0}}, {"SpecialToken": {"id": "x", "type_id": 0}}
+TEXT = {"Sequence": {"id": "A", "type_id": 0}}
+SPECIAL = {"SpecialToken": {"id": "x", "type_id": 0}}
 TOKENIZERS = {
     "chained replacements": normalizer(replace("Erika Muster", "~"), *[replace("~", "~" * 100)] * 6),
     "one long replacement": normalizer(replace("Erika", "~" * 10**6)),
@@ -82,12 +83,14 @@ def test_an_encoder_that_is_too_large_is_refused(encoders, tmp_path, reads, chan
 def test_a_tokenizer_that_lengthens_texts_reads_fewer_characters():
     plain = {"model": {}} | template(SPECIAL, TEXT, SPECIAL)
     longer = plain | normalizer(replace("~", "~" * 1000), replace(" {2,}", " ", "Regex"))
-    assert (limit_text_length(plain, 256), limit_text_length(longer, 256)) == (20_000, 750)
+    assert limit_text_length(plain, 256) == 20_000
+    assert limit_text_length(longer, 256) == 750
 
 
 @pytest.mark.parametrize("cells", [[], ["calm"]], ids=["no row", "a cached row"])
 def test_a_lost_encoder_fails_whatever_the_cache_holds(encoders, tmp_path, cells):
-    encoder, cache = pin_encoder(str(encoders["text"]), "text", "note"), EmbeddingCache()
+    encoder = pin_encoder(str(encoders["text"]), "text", "note")
+    cache = EmbeddingCache()
     Embedder(encoder, None, cache, "a").embed(cells, tmp_path)
     with pytest.raises(TaskError, match="found no"):
         Embedder(encoder, tmp_path / "gone", cache, "a").embed(cells, tmp_path)

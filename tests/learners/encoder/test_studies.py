@@ -29,7 +29,9 @@ def read_rows(result):
 
 
 def test_folders_of_images_give_a_private_model_a_report_and_predictions(encoders, tmp_path):
-    sites, out, study = [tmp_path / name for name in ("north", "south", "west")], tmp_path / "run", tmp_path / "skin"
+    sites = [tmp_path / name for name in ("north", "south", "west")]
+    out = tmp_path / "run"
+    study = tmp_path / "skin"
     for seed, site in enumerate([*sites, tmp_path / "new"]):
         write_images(site, 40, seed)
     for site in (sites[0], tmp_path / "new"):
@@ -56,7 +58,9 @@ def test_folders_of_images_give_a_private_model_a_report_and_predictions(encoder
 
 
 def test_the_exact_flow_of_rows_counts_every_empty_text(encoders, tmp_path):
-    path, study, out = write_notes(tmp_path / "north.csv", 100), tmp_path / "notes", tmp_path / "run"
+    path = write_notes(tmp_path / "north.csv", 100)
+    study = tmp_path / "notes"
+    out = tmp_path / "run"
     empty = [f"E{row},50,,{('no', 'yes')[row % 2]}" for row in range(40)]
     path.write_text("\n".join([path.read_text(), *empty]))
     options = ("--text", "note", "--target", "urgent", "--person", "", "--no-privacy", "--encoder", encoders["text"])
@@ -66,8 +70,10 @@ def test_the_exact_flow_of_rows_counts_every_empty_text(encoders, tmp_path):
     run("run", study / "federation.toml", "--rounds", 1, "--simulate", "--out", out)
     flow = json.loads((out / "summary.json").read_text())["row_flow"]["counts"]
     counts = {fate: round(each["value"]) for fate, each in flow.items()}
-    assert (counts["incomplete"], sum(counts.values())) == (40, 140)
-    assert (checked["trained"] - checked["usable_rows"], checked["held_out"]) == (40, counts["held_out"])
+    assert counts["incomplete"] == 40
+    assert sum(counts.values()) == 140
+    assert checked["trained"] - checked["usable_rows"] == 40
+    assert checked["held_out"] == counts["held_out"]
 
 
 def test_a_manifest_makes_the_person_the_unit_and_few_persons_get_a_warning(encoders, tmp_path):
@@ -76,9 +82,12 @@ def test_a_manifest_makes_the_person_the_unit_and_few_persons_get_a_warning(enco
     (manifest := tmp_path / "north.csv").write_text("\n".join(["file,person,colour", *lines]))
     assert POOR in text(run("new", tmp_path / "skin", "--images", "--encoder", encoders["image"], "--from", manifest))
     settings = read_federation(tmp_path / "skin/federation.toml")
-    assert (settings.guarantee.unit, settings.table.person, settings.table.inputs) == ("person", "person", ["file"])
+    assert settings.guarantee.unit == "person"
+    assert settings.table.person == "person"
+    assert settings.table.inputs == ["file"]
     assert sum(rows.weights.sum() for rows in read_split(manifest, settings.table, True)) == pytest.approx(30)
-    client, out = tmp_path / "skin/clients/north.toml", tmp_path / "run"
+    client = tmp_path / "skin/clients/north.toml"
+    out = tmp_path / "run"
     (other := client.with_suffix(".txt")).write_text(f"encoder = '../../copy'\n{client.read_text()}")
     (shutil.copytree(encoders["image"], tmp_path / "copy") / "model.safetensors").write_bytes(b"other")
     refused = run("check", other)
@@ -89,7 +98,8 @@ def test_a_manifest_makes_the_person_the_unit_and_few_persons_get_a_warning(enco
 
 
 def test_a_consortium_classifies_texts_with_its_own_copies_and_a_parent_without_torch(encoders, tmp_path):
-    grove, original = MemberFolders(tmp_path), shutil.copytree(encoders["text"], tmp_path / "original")
+    grove = MemberFolders(tmp_path)
+    original = shutil.copytree(encoders["text"], tmp_path / "original")
     files = [write_notes(tmp_path / name / "rows.csv", 700, seed) for seed, name in enumerate(("alder", "birch"))]
     options = ("--text", "Note", "--target", "urgent", "--person", "", "--include", "age >= 18", "--encoder", original)
     run("new", tmp_path / "notes", *options, "--from", *files)
@@ -142,7 +152,8 @@ def test_the_default_text_encoder_gives_the_embedding_of_transformers():
 
     from tests.support.learners.tiny_encoders import embed
 
-    name, note = DEFAULT_ENCODERS["text"], "Chest pain since this morning."
+    name = DEFAULT_ENCODERS["text"]
+    note = "Chest pain since this morning."
     with torch.no_grad():
         outputs = AutoModel.from_pretrained(name)(**AutoTokenizer.from_pretrained(name)(note, return_tensors="pt"))
     assert embed(name, "text", [note])[0] == pytest.approx(outputs.last_hidden_state[0].mean(0).numpy(), abs=1e-4)

@@ -56,7 +56,8 @@ def test_new_and_check_warn_and_the_study_keeps_the_prompt(tmp_path):
     encoder = save_encoder(tmp_path / "encoder", "text")
     prompts = {"prompts": {"any": 'a "a": '}, "default_prompt_name": "any"}
     (encoder / "config_sentence_transformers.json").write_text(json.dumps(prompts))
-    north, south = write_notes(tmp_path / "north.csv", 100), tmp_path / "south.csv"
+    north = write_notes(tmp_path / "north.csv", 100)
+    south = tmp_path / "south.csv"
     rows = [f"S{row},50,{OTHER_SCRIPTS['Cyrillic']!r},{('no', 'yes')[row % 2]}".replace("'", '"') for row in range(100)]
     south.write_text("\n".join(["patient_id,age,note,urgent", *rows]), "utf-8")
     options = ["--text", "note", "--target", "urgent", "--encoder", encoder]
@@ -83,8 +84,10 @@ def test_a_new_study_takes_the_encoder_s_own_limit_and_prompt(tmp_path, file, co
     folder = save_encoder(tmp_path / "encoder", "text")
     (folder / file).write_text(json.dumps(content))
     encoder = pin_encoder(str(folder), "text", "note")
-    assert (encoder.size, encoder.prefix) == (size, prefix)
-    files, plain = read_pinned(encoder, None), encoder.model_copy(update={"prefix": None})
+    assert encoder.size == size
+    assert encoder.prefix == prefix
+    files = read_pinned(encoder, None)
+    plain = encoder.model_copy(update={"prefix": None})
     expected = Network(plain, files).embed(f"{prefix or ''}{'fever ' * 40}".encode())
     assert np.array_equal(Network(encoder, files).embed(b"fever " * 40), expected)
     assert b"prefix" not in plain.to_bytes()

@@ -39,12 +39,17 @@ def predictions(kind, rows, generator):
 
 def evaluate(outputs, outcomes, noise_sd, generator):
     is_number = outputs.shape[1] == 1
-    sums = ErrorSums() if is_number else RiskSums(outputs.shape[1], noise_sd > 0)
+    if is_number:
+        sums = ErrorSums()
+    else:
+        sums = RiskSums(outputs.shape[1], noise_sd > 0)
     state = sums.initial_state()
     for index, sd in enumerate(noise_sd / np.sqrt(SHARES)):
         total = sums.sum_rows(index, state, outputs[:, 0] if is_number else outputs, outcomes, np.ones(len(outcomes)))
         state |= sums.step(index, state, Total(total + generator.normal(0, sd, sums.size), sd))
-    return evaluate_errors(read_error_moments(state)) if is_number else evaluate_risks(read_risk_counts(state))
+    if is_number:
+        return evaluate_errors(read_error_moments(state))
+    return evaluate_risks(read_risk_counts(state))
 
 
 @pytest.mark.parametrize("kind", [*LOGITS, "three classes"])
@@ -68,15 +73,14 @@ def test_without_noise_r2_is_that_of_scikit_learn_and_nothing_is_clipped(generat
 @pytest.mark.lengthy
 @pytest.mark.parametrize("kind", [*LOGITS, "three classes", "numbers"])
 def test_intervals_cover_the_exact_figure_and_large_tables_get_them(kind):
-    generator, trials = np.random.default_rng(0), {}
+    generator = np.random.default_rng(0)
+    trials = {}
     for rows, noise_sd in [(120, DEFAULT), (500, LOUD), (8000, DEFAULT)]:
         outputs, outcomes = predictions(kind, rows, generator)
         runs = (evaluate(outputs, outcomes, noise_sd, generator) for _ in range(40))
         trials[rows] = [trial for each in runs for trial in judge_evaluation(each, outputs, outcomes)]
-    pooled, large = (
-        summarise_trials([trial for each in trials.values() for trial in each]),
-        summarise_trials(trials[8000]),
-    )
+    pooled = summarise_trials([trial for each in trials.values() for trial in each])
+    large = summarise_trials(trials[8000])
     for name in pooled.keys() - {"calibration plot"}:
         assert pooled[name]["coverage"] >= 0.9, name
         assert large[name]["given"] == 1, name
@@ -99,13 +103,17 @@ def test_a_withheld_figure_has_a_reason_and_the_others_are_given(generator):
 
 @pytest.mark.parametrize("classes", [0, 2, 4])
 def test_one_row_adds_at_most_one_whatever_the_state_and_the_prediction(classes, generator):
-    sums, norms = RiskSums(classes, is_noised=True) if classes else ErrorSums(), []
+    sums = RiskSums(classes, is_noised=True) if classes else ErrorSums()
+    norms = []
     for _ in range(300):
         state = {
             name: np.clip(np.nan_to_num(each), -1e100, 1e100)
             for name, each in hostile_state(sums.initial_state(), generator).items()
         }
         values = generator.choice([np.nan, np.inf, -1e300, -1.0, 0.0, 1e-20, 0.3, 1.0, 7.0], (1, classes or 2))
-        row = (values, generator.integers(classes, size=1)) if classes else (values[:, 0], values[:, 1])
+        if classes:
+            row = (values, generator.integers(classes, size=1))
+        else:
+            row = (values[:, 0], values[:, 1])
         norms += [np.linalg.norm(sums.sum_rows(index, state, *row, np.ones(1))) for index in (0, 1)]
     assert 0.95 < np.max(norms) <= 1 + 1e-12

@@ -28,7 +28,8 @@ TABLE = TensorDataset(X, Y)
 class Net(nn.Module):
     def __init__(self, forward, layer):
         super().__init__()
-        self.function, self.layer = forward, layer
+        self.function = forward
+        self.layer = layer
 
     def forward(self, x):
         return self.function(self.layer, x)
@@ -89,9 +90,11 @@ TASKS = {
 
 def assert_equals_plain_loop(task):
     settings = study("example")
-    model, module = initial_model(task, settings), task.model(0)
+    model = initial_model(task, settings)
+    module = task.model(0)
     load_into(module, model)
-    weights, expected = [each for each in module.parameters() if each.requires_grad], 0
+    weights = [each for each in module.parameters() if each.requires_grad]
+    expected = 0
     for example in task.data("", "train"):
         inputs, targets = getattr(task.module, "collate", default_collate)([example])
         module.zero_grad()
@@ -118,7 +121,8 @@ def test_the_model_learns(name, privacy):
 
 @pytest.mark.parametrize("rows", [1, 96, 1025])
 def test_lists_of_targets_are_scored_like_a_tensor(rows):
-    task, dataset = TASKS["lists of targets"], TensorDataset(*separable(rows))
+    task = TASKS["lists of targets"]
+    dataset = TensorDataset(*separable(rows))
     actual, expected = (score(each, task.model(0), dataset) for each in (task, task_with()))
     assert actual.rows == rows
     assert [actual.metrics, *actual.partial] == [pytest.approx(each) for each in (expected.metrics, *expected.partial)]
@@ -136,20 +140,23 @@ def test_a_model_s_own_loss_is_weighted_by_rows_and_gets_no_false_interval():
 @pytest.mark.parametrize("name", ["packed GRU", "graphs"])
 def test_a_noised_accuracy_counts_on_the_general_path(name):
     task = TASKS[name]
-    module, rows = task.model(0), task.data("", "test")
+    module = task.model(0)
+    rows = task.data("", "test")
     expected = 96 * score(task, module, rows).metrics["accuracy"]
     assert count_correct(task, module, rows, "cpu", np.arange(96)) == pytest.approx(expected)
 
 
 def test_a_checkpoint_s_digest_covers_the_tensors_inside_a_graph():
-    (nodes, label), task = BAGS[0], TASKS["graphs"]
+    (nodes, label) = BAGS[0]
+    task = TASKS["graphs"]
     first, same, other = (digest_rows(*private_rows(task, [(nodes + more, label)], "cpu", None)) for more in (0, 0, 1))
     assert first == same != other
 
 
 @pytest.mark.parametrize("privacy", ["example", "dp-sgd"])
 def test_the_time_estimate_counts_one_pass_per_row(privacy):
-    calls, settings = [], study(privacy)
+    calls = []
+    settings = study(privacy)
     task = task_with(lambda layer, x: calls.append(x.sum().item()) or layer(x))
     timer = RoundTimer(task, settings, client_settings("alder", settings), lambda: len(calls))
     assert timer.estimate(lambda: TABLE).seconds == pytest.approx(96, rel=0.1)
@@ -161,7 +168,8 @@ def test_rows_that_raise_are_reported_to_the_site_and_fail_no_round(caplog):
             raise ValueError("an empty scan")
         return layer(x)
 
-    task, settings = task_with(forward), study("example")
+    task = task_with(forward)
+    settings = study("example")
     training = trainer(task, settings)
     assert "1 of 32 rows that were tried count as 0, as training raised ValueError" in str(training.look(settings))
     assert training(assignment(settings, initial_model(task, settings))).difference["layer.weight"].any()
@@ -170,7 +178,8 @@ def test_rows_that_raise_are_reported_to_the_site_and_fail_no_round(caplog):
 
 @pytest.mark.parametrize("row", [X[0].double(), X[0, :3]], ids=["dtype", "shape"])
 def test_a_deployed_site_refuses_a_task_that_would_fail_on_every_row(row):
-    task, settings = task_with(rows=[(row, Y[0])] * 96), study("example")
+    task = task_with(rows=[(row, Y[0])] * 96)
+    settings = study("example")
     with pytest.raises(TaskError, match="training raised RuntimeError"):
         trainer(task, settings, deployed=True)(assignment(settings, initial_model(task, settings), is_first=True))
 
@@ -181,7 +190,8 @@ def test_a_task_that_rejects_all_synthetic_values_still_trains():
             raise ValueError("expected the start token")
         return layer(x)
 
-    task, settings = task_with(forward, rows=[(torch.full((4,), 7.0), Y[0])] * 96), study("example", rounds=1)
+    task = task_with(forward, rows=[(torch.full((4,), 7.0), Y[0])] * 96)
+    settings = study("example", rounds=1)
     assert final_metrics(task, settings)["accuracy"] == 1
 
 
@@ -229,7 +239,8 @@ def test_keras_gives_the_sum_of_a_plain_loop(keras_task):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("privacy", ["none", "example"])
 def test_keras_learns_with_its_default_names(keras_task, privacy):
-    task, settings = keras_task(lambda layers: layers.Dropout(0.1)), study(privacy, rounds=6)
+    task = keras_task(lambda layers: layers.Dropout(0.1))
+    settings = study(privacy, rounds=6)
     assert initial_model(task, settings) == initial_model(task, settings)
     assert final_metrics(task, settings)["accuracy"] > 0.8
 
@@ -250,5 +261,6 @@ def test_keras_drops_units_by_torch_s_generator_and_only_in_training(keras_task)
 
 @pytest.mark.lengthy
 def test_the_preflight_says_that_keras_s_batch_normalisation_keeps_its_statistics(keras_task):
-    task, settings = keras_task(lambda layers: layers.BatchNormalization()), study("example")
+    task = keras_task(lambda layers: layers.BatchNormalization())
+    settings = study("example")
     assert "keeps its initial statistics" in str(trainer(task, settings).look(settings))

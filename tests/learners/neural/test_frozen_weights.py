@@ -104,7 +104,8 @@ def test_frozen_weights_that_are_drawn_at_random_travel_for_each_party_would_hav
 
 
 def test_an_adapter_starts_a_federation_on_its_own_base_only(tmp_path: Path):
-    trained, settings = tmp_path / "adapter.safetensors", federation_settings()
+    trained = tmp_path / "adapter.safetensors"
+    settings = federation_settings()
     trained.write_bytes(initial_model(task(tmp_path, encoded()), settings))
     assert first_model(tmp_path / "task.py", settings, trained) == trained.read_bytes()
     write_task(tmp_path, encoded(2.0))
@@ -113,7 +114,8 @@ def test_an_adapter_starts_a_federation_on_its_own_base_only(tmp_path: Path):
 
 
 def test_a_whole_model_starts_a_federation_if_its_frozen_weights_are_the_base(tmp_path: Path):
-    given, settings = tmp_path / "whole.safetensors", federation_settings()
+    given = tmp_path / "whole.safetensors"
+    settings = federation_settings()
     whole = task(tmp_path, encoded()).model(7).state_dict()
     given.write_bytes(layout.dump({name: tensor.numpy() for name, tensor in whole.items()}, {}))
     found = layout.load(first_model(tmp_path / "task.py", settings, given))

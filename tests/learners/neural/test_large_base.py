@@ -48,7 +48,8 @@ def test_the_digest_is_that_of_the_weight_file_whatever_the_size_of_a_piece(monk
 class Based(nn.Module):
     def __init__(self, base):
         super().__init__()
-        self.base, self.head = nn.Parameter(base, requires_grad=False), nn.Linear(8, 2)
+        self.base = nn.Parameter(base, requires_grad=False)
+        self.head = nn.Linear(8, 2)
         self.head.register_forward_hook(lambda *_: self and None)  # a reference cycle
 
     def forward(self, inputs):
@@ -61,9 +62,11 @@ def data(*_):
 
 @pytest.mark.parametrize("privacy", ["none", "example", "client"])
 def test_a_round_with_shared_metrics_hashes_the_base_once(monkeypatch, privacy):
-    task, settings = make_task(model=lambda: Based(torch.ones(8)), data=data), study(privacy)
+    task = make_task(model=lambda: Based(torch.ones(8)), data=data)
+    settings = study(privacy)
     settings = settings.model_copy(update={"metrics": settings.metrics.model_copy(update={"share": "open"})})
-    model, hashed = initial_model(task, settings), []
+    model = initial_model(task, settings)
+    hashed = []
     monkeypatch.setattr(frozen_weights, "digest_of", lambda base: hashed.append(list(base)) or digest_of(base))
     assert trainer(task, settings)(assignment(settings, model)).metrics
     assert hashed == [["base"]]
@@ -85,7 +88,8 @@ def test_an_unsupported_frozen_weight_is_refused_by_name(base, reason):
 
 @pytest.mark.lengthy
 def test_a_whole_run_with_baselines_holds_at_most_two_copies_of_a_large_base(tmp_path):
-    alive, counts = weakref.WeakSet(), []
+    alive = weakref.WeakSet()
+    counts = []
 
     def model():
         alive.add(module := Based(torch.ones(9 * 2**20, dtype=torch.bfloat16)))

@@ -86,7 +86,8 @@ def test_a_frozen_layer_that_rows_change_is_the_same_for_all_clients(tmp_path: P
             return TensorDataset(torch.full((50, 2), int(source)), torch.zeros(50).long()) if split == "train" else None
         """,
     )
-    settings, found = batches(), set()
+    settings = batches()
+    found = set()
     for rows in "12":
         own = client_settings("birch", settings).model_copy(update={"data": rows})
         found.add(LocalTraining(own, tmp_path, no_noise, no_noise).look(settings).frozen)
@@ -143,7 +144,8 @@ def test_what_nobody_agreed_to_share_is_not_even_looked_at(tmp_path: Path):
         """
     first = initial_model(task(tmp_path, shy), federation_settings())
     found = learning(tmp_path, federation_settings())(assigned(federation_settings(), first))
-    assert (found.metrics, found.correct) == ({}, None)
+    assert found.metrics == {}
+    assert found.correct is None
 
 
 def test_without_a_validation_split_nothing_is_shared(tmp_path: Path):
@@ -225,7 +227,8 @@ def data(source, split):
 def test_rows_that_lean_on_others_are_refused_when_a_deployed_client_tries_again(tmp_path: Path):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(privacy=PRIVATE | {"unit": "example"})
-    first, mechanism = initial_model(task(tmp_path, STANDARDISED), settings), mechanism_of(settings, "birch")
+    first = initial_model(task(tmp_path, STANDARDISED), settings)
+    mechanism = mechanism_of(settings, "birch")
     own = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
     training = LocalTraining(own, tmp_path, no_noise, np.random.default_rng(0).random, tells=True)
     for _ in range(2):
@@ -260,17 +263,22 @@ def test_what_a_train_of_the_tasks_own_learned_counts_though_it_froze_it_afterwa
 ):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(privacy=privacy)
-    first, mechanism = initial_model(task(tmp_path, FREEZING), settings), mechanism_of(settings, "birch")
+    first = initial_model(task(tmp_path, FREEZING), settings)
+    mechanism = mechanism_of(settings, "birch")
     agreement = client_settings("birch", settings).agreement[0]
     found = learning(tmp_path, settings)(Assignment(agreement, settings, 0, first, mechanism, NO_CHECKPOINTS))
-    moved = found.difference["bias"] if mechanism else found.weights["bias"] - layout.load(first)["bias"]
+    if mechanism:
+        moved = found.difference["bias"]
+    else:
+        moved = found.weights["bias"] - layout.load(first)["bias"]
     assert moved == pytest.approx(np.ones(3))
 
 
 def test_a_deployed_client_protects_no_single_rows_in_a_train_of_the_tasks_own(tmp_path: Path):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(privacy=PRIVATE | {"unit": "example"})
-    first, mechanism = initial_model(task(tmp_path, FREEZING), settings), mechanism_of(settings, "birch")
+    first = initial_model(task(tmp_path, FREEZING), settings)
+    mechanism = mechanism_of(settings, "birch")
     agreement = client_settings("birch", settings).agreement[0]
     with pytest.raises(UnsupportedModel, match="impossible with a custom train"):
         learning(tmp_path, settings)(Assignment(agreement, settings, 0, first, mechanism, NO_CHECKPOINTS))
@@ -508,4 +516,5 @@ def test_a_gpu_learns_what_the_cpu_learns(tmp_path: Path):
     expected, found = (learned_privately(tmp_path, device=device) for device in ("cpu", "cuda"))
     for name, difference in expected.difference.items():
         assert found.difference[name] == pytest.approx(difference, rel=1e-3, abs=1e-6)
-    assert (expected.unshown, found.unshown) == (None, "cuda")
+    assert expected.unshown is None
+    assert found.unshown == "cuda"

@@ -80,7 +80,8 @@ def test_two_tasks_of_one_name_are_two_tasks(tmp_path: Path):
     first = task(tmp_path / "a", "def metrics(output, target): return {'which': 1}")
     second = task(tmp_path / "b", "def metrics(output, target): return {'which': 2}")
     nothing = torch.zeros(1)
-    assert (first.metrics(nothing, nothing), second.metrics(nothing, nothing)) == ({"which": 1.0}, {"which": 2.0})
+    assert first.metrics(nothing, nothing) == {"which": 1.0}
+    assert second.metrics(nothing, nothing) == {"which": 2.0}
 
 
 # Its functions.
@@ -181,7 +182,8 @@ def test_no_more_than_the_first_examples_are_used(tmp_path: Path):
 
 
 def test_the_loss_is_cross_entropy_and_the_metric_accuracy_unless_it_brings_its_own(tmp_path: Path):
-    output, target = torch.tensor([[2.0, 0.0], [0.0, 1.0], [1.0, 0.0]]), torch.tensor([0, 0, 0])
+    output = torch.tensor([[2.0, 0.0], [0.0, 1.0], [1.0, 0.0]])
+    target = torch.tensor([0, 0, 0])
     plain = task(tmp_path)
     assert not plain.has_own_loss
     assert torch.equal(plain.loss(output, target), torch.nn.functional.cross_entropy(output, target))

@@ -57,7 +57,9 @@ def test_batch_statistics_are_refused_without_the_private_base_classes(layer, mo
 
 def test_without_a_write_counter_no_layer_is_hooked_and_the_sum_is_the_same(monkeypatch):
     torch.manual_seed(0)
-    model, x, y = nn.Linear(3, 2), torch.randn(5, 3), torch.randint(2, (5,))
+    model = nn.Linear(3, 2)
+    x = torch.randn(5, 3)
+    y = torch.randint(2, (5,))
     expected = clipped_gradient_sum(model, cross_entropy, x, y, 0.5).tensors
     monkeypatch.setattr(layer_hooks, "count_writes", lambda _: torch_internals.count_writes(object()))
     assert layer_hooks.find_layers(model, cross_entropy, dict(model.named_parameters()), x[:1], y[:1]) == {}
@@ -86,7 +88,9 @@ def test_no_source_file_names_a_private_part_of_torch():
             return [f"{node.module}.{alias.name}" for alias in node.names]
         if isinstance(node, ast.Import):
             return [alias.name for alias in node.names]
-        return [ast.unparse(node)] if isinstance(node, ast.Attribute) else []
+        if isinstance(node, ast.Attribute):
+            return [ast.unparse(node)]
+        return []
 
     used = {name for path in production() for node in ast.walk(ast.parse(path.read_bytes())) for name in names(node)}
     of_torch = {name for name in used if re.fullmatch(r"(torch|nn|Tensor)\.[\w.]+", name)}

@@ -91,7 +91,8 @@ def test_momentum_adds_up_the_gradients_before(squares: Task):
 
 
 def test_adam_is_adam(squares: Task):
-    first, second = np.zeros(3), np.zeros(3)
+    first = np.zeros(3)
+    second = np.zeros(3)
 
     def step(w: Vector, number: int) -> Vector:
         nonlocal first, second
@@ -178,7 +179,8 @@ def test_dropout_drops_by_the_seed_while_it_trains_and_never_while_it_evaluates(
 def test_buffers_follow_the_data_in_training_and_stay_in_evaluation(squares: Task):
     net = Sequential(BatchNorm1d(2), started())
     fit(squares, net, DATA, TrainSettings(learning_rate=RATE), 1, 2, "cpu")
-    mean, var = INPUTS.mean(axis=0), INPUTS.var(axis=0, ddof=1)
+    mean = INPUTS.mean(axis=0)
+    var = INPUTS.var(axis=0, ddof=1)
     assert net[0].running_mean.numpy() == pytest.approx(0.19 * mean, rel=1e-4)  # 1 − 0.9², torch's momentum
     assert net[0].running_var.numpy() == pytest.approx(0.81 + 0.19 * var, rel=1e-4)
     assert net[0].num_batches_tracked == 2

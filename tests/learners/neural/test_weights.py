@@ -47,7 +47,8 @@ def assert_same(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor
 
 
 def test_a_module_written_and_read_back_is_the_same():
-    source, target = Everything(1), Everything(2)
+    source = Everything(1)
+    target = Everything(2)
     load_into(target, module_file(source, {"round": "0"}))
     assert_same(state(target), state(source))
 
@@ -63,7 +64,8 @@ def test_the_file_is_one_that_others_read():
 
 def test_bfloat16_comes_back_to_the_bit_by_way_of_float32():
     values = torch.arange(2**16, dtype=torch.int32).to(torch.uint16).view(torch.bfloat16)
-    source, target = Module(), Module()
+    source = Module()
+    target = Module()
     source.weight = torch.nn.Parameter(values[torch.isfinite(values)])
     target.weight = torch.nn.Parameter(torch.zeros_like(source.weight))
     load_into(target, module_file(source, {}))

@@ -54,7 +54,8 @@ def test_predict_takes_a_client_file_and_checks_its_pin(trained, tmp_path, awkwa
 
 @pytest.mark.lengthy
 def test_client_run_names_torch_where_the_federation_needs_it(trained, tmp_path):
-    client, study = deploy(trained(), tmp_path), trained("logistic").parents[1] / "study/federation.toml"
+    client = deploy(trained(), tmp_path)
+    study = trained("logistic").parents[1] / "study/federation.toml"
     shutil.rmtree(tmp_path / "parent")
     cli("start", study, "--parent", (tmp_path / "parent").as_uri(), "--task", "table")
     client.write_text(client.read_text()[:-66] + read_federation(study).sha256 + '"')

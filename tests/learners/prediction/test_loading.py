@@ -30,7 +30,8 @@ CONVERSIONS = {
 @pytest.mark.parametrize("conversion", CONVERSIONS)
 def test_a_frame_gives_the_same_as_its_csv_file(trained, tmp_path, conversion):
     path = write_table(tmp_path / "new.csv", [*rows(40, seed=3), [40, "", "", "", "", ""]])
-    frame, scored = CONVERSIONS[conversion](pd.read_csv(path)), predicted(trained(), path)
+    frame = CONVERSIONS[conversion](pd.read_csv(path))
+    scored = predicted(trained(), path)
     model = fedbucket.load(shutil.copy(trained() / "model.safetensors", tmp_path))
     assert model.classes == ("no", "yes")
     assert model.predict_proba(frame).tolist() == outputs(scored)
@@ -69,7 +70,8 @@ def test_a_range_that_has_shrunk_to_a_point_warns_and_does_not_refuse(trained, t
 def test_a_published_logistic_model_loads_as_a_module_or_as_a_table_model(tmp_path, awkward):
     fedbucket.run(write_study(tmp_path / "study", "logistic", "binary", 200), out=tmp_path / "run", baselines=False)
     bucket = tmp_path / "run/buckets/parent"
-    public, weights = bucket / "study/public", bucket / "study/public/models/000002.safetensors"
+    public = bucket / "study/public"
+    weights = bucket / "study/public/models/000002.safetensors"
     modules = fedbucket.open(bucket.as_uri()).model(), fedbucket.load(weights, task=public / "federation.json")
     assert all(torch.equal(module.weight, fedbucket.open(tmp_path / "run").model().weight) for module in modules)
     expected = outputs(predicted(bucket.as_uri(), awkward))

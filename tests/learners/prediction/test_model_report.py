@@ -38,7 +38,8 @@ def test_an_effect_is_the_change_of_the_log_odds_in_the_columns_own_unit(trained
     effects = summary_of(trained())["effects"]
     assert [each["importance"] for each in effects] == sorted((each["importance"] for each in effects), reverse=True)
     assert effects[0]["column"] == "age"
-    ages, size = effects[0]["at"], len(effects[0]["at"])
+    ages = effects[0]["at"]
+    size = len(effects[0]["at"])
     frame = {"age": ages, "dose": [1] * size, "ward": ["north"] * size, "seen": ["01.01.2015"] * size}
     risk = fedbucket.open(trained()).model().predict_proba(frame)
     np.testing.assert_allclose(
@@ -48,7 +49,8 @@ def test_an_effect_is_the_change_of_the_log_odds_in_the_columns_own_unit(trained
 
 def test_a_curve_leaves_out_a_tail_that_noise_has_made(trained):
     model = fedbucket.open(trained()).model().predictor
-    knots, mass = model.knots.copy(), model.mass.copy()
+    knots = model.knots.copy()
+    mass = model.mass.copy()
     knots[:33], mass[:33] = [*np.linspace(20, 90, 31), 400, 700], 20  # the nodes of `age`
     (age,) = [
         each
@@ -60,7 +62,8 @@ def test_a_curve_leaves_out_a_tail_that_noise_has_made(trained):
 
 
 def test_a_bucket_shows_the_same_model_as_its_run(trained, tmp_path):
-    bucket, summary = (trained() / "buckets/parent").as_uri(), summary_of(trained())
+    bucket = (trained() / "buckets/parent").as_uri()
+    summary = summary_of(trained())
     reported = cli("report", bucket, "--out", tmp_path / "page.html")
     expected = ["ROC curve", "Calibration", *(f"Effect of {each['column']}" for each in summary["effects"])]
     auc = format_ratio(Estimate(**summary["evaluation"]["metrics"]["auc"])).split()[0]

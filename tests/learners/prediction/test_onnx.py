@@ -30,7 +30,8 @@ def personalize(run, target, folder):
     """Return the stack of a site that needs trees: in two wards, its ages are reversed."""
     own = ([row[0], 110 - row[1] if "th" in row[3] else row[1], *row[2:]] for row in rows(400, target))
     write_table(folder / "a.csv", own)
-    client, file = shutil.copy(run.parents[1] / "study/clients/a.toml", folder), folder / "own.safetensors"
+    client = shutil.copy(run.parents[1] / "study/clients/a.toml", folder)
+    file = folder / "own.safetensors"
     cli("client", "personalize", client, "--run", run, "--out", file)
     assert fedbucket.load(file).predictor.weights[2] > 0.3
     return file
@@ -41,12 +42,17 @@ def personalize(run, target, folder):
 def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model, target):
     awkward = [[*line.split(","), ""] for line in [*AWKWARD.splitlines()[1:], "8,inf,5,NULL, 01.01.2012 "]]
     table = write_table(tmp_path / "new.csv", [*awkward, *rows(200, target, 4)])
-    source = personalize(trained("additive", target), target, tmp_path) if model == "stack" else trained(model, target)
+    if model == "stack":
+        source = personalize(trained("additive", target), target, tmp_path)
+    else:
+        source = trained(model, target)
     exported = cli("export", source, "--to", "onnx", "--out", tmp_path).stdout.strip()
-    session, frame = onnxruntime.InferenceSession(exported), pd.read_csv(table, dtype=str, keep_default_na=False)
+    session = onnxruntime.InferenceSession(exported)
+    frame = pd.read_csv(table, dtype=str, keep_default_na=False)
     feed = {name: frame[name].to_numpy(object) for name in ("ward", "seen")}
     feed |= {name: pd.to_numeric(frame[name], errors="coerce").to_numpy(float) for name in ("age", "dose")}
-    found, scored = session.run(None, feed), predicted(source, table)
+    found = session.run(None, feed)
+    scored = predicted(source, table)
     np.testing.assert_allclose(found[-1].reshape(len(frame), -1), outputs(scored), rtol=0, atol=1e-7)
     if target != "regression":
         assert found[0].tolist() == [row["prediction"] for row in scored]
@@ -64,7 +70,10 @@ def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model
 def test_the_graph_reads_dates_as_the_table_reader_does(form):
     draw = random.Random(0)
     moments = [datetime(1890, 1, 1, tzinfo=UTC) + timedelta(draw.uniform(0, 80_000)) for _ in range(500)]
-    forms = [form] if form else ["%Y-%m-%d", "%Y%m%d", "%Y-%m-%dT%H:%M:%S", "%Y-%m-%d %H:%M"]
+    if form:
+        forms = [form]
+    else:
+        forms = ["%Y-%m-%d", "%Y%m%d", "%Y-%m-%dT%H:%M:%S", "%Y-%m-%d %H:%M"]
     texts = [moment.strftime(draw.choice(forms)) for moment in moments]
     texts += ["", "soon", "29.02.1900", "29.2.2000", "2023-02-29", "2024-13-01", "2024-1-1", "1/2/68", "20230431"]
     graph = Graph()

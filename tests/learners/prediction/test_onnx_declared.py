@@ -14,14 +14,18 @@ age = { factor = 0.5, offset = 1.0 }
 ward = { levels = { N = "north", "2" = "south" } }
 seen = { date_format = "%m/%d/%Y", missing = ["01/01/1900"] }
 """
-AGES, DOSES = [60.0, -999.0, 150.0, 100.0, 90.0], [1.5, 2.0, -999.0, 4.0, 0.5]
-WARDS, DAYS = ["N", "2.0", "SOUTH", "-999", "n"], ["03/02/2015", "01/01/1900", "2018-07-06", "12/31/2011", ""]
+AGES = [60.0, -999.0, 150.0, 100.0, 90.0]
+DOSES = [1.5, 2.0, -999.0, 4.0, 0.5]
+WARDS = ["N", "2.0", "SOUTH", "-999", "n"]
+DAYS = ["03/02/2015", "01/01/1900", "2018-07-06", "12/31/2011", ""]
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("model", ["additive", "mlp"])
 def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
-    study, run, client = write_study(tmp_path / "study", model, "binary"), tmp_path / "run", tmp_path / "site.toml"
+    study = write_study(tmp_path / "study", model, "binary")
+    run = tmp_path / "run"
+    client = tmp_path / "site.toml"
     settings = study / "federation.toml"
     settings.write_text(settings.read_text().replace("[table]\n", "[table]\nversion = 2\n"))
     fedbucket.run(study, out=run, simulate=True, baselines=False, quiet=True)

@@ -42,7 +42,8 @@ def test_without_torch_it_writes_one_private_file_and_agrees_with_the_run(traine
     before = contents(tmp_path)
     done = without_torch("client", "personalize", client, "--json")
     assert done.returncode == 0, done.stderr
-    saved, result = tmp_path / "models/study/personalized-a.safetensors", json.loads(done.stdout)
+    saved = tmp_path / "models/study/personalized-a.safetensors"
+    result = json.loads(done.stdout)
     assert contents(tmp_path) == before | {saved: saved.read_bytes()}  # neither the bucket nor the ledger has changed
     assert saved.stat().st_mode & 0o777 == 0o600
     assert MARK in result["privacy"]
@@ -58,10 +59,13 @@ def test_without_torch_it_writes_one_private_file_and_agrees_with_the_run(traine
 @pytest.mark.filterwarnings("ignore:.* of 600 values")
 @pytest.mark.parametrize("model", ["additive", "logistic"])
 def test_predict_load_and_onnx_take_the_file_and_mark_it(trained, tmp_path, model):
-    run, file = trained(model), tmp_path / "own.safetensors"
+    run = trained(model)
+    file = tmp_path / "own.safetensors"
     assert MARK in cli("client", "personalize", local_client(run, tmp_path), "--run", run, "--out", file).stdout
     table = tmp_path / "a.csv"
-    frame, scored, loaded = pandas.read_csv(table, dtype=str), predicted(file, table), fedbucket.load(file)
+    frame = pandas.read_csv(table, dtype=str)
+    scored = predicted(file, table)
+    loaded = fedbucket.load(file)
     assert np.mean([row["prediction"] for row in scored] == frame["outcome"]) > 0.75
     np.testing.assert_allclose(loaded.predict_proba(frame), outputs(scored))
     assert (loaded.evaluation, MARK in loaded.privacy) == (None, True)
@@ -78,7 +82,8 @@ def test_predict_load_and_onnx_take_the_file_and_mark_it(trained, tmp_path, mode
 
 @pytest.mark.lengthy
 def test_a_copy_of_the_table_task_gives_a_file_without_a_schema_that_is_still_marked(trained, tmp_path):
-    run, file = trained("logistic"), tmp_path / "own.safetensors"
+    run = trained("logistic")
+    file = tmp_path / "own.safetensors"
     client = local_client(run, tmp_path)
     client.write_text(client.read_text().replace('"table"', '"task.py"'))
     shutil.copy(BUILT_IN["table"], tmp_path / "task.py")
@@ -91,7 +96,8 @@ def test_a_copy_of_the_table_task_gives_a_file_without_a_schema_that_is_still_ma
 
 def test_a_local_run_is_found_by_name_and_only_a_personalised_model_is_replaced(trained, tmp_path, monkeypatch):
     monkeypatch.chdir(trained().parents[1])
-    client, other = local_client(trained(), tmp_path), tmp_path / "model.safetensors"
+    client = local_client(trained(), tmp_path)
+    other = tmp_path / "model.safetensors"
     for _ in range(2):
         assert "personalized-a.safetensors" in cli("client", "personalize", client).stdout
     shutil.copy(trained() / "model.safetensors", other)

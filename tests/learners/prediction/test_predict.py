@@ -33,7 +33,8 @@ def test_every_row_is_scored_in_order_across_blocks(trained, tmp_path, monkeypat
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("model", "target"), EVERY_MODEL[3:])
 def test_dense_models_agree_with_their_torch_module(trained, tmp_path, model, target):
-    run, label = trained(model, target), next(rows(1, target))[-1]
+    run = trained(model, target)
+    label = next(rows(1, target))[-1]
     header, *lines = AWKWARD.splitlines()
     (path := tmp_path / "new.csv").write_text("\n".join([f"{header},outcome", *(f"{line},{label}" for line in lines)]))
     table = read_federation(run.parents[1] / "study/federation.toml").table
@@ -65,11 +66,13 @@ def test_unusable_cells_are_counted_on_standard_error(trained, awkward):
 
 def test_another_unit_is_refused_from_twenty_rows_and_nothing_is_overwritten(trained, tmp_path):
     in_days = [[row[0], 365 * row[1], *row[2:]] for row in rows(20)]
-    table, out = write_table(tmp_path / "new.csv", in_days), tmp_path / "out.csv"
+    table = write_table(tmp_path / "new.csv", in_days)
+    out = tmp_path / "out.csv"
     out.write_text("earlier")
     assert "'age': 20 of 20 values outside" in cli("predict", trained(), table, "--out", out, status=1).stderr
     assert cli("predict", trained(), table, status=1).stdout == ""
-    assert (out.read_text(), sorted(tmp_path.iterdir())) == ("earlier", [table, out])
+    assert out.read_text() == "earlier"
+    assert sorted(tmp_path.iterdir()) == [table, out]
     assert len(predicted(trained(), table, "--allow-out-of-range")) == 20
     assert len(predicted(trained(), write_table(table, in_days[:19]))) == 19
 
@@ -125,7 +128,8 @@ def test_a_model_without_a_fitted_round_is_refused(trained, awkward):
 @pytest.mark.parametrize("damage", [lambda effects: effects[1:], lambda effects: effects * np.nan])
 def test_a_damaged_model_is_refused(trained, awkward, damage):
     data = (trained() / "model.safetensors").read_bytes()
-    state, path = layout.load(data), awkward.with_name("model.safetensors")
+    state = layout.load(data)
+    path = awkward.with_name("model.safetensors")
     state["model.effects"] = damage(state["model.effects"])
     path.write_bytes(layout.dump(state, layout.layout_of(data).metadata))
     assert "model.effects" in cli("predict", path, awkward, status=1).stderr

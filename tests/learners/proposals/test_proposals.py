@@ -27,7 +27,8 @@ SCORE = Score(link="logit", coefficients={"AGE": 0.02, "sex": {"f": 0.1}})
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory):
-    random, folder = np.random.default_rng(0), tmp_path_factory.mktemp("sites")
+    random = np.random.default_rng(0)
+    folder = tmp_path_factory.mktemp("sites")
     for site in SITES:
         rows = (
             f"{'' if row == 0 else round(random.uniform(20, 90), 1)},{random.choice(['F', 'M'])},"

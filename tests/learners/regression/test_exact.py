@@ -21,7 +21,8 @@ FAMILIES = {"gaussian": sm.families.Gaussian, "binomial": sm.families.Binomial, 
 def unbounded(kind, **more):
     table = simulated_table(kind, public_scales=False, **more)
     target = table.columns["y"]
-    target = target.model_copy(update={"range": None}) if target.kind == "numeric" else target
+    if target.kind == "numeric":
+        target = target.model_copy(update={"range": None})
     return table.model_copy(update={"columns": {**table.columns, "y": target}})
 
 
@@ -44,7 +45,8 @@ def changed(sites, **columns):
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_glm_with_interactions_equals_statsmodels(family):
-    sites, table = simulate_sites(family), unbounded(family, interactions=[["age", "stage"], ["age", "weight"]])
+    sites = simulate_sites(family)
+    table = unbounded(family, interactions=[["age", "stage"], ["age", "weight"]])
     reference = glm(family, pool(sites), f"{TERMS} + age:C(stage) + age:weight")
     assert_equals_reference(coefficients(table, sites), reference)
 
@@ -60,7 +62,8 @@ def test_standard_errors_are_clustered_by_person(family):
 
 def test_rows_that_lack_an_input_are_left_out_and_counted():
     sites = changed(simulate_sites("binomial"), weight=lambda own: np.where(own["age"] > 75, np.nan, own["weight"]))
-    frame, results = pool(sites), estimate(fit(unbounded("binomial"), sites))
+    frame = pool(sites)
+    results = estimate(fit(unbounded("binomial"), sites))
     assert_equals_reference(results.model_dump()["coefficients"], glm("binomial", frame))
     assert f"left out ({frame['weight'].isna().sum()} rows)" in " ".join(results.notes)
 
@@ -75,13 +78,15 @@ def test_cox_regression_with_ties_equals_statsmodels_stratified_by_site(ties):
 
 def test_curves_equal_kaplan_meier_and_greenwood_where_times_lie_on_the_grid():
     sites = changed(simulate_sites("survival"), years=lambda own: np.ceil(own["years"]))
-    frame, points = pool(sites), estimate(fit(unbounded("survival"), sites)).curves
+    frame = pool(sites)
+    points = estimate(fit(unbounded("survival"), sites)).curves
     assert len(points) == 15
     for point in points:
         rows = frame[frame["stage"] == point.group]
         reference = sm.SurvfuncRight(rows["years"], rows["y"])
         at = list(reference.surv_times).index(point.time)
-        survival, error = reference.surv_prob[at], reference.surv_prob_se[at]
+        survival = reference.surv_prob[at]
+        error = reference.surv_prob_se[at]
         assert (point.survival, point.low) == pytest.approx((survival, survival * np.exp(-1.959964 * error / survival)))
 
 
@@ -122,7 +127,8 @@ def test_a_sum_that_could_wrap_is_refused(value):
 @pytest.mark.parametrize("family", FAMILIES)
 def test_robust_errors_and_fit_statistics_equal_statsmodels(family):
     sites = simulate_sites(family)
-    results, reference = estimate(fit(unbounded(family, robust=True), sites)), glm(family, pool(sites), cov_type="HC0")
+    results = estimate(fit(unbounded(family, robust=True), sites))
+    reference = glm(family, pool(sites), cov_type="HC0")
     assert_equals_reference([each.model_dump() for each in results.coefficients], reference)
     expected = [reference.llf, reference.deviance, reference.aic, reference.pearson_chi2 / reference.df_resid]
     assert [results.log_likelihood, results.deviance, results.aic, results.dispersion] == pytest.approx(expected, 1e-6)
@@ -171,7 +177,8 @@ def test_site_effects_equal_a_category_of_sites(family):
 def test_a_site_without_events_has_no_effect_of_its_own_and_changes_no_other_coefficient(barren):
     sites = simulate_sites("binomial")
     sites[barren] = changed([sites[barren]], y=lambda values: 0 * values["y"])[0]
-    results, frame = estimate(fit(*with_sites("binomial", sites))), pool(sites)
+    results = estimate(fit(*with_sites("binomial", sites)))
+    frame = pool(sites)
     reference = glm("binomial", frame[frame["site"] != barren], f"{TERMS} + C(site)")
     found = {each.term: each for each in results.coefficients}
     assert "site: 2" not in found

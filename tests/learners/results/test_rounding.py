@@ -85,7 +85,8 @@ def test_a_computed_epsilon_is_rounded_up():
 
 
 def test_the_interval_of_a_total_covers_although_its_small_parts_were_raised_to_zero(generator):
-    counts, noise = np.array([0, 0, 0, 3, 900]), np.array([6.0, 6, 6, 6, 8])
+    counts = np.array([0, 0, 0, 3, 900])
+    noise = np.array([6.0, 6, 6, 6, 8])
     totals = [
         add_counts(around(*pair).within(0) for pair in zip(generator.normal(counts, noise), noise, strict=True))
         for _ in range(2000)

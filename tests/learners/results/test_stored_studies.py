@@ -44,7 +44,9 @@ def unpack(tmp_path, monkeypatch):
     def unpack(name, commit="92789b4a", state="finished"):
         with open_fixture(f"{commit}/{name}-{state}") as content:
             content.extractall()
-        return str(next(Path("run").glob("study-counts-*"))) if name in COUNTING else "run"
+        if name in COUNTING:
+            return str(next(Path("run").glob("study-counts-*")))
+        return "run"
 
     return unpack
 
@@ -52,7 +54,8 @@ def unpack(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("commit", "name"), ALL)
 def test_the_page_leads_with_a_short_answer_and_folds_the_protocol(commit, name, unpack):
     found = recorded(unpack(name, commit))
-    page, result = render_recorded(found), found.result
+    page = render_recorded(found)
+    result = found.result
     places = [
         page.index(part)
         for part in ('class="answer"', 'class="journal"', 'id="flow"', 'id="methods"', 'id="downloads"', "SHA-256")

@@ -70,7 +70,8 @@ def test_ratios_per_round_step_equal_those_of_statsmodels_and_the_main_input_lea
     )
     result = fit(*GLM, *inputs, "--main-input", "age", "--label", "age=Age", "--unit", "age=years", "--noun", "patient")
     formula = "I((ill == 'yes') * 1) ~ age + np.log(dose) + C(ward, Treatment('north'))"
-    reference, ward = smf.logit(formula, rows).fit(disp=0), "C(ward, Treatment('north'))[T.{}]"
+    reference = smf.logit(formula, rows).fit(disp=0)
+    ward = "C(ward, Treatment('north'))[T.{}]"
     assert [(row.label, row.cells[:1]) for row in result.exhibits[0].rows] == [
         ("Age, per 10 years", (format_ratio(reference, "age", 10),)),
         ("dose, per doubling", (format_ratio(reference, "np.log(dose)", np.log(2)),)),

@@ -25,7 +25,10 @@ LEVELS = ["", "ny", "abcdef"]
 
 
 def make_table(levels="", **more):
-    target = {"kind": "category", "levels": list(levels)} if levels else {"kind": "numeric"}
+    if levels:
+        target = {"kind": "category", "levels": list(levels)}
+    else:
+        target = {"kind": "numeric"}
     columns = {"y": target, "x": {"kind": "numeric"}, "ward": {"kind": "category", "levels": list("abcd")}}
     content = {"task": "classification" if levels else "regression", "target": "y", "model": "additive"}
     return validate(Table, content | {"columns": columns} | more, "[table]")
@@ -34,7 +37,8 @@ def make_table(levels="", **more):
 def draw(table, seed, count=500, shift=0.0, ward_effect=0.0, is_crossed=False):
     """A tenth of x is missing, which acts like 1. With `is_crossed`, its effect is reversed in the wards a and c."""
     random = np.random.default_rng(seed)
-    x, ward = np.where(random.random(count) < 0.1, np.nan, random.normal(size=count)), random.integers(4, size=count)
+    x = np.where(random.random(count) < 0.1, np.nan, random.normal(size=count))
+    ward = random.integers(4, size=count)
     sign = 2 * (ward % 2) - 1
     y = 3 * np.nan_to_num(x, nan=1) * (sign if is_crossed else 1) + shift + ward_effect * sign
     y += random.logistic(size=count)
@@ -74,7 +78,8 @@ def test_the_trees_are_as_good_as_those_of_scikit_learn(levels):
 
 @pytest.mark.parametrize("levels", LEVELS)
 def test_cross_validation_chooses_trees_only_where_inputs_interact(levels):
-    assert (fit(levels, is_crossed=True)[0].better_name, fit(levels)[0].better_name) == ("boosting", "additive")
+    assert fit(levels, is_crossed=True)[0].better_name == "boosting"
+    assert fit(levels)[0].better_name == "additive"
 
 
 @pytest.mark.parametrize("levels", LEVELS)
@@ -94,8 +99,10 @@ def test_a_federated_model_that_noise_has_ruined_does_not_ruin_the_stack(levels,
 
 
 def test_trees_get_no_credit_for_recognising_persons():
-    table, persons = make_table(), np.repeat(np.arange(60), 10)
-    rows, federated = draw(table, 1, 60).take(persons), fit("")[1].federated
+    table = make_table()
+    persons = np.repeat(np.arange(60), 10)
+    rows = draw(table, 1, 60).take(persons)
+    federated = fit("")[1].federated
     together, apart = (
         personalize_additive(federated, fit_own_models(table, rows, each))[1] for each in (persons, np.arange(600))
     )

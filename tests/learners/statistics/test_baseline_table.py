@@ -85,7 +85,8 @@ def test_bins_that_miss_the_values_give_no_mean_and_no_upper_quartile(edges):
 
 
 def test_a_mean_names_its_range_and_the_share_outside_it():
-    inputs, ages = RANGED | {"age": {"kind": "numeric", "range": [20, 50]}}, ROWS.values["age"]
+    inputs = RANGED | {"age": {"kind": "numeric", "range": [20, 50]}}
+    ages = ROWS.values["age"]
     (cell,) = cells(tabulate(study_of(inputs, baseline={}, method=2)), "age", "mean")
     assert (cell["clipped_low"], cell["clipped_high"]) == pytest.approx((20, 50))
     assert cell["value"] == pytest.approx(np.nanmean(ages.clip(20, 50)), abs=3 * cell["noise"])

@@ -35,7 +35,8 @@ def tabulate(folder, is_private, runs):
     FRAME.to_csv(folder / "a.csv", index=False)
     trial = draft_trial(folder / "study", [folder / "a.csv"], PredictionRequest(), Scope("arm", is_private=is_private))
     trial.write()
-    study, random = counting(trial.settings, 1.0, Baseline(by="arm")), np.random.default_rng(1)
+    study = counting(trial.settings, 1.0, Baseline(by="arm"))
+    random = np.random.default_rng(1)
     split = read_split(folder / "a.csv", study.settings.table)
     tables = (baseline_table(study, run_in_memory(study.learner, split, random.standard_normal)) for _ in range(runs))
     baselines = (parse_field(baseline_cells.Baseline, table, "baseline") for table in tables)
@@ -58,7 +59,9 @@ def test_levels_add_up_to_their_group_and_groups_to_the_total(tables):
 
 
 def test_counts_and_shares_keep_their_coverage(tables):
-    groups, counts, shares = [FRAME, FRAME.query("arm == 'a'"), FRAME.query("arm == 'b'")], [], []
+    groups = [FRAME, FRAME.query("arm == 'a'"), FRAME.query("arm == 'b'")]
+    counts = []
+    shares = []
     for line in (line for table in tables for line in table.baseline.lines if line.level in ("no", "yes")):
         for cell, rows in zip(line.cells, groups, strict=False):
             has_level = rows[line.column].to_numpy() == line.level
@@ -105,7 +108,8 @@ def test_a_printed_count_has_two_digits_and_does_not_exceed_its_group():
 
 def test_two_exact_groups_get_standardised_differences(tmp_path):
     (table,) = tabulate(tmp_path, False, 1)
-    ages, shares = FRAME.groupby("arm").age, FRAME.sign3.eq("yes").groupby(FRAME.arm).mean()
+    ages = FRAME.groupby("arm").age
+    shares = FRAME.sign3.eq("yes").groupby(FRAME.arm).mean()
     assert table.differences["age", "mean", ""] == pytest.approx(ages.mean().diff()["b"] / ages.var().mean() ** 0.5)
     assert table.differences["sign3", "count", "yes"] == pytest.approx(
         shares.diff()["b"] / (shares - shares**2).mean() ** 0.5

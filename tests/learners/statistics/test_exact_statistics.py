@@ -59,7 +59,8 @@ def test_every_figure_of_every_group_is_that_of_pandas():
         for name in NUMBERS:
             assert lines[name, "missing"]["cells"][place]["value"] == rows[name].isna().sum()
             for statistic, key in STATISTICS.items():
-                line, exact = lines[name, statistic], rows[name].describe()[key]
+                line = lines[name, statistic]
+                exact = rows[name].describe()[key]
                 if np.isnan(exact):
                     assert line["withheld"][place]
                 else:
@@ -79,10 +80,12 @@ def test_histograms_count_every_row_in_bins_where_the_rows_are():
     [(lambda round_: () if round_ in (1, 2) else (0, 1, 2), 1), (lambda round_: (0, 1, 2) if round_ < 3 else (0,), 3)],
 )
 def test_after_void_rounds_or_a_lost_site_a_quartile_is_bracketed_or_withheld(answering, last):
-    lines, rows = lines_of(baseline_table(*run(answering))), FRAME[::last]
+    lines = lines_of(baseline_table(*run(answering)))
+    rows = FRAME[::last]
     for name in NUMBERS:
         assert lines[name, "mean"]["cells"][0]["value"] == pytest.approx(rows[name].mean())
-        if cell := lines[name, "median"]["cells"][0]:
+        cell = lines[name, "median"]["cells"][0]
+        if cell:
             assert cell["low"] - 1e-12 <= rows[name].median() <= cell["high"] + 1e-12
     assert lines["constant", "median"]["cells"][0]
 

@@ -26,7 +26,8 @@ from tests.support.data.tables import NUMERIC, schema, table_settings
 
 pytestmark = pytest.mark.lengthy
 
-GLM, SURVIVAL = "--model glm --input age --input ward", "--time months --event y=1"
+GLM = "--model glm --input age --input ward"
+SURVIVAL = "--time months --event y=1"
 PROPOSED = {
     "additive": "--target y --person= --pairs --site-effects",
     "additive by person": "--target y --person id --include age>50",
@@ -67,7 +68,8 @@ def study(source):
     def propose(name):
         if name in WRITTEN:
             return table_settings(rounds=1, **WRITTEN[name])
-        folder, sites = source.with_name(name.lower().replace(" ", "-")), [str(source.with_name("a")), str(source)]
+        folder = source.with_name(name.lower().replace(" ", "-"))
+        sites = [str(source.with_name("a")), str(source)]
         result = CliRunner().invoke(main, ["new", str(folder), "--from", *sites, *(PROPOSED | IN_MEMORY)[name].split()])
         assert result.exit_code == 0, result.output
         return read_federation(folder / "federation.toml")
@@ -81,7 +83,9 @@ def root(monkeypatch, tmp_path):
 
 
 def innermost(learner):
-    return innermost(learner.learner) if hasattr(learner, "learner") else learner
+    if hasattr(learner, "learner"):
+        return innermost(learner.learner)
+    return learner
 
 
 def read_digits(learner, round_, total):
@@ -97,8 +101,10 @@ def read_digits(learner, round_, total):
 
 @pytest.mark.parametrize("name", [*PROPOSED, *WRITTEN])
 def test_the_sum_over_blocks_is_the_sum_in_memory(study, source, name):
-    settings, own = study(name), client_with(source, id="b")
-    on_blocks, in_memory = TableSums(own, Path(), None), TableSums(own, Path(), source, is_function=True)
+    settings = study(name)
+    own = client_with(source, id="b")
+    on_blocks = TableSums(own, Path(), None)
+    in_memory = TableSums(own, Path(), source, is_function=True)
     assert isinstance(on_blocks.read(settings).rows, BlockRows)
     assert isinstance(in_memory.read(settings).rows, MemoryRows)
     learner = learner_of(settings)
@@ -130,7 +136,8 @@ def test_that_comparison_covers_every_learner_that_adds_up(study):
     ],
 )
 def test_a_study_that_stays_in_memory_says_why(study, source, monkeypatch, name, is_function, reason):
-    settings, own = study(name), client_with(source, state="file:///unused")
+    settings = study(name)
+    own = client_with(source, state="file:///unused")
     assert reason in str(judge_size(source, settings, own, is_function))
     monkeypatch.setattr(parsing, "MAX_VALUES", 1000)
     with pytest.raises(LimitExceeded, match=reason):

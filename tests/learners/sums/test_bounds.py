@@ -50,7 +50,8 @@ def test_the_same_search_finds_a_breach_when_rows_are_not_scaled(name, monkeypat
 
 @pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])
 def test_a_sum_is_the_sum_of_its_rows_taken_one_by_one(name):
-    learner, generator = learner_of(name), np.random.default_rng(1)
+    learner = learner_of(name)
+    generator = np.random.default_rng(1)
     rows = made_up_rows(learner.study.table, 12, generator, extreme=0.2)
     singles = [rows.take(slice(index, index + 1)) for index in range(len(rows))]
     for round_, honest in enumerate(honest_states(learner, made_up_rows(learner.study.table, 300, generator))):
@@ -60,7 +61,8 @@ def test_a_sum_is_the_sum_of_its_rows_taken_one_by_one(name):
 
 
 def test_training_rounds_read_no_held_out_row_and_evaluation_rounds_no_training_row():
-    learner, generator = learner_of("binary"), np.random.default_rng(2)
+    learner = learner_of("binary")
+    generator = np.random.default_rng(2)
     rows = made_up_rows(learner.study.table, 300, generator)
     none = rows.take(slice(0))
     for round_, (planned, state) in enumerate(zip(learner.plan, honest_states(learner, rows), strict=True)):
@@ -78,7 +80,8 @@ def test_a_model_with_other_tensors_is_refused_before_any_row_is_read(change):
 @pytest.mark.parametrize("noise_sd", [0.0, 2.0])
 @pytest.mark.parametrize("name", TABLES)
 def test_no_total_that_a_client_can_send_stops_the_parent(name, noise_sd):
-    learner, generator = learner_of(name, noise_sd), np.random.default_rng(3)
+    learner = learner_of(name, noise_sd)
+    generator = np.random.default_rng(3)
     for scale in (0.0, 1.0, 1e4, 1e150):
         state = learner.initial_state()
         for round_, planned in enumerate(learner.plan):

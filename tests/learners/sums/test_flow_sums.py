@@ -42,7 +42,8 @@ CELLS = [
 def test_the_flow_adds_up_to_the_rows_in_the_files(name, seed):
     table = schema(COLUMNS, method=2, include={"age": {"at_least": 18.0}}, person="id", **STUDIES[name])
     rounds = 2 if name in ("additive", "trees", "glm", "cox") else 1
-    study, draw = table_settings("ab", rounds, privacy={"mechanism": "none"}, table=table), np.random.default_rng(seed)
+    study = table_settings("ab", rounds, privacy={"mechanism": "none"}, table=table)
+    draw = np.random.default_rng(seed)
     usual = [f"q{row},{draw.integers(20, 90)},{draw.random():.3f},{'ab'[row % 2]},{row % 3 % 2}" for row in range(150)]
     awkward = [[draw.choice(cells) for cells in CELLS] for _ in range(100)]
     with tempfile.TemporaryDirectory() as folder:

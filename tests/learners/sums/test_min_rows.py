@@ -42,7 +42,8 @@ def open_site(folder, persons_in_c, min_rows, privacy=None, **table):
 
 
 def send(site, round_=0, began_earlier=False):
-    study, agreement = site.settings, Agreement(federation="study", task="table")
+    study = site.settings
+    agreement = Agreement(federation="study", task="table")
     assignment = Assignment(agreement, study, round_, first_table_model(study), None, None, False, began_earlier)
     return site.update(assignment).difference[SUM]
 

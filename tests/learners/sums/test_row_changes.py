@@ -71,8 +71,10 @@ def test_an_absence_has_only_its_own_warning(tmp_path, privacy):
 @pytest.mark.lengthy
 def test_a_result_opens_without_the_earlier_models(tmp_path):
     settings = table_settings(table=schema(PATIENTS, method=2))
-    store, kind = TableFederation(tmp_path, settings).run().parent_bucket, kind_of(settings)
-    key, archive = str(keys.Model("study", settings.total_rounds)), MemoryStore(lambda: 0.0)
+    store = TableFederation(tmp_path, settings).run().parent_bucket
+    kind = kind_of(settings)
+    key = str(keys.Model("study", settings.total_rounds))
+    archive = MemoryStore(lambda: 0.0)
     archive.create(key, store.read(key))
     results = kind.read_results(archive, settings.total_rounds)
     assert results == kind.read_results(store, settings.total_rounds)
@@ -83,7 +85,9 @@ def test_a_result_opens_without_the_earlier_models(tmp_path):
 def test_noise_alone_gives_no_warning_and_a_shift_halfway_does(shift, alarms):
     learner = learner_of(table_settings(rounds=12, table=schema(PATIENTS, method=2)))
     fits = [each for each, planned in enumerate(learner.plan) if planned.kind == "fit"]
-    compared, random, found = list_compared_models(learner.plan, len(learner.plan)), np.random.default_rng(0), 0
+    compared = list_compared_models(learner.plan, len(learner.plan))
+    random = np.random.default_rng(0)
+    found = 0
     initial = learner.initial_state()
     for _ in range(300):
         states = {fits[0]: initial}

@@ -44,7 +44,9 @@ def test_two_tasks_each_run_the_modules_that_were_read_and_not_those_on_the_path
     monkeypatch.syspath_prepend(write(tmp_path / "stray", nets="SCALE = 7"))
     first, second = (load_array_task(write(tmp_path / f"v{n}", nets=f"SCALE = {n}") / "task.py") for n in (1, 2))
     write(tmp_path / "v1", nets="SCALE = 9")
-    assert (first.module.train(), second.module.train(), first.module.initial_weights()) == (1, 2, 6)
+    assert first.module.train() == 1
+    assert second.module.train() == 2
+    assert first.module.initial_weights() == 6
     assert not {"nets", "lib", "task"} & sys.modules.keys()
 
 
@@ -97,7 +99,8 @@ def test_a_package_has_the_task_with_its_digest_and_no_data(tmp_path, form, in_r
 
 
 def test_a_package_refuses_two_versions_of_a_helper(tmp_path):
-    first, second = write(tmp_path / "a"), write(tmp_path / "b", other="import nets", nets="SCALE = 2")
+    first = write(tmp_path / "a")
+    second = write(tmp_path / "b", other="import nets", nets="SCALE = 2")
     with pytest.raises(SettingsError, match=r"nets\.py: more than one"):
         package("gcp", tmp_path / "dist", [first / "task.py", second / "other.py"])
 

@@ -26,7 +26,10 @@ def quality(model, rows):
 def test_thirty_rounds_are_as_good_as_pooled_boosting(classes):
     rows, held_out, test = (generate(count, classes, seed) for seed, count in enumerate((3000, 750, 10_000)))
     model, _ = fit(tree_table(classes), [rows], 26, [held_out])
-    peer = HistGradientBoostingClassifier if classes else HistGradientBoostingRegressor
+    if classes:
+        peer = HistGradientBoostingClassifier
+    else:
+        peer = HistGradientBoostingRegressor
     inputs, tested = (np.column_stack([each.values[name] for name in ("a", "b", "ward")]) for each in (rows, test))
     pooled = peer(categorical_features=[2], random_state=0).fit(inputs, rows.values["y"])
     assert quality(model, test) > pooled.score(tested, test.values["y"]) - 0.005
@@ -35,7 +38,8 @@ def test_thirty_rounds_are_as_good_as_pooled_boosting(classes):
 @pytest.mark.parametrize("classes", [0, 2, 3])
 @pytest.mark.lengthy
 def test_the_same_rows_give_the_same_bytes_however_they_are_divided(classes):
-    table, rows = tree_table(classes), generate(900, classes)
+    table = tree_table(classes)
+    rows = generate(900, classes)
     order = np.argsort(rows.values["a"])
     _, whole = fit(table, [rows], 8)
     _, divided = fit(table, [rows.take(part) for part in np.split(order, [1, 8, 500])], 8)
@@ -44,7 +48,8 @@ def test_the_same_rows_give_the_same_bytes_however_they_are_divided(classes):
 
 
 def test_every_number_in_a_fitting_sum_is_a_multiple_of_the_step():
-    table, rows = tree_table(), generate(500)
+    table = tree_table()
+    rows = generate(500)
     _, state = fit(table, [rows], 4, absent=lambda round_: (0,) * (round_ > 3))
     total = TreesLearner(Study(table, 4, 500, 0.0)).row_sum(4, state, Split(rows, rows))
     assert np.count_nonzero(total % 1) > 100
@@ -70,7 +75,9 @@ def test_the_held_out_loss_ends_a_fit_to_noise():
 
 @pytest.mark.parametrize("void", [1, 2, 4])
 def test_a_void_round_and_an_absent_site_cost_little(void):
-    table, sites, test = tree_table(), [generate(500, seed=seed) for seed in range(3)], generate(3000, seed=9)
+    table = tree_table()
+    sites = [generate(500, seed=seed) for seed in range(3)]
+    test = generate(3000, seed=9)
     model, state = fit(table, sites, 6, absent=lambda round_: range(3) if round_ == void else [round_ % 4])
     assert state["model.fitted_rounds"][0] == 6 - (void > 1)
     assert quality(model, test) > 0.9
@@ -109,7 +116,8 @@ def test_a_column_with_too_many_levels_is_refused_by_name():
 
 
 def test_a_sum_that_could_wrap_around_is_not_sent(monkeypatch):
-    learner, rows = TreesLearner(Study(tree_table(), 2, 300, 0.0)), generate(300)
+    learner = TreesLearner(Study(tree_table(), 2, 300, 0.0))
+    rows = generate(300)
     monkeypatch.setattr(learner_module, "_LARGEST_SUM", 100.0)
     with pytest.raises(TaskError, match="wrap around"):
         learner.row_sum(2, learner.initial_state(), Split(rows, rows))
@@ -118,7 +126,8 @@ def test_a_sum_that_could_wrap_around_is_not_sent(monkeypatch):
 @pytest.mark.parametrize("classes", [0, 2, 3])
 @pytest.mark.parametrize("scale", [3.0, 1e3, 1e300, np.nan])
 def test_any_numbers_from_the_parent_give_finite_sums_that_count_each_row_once(classes, scale):
-    learner, rows = TreesLearner(Study(tree_table(classes), 3, 200, 0.0)), generate(200, classes)
+    learner = TreesLearner(Study(tree_table(classes), 3, 200, 0.0))
+    rows = generate(200, classes)
     random = np.random.default_rng(1)
     state = {name: scale * random.normal(0.5, 1, each.shape) for name, each in learner.initial_state().items()}
     for round_, planned in enumerate(learner.plan):
@@ -129,7 +138,8 @@ def test_any_numbers_from_the_parent_give_finite_sums_that_count_each_row_once(c
 
 
 def test_a_model_with_other_tensors_is_refused():
-    learner, rows = TreesLearner(Study(tree_table(), 3, 200, 0.0)), generate(200)
+    learner = TreesLearner(Study(tree_table(), 3, 200, 0.0))
+    rows = generate(200)
     state = {**learner.initial_state(), "model.columns": np.zeros((10_000, 47))}
     with pytest.raises(InvalidTensorFile, match=r"model\.columns"):
         learner.row_sum(2, state, Split(rows, rows))

@@ -60,10 +60,12 @@ def test_new_needs_no_privacy_and_proposes_masks_from_three_sites_on(tmp_path):
 
 @pytest.mark.lengthy
 def test_a_local_run_gives_baselines_a_report_and_exports(tmp_path):
-    files, out = write_sites(tmp_path, 3), tmp_path / "run"
+    files = write_sites(tmp_path, 3)
+    out = tmp_path / "run"
     run("new", tmp_path / "study", "--model", "trees", "--no-privacy", "--include", "a >= -2", "--from", *files)
     printed = text(run("run", tmp_path / "study/federation.toml", "--rounds", 4, "--simulate", "--out", out))
-    summary, page = json.loads((out / "summary.json").read_text()), (out / "report.html").read_text()
+    summary = json.loads((out / "summary.json").read_text())
+    page = (out / "report.html").read_text()
     assert summary["evaluation"]["metrics"]["auc"]["value"] > 0.9
     assert all(summary["by_client"]["site-0"]["metrics"][model]["auc"] > 0.85 for model in ("alone", "pooled"))
     assert WARNING in printed

@@ -32,13 +32,17 @@ def learner_with(count, section, inputs=INPUTS):
 
 
 def largest_moves(learner, pinned=None, probes=24):
-    generator, table, moves = np.random.default_rng(0), learner.study.table, []
+    generator = np.random.default_rng(0)
+    table = learner.study.table
+    moves = []
     own = {} if pinned is None else {PINNED: pack_file(pinned)}
-    honest, typical = {**learner.initial_state(), **own}, made_up_rows(table, 200, generator)
+    honest = {**learner.initial_state(), **own}
+    typical = made_up_rows(table, 200, generator)
     for round_, planned in enumerate(learner.plan):
         found = []
         for state in (honest, honest, *({**hostile_state(honest, generator), **own} for _ in range(probes))):
-            rows, place = made_up_rows(table, 21, generator, extreme=0.15), generator.integers(22)
+            rows = made_up_rows(table, 21, generator, extreme=0.15)
+            place = generator.integers(22)
             extra = made_up_rows(table, 1, generator, extreme=0.25)
             more = join_columns([rows.take(slice(place)), extra, rows.take(slice(place, None))])
             without, with_ = (learner.row_sum(round_, state, Split(each, each.take(slice(0)))) for each in (rows, more))

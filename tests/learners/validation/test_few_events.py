@@ -42,10 +42,12 @@ def test_a_proportion_has_wilsons_interval(hits, rows):
 @pytest.mark.parametrize("noise_sd", [0.0, 4.0])
 @pytest.mark.parametrize("mean", [0, 0.2, 1, 5, 20])
 def test_intervals_cover_a_small_count_and_its_noise(mean, noise_sd):
-    random, covers = np.random.default_rng(0), defaultdict(list)
+    random = np.random.default_rng(0)
+    covers = defaultdict(list)
     for events in random.binomial(200, mean / 200, 150):
         counted, others = (around(random.normal(each, noise_sd), noise_sd) for each in (events, 200 - events))
-        ratio, share = estimate_event_ratio(counted, around(57.0, 0.0), 200), estimate_share(counted, others)
+        ratio = estimate_event_ratio(counted, around(57.0, 0.0), 200)
+        share = estimate_share(counted, others)
         covers["ratio"].append(ratio.low <= mean / 57 <= ratio.high)
         covers["share"].append(share.low <= mean / 200 <= share.high)
     assert min(map(np.mean, covers.values())) >= 0.91
@@ -56,7 +58,8 @@ def test_intervals_cover_a_small_count_and_its_noise(mean, noise_sd):
 def test_a_failing_site_has_its_ratio_and_the_summary_is_that_of_statsmodels(failing, section):
     events = np.array([58, 60, 62, failing])
     results = validate(make_table(True, **section), {f"site-{each}": site_with(each) for each in events})
-    own, pooled = results.sites[f"site-{failing}"].figures[RATIO], results.summarise(RATIO)
+    own = results.sites[f"site-{failing}"].figures[RATIO]
+    pooled = results.summarise(RATIO)
     assert (own.value, *own.ends) == pytest.approx(np.array([failing, *find_poisson_limits(failing)]) / 60, abs=5e-3)
     corrected = np.maximum(events, 0.5)
     expected = combine_effects(np.log(corrected / 60), 1 / corrected, "dl")
@@ -76,7 +79,8 @@ def test_under_noise_a_site_without_events_still_shows_in_the_summary():
 
 
 def test_there_is_no_summary_if_a_site_is_withheld_for_its_large_errors():
-    random, sites = np.random.default_rng(0), {}
+    random = np.random.default_rng(0)
+    sites = {}
     for site, (rows, shift) in {"a": (9000, 0), "b": (9000, 0), "c": (9000, 0), "off": (250, 1e4)}.items():
         predicted = random.normal(size=rows)
         sites[site] = columns_of(y=predicted + random.normal(size=rows), p=predicted + shift)

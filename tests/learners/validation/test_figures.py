@@ -30,11 +30,17 @@ TABLES = {
 def generate(outcome, rows, seed):
     """Return skewed rows whose predictions are miscalibrated, more so for a higher seed."""
     random = np.random.default_rng(seed)
-    x, g = random.gamma(2, size=rows) - 2 + seed / 3, random.integers(2, size=rows)
+    x = random.gamma(2, size=rows) - 2 + seed / 3
+    g = random.integers(2, size=rows)
     if outcome == "values":
         return columns_of(y=500 + 40 * x + 30 * random.standard_t(6, rows), p=505 + 35 * x, t=0.0 * x, g=g)
-    risk, event, censoring = 1 / (1 + np.exp(1 - x)), random.exponential(np.exp(1 - x / 2)), random.uniform(0, 4, rows)
-    y = event <= censoring if outcome == "survival" else random.random(rows) < risk ** (1 + seed / 4)
+    risk = 1 / (1 + np.exp(1 - x))
+    event = random.exponential(np.exp(1 - x / 2))
+    censoring = random.uniform(0, 4, rows)
+    if outcome == "survival":
+        y = event <= censoring
+    else:
+        y = random.random(rows) < risk ** (1 + seed / 4)
     return columns_of(y=y, p=risk.round(3), t=np.minimum(event, censoring).round(2), g=g)
 
 
@@ -44,7 +50,8 @@ def sites_of(outcome, *sizes):
 
 @pytest.mark.parametrize("outcome", TABLES)
 def test_without_noise_every_figure_is_the_exact_one_overall_by_site_and_by_group(outcome):
-    table, sites = TABLES[outcome](by="g"), sites_of(outcome, 900, 60, 300)
+    table = TABLES[outcome](by="g")
+    sites = sites_of(outcome, 900, 60, 300)
     pooled = join_columns(list(sites.values()))
     sets = {ALL: pooled, **sites, **{f"group {level}": pooled.take(pooled.values["g"] == level) for level in (0, 1)}}
     found = run_study(table, sites, None, np.random.default_rng(0))
@@ -66,7 +73,8 @@ def test_the_auc_is_exact_for_predictions_that_lie_close_together(squeeze):
 
 
 def test_the_interval_of_the_root_mean_squared_error_is_as_wide_as_a_bootstraps():
-    rows, random = generate("values", 2000, 0), np.random.default_rng(0)
+    rows = generate("values", 2000, 0)
+    random = np.random.default_rng(0)
     low, high = run_study(TABLES["values"](), {"a": rows}, None, random)[ALL].figures["rmse"].ends
     resampled = np.sqrt(random.choice(np.square(rows.values["y"] - rows.values["p"]), (500, 2000)).mean(axis=1))
     assert high - low == pytest.approx(2 * 1.96 * resampled.std(), rel=0.25)
@@ -94,7 +102,8 @@ def test_a_site_with_one_class_gets_a_reason_instead_of_an_auc():
 @pytest.mark.lengthy
 @pytest.mark.parametrize("outcome", TABLES)
 def test_intervals_cover_the_noise_and_the_sampling(outcome):
-    trials, table = defaultdict(list), TABLES[outcome]()
+    trials = defaultdict(list)
+    table = TABLES[outcome]()
     private = judge_study(table, sites_of(outcome, 3000, 150, 800), 4.0, 40)
     for kind, covers in (*private, *judge_sampling(table, generate(outcome, 20000, 1), 500, 100)):
         trials[kind].append(covers)
@@ -105,8 +114,10 @@ def test_intervals_cover_the_noise_and_the_sampling(outcome):
 
 
 def test_the_random_effects_summary_is_dersimonian_and_lairds():
-    values, errors = np.array([0.1, 0.9, 0.4, -0.3]), np.array([0.1, 0.3, 0.2, 0.15])
-    expected, found = combine_effects(values, errors**2, "dl"), pool(list(map(around, values, errors)), "identity")
+    values = np.array([0.1, 0.9, 0.4, -0.3])
+    errors = np.array([0.1, 0.3, 0.2, 0.15])
+    expected = combine_effects(values, errors**2, "dl")
+    found = pool(list(map(around, values, errors)), "identity")
     assert (found.mean.value, found.tau_squared, found.i_squared) == pytest.approx(
         (expected.mean_effect_re, expected.tau2, expected.i2)
     )

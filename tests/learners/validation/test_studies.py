@@ -26,7 +26,8 @@ def frames(tmp_path, monkeypatch):
     frames = {}
     for seed, (site, rows) in enumerate({"east": 400, "north": 250, "west": 150}.items()):
         random = np.random.default_rng(seed)
-        age, ward = random.integers(20, 90, rows), random.choice(["a", "b"], rows)
+        age = random.integers(20, 90, rows)
+        ward = random.choice(["a", "b"], rows)
         risk = expit(0.04 * age - 3 + (ward == "b") + 0.5 * (age >= 70))
         own = {"age": age, "ward": ward, "risk": risk, "days": np.ceil(random.exponential(100 / risk))}
         frames[site] = pd.DataFrame(own | {"ill": np.where(random.random(rows) < risk, "yes", "no")})
@@ -47,7 +48,8 @@ def test_a_column_and_a_score_give_scikit_learns_figures_in_every_output(frames,
     (tmp_path / "score.toml").write_text(SCORE)
     said, summary = study("check", *source, "--target", "ill", "--by", "Ward", "--include", "age >= 30")
     assert DISCLOSURE in said
-    found, pooled = summary["validation"], pd.concat(frames.values())
+    found = summary["validation"]
+    pooled = pd.concat(frames.values())
     parts = [(found["overall"], pooled), (found["groups"]["ward: b"], pooled[pooled.ward == "b"])]
     for part, frame in [*parts, *((found["sites"][site], frame) for site, frame in frames.items())]:
         rows = frame[frame.age >= 30]

@@ -21,7 +21,9 @@ def test_a_second_study_needs_no_restart_and_its_approvers_no_access_to_the_pare
     outcome = run_consortium(tmp_path / "run", studies)
     assert {study: each.reason for study, each in outcome.endings.items()} == dict.fromkeys(STUDIES, "rounds")
     assert len({each.sha256 for each in outcome.endings.values()}) == 3
-    assert (outcome.processes, outcome.refused_requests, outcome.masking_keys_left) == (6, [], 0)
+    assert outcome.processes == 6
+    assert outcome.refused_requests == []
+    assert outcome.masking_keys_left == 0
     for client in MEMBERS:
         log = (tmp_path / "run" / client / "functions.log").read_text()
         for event in ("approval_waiting", "study_closed"):

@@ -83,7 +83,8 @@ def test_a_killed_emulator_leaves_no_process(tmp_path):
 
 @pytest.mark.lengthy
 def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
-    generator, scratch = np.random.default_rng(0), tmp_path / "scratch"
+    generator = np.random.default_rng(0)
+    scratch = tmp_path / "scratch"
     files = [write_csv(tmp_path / name, table_of(PATIENTS), patients(1500, generator)) for name in ("a.csv", "b é.csv")]
     must("new", tmp_path / "study", "--from", *files)
     settings = tmp_path / "study/federation.toml"

@@ -104,7 +104,8 @@ def test_steps_are_taken_from_whole_objects_in_the_functions_log_also_from_two_i
 @pytest.mark.lengthy
 @needs_azurite
 def test_a_private_table_study_runs_across_clouds_in_packages_without_torch(tmp_path: Path) -> None:
-    table, generator = table_of(PATIENTS), np.random.default_rng(0)
+    table = table_of(PATIENTS)
+    generator = np.random.default_rng(0)
     files = [write_csv(tmp_path / f"site-{name}.csv", table, patients(1500, generator)) for name in "abc"]
     federation_from(tmp_path / "study", files)
     settings = tmp_path / "study" / "federation.toml"

@@ -99,7 +99,10 @@ def test_an_emulator_goes_on_though_nobody_takes_what_it_tells(
         for variable, value in environment.items():
             monkeypatch.setenv(variable, value)
         name = f"test-{uuid.uuid4().hex[:12]}"
-        url = f"gs://{name}" if cloud == "gcs" else f"az://{emulation.ACCOUNT}/{name}"
+        if cloud == "gcs":
+            url = f"gs://{name}"
+        else:
+            url = f"az://{emulation.ACCOUNT}/{name}"
         behind(url).make()
         for number in range(100):  # a line of a kilobyte each, at least: more than a pipe holds
             behind(url).replace(f"{number:03}/{'x' * 800}", b"")
@@ -117,7 +120,10 @@ def test_what_an_emulator_with_a_folder_has_acknowledged_is_there_after_it_was_k
     with make(folder=tmp_path) as emulator:
         for variable, value in emulator.environment.items():
             monkeypatch.setenv(variable, value)
-        url = "gs://bucket" if cloud == "gcs" else f"az://{emulation.ACCOUNT}/bucket"
+        if cloud == "gcs":
+            url = "gs://bucket"
+        else:
+            url = f"az://{emulation.ACCOUNT}/bucket"
         behind(url).make()
         store = open_store(url)
         for number in range(5):
@@ -137,7 +143,10 @@ def refuse(payload: object) -> None:
 
 
 def request(url: str, method: str, path: str, body: bytes | None = None) -> int:
-    kind = "text/plain" if path.startswith("/upload/") else "application/json"
+    if path.startswith("/upload/"):
+        kind = "text/plain"
+    else:
+        kind = "application/json"
     asked = urllib.request.Request(url + path, body, {"Content-Type": kind}, method=method)
     try:
         with urllib.request.urlopen(asked, timeout=PATIENCE) as answer:

@@ -134,7 +134,10 @@ class Cloud:
 
     def lines(self, file: str, key: str | None = None) -> list[dict[str, Any]]:
         path = self.host.folder / file
-        lines = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+        if path.exists():
+            lines = [json.loads(line) for line in path.read_text().splitlines()]
+        else:
+            lines = []
         return [line for line in lines if key in (None, line["key"])]
 
 
@@ -147,7 +150,8 @@ def write_folder(folder: Path, **files: str) -> Path:
 
 @pytest.fixture(scope="module")
 def gcs_cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cloud, dict[str, str]]]:
-    cloud, base = Cloud("gcs"), tmp_path_factory.mktemp("gcs")
+    cloud = Cloud("gcs")
+    base = tmp_path_factory.mktemp("gcs")
     folder = write_folder(base / "function", main_py=GCP)
     with (
         emulation.gcs(cloud.created) as environment,
@@ -160,7 +164,8 @@ def gcs_cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cloud,
 def azure_cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cloud, dict[str, str]]]:
     if emulation.find_azurite() is None:
         pytest.skip("Azurite is not installed: make azurite (it needs Node)")
-    cloud, base = Cloud("azure"), tmp_path_factory.mktemp("azure")
+    cloud = Cloud("azure")
+    base = tmp_path_factory.mktemp("azure")
     folder = write_folder(base / "function", function_app_py=AZURE, host_json=json.dumps(HOST_JSON))
     with (
         emulation.azure(cloud.created) as environment,
@@ -191,7 +196,10 @@ def only_azure(azure_cloud: tuple[Cloud, dict[str, str]], monkeypatch: pytest.Mo
 
 def event_of(cloud: Cloud, line: dict[str, Any]) -> ObjectCreated:
     """What came, as our functions will read it."""
-    came = from_gcs(line["headers"], line["body"]) if cloud.name == "gcs" else from_event_grid(line["body"])
+    if cloud.name == "gcs":
+        came = from_gcs(line["headers"], line["body"])
+    else:
+        came = from_event_grid(line["body"])
     (event,) = came
     return event
 
@@ -204,8 +212,13 @@ def test_an_object_created_by_the_sdk_wakes_the_function_with_the_clouds_own_eve
         until(lambda: router.idle)
     (line,) = cloud.lines("came.jsonl", "updates/a.bin")
     event = event_of(cloud, line)
-    assert (event.bucket, event.key, event.version) == (cloud.bucket, "updates/a.bin", version)
-    size = resource_of(line)["size"] if cloud.name == "gcs" else line["body"]["data"]["contentLength"]
+    assert event.bucket == cloud.bucket
+    assert event.key == "updates/a.bin"
+    assert event.version == version
+    if cloud.name == "gcs":
+        size = resource_of(line)["size"]
+    else:
+        size = line["body"]["data"]["contentLength"]
     assert size == ("5" if cloud.name == "gcs" else 5)
 
 
@@ -280,7 +293,8 @@ def test_a_large_object_wakes_the_function_once_when_it_is_whole(cloud: Cloud) -
     if cloud.name == "gcs":
         assert resource_of(line)["size"] == str(size)
     else:
-        assert (line["body"]["data"]["api"], line["body"]["data"]["contentLength"]) == ("PutBlob", size)
+        assert line["body"]["data"]["api"] == "PutBlob"
+        assert line["body"]["data"]["contentLength"] == size
 
 
 @pytest.mark.parametrize("shape", ["gcs", "gcs_notification"])
@@ -296,11 +310,9 @@ def test_the_recorded_messages_of_a_queue_reach_the_function(only_azure: Cloud, 
     assert post(only_azure.host, "/queue/objects", message, {}) == 200
     line = only_azure.lines("came.jsonl")[-1]
     assert event_of(only_azure, line).id == "831e1650-001e-001b-66ab-eeb76e069631"
-    assert (line["id"], line["dequeue_count"], line["inserted"]) == (
-        message["MessageId"],
-        1,
-        "2025-11-20 10:01:03+00:00",
-    )
+    assert line["id"] == message["MessageId"]
+    assert line["dequeue_count"] == 1
+    assert line["inserted"] == "2025-11-20 10:01:03+00:00"
 
 
 def test_a_host_answers_404_where_no_function_is_called(only_azure: Cloud) -> None:
@@ -347,11 +359,15 @@ def test_pubsub_waits_twice_as_long_each_time_and_gives_up_after_a_hundred_deliv
 
 def test_a_queue_is_governed_by_host_json(only_azure: Cloud, tmp_path: Path) -> None:
     plain = StorageQueue("a/b", Host([], tmp_path, {}, tmp_path / "log"), "objects")
-    assert (plain.concurrency, plain.wait(4, 0.0, "raised"), plain.wait(5, 0.0, "raised")) == (24, 0.0, None)
+    assert plain.concurrency == 24
+    assert plain.wait(4, 0.0, "raised") == 0.0
+    assert plain.wait(5, 0.0, "raised") is None
     queues = {"batchSize": 1, "newBatchThreshold": 0, "maxDequeueCount": 2, "visibilityTimeout": "00:00:30"}
     (tmp_path / "host.json").write_text(json.dumps({"extensions": {"queues": queues}}))
     ours = StorageQueue("a/b", Host([], tmp_path, {}, tmp_path / "log"), "objects")
-    assert (ours.concurrency, ours.wait(1, 0.0, "raised"), ours.wait(2, 0.0, "raised")) == (1, 0.15, None)
+    assert ours.concurrency == 1
+    assert ours.wait(1, 0.0, "raised") == 0.15
+    assert ours.wait(2, 0.0, "raised") is None
 
 
 def test_what_always_fails_ends_as_a_dead_letter(cloud: Cloud, tmp_path: Path) -> None:
@@ -361,7 +377,8 @@ def test_what_always_fails_ends_as_a_dead_letter(cloud: Cloud, tmp_path: Path) -
         until(lambda: router.dead_letters)
         until(lambda: router.idle)
     (letter,) = router.dead_letters
-    assert (letter.created.key, letter.attempts) == ("fails-99", 5)
+    assert letter.created.key == "fails-99"
+    assert letter.attempts == 5
     assert letter.where == ("objects-dead" if cloud.name == "gcs" else "objects-poison")
     (line,) = (tmp_path / "dead.jsonl").read_text().splitlines()
     assert json.loads(line)["created"]["key"] == "fails-99"
@@ -456,10 +473,12 @@ def test_an_azure_host_calls_as_many_functions_at_once_as_host_json_says(only_az
 
 def test_timers_call_their_function_again_and_again(cloud: Cloud, tmp_path: Path) -> None:
     with ExitStack() as stack:
-        host, path = cloud.host, "/admin/functions/on_timer"
+        host = cloud.host
+        path = "/admin/functions/on_timer"
         if cloud.name == "gcs":  # a function is a service of its own there
             log = tmp_path / "on_timer.log"
-            host, path = stack.enter_context(emulation.gcp_function(cloud.host.folder, "on_timer", {}, log)), "/"
+            host = stack.enter_context(emulation.gcp_function(cloud.host.folder, "on_timer", {}, log))
+            path = "/"
         before = len(cloud.lines("done.jsonl", "timer"))
         router = stack.enter_context(Router())
         router.timer(host, path, period=0.05)

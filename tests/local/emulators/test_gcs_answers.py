@@ -20,7 +20,8 @@ ANSWERS = json.loads(Path(__file__).with_name("gcs_answers.json").read_text(enco
 
 
 def test_raw_requests_are_answered_as_by_googles_test_server() -> None:
-    url, kept = environment("gcs")["STORAGE_EMULATOR_HOST"], {"bucket": f"test-{uuid.uuid4().hex[:12]}"}
+    url = environment("gcs")["STORAGE_EMULATOR_HOST"]
+    kept = {"bucket": f"test-{uuid.uuid4().hex[:12]}"}
     with requests.Session() as session:
         session.post(f"{url}/storage/v1/b?project=p", json={"name": kept["bucket"]}).raise_for_status()
         differences = [difference for each in ANSWERS if (difference := compare(session, url, each, kept))]
@@ -32,7 +33,10 @@ def compare(session: requests.Session, url: str, each: dict[str, Any], kept: dic
     method, path = each["request"].split(" ", 1)
     for name, value in kept.items():
         path = path.replace(f"{{{name}}}", value)
-    body = bytes(each["zeros"]) if "zeros" in each else each.get("body", "").encode()
+    if "zeros" in each:
+        body = bytes(each["zeros"])
+    else:
+        body = each.get("body", "").encode()
     content: dict[str, Any] = {"json": each["json"]} if "json" in each else {"data": body}
     where = path if path.startswith("http") else url + path
     answer = session.request(method, where, headers=each.get("headers"), allow_redirects=False, **content)
@@ -41,7 +45,8 @@ def compare(session: requests.Session, url: str, each: dict[str, Any], kept: dic
     found |= {"answers": {name: answer.headers.get(name) for name in each["answers"]}} if "answers" in each else {}
     found |= {"holds": {name: answer.json().get(name) for name in each["holds"]}} if "holds" in each else {}
     found |= {"equals": answer.json()} if "equals" in each else {}
-    if wrong := {name: value for name, value in found.items() if value != each[name]}:
+    wrong = {name: value for name, value in found.items() if value != each[name]}
+    if wrong:
         return f"{each['what']}: {wrong}, expected { {name: each[name] for name in wrong} }"
     for name, source in each.get("keep", {}).items():
         kept[name] = answer.headers[source] if source in answer.headers else answer.json()[source]
@@ -50,8 +55,10 @@ def compare(session: requests.Session, url: str, each: dict[str, Any], kept: dic
 
 def test_requests_that_no_sdk_of_ours_sends_lose_nothing() -> None:
     """These answers are those of Cloud Storage's documentation."""
-    url, bucket = environment("gcs")["STORAGE_EMULATOR_HOST"], f"test-{uuid.uuid4().hex[:12]}"
-    objects, upload = f"{url}/storage/v1/b/{bucket}/o", f"{url}/upload/storage/v1/b/{bucket}/o"
+    url = environment("gcs")["STORAGE_EMULATOR_HOST"]
+    bucket = f"test-{uuid.uuid4().hex[:12]}"
+    objects = f"{url}/storage/v1/b/{bucket}/o"
+    upload = f"{url}/upload/storage/v1/b/{bucket}/o"
     with requests.Session() as session:
         session.post(f"{url}/storage/v1/b?project=p", json={"name": bucket}).raise_for_status()
 

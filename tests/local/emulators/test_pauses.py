@@ -54,7 +54,8 @@ def test_a_training_longer_than_its_function_goes_on_by_its_event_and_nothing_fa
     zips = package("gcp", tmp_path / "zips", [tmp_path / "task.py"])
     with ZipFile(next(path for path in zips if path.stem.endswith("client"))) as content:
         content.extractall(tmp_path / "function")
-    parent, log = open_store((tmp_path / "parent").as_uri()), tmp_path / "client.log"
+    parent = open_store((tmp_path / "parent").as_uri())
+    log = tmp_path / "client.log"
     with ExitStack() as running:
         router = running.enter_context(emulation.Router())
         storage = running.enter_context(emulation.gcs(router.gcs_object))
@@ -71,5 +72,6 @@ def test_a_training_longer_than_its_function_goes_on_by_its_event_and_nothing_fa
     *paused, done = outcomes(log)
     assert len(paused) >= 2
     assert {(line["outcome"], line["severity"]) for line in paused} == {("paused", "INFO")}
-    assert (done["outcome"], done["attempt"]) == ("done", len(paused) + 1)
+    assert done["outcome"] == "done"
+    assert done["attempt"] == len(paused) + 1
     assert router.dead_letters == []

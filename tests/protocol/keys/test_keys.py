@@ -164,7 +164,8 @@ def test_a_key_parses_back_to_itself_and_to_no_other_kind(key: Key) -> None:
 
 @given(st.integers(0, 2**70), st.integers(0, 2**70))
 def test_keys_sort_as_their_rounds_do(one: int, other: int) -> None:
-    one, other = one % 10**6, other % 10**6
+    one = one % 10**6
+    other = other % 10**6
     assert (str(keys.Model("f", one)) < str(keys.Model("f", other))) == (one < other)
 
 
@@ -232,7 +233,8 @@ BAD_ROUNDS = [
 @pytest.mark.parametrize("number", BAD_ROUNDS)
 def test_what_is_no_round_makes_no_key(number: str) -> None:
     for text in EXAMPLES:
-        if (changed := text.replace("000007", number).replace("000012", number)) != text:
+        changed = text.replace("000007", number).replace("000012", number)
+        if changed != text:
             assert keys.parse(changed) is None, changed
 
 

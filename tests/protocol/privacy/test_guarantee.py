@@ -15,7 +15,8 @@ DELTAS = [0.1, 1e-3, 1e-5, 1e-10, 1e-15]
 
 def exact_delta(mu: float, epsilon: float) -> mp.mpf:
     mp.dps = 60
-    exact_mu, exact_epsilon = mp.mpf(mu), mp.mpf(epsilon)
+    exact_mu = mp.mpf(mu)
+    exact_epsilon = mp.mpf(epsilon)
     above = mp.ncdf(exact_mu / 2 - exact_epsilon / exact_mu)
     return above - mp.exp(exact_epsilon) * mp.ncdf(-exact_mu / 2 - exact_epsilon / exact_mu)
 

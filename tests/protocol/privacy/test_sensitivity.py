@@ -61,7 +61,8 @@ def test_a_replaced_unit_counts_twice():
 @pytest.mark.parametrize("adjacency", ADJACENCIES)
 def test_one_step_moves_by_no_more_than_its_sensitivity_and_nearly_so_far(generator, adjacency):
     settings = {"learning_rate": 4.0, "clip_norm": 0.3, "declared_examples": 10}
-    bound, farthest = one_step_sensitivity(adjacency=adjacency, **settings), 0.0
+    bound = one_step_sensitivity(adjacency=adjacency, **settings)
+    farthest = 0.0
     for _ in range(10):
         x, y = rows(generator, 10)
         slots = in_order(10)
@@ -76,7 +77,9 @@ def test_one_step_moves_by_no_more_than_its_sensitivity_and_nearly_so_far(genera
 
 @pytest.mark.parametrize("adjacency", ADJACENCIES)
 def test_several_convex_steps_move_by_no_more_than_their_sensitivity(generator, adjacency):
-    rate, steps, declared = 3.9, 20, 6
+    rate = 3.9
+    steps = 20
+    declared = 6
     bound = output_perturbation_sensitivity(rate, math.sqrt(2), 0.5, steps, declared, adjacency)
 
     def descend(x, y):

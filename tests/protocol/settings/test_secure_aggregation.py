@@ -34,7 +34,8 @@ def readable(clients: int, quorum: int, colluding: int, t: int) -> int:
     Each honest client answers once, for a cohort that lacks at most K − q clients. The sum over A can be read only if
     t − f of the honest answers count each of A present, and t − f count each other honest client absent.
     """
-    honest, needed = range(clients - colluding), t - colluding
+    honest = range(clients - colluding)
+    needed = t - colluding
     lacking = [set(absent) for size in range(clients - quorum + 1) for absent in combinations(honest, size)]
     fewest = len(honest)
     for views in combinations_with_replacement(lacking, len(honest)):
@@ -56,7 +57,8 @@ def test_no_parent_reads_a_sum_of_fewer_noises_than_promised(clients: int) -> No
 
 def test_clients_share_the_noise_and_the_step_is_fine_beside_it() -> None:
     settings = masked_settings(TEN, quorum=9, privacy=EXAMPLE)
-    assert (noises(settings), threshold(settings)) == (8, 8)
+    assert noises(settings) == 8
+    assert threshold(settings) == 8
     assert share_sd(settings) == pytest.approx(noise_sd(settings, 1) / 8**0.5)
     assert 64 <= share_sd(settings) / fixed_point_of(settings).step < 128
     assert fixed_point_of(settings).dtype == "U32"
@@ -140,7 +142,8 @@ def test_settings_with_keys_are_read_back_as_they_were_published() -> None:
 def test_the_bound_on_a_sum_holds_for_the_worst_honest_clients() -> None:
     """All clients differ by the largest update that clipping leaves, in one direction, and each adds its noise."""
     settings = masked_settings(privacy=PRIVATE, strategy=UNIFORM)
-    draw, elements = np.random.default_rng(0), 500
+    draw = np.random.default_rng(0)
+    elements = 500
     bound = largest_sum(settings, [1] * 5, elements)
     norms = []
     for _ in range(2000):

@@ -74,7 +74,10 @@ def changed(text: str, changes: dict[str, Any]) -> dict[str, Any]:
         *folders, name = [int(part) if part.isdigit() else part for part in path.split(".")]
         place: Any = content
         for folder in folders:
-            place = place[folder] if isinstance(folder, int) else place.setdefault(folder, {})
+            if isinstance(folder, int):
+                place = place[folder]
+            else:
+                place = place.setdefault(folder, {})
         if value is MISSING:
             del place[name]
         else:
@@ -98,12 +101,17 @@ def mistakes(text: str, kind: Any, changes: dict[str, Any]) -> list[str]:
 def test_sound_settings_are_read_with_every_default(tmp_path: Path) -> None:
     (tmp_path / "federation.toml").write_text(FEDERATION)
     settings = read_federation(tmp_path / "federation.toml")
-    assert (settings.name, settings.rounds) == ("readmission", 30)
-    assert (settings.round.quorum, settings.round.deadline) == (2, 7200)
-    assert (settings.train.optimizer, settings.train.momentum, settings.train.batch_size) == ("sgd", 0.0, None)
+    assert settings.name == "readmission"
+    assert settings.rounds == 30
+    assert settings.round.quorum == 2
+    assert settings.round.deadline == 7200
+    assert settings.train.optimizer == "sgd"
+    assert settings.train.momentum == 0.0
+    assert settings.train.batch_size is None
     assert settings.privacy.mechanism == "none"
     assert settings.metrics.share == "none"
-    assert (settings.stop.tolerance, settings.stop.patience) == (None, None)
+    assert settings.stop.tolerance is None
+    assert settings.stop.patience is None
 
 
 def test_the_roster_is_sorted_and_finds_its_entries() -> None:
@@ -111,7 +119,8 @@ def test_the_roster_is_sorted_and_finds_its_entries() -> None:
     assert settings.roster == ["hospital-a", "hospital-b"]
     entry = settings.entry("hospital-a")
     assert entry is not None
-    assert (entry.examples, entry.inbox) == (1200, "gs://hospital-a-inbox")
+    assert entry.examples == 1200
+    assert entry.inbox == "gs://hospital-a-inbox"
     assert settings.entry("hospital-c") is None
 
 
@@ -121,7 +130,9 @@ def test_a_clients_settings_are_read_from_a_file_or_the_environment(tmp_path: Pa
     assert settings == client_from_environment({"FEDBUCKET_CLIENT": CLIENT})
     agreement = settings.agreement_on("readmission")
     assert agreement is not None
-    assert (agreement.task, agreement.max_rounds, agreement.mechanisms) == ("readmission.py", 30, ("none",))
+    assert agreement.task == "readmission.py"
+    assert agreement.max_rounds == 30
+    assert agreement.mechanisms == ("none",)
     assert not agreement.share_metrics
     assert settings.agreement_on("other") is None
 
@@ -373,7 +384,9 @@ resource = "api://fedbucket"
 
 def test_the_parents_settings_come_from_the_environment_with_an_identity_for_each_cloud() -> None:
     settings = parent_from_environment({"FEDBUCKET_PARENT": PARENT})
-    assert (settings.bucket, settings.time_limit, settings.workers) == ("gs://parent", 540, 1)
+    assert settings.bucket == "gs://parent"
+    assert settings.time_limit == 540
+    assert settings.workers == 1
     assert [type(identity) for identity in settings.identity] == [GoogleInAzure, AzureInGoogle]
     with pytest.raises(SettingsError, match=r"FEDBUCKET_PARENT: expected the text of a parent\.toml"):
         parent_from_environment({"FEDBUCKET_CLIENT": CLIENT})
@@ -512,7 +525,10 @@ def settable(kind: Any) -> set[str]:
     found = set()
     for name, field in kind.model_fields.items():
         if kind is FederationSettings and name in sections:
-            section = field.annotation if name != "client" else field.annotation.__args__[0]
+            if name != "client":
+                section = field.annotation
+            else:
+                section = field.annotation.__args__[0]
             found |= {f"{name}.{inner}" for inner in section.model_fields}
         else:
             found.add(name)

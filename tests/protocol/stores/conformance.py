@@ -46,7 +46,9 @@ def main(url: str, options: Sequence[str] = ()) -> int:
     if findings.kept and all(findings.kept.values()):
         print(price(ours))
     clean = remove(ours)
-    return 0 if clean and findings.kept and all(findings.kept.values()) else 1
+    if clean and findings.kept and all(findings.kept.values()):
+        return 0
+    return 1
 
 
 def price(url: str) -> str:

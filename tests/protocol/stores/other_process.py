@@ -15,14 +15,17 @@ STREAMED = 2**20  # bytes of every second object of a race
 def content(racer: str, index: int) -> bytes:
     """What a racer writes under the index-th key: small objects are created, large ones streamed."""
     unit = f"{racer:>4}".encode()
-    return unit * (STREAMED // len(unit)) if index % 2 else unit * 250
+    if index % 2:
+        return unit * (STREAMED // len(unit))
+    return unit * 250
 
 
 def race(store: Store, prefix: str, racer: str, count: int) -> list[int]:
     """Try to create every key; return the indices of those won."""
     won = []
     for index in range(count):
-        key, data = f"{prefix}/{index:03d}", content(racer, index)
+        key = f"{prefix}/{index:03d}"
+        data = content(racer, index)
         try:
             if index % 2:
                 with store.writer(key, len(data)) as out:
@@ -48,7 +51,8 @@ def main(action: str, url: str, *rest: str) -> None:
         wait()
         print(json.dumps(race(store, prefix, racer, int(count))))
     elif action == "die":
-        key, half = rest[0], int(rest[1])
+        key = rest[0]
+        half = int(rest[1])
         with store.writer(key, 2 * half) as out:
             for _ in range(half // STREAMED):
                 out.write(bytes(STREAMED))

@@ -88,7 +88,8 @@ def test_a_connection_string_is_used_for_its_own_account_only(monkeypatch: pytes
 def test_a_signature_in_the_connection_string_opens_a_bucket(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
     known = dict(part.partition("=")[::2] for part in os.environ["AZURE_STORAGE_CONNECTION_STRING"].split(";"))
     everything = AccountSasPermissions(read=True, write=True, create=True, add=True, list=True)
-    kinds, until = ResourceTypes(container=True, object=True), datetime.now(UTC) + timedelta(days=1)
+    kinds = ResourceTypes(container=True, object=True)
+    until = datetime.now(UTC) + timedelta(days=1)
     signature = generate_account_sas(known["AccountName"], known["AccountKey"], kinds, everything, until)
     text = f"AccountName={known['AccountName']};BlobEndpoint={known['BlobEndpoint']};SharedAccessSignature={signature}"
     monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", text)

@@ -79,7 +79,8 @@ def test_of_fifty_threads_exactly_one_creates_a_key(bucket: Bucket) -> None:
 
 @pytest.mark.lengthy
 def test_of_eight_processes_exactly_one_creates_each_key(shared_bucket: Bucket) -> None:
-    count, racers = 24, [f"p{number}" for number in range(8)]
+    count = 24
+    racers = [f"p{number}" for number in range(8)]
     won = race_processes(shared_bucket, racers, count)
     for index in range(count):
         winners = [racer for racer in racers if index in won[racer]]
@@ -280,7 +281,9 @@ def test_a_listing_goes_on_over_the_end_of_a_page(bucket: Bucket) -> None:
 
 
 def test_folders_are_the_first_names_of_longer_keys(bucket: Bucket) -> None:
-    first, second, top = bucket.prefix, f"{bucket.prefix}-2", f"{bucket.prefix}-top"
+    first = bucket.prefix
+    second = f"{bucket.prefix}-2"
+    top = f"{bucket.prefix}-top"
     for key in (f"{second}/a", f"{first}/a/b/c", f"{first}/b", top):
         bucket.store.create(key, b"")
     found = list(bucket.store.folders())

@@ -156,7 +156,8 @@ def azure_door(trusted: Issuer) -> tuple[str, Site]:
 
 def azure_to_google(url: str) -> tuple[Way, Mapping[str, Site], Mapping[str, str]]:
     azure = Issuer("https://sts.windows.net/11111111/")
-    platform, sts = AppService(azure), GoogleSts(azure)
+    platform = AppService(azure)
+    sts = GoogleSts(azure)
     entrance = door(environment("gcs")["STORAGE_EMULATOR_HOST"], "", sts.google, GOOGLE)
     sites = {
         "169.254.129.5": platform,
@@ -234,7 +235,8 @@ class Home:
     def site(self, real: Site) -> Site:
         def site(asked: Asked) -> Answer:
             self.asked.append(asked.target)
-            pause, self.stall = self.stall, 0.0
+            pause = self.stall
+            self.stall = 0.0
             time.sleep(pause)
             return real(asked)
 
@@ -355,7 +357,8 @@ def test_a_refusal_is_an_error_that_says_why_and_holds_no_secret(
         with pytest.raises(StoreError, match=f"{store.url}: refused with 401 {reason}; check") as caught:
             act()
         assert type(caught.value) is StoreError
-        assert (caught.value.__cause__, caught.value.__context__) == (None, None)
+        assert caught.value.__cause__ is None
+        assert caught.value.__context__ is None
         said.lines += traceback.format_exception(caught.value)
     assert not way.passes.issued
     assert not said.any_of(way)
@@ -373,7 +376,8 @@ def test_the_door_lets_in_who_shows_a_good_token_and_nobody_else(way: Way, monke
     def knock(**headers: str) -> bool:
         return way.door(Asked("GET", "/storage/v1/b", headers, b"")).status != 401
 
-    good, proof = way.passes.sign(way.audience, "anybody"), way.proofs.sign(way.audience, "anybody")
+    good = way.passes.sign(way.audience, "anybody")
+    proof = way.proofs.sign(way.audience, "anybody")
     forged = Issuer(way.passes.name).sign(way.audience, "anybody")
     assert knock(Authorization=f"Bearer {good}")
     assert not knock()
@@ -410,7 +414,8 @@ def said() -> Iterator[Said]:
         def emit(self, record: logging.LogRecord) -> None:
             found.lines.append(f"{self.format(record)} {vars(record)}")
 
-    handler, root = Keep(), logging.getLogger()
+    handler = Keep()
+    root = logging.getLogger()
     before = root.level
     root.addHandler(handler)
     root.setLevel(logging.DEBUG)

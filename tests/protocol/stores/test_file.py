@@ -139,14 +139,16 @@ def test_a_copy_that_keeps_times_holds_other_versions_of_the_same_age(store: Fil
 def test_an_object_replaced_with_its_size_and_times_restored_has_another_version(
     store: FileStore, renamed: bool
 ) -> None:
-    version, path = store.create("a", b"first"), store.root / "a"
+    version = store.create("a", b"first")
+    path = store.root / "a"
     before = path.stat()
     target = path.with_name("other") if renamed else path
     time.sleep(0.02)  # a tick of the clock by which older kernels stamp files
     target.write_bytes(b"other")
     os.utime(target, ns=(before.st_atime_ns, before.st_mtime_ns))
     target.replace(path)
-    assert (path.stat().st_mtime_ns, path.stat().st_size) == (before.st_mtime_ns, before.st_size)
+    assert path.stat().st_mtime_ns == before.st_mtime_ns
+    assert path.stat().st_size == before.st_size
     with pytest.raises(VersionMismatch):
         store.read("a", version)
 
@@ -186,7 +188,9 @@ class Overwriting:
     """A buffer at whose first touch, just before it is filled, another tool copies a file over the one that is read."""
 
     def __init__(self, path: Path, size: int, data: bytes) -> None:
-        self.path, self.buffer, self.data = path, memoryview(bytearray(size)), data
+        self.path = path
+        self.buffer = memoryview(bytearray(size))
+        self.data = data
 
     def __len__(self) -> int:
         return len(self.buffer)

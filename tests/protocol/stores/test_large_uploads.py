@@ -69,7 +69,9 @@ def test_an_upload_that_stalls_times_out(cloud, monkeypatch):
 
 
 def add_only(request):
-    return (403, "AuthorizationPermissionMismatch") if "comp=block" in request.path else None
+    if "comp=block" in request.path:
+        return (403, "AuthorizationPermissionMismatch")
+    return None
 
 
 @pytest.mark.lengthy
@@ -122,7 +124,8 @@ def test_a_streamed_put_blob_never_replaces_a_blob(denied):
 
 @pytest.mark.usefixtures("streams_at_any_size")
 def test_a_streamed_put_blob_whose_answer_was_lost_is_recognized_as_our_own(monkeypatch):
-    finish, lost = azure._PutBlob.finish, [ConnectionResetError()]
+    finish = azure._PutBlob.finish
+    lost = [ConnectionResetError()]
 
     def finish_and_lose_the_answer(upload):
         finish(upload)
@@ -131,7 +134,8 @@ def test_a_streamed_put_blob_whose_answer_was_lost_is_recognized_as_our_own(monk
     monkeypatch.setattr(azure._PutBlob, "finish", finish_and_lose_the_answer)
     with BACKENDS["azure"].open(None) as bucket:
         contract.stream(bucket.store, "a", b"ours")
-        assert (bucket.store.read("a"), lost) == (b"ours", [])
+        assert bucket.store.read("a") == b"ours"
+        assert lost == []
 
 
 @pytest.mark.usefixtures("streams_at_any_size")
@@ -175,7 +179,8 @@ def test_every_body_sent_to_s3_carries_its_digest_as_object_lock_requires():
 @pytest.mark.parametrize("rival_wins", [False, True])
 def test_a_multipart_upload_restarts_after_a_conflict_on_completion(rival_wins):
     with fronted("s3") as front:
-        store, void = open_store(front.url), []
+        store = open_store(front.url)
+        void = []
 
         def conflict_once(request):
             if request.method != "POST" or not (upload := request.path.partition("uploadId=")[2]):
@@ -184,7 +189,9 @@ def test_a_multipart_upload_restarts_after_a_conflict_on_completion(rival_wins):
                 void.append(upload)
                 if rival_wins:
                     store.create("a", b"theirs")
-            return (409, "ConditionalRequestConflict") if upload in void else None
+            if upload in void:
+                return (409, "ConditionalRequestConflict")
+            return None
 
         front.rule = conflict_once
         if rival_wins:

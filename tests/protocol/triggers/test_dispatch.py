@@ -91,9 +91,12 @@ def test_a_line_written_by_a_handler_bears_its_step(lines: Any) -> None:
         "gs", lambda: [ticket], steps, side(lambda _: logging.getLogger("deep").warning("so %s", "far"), "hospital-b")
     )
     said, done = lines()
-    assert (said["message"], said["severity"]) == ("so far", "WARNING")
+    assert said["message"] == "so far"
+    assert said["severity"] == "WARNING"
     for line in (said, done):
-        assert (line["step"], line["round"], line["client"]) == ("train", 3, "hospital-b")
+        assert line["step"] == "train"
+        assert line["round"] == 3
+        assert line["client"] == "hospital-b"
     logging.getLogger("deep").warning("afterwards")
     assert "step" not in lines()[-1]
 
@@ -103,7 +106,8 @@ def test_what_may_succeed_later_raises(error: Exception, lines: Any) -> None:
     with pytest.raises(type(error)):
         on_object("gs", lambda: [UPDATE], steps, side(fail(error)))
     (line,) = lines()
-    assert (line["severity"], line["outcome"]) == ("ERROR", "failed")
+    assert line["severity"] == "ERROR"
+    assert line["outcome"] == "failed"
     assert line["message"] == f"record failed: {type(error).__name__}: {error}"
 
 
@@ -111,7 +115,8 @@ def test_a_pause_is_no_failure_and_the_function_hears_of_it(lines: Any) -> None:
     with pytest.raises(TrainingPaused):
         on_object("gs", lambda: [UPDATE], steps, side(fail(TrainingPaused("saved after 405 s"))))
     (line,) = lines()
-    assert (line["severity"], line["outcome"]) == ("INFO", "paused")
+    assert line["severity"] == "INFO"
+    assert line["outcome"] == "paused"
     assert line["message"] == "record paused: saved after 405 s"
 
 
@@ -119,7 +124,8 @@ def test_a_failure_tells_how_often_its_event_came(lines: Any) -> None:
     with pytest.raises(StoreUnavailable):
         on_object("gs", lambda: [replace(UPDATE, attempt=4)], steps, side(fail(StoreUnavailable("no answer"))))
     (line,) = lines()
-    assert (line["outcome"], line["attempt"]) == ("failed", 4)
+    assert line["outcome"] == "failed"
+    assert line["attempt"] == 4
 
 
 @pytest.mark.parametrize("error", [InvalidDocument("no JSON"), InvalidTensorFile("no tensors")])
@@ -192,7 +198,8 @@ def test_a_timer_sweeps_under_an_id_of_its_own_and_fails_loudly(lines: Any) -> N
 
 
 def test_a_sweep_in_which_all_that_stopped_is_paused_is_one_pause(lines: Any) -> None:
-    paused, failed = TrainingPaused("round 3 of one"), StoreUnavailable("no answer")
+    paused = TrainingPaused("round 3 of one")
+    failed = StoreUnavailable("no answer")
 
     def sweep(*errors: Exception) -> Callable[[], Side]:
         def fail(_: str) -> None:

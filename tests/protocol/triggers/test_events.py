@@ -268,7 +268,8 @@ def test_an_object_in_the_source_is_no_matter() -> None:
 def test_a_redelivered_notification_tells_how_often_it_came() -> None:
     assert gcs(PAYLOADS["gcs_notification"])[0].attempt == 1
     (again,) = gcs(changed("gcs_notification", "body.deliveryAttempt", 7))
-    assert (again.attempt, again) == (7, EXPECTED["gcs_notification"])
+    assert again.attempt == 7
+    assert again == EXPECTED["gcs_notification"]
 
 
 # Azure

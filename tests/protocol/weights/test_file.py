@@ -43,7 +43,9 @@ VALUES = {
 
 def weights(dtypes: Mapping[str, str], order: list[str] | None = None) -> bytes:
     """A file that holds VALUES, each tensor in its own dtype, in the given order of bytes, which need not be ours."""
-    entries, parts, offset = {}, [], 0
+    entries = {}
+    parts = []
+    offset = 0
     for name in order or list(VALUES):
         data = layout.encode(dtypes[name], VALUES[name].ravel()).tobytes()
         entries[name] = {

@@ -53,7 +53,10 @@ def same(ours: np.ndarray[Any, Any], theirs: np.ndarray[Any, Any]) -> bool:
 
 def file_of(header: object, data: bytes = b"") -> bytes:
     """A file with any header: JSON text, or what is written as such."""
-    text = header if isinstance(header, bytes) else json.dumps(header, separators=(",", ":")).encode()
+    if isinstance(header, bytes):
+        text = header
+    else:
+        text = json.dumps(header, separators=(",", ":")).encode()
     return len(text).to_bytes(8, "little") + text + data
 
 
@@ -68,7 +71,8 @@ def entry(dtype: Any = "F32", shape: Any = (1,), offsets: Any = (0, 4)) -> dict[
 def test_every_dtype_that_torch_writes_is_read(dtype: str) -> None:
     written = {str(shape): torch.ones(shape).to(TORCH_DTYPES[dtype]) for shape in SHAPES}
     data = safetensors.torch.save(written, {"round": "7"})
-    laid_out, loaded = layout.layout_of(data), layout.load(data)
+    laid_out = layout.layout_of(data)
+    loaded = layout.load(data)
     assert laid_out.metadata == {"round": "7"}
     assert laid_out.size == len(data)
     assert {name: tensor.shape for name, tensor in laid_out.tensors.items()} == {str(shape): shape for shape in SHAPES}
@@ -99,7 +103,8 @@ def test_any_name_is_read(name: str) -> None:
 
 def test_a_file_without_tensors_is_read() -> None:
     laid_out = layout.layout_of(safetensors.numpy.save({}, {"a": "b"}))
-    assert (laid_out.tensors, laid_out.metadata) == ({}, {"a": "b"})
+    assert laid_out.tensors == {}
+    assert laid_out.metadata == {"a": "b"}
 
 
 arrays_of_any_kind = st.dictionaries(
@@ -376,7 +381,8 @@ def test_a_header_larger_than_the_readers_limit_is_not_read() -> None:
 
 def test_a_header_above_the_limit_is_refused_unread() -> None:
     def read(offset: int, count: int) -> bytes:
-        assert (offset, count) == (0, 8)
+        assert offset == 0
+        assert count == 8
         return (layout.MAX_HEADER_BYTES + 1).to_bytes(8, "little")
 
     with pytest.raises(InvalidTensorFile):

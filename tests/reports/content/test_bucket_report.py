@@ -37,7 +37,9 @@ def page_of(federation: Federation) -> Page:
 
 def test_the_rounds_are_told_as_they_were() -> None:
     summary, lines = read_bucket(eventful().parent_bucket, "orchard")
-    assert (summary["rounds"], summary["clients"], summary["finished"]["reason"]) == (3, list(CLIENTS), "rounds")
+    assert summary["rounds"] == 3
+    assert summary["clients"] == list(CLIENTS)
+    assert summary["finished"]["reason"] == "rounds"
     assert [line["cohort"] for line in lines] == [["birch", "cedar"], ["alder", "cedar"], ["alder", "birch"]]
     assert [line["rejected"] for line in lines] == [{"alder": "not-safetensors"}, {}, {}]
     assert [line["withdrawn"] for line in lines] == [[], ["birch"], []]
@@ -50,7 +52,8 @@ def test_an_update_that_nobody_can_read_is_no_reason_to_have_no_report() -> None
     federation = Federation(federation_settings(privacy=PRIVATE | {"unit": "example"})).run()
     federation.parent_bucket.closed = {str(keys.Answer("orchard", "cedar", 2))}
     summary, lines = read_bucket(federation.parent_bucket, "orchard")
-    assert (summary["rounds"], len(lines)) == (3, 3)
+    assert summary["rounds"] == 3
+    assert len(lines) == 3
 
 
 def test_bytes_are_those_of_models_and_updates_also_after_pruning() -> None:

@@ -33,7 +33,8 @@ def series(draw, values=FINITE, size=6):
     """Unrelated values, or values that differ in their last digits at most."""
     if draw(st.booleans()):
         return draw(st.lists(values, min_size=size, max_size=size))
-    base, gap = draw(values), draw(st.sampled_from([0, 2e-16, 1e-13, 1e-9, 1e-6]))
+    base = draw(values)
+    gap = draw(st.sampled_from([0, 2e-16, 1e-13, 1e-9, 1e-6]))
     return [base * (1 - gap * index) for index in range(size)]
 
 
@@ -113,7 +114,8 @@ def test_dots_and_bars(values, scale, has_bars):
 @quickly
 @given(series(st.sampled_from([0.0, 1e-300, 1e-9, 1e12]) | st.floats(0, 1e12)))
 def test_a_time_line(times):
-    first, second = sorted(times[:2]), sorted(times[2:4])
+    first = sorted(times[:2])
+    second = sorted(times[2:4])
     spans = [
         Span(step="train", client="a", start=first[0], end=first[1]),
         Span(step="aggregate", client=None, start=second[0], end=second[1]),

@@ -109,6 +109,8 @@ def test_the_live_page_says_when_nobody_brings_it_up_to_date(browser: Any) -> No
 
 def test_the_benchmark_of_the_page_measures_a_page_with_everything_on_it(browser: Any, tmp_path: Path) -> None:
     found = measure(browser, clients=3, rounds=2)
-    assert (found["clients"], found["rounds"], len(found["ms"])) == (3, 2, 5)
+    assert found["clients"] == 3
+    assert found["rounds"] == 2
+    assert len(found["ms"]) == 5
     assert found["bytes"] > 15_000
     assert found["median_ms"] > 0

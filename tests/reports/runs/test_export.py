@@ -35,12 +35,17 @@ def test_the_tables_hold_every_number_and_each_epsilon_with_its_unit_and_delta(r
     said("export", "clinic", "--to", "csv")
     found: dict[str, list[float]] = {}
     for row in table(run / "csv/metrics.csv"):
-        name = f"{row['metric']}/{row['client']}" if row["client"] else row["metric"]
+        if row["client"]:
+            name = f"{row['metric']}/{row['client']}"
+        else:
+            name = row["metric"]
         found.setdefault(name, []).append(float(row["value"]))
     assert recorded(run).items() <= found.items()
     assert found["shared/accuracy/client-02"] == [0.7]
     (account,) = table(run / "csv/privacy.csv")
-    assert (account["epsilon_spent"], account["unit"], account["delta"]) == ("3.25", "example", "1e-06")
+    assert account["epsilon_spent"] == "3.25"
+    assert account["unit"] == "example"
+    assert account["delta"] == "1e-06"
     assert {"name": "train.learning_rate", "value": "0.1"} in table(run / "csv/parameters.csv")
     assert (run / "csv/model.safetensors").read_bytes() == b"weights"
 
@@ -118,7 +123,8 @@ def test_in_mlflow_a_run_that_goes_on_gets_what_is_new_and_no_number_twice(
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     from mlflow import MlflowClient
 
-    whole, where = (run / "rounds.jsonl").read_text(), Path("tracked").resolve().as_uri()
+    whole = (run / "rounds.jsonl").read_text()
+    where = Path("tracked").resolve().as_uri()
     summary = json.loads((run / "summary.json").read_text())
     for rounds, finished in ((2, None), (5, summary["finished"]), (5, summary["finished"])):
         (run / "rounds.jsonl").write_text("".join(whole.splitlines(keepends=True)[:rounds]))
@@ -127,13 +133,15 @@ def test_in_mlflow_a_run_that_goes_on_gets_what_is_new_and_no_number_twice(
     client: Any = MlflowClient(where)
     (found,) = client.search_runs([client.get_experiment_by_name("digits").experiment_id])
     steps = [each.step for each in client.get_metric_history(found.info.run_id, "test/accuracy")]
-    assert (sorted(steps), found.info.status) == ([0, 1, 2, 3, 4], "FINISHED")
+    assert sorted(steps) == [0, 1, 2, 3, 4]
+    assert found.info.status == "FINISHED"
 
 
 @pytest.mark.parametrize("rounds", [0, 2])
 def test_the_export_of_an_unfinished_run_says_so_once(run, rounds):
     assert "Not finished" not in said("export", "clinic", "--to", "csv")
-    summary, lines = json.loads((run / "summary.json").read_text()), (run / "rounds.jsonl").read_text().splitlines(True)
+    summary = json.loads((run / "summary.json").read_text())
+    lines = (run / "rounds.jsonl").read_text().splitlines(True)
     (run / "summary.json").write_text(json.dumps({"name": "digits", "settings": summary["settings"]}))
     (run / "rounds.jsonl").write_text("".join(lines[:rounds]))
     assert said("export", "clinic", "--to", "csv").count("warning: Not finished") == 1

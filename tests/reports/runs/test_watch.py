@@ -58,8 +58,10 @@ def test_since_when_a_client_has_answered_or_is_late_is_told() -> None:
     federation.upload("alder", 0, None)
     federation.clock.advance(107)
     found = {answer.client: answer for answer in Watch(federation.parent_bucket, "orchard", None).poll().status.answers}
-    assert (found["alder"].state, found["alder"].since) == ("uploaded", 107)
-    assert (found["birch"].state, found["birch"].since) == ("late", 7)
+    assert found["alder"].state == "uploaded"
+    assert found["alder"].since == 107
+    assert found["birch"].state == "late"
+    assert found["birch"].since == 7
 
 
 def test_the_epsilon_that_is_told_is_that_of_a_clients_account_with_its_unit_and_delta() -> None:

@@ -81,5 +81,6 @@ def test_a_store_is_two_files_and_everything_else_finds_it(tmp_path: Path) -> No
     assert copy.touched == {MODULE, TABLE}
     (tmp_path / "copies").mkdir()
     rows, averaged, *refusal = copy.run(PROGRAM).splitlines()
-    assert (rows, averaged) == ("rows", "True")
+    assert rows == "rows"
+    assert averaged == "True"
     assert "s3://bucket or ram://bucket" in "".join(refusal)

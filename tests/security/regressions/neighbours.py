@@ -29,7 +29,9 @@ def compared(name: str, released: Released) -> dict[str, Any]:
     With slots off, all rows after the one that leaves move up by a place. Which weights show that, depends on the
     processor: they are searched for.
     """
-    draw, seen, control = Random(3), 0.0, 0.0
+    draw = Random(3)
+    seen = 0.0
+    control = 0.0
     torch.manual_seed(3)
     for tried, layer in enumerate(islice(cycle(LAYERS), 100)):
         model, x, y = hostile(draw, layer, MAGNIFIED)

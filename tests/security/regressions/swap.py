@@ -82,7 +82,8 @@ def renamed_over(path: Path) -> Iterator[Replace]:
     """Put another file of the same size and times in its place."""
 
     def write(data: bytes) -> None:
-        status, other = path.stat(), path.with_suffix(".other")
+        status = path.stat()
+        other = path.with_suffix(".other")
         other.write_bytes(data)
         os.utime(other, ns=(status.st_atime_ns, status.st_mtime_ns))
         other.replace(path)
@@ -115,7 +116,8 @@ def upload(bucket: FileStore, client: str, value: float) -> bytes:
 
 def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) -> tuple[bool, str | None]:
     """Replace an admitted update; return whether that went unnoticed, and the error by which it was refused."""
-    parent, refused_by = Parent(bucket, lambda url: bucket, time_limit=0), None
+    parent = Parent(bucket, lambda url: bucket, time_limit=0)
+    refused_by = None
     model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": SETTINGS.name, "round": "0"})
     rounds.start(bucket, SETTINGS, model)
     upload(bucket, "alder", 0.1)
@@ -151,7 +153,9 @@ def main() -> int:
         "refused_by": refusals.pop() if len(refusals) == 1 else None,
     }
     print(json.dumps(found))
-    return 0 if found["seen"] == 0 and found["refused_by"] else 1
+    if found["seen"] == 0 and found["refused_by"]:
+        return 0
+    return 1
 
 
 if __name__ == "__main__":

@@ -71,7 +71,8 @@ def answered(request: pytest.FixtureRequest) -> Private:
 
 @pytest.mark.parametrize("other", OTHERS, ids=lambda other: other.__name__)
 def test_what_lies_in_place_of_a_release_does_not_leave(answered: Private, other: Callable[[Bucket], bytes]) -> None:
-    state, uploads = answered.states["alder"], answered.uploads()
+    state = answered.states["alder"]
+    uploads = answered.uploads()
     state.replace(LAST, other(state))
     with pytest.raises(LedgerError, match=rf"{LAST} in|has SHA-256"):
         answered.train(round_=1)
@@ -81,7 +82,8 @@ def test_what_lies_in_place_of_a_release_does_not_leave(answered: Private, other
 def test_another_draw_under_the_same_charge_does_not_leave() -> None:
     federation = Private(agreed("example")).opened()
     federation.train()
-    uploads, state = federation.uploads(), federation.states["alder"]
+    uploads = federation.uploads()
+    state = federation.states["alder"]
     state.replace(RELEASE, layout.dump(FIRST, layout.layout_of(state.read(RELEASE)).metadata))
     federation.parent_bucket.remove(UPDATE)
     with pytest.raises(LedgerError, match=r"has SHA-256 .*, got"):
@@ -90,9 +92,11 @@ def test_another_draw_under_the_same_charge_does_not_leave() -> None:
 
 
 def test_a_release_that_is_still_there_leaves_again_unchanged(answered: Private) -> None:
-    uploads, charges = answered.uploads(), answered.charges()
+    uploads = answered.uploads()
+    charges = answered.charges()
     answered.train(round_=1)
-    assert (answered.uploads(), answered.charges()) == (uploads, charges)
+    assert answered.uploads() == uploads
+    assert answered.charges() == charges
     assert answered.learners["alder"].calls == [0, 1]
 
 
@@ -120,7 +124,8 @@ def test_a_lost_withdrawal_is_made_again_and_costs_nothing() -> None:
 def test_what_an_earlier_version_charged_leaves_from_its_file_or_not_at_all() -> None:
     """Its entries name no model, and it noted no digests: nobody can tell whether a missing release had left."""
     federation = Private(agreed("example")).opened()
-    mechanism, state = mechanism_of(federation.settings, "alder"), federation.states["alder"]
+    mechanism = mechanism_of(federation.settings, "alder")
+    state = federation.states["alder"]
     assert mechanism is not None
     earlier = Spending("orchard", federation.settings.sha256, 0, "ornstein-uhlenbeck", mechanism.events)
     entry = Ledger(state, "data").charge(federation.client("alder").settings.budget, earlier)

@@ -22,7 +22,8 @@ ALL_ROWS = {name: value for name, value in WITH_AGE.items() if name != "holdout"
 class Alone(MemberFolders):
     def __init__(self, root):
         super().__init__(root, clients=("alder",), budget=30.0)
-        self.client, self.rows = self.file("alder"), root / "alder/rows.csv"
+        self.client = self.file("alder")
+        self.rows = root / "alder/rows.csv"
 
     def sweep(self, client):
         if client == "alder":
@@ -169,7 +170,8 @@ def test_a_used_table_keeps_its_ledger_under_any_name(alone, privacy):
     alone.start(terms={"table": "births"}, table=COUNT, rounds=1, privacy=privacy)
     alone.approve("alder")
     alone.step(2)
-    before, fresh = alone.client.read_text(), ("--new-ledger", "--budget", 4)
+    before = alone.client.read_text()
+    fresh = ("--new-ledger", "--budget", 4)
     assert "has answered grove.first" in text(alone.offer("births", *fresh))
     shutil.copy(births, copy)
     assert "has answered grove.first" in text(alone.offer("copy", "--data", copy, *fresh))

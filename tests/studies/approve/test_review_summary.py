@@ -47,7 +47,8 @@ def test_a_summary_has_its_warnings(grove, study, sections, warning):
 
 def test_a_usual_study_has_no_warning(grove):
     summary = summarize_study(grove.start("usual", secure_aggregation={}))
-    assert (summary.danger, summary.warnings) == (None, ())
+    assert summary.danger is None
+    assert summary.warnings == ()
     assert "ε = 6.0 if secure aggregation fails" in str(summary.facts["Costs"])
 
 
@@ -58,11 +59,13 @@ def test_labels_and_nouns_appear_only_as_the_coordinators_words_and_the_sheet_ha
     summary = print_summary(grove, "words")
     assert "'sick'" in summary
     assert "Only rows where smoker is 'yes'" in summary
-    assert (summary.count("Harmless"), summary.count("invoice")) == (0, 0)
+    assert summary.count("Harmless") == 0
+    assert summary.count("invoice") == 0
     full = text(run("approve", grove.file("alder"), "words", "--show"))
     sheet = html.unescape(grove.file("alder").with_name("approval-grove.words.html").read_text())
     for shown in (full, " ".join(sheet.split())):
-        assert (shown.count("Harmless"), shown.count("invoice")) == (1, 1)
+        assert shown.count("Harmless") == 1
+        assert shown.count("invoice") == 1
         assert "'sick' has the label “Harmless”" in shown
         assert "clip_norm = 1.0" in shown
 

@@ -23,7 +23,9 @@ def audited(skipping: bool = False, **sections: object) -> tuple[AuditResult, fl
     calls = iter(range(100))
 
     def normals(count: int) -> np.ndarray:
-        return np.zeros(count) if skipping and next(calls) % 3 == 1 else draws.standard_normal(count)
+        if skipping and next(calls) % 3 == 1:
+            return np.zeros(count)
+        return draws.standard_normal(count)
 
     return audit_sum(mechanism, "alder", 40_000, 0.99, normals), epsilon([mechanism.event], EXAMPLE["delta"])
 

@@ -37,7 +37,8 @@ def test_the_shares_of_studies_add_up_to_that_of_the_ledger(tmp_path):
 
 @pytest.mark.lengthy
 def test_a_ledger_with_dp_sgd_shows_its_total_epsilon_instead(tmp_path):
-    grove, code = MemberFolders(tmp_path, clients=("birch",), budget=10.0), b"import only_in_the_function\n"
+    grove = MemberFolders(tmp_path, clients=("birch",), budget=10.0)
+    code = b"import only_in_the_function\n"
     (tmp_path / "birch/task.py").write_bytes(code)
     privacy = PRIVACY | {"mechanism": "dp-sgd", "epsilon": 1.0, "sampling_probability": 0.25}
     grove.start(terms={"task_sha256": sha256(code)}, table=None, model=WEIGHTS, privacy=privacy)

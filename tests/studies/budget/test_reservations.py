@@ -19,7 +19,8 @@ def spent(consortium, client="alder"):
 
 def test_a_second_study_cannot_be_approved_with_budget_that_the_first_has_reserved():
     consortium = Consortium(budget=10.0)
-    first, second = consortium.start("first"), consortium.start("second")
+    first = consortium.start("first")
+    second = consortium.start("second")
     consortium.approve(first, "alder")
     with pytest.raises(BudgetExceeded):
         consortium.approve(second, "alder")
@@ -31,13 +32,17 @@ def test_a_second_study_cannot_be_approved_with_budget_that_the_first_has_reserv
 
 def test_the_estimate_is_what_two_concurrent_studies_then_spend():
     consortium = Consortium(budget=13.0)
-    first, second = consortium.start("first"), consortium.start("second", rounds=5)
+    first = consortium.start("first")
+    second = consortium.start("second", rounds=5)
     consortium.approve(first)
     cost = estimate_cost(consortium.ledger("alder"), consortium.budget, "alder", second)
-    assert (cost.spent, cost.committed, cost.affordable_rounds) == (0, pytest.approx(8, rel=1e-3), 5)
+    assert cost.spent == 0
+    assert cost.committed == pytest.approx(8, rel=1e-3)
+    assert cost.affordable_rounds == 5
     consortium.approve(second)
     consortium.settle()
-    assert (consortium.ending(first), consortium.ending(second)) == (("rounds", 3), ("rounds", 5))
+    assert consortium.ending(first) == ("rounds", 3)
+    assert consortium.ending(second) == ("rounds", 5)
     assert spent(consortium) == pytest.approx(cost.after)
     consortium.assert_clean()
 
@@ -52,7 +57,8 @@ def test_a_stand_alone_federation_cannot_spend_what_is_reserved():
 
 def test_a_partly_approved_study_stops_paying_before_it_takes_the_budget_of_another():
     consortium = Consortium(budget=10.0)
-    first, second = consortium.start("first"), consortium.start("second", rounds=10)
+    first = consortium.start("first")
+    second = consortium.start("second", rounds=10)
     consortium.approve(first, "alder")
     affordable = estimate_cost(consortium.ledger("alder"), consortium.budget, "alder", second).affordable_rounds
     assert 0 < affordable < 10

@@ -72,7 +72,8 @@ def test_a_signed_decision_is_enough_when_the_updates_were_pruned():
 
 def test_a_study_that_runs_stops_when_the_charges_of_another_are_lost():
     consortium = Consortium()
-    first, second = consortium.start(quorum=2), consortium.start("second", quorum=2)
+    first = consortium.start(quorum=2)
+    second = consortium.start("second", quorum=2)
     consortium.approve(second, "alder")
     consortium.settle()
     restore = back_up(consortium)
@@ -136,7 +137,8 @@ def test_a_withdrawal_survives_a_backup_from_before_it(privacy, is_deleted):
     consortium.approve(settings)
     consortium.sweep_clients()
     consortium.deliver_until(keys.Model(settings.name, 0))
-    restore, alder = back_up(consortium), consortium.member("alder")
+    restore = back_up(consortium)
+    alder = consortium.member("alder")
     record_withdrawal(alder, settings.name, "tester")
     relay.sweep(alder)
     restore()
@@ -204,5 +206,6 @@ def test_the_commands_report_and_restore_a_lost_study(tmp_path, client):
     assert run("privacy", "restore", grove.file(client)).exit_code == 1
     assert run("privacy", "restore", grove.file(client), "--yes").exit_code == 0
     found = read_json("studies", grove.file(client))
-    assert (found["warning"], found["budget"]["epsilon_spent"]) == (None, pytest.approx(4, rel=1e-3))
+    assert found["warning"] is None
+    assert found["budget"]["epsilon_spent"] == pytest.approx(4, rel=1e-3)
     assert "Confirm with --partial" in text(grove.approve(client, "second"))

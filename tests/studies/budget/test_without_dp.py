@@ -50,14 +50,16 @@ def remove(store, prefix):
 
 
 def test_the_record_precedes_the_first_upload():
-    consortium, calls = Consortium(), Crash()
+    consortium = Consortium()
+    calls = Crash()
     settings = consortium.start("exact", privacy=NO_PRIVACY)
     consortium.approve(settings)
     consortium.sweep_clients()
     consortium.deliver_until(keys.Model(settings.name, 0))
     consortium.watch = lambda store: CrashingStore(store, calls)
     relay.sweep(consortium.member("alder"))
-    record, upload = keys.WithoutDp("data", settings.name), keys.Answer(settings.name, "alder", 0)
+    record = keys.WithoutDp("data", settings.name)
+    upload = keys.Answer(settings.name, "alder", 0)
     assert calls.calls.index(f"create {record}") < calls.calls.index(f"create {upload}")
     assert consortium.ledger("alder").chain().length == 1
 

@@ -76,7 +76,8 @@ def test_a_wrong_clock_at_the_member_changes_neither_the_rate_nor_the_age(error)
 
 
 def test_a_heartbeat_precedes_the_data_and_is_the_same_if_the_sweep_fails():
-    consortium, seen = Consortium(), []
+    consortium = Consortium()
+    seen = []
     settings = consortium.start()
     consortium.approve(settings)
     consortium.sweep_clients(), consortium.sweep_parent()
@@ -136,7 +137,9 @@ def test_a_study_waits_for_a_silent_member_that_it_needs_and_nobody_pays(section
     assert opening(consortium, settings) is None
     assert not any(consortium.charged_rounds(settings).values())
     status = status_of(consortium.bucket, settings.name, None)
-    assert (status.blocking.awaited, status.blocking.clients, status.parent_due) == ("heartbeat", [FIRST], None)
+    assert status.blocking.awaited == "heartbeat"
+    assert status.blocking.clients == [FIRST]
+    assert status.parent_due is None
     consortium.offline.clear()
     consortium.settle()
     assert consortium.ending(settings) == ("rounds", settings.rounds)

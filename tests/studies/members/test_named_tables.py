@@ -45,9 +45,11 @@ def test_a_declared_size_is_the_next_of_100_200_500_and_so_on(count, declared):
 @pytest.mark.lengthy
 class TestOffers:
     def test_two_studies_on_two_tables_run_side_by_side_and_share_the_ledger(self, network):
-        members, card = read_members(network.bucket, "one"), Path("hill.card.json").read_bytes()
+        members = read_members(network.bucket, "one")
+        card = Path("hill.card.json").read_bytes()
         network.offer()
-        assert (read_members(network.bucket, "one"), Path("hill.card.json").read_bytes()) == (members, card)
+        assert read_members(network.bucket, "one") == members
+        assert Path("hill.card.json").read_bytes() == card
         network.start("patients")
         assert "'births'" in network.start_births()
         assert read_settings(network.bucket, "one.births").declared("hill").examples == 200
@@ -55,7 +57,8 @@ class TestOffers:
         assert "births.csv" in network.approve("births")
         network.step()
         assert network.charged() == {"one.patients", "one.births"}, "one poll has answered both"
-        assert (network.count("patients"), network.count("births")) == (near(600), near(130))
+        assert network.count("patients") == near(600)
+        assert network.count("births") == near(130)
         assert "(tables default, births)" in network.run("studies client.toml")
 
     def test_only_a_study_that_names_a_table_needs_this_version(self, network):
@@ -172,7 +175,8 @@ class TestJoin:
         network.run(f"admit hill.card.json --parent {network.url} --consortium two")
         network.start("births", consortium="two", target="ventilated")
         network.approve("births", consortium="two")
-        assert (network.count("patients"), network.count("births", "two")) == (near(600), near(130))
+        assert network.count("patients") == near(600)
+        assert network.count("births", "two") == near(130)
         assert network.charged() == {"one.patients", "two.births"}
 
     def test_a_second_consortium_with_a_new_ledger_leaves_the_first_ones_ledger(self, network):
@@ -240,7 +244,8 @@ class TestApprovals:
     def test_before_the_first_release_a_change_sends_nothing_until_it_is_confirmed(self, approved, what):
         self.change(approved, what)
         approved.step(2)
-        assert (approved.uploads("births"), approved.charged()) == ([], set())
+        assert approved.uploads("births") == []
+        assert approved.charged() == set()
         table = approved.review("births")["table"]
         assert (len(table["changes"]), table["can_confirm"]) == (1, True)
         approved.run("approve client.toml --study births --confirm-table", status=1)
@@ -269,7 +274,8 @@ class TestApprovals:
         approved.step()
         approved.run("withdraw client.toml --study births --yes")
         assert exists(approved.bucket, str(keys.Departure("one.births", "hill")))
-        assert (len(approved.uploads("births")), approved.reserved()) == (1, set())
+        assert len(approved.uploads("births")) == 1
+        assert approved.reserved() == set()
 
     def test_rows_may_be_added_and_the_path_may_be_spelled_otherwise(self, approved):
         approved.step()
@@ -284,7 +290,8 @@ class TestApprovals:
         train = SiteUpdates.__call__
         monkeypatch.setattr(SiteUpdates, "__call__", lambda *each: (approved.extract("n < 50"), train(*each))[1])
         approved.step()
-        assert (approved.uploads("births"), approved.charged()) == ([], set())
+        assert approved.uploads("births") == []
+        assert approved.charged() == set()
 
     def test_the_client_binds_the_query_that_an_approver_could_not_read(self, network):
         network.extract("n < 90")
@@ -322,8 +329,10 @@ class TestLedgers:
         assert network.review("births")["cost"]["budget"]["epsilon"] == 5
         network.approve("births")
         network.step()
-        assert (network.charged(), network.charged("births")) == (set(), {"one.births"})
-        client, settings = read_client(Path("client.toml")), read_settings(network.bucket, "one.births")
+        assert network.charged() == set()
+        assert network.charged("births") == {"one.births"}
+        client = read_client(Path("client.toml"))
+        settings = read_settings(network.bucket, "one.births")
         used = relay.prepare_study(network.member(), "one.births").settings
         assert derive_holdout_key(settings, used) == derive_holdout_key(settings, client.with_table("births"))
         assert derive_holdout_key(settings, used) != derive_holdout_key(settings, client)
@@ -369,7 +378,8 @@ class TestLedgers:
         shutil.rmtree("private")
         Path("backup").rename("private")
         network.run("privacy restore client.toml --yes")
-        assert (network.charged(), network.charged("births")) == (set(), {"one.births"})
+        assert network.charged() == set()
+        assert network.charged("births") == {"one.births"}
 
 
 @pytest.mark.lengthy
@@ -417,7 +427,8 @@ class TestPersons:
         network.approve("births")
         network.edit('person = "mother_id"', 'person = "smoker"')
         network.step(2)
-        assert (network.uploads("births"), network.charged("births")) == ([], set())
+        assert network.uploads("births") == []
+        assert network.charged("births") == set()
 
     def test_a_person_column_that_the_table_lacks_is_not_declared(self, network):
         assert "mother_id" in network.offer("--person mother --examples 100", status=1)

@@ -16,14 +16,17 @@ from tests.support.studies.polling import Enough, run_client
 def test_pauses_grow_with_the_wait_up_to_a_minute_unless_they_are_fixed():
     pacing = Pacing()
     pauses = [pacing.next_pause(has_progressed=not number) for number in range(60)]
-    assert (pauses[0], pauses[-1], sorted(pauses)) == (1, 60, pauses)
+    assert pauses[0] == 1
+    assert pauses[-1] == 60
+    assert sorted(pauses) == pauses
     assert all(pause <= max(1, waited / 8) for pause, waited in zip(pauses[1:], accumulate(pauses), strict=False))
     assert pacing.next_pause(has_progressed=True) == 1
     assert {Pacing(7).next_pause(has_progressed=each) for each in (True, False)} == {7}
 
 
 def test_the_parent_slows_down_while_approvals_take_long_and_keeps_up_with_the_rounds():
-    consortium, pauses = Consortium(), []
+    consortium = Consortium()
+    pauses = []
     settings = consortium.start()
 
     def sleep(seconds):
@@ -33,12 +36,14 @@ def test_the_parent_slows_down_while_approvals_take_long_and_keeps_up_with_the_r
         consortium.sweep_clients()
 
     assert run_parent(consortium.parent, once=False, every=None, sleep=sleep, until=settings.name)
-    assert (pauses[49], set(pauses[50:])) == (60, {1})
+    assert pauses[49] == 60
+    assert set(pauses[50:]) == {1}
 
 
 @pytest.mark.lengthy
 def test_a_member_slows_down_and_keeps_up_too(tmp_path, monkeypatch):
-    grove, pauses = MemberFolders(tmp_path), []
+    grove = MemberFolders(tmp_path)
+    pauses = []
     grove.start(rounds=1)
     grove.entries.pop(0)  # `step` then leaves alder alone
 
@@ -52,7 +57,9 @@ def test_a_member_slows_down_and_keeps_up_too(tmp_path, monkeypatch):
             raise Enough
 
     run_client(grove, monkeypatch, between_polls)
-    assert (pauses[0], pauses[49], set(pauses[50:])) == (1, 60, {1})
+    assert pauses[0] == 1
+    assert pauses[49] == 60
+    assert set(pauses[50:]) == {1}
 
 
 @pytest.mark.lengthy
@@ -63,7 +70,8 @@ def test_a_running_client_sends_nothing_while_its_settings_are_invalid_and_then_
     grove.start(rounds=1)
     grove.approve("alder"), grove.approve("birch")
     grove.entries.pop(0)
-    file, answered = grove.file("alder"), []
+    file = grove.file("alder")
+    answered = []
     settings = file.read_text()
 
     def between_polls(number, _):

@@ -21,7 +21,8 @@ def test_the_silent_member_is_named_with_the_real_wait(step, awaited):
     consortium.settle()
     consortium.settle(after=3 * DAY)
     found = status(consortium, settings)
-    assert (found.blocking, found.parent_due) == (Blocking(awaited, ["cedar"], 3 * DAY, 14 * DAY), None)
+    assert found.blocking == Blocking(awaited, ["cedar"], 3 * DAY, 14 * DAY)
+    assert found.parent_due is None
     assert "of cedar: for 3 days so far, and at most 14 days" in status_table(found)
     assert ("only once there is a quorum" in status_table(found)) == (awaited == "update")
     consortium.clock.advance(12 * DAY)
@@ -34,7 +35,9 @@ def test_undecided_members_are_named():
     consortium.approve(settings, "alder")
     consortium.settle()
     found = status(consortium, settings)
-    assert (found.blocking.awaited, found.blocking.clients, found.parent_due) == ("decision", ["birch", "cedar"], None)
+    assert found.blocking.awaited == "decision"
+    assert found.blocking.clients == ["birch", "cedar"]
+    assert found.parent_due is None
 
 
 @pytest.mark.parametrize(
@@ -58,5 +61,6 @@ def test_a_parent_that_has_stopped_is_overdue_and_no_client_is_blamed(unhandled)
     for client in settings.roster:
         relay.send_heartbeats(consortium.member(client))
     found = status(consortium, settings)
-    assert (found.blocking, found.parent_due) == (None, DAY)
+    assert found.blocking is None
+    assert found.parent_due == DAY
     assert "The parent is overdue" in status_table(found)

@@ -54,7 +54,8 @@ def test_start_leaves_out_what_a_member_cannot_run_and_adds_nothing_unasked(tmp_
         table = read_settings(parties.store, f"cardio.{name}").table
         return output, (table.pairs, table.site_effects, read_requirement(parties.store, f"cardio.{name}").version)
 
-    whole, plain = ("auto", True, "0.4.0"), (False, False, "0.3.0")
+    whole = ("auto", True, "0.4.0")
+    plain = (False, False, "0.3.0")
     assert start("whole", "new.toml")[1] == whole
     assert start("old-draft", "federation.toml")[1] == plain
     assert start("old-again", "--from old-draft")[1] == plain

@@ -12,7 +12,9 @@ class KillOnce:
     """A task whose first call kills a process, by default its own worker, and writes that id into `marker`."""
 
     def __init__(self, call, marker, process):
-        self.call, self.marker, self.process = call, marker, process
+        self.call = call
+        self.marker = marker
+        self.process = process
 
     def __call__(self, item):
         with suppress(FileExistsError):

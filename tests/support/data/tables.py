@@ -29,7 +29,10 @@ PATIENTS = {"age": NUMERIC, "ph": NUMERIC, "ward": {"kind": "category", "levels"
 
 def schema(inputs, classes=2, **more):
     """Return the content of a [table] with the target y: so many classes, or a number for 0."""
-    target = {"kind": "category", "levels": [str(each) for each in range(classes)]} if classes else NUMERIC
+    if classes:
+        target = {"kind": "category", "levels": [str(each) for each in range(classes)]}
+    else:
+        target = NUMERIC
     task = "classification" if classes else "regression"
     return {"version": 2, "task": task, "target": "y", "model": "additive", "columns": {**inputs, "y": target}} | more
 
@@ -45,11 +48,9 @@ def columns_of(**values):
 
 def patients(count, generator):
     """Return rows of `PATIENTS` whose risk rises with age and falls with pH. The best AUC is about 0.86."""
-    age, ph, ward = (
-        generator.uniform(20, 90, count),
-        generator.normal(7.4, 0.08, count),
-        generator.integers(3, size=count),
-    )
+    age = generator.uniform(20, 90, count)
+    ph = generator.normal(7.4, 0.08, count)
+    ward = generator.integers(3, size=count)
     logits = (age - 60) / 15 - 14 * (ph - 7.4) + (ward == 2) - 0.5
     return columns_of(age=age.round(1), ph=ph.round(3), ward=ward, y=logits + generator.logistic(size=count) > 0)
 
@@ -93,7 +94,8 @@ class TableFederation(Federation):
 
     def __init__(self, folder, settings, rows=1000):
         super().__init__(settings)
-        self.files, self._sums = {}, {}
+        self.files = {}
+        self._sums = {}
         for seed, name in enumerate(settings.roster):
             own = patients(rows, np.random.default_rng(seed))
             self.files[name] = write_csv(folder / f"{name}.csv", settings.table, own)
@@ -113,5 +115,6 @@ class TableFederation(Federation):
         return self
 
     def state(self, round_=None):
-        round_ = newest_model(self.parent_bucket, self.settings.name) if round_ is None else round_
+        if round_ is None:
+            round_ = newest_model(self.parent_bucket, self.settings.name)
         return layout.load(self.parent_bucket.read(str(keys.Model(self.settings.name, round_)), limit=ANY_SIZE))

@@ -15,7 +15,8 @@ needs_azurite = pytest.mark.skipif(emulation.find_azurite() is None, reason="Azu
 def federation(folder: Path, rounds: int) -> Path:
     """Three hospitals, without noise and without baselines: one in each place."""
     new_federation(folder / "trial")
-    settings, local = folder / "trial" / "federation.toml", folder / "trial" / "local.toml"
+    settings = folder / "trial" / "federation.toml"
+    local = folder / "trial" / "local.toml"
     settings.write_text(settings.read_text().replace("rounds = 20", f"rounds = {rounds}"))
     local.write_text("baselines = false\n" + local.read_text())
     return settings

@@ -65,7 +65,8 @@ class Learner:
         self._metrics = metrics
 
     def __call__(self, assignment: Assignment, /) -> Learned:
-        round_, model = assignment.round, assignment.model
+        round_ = assignment.round
+        model = assignment.model
         self.calls.append(round_)
         times = len(self.calls) if self._noisy else 0
         moved = difference(layout.load(model), self._client, round_, times)
@@ -94,7 +95,8 @@ def file_of(arrays: Arrays, metadata: Mapping[str, str], order: Sequence[str] | 
     header: dict[str, Any] = {"__metadata__": dict(sorted(metadata.items()))} if metadata else {}
     end = 0
     for name in names:
-        begin, end = end, end + prod(arrays[name].shape) * arrays[name].dtype.itemsize
+        begin = end
+        end = end + prod(arrays[name].shape) * arrays[name].dtype.itemsize
         dtype = _DTYPES[arrays[name].dtype.name]
         header[name] = {"dtype": dtype, "shape": list(arrays[name].shape), "data_offsets": [begin, end]}
     text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()

@@ -47,7 +47,8 @@ class Federation:
             create(folder, *options, initial=initial)
         for file in (folder / "loop").rglob("*.toml"):
             file.write_text(edit(file.read_text()))
-        self.folder, self.bucket = folder / "loop", open_store((folder / "bucket").as_uri())
+        self.folder = folder / "loop"
+        self.bucket = open_store((folder / "bucket").as_uri())
         self.settings = read_federation(self.folder / "federation.toml")
         for client in self.settings.roster:
             state = f'state = "{(folder / client).as_uri()}"\n'
@@ -73,7 +74,8 @@ class Federation:
     def answer_round(self, answer):
         """Call answer(client, round) for every client that has not answered, and close the round."""
         for client in EXAMPLES:
-            if round_ := poll(self.connect(client)):
+            round_ = poll(self.connect(client))
+            if round_:
                 answer(client, round_)
         self.sweep()
         for client in EXAMPLES:

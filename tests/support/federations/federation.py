@@ -299,7 +299,8 @@ class Federation:
             self.events.append(event)
 
     def _answer(self, client: str, round_: int | None, handler: Callable[..., None], *arguments: ObjectCreated) -> None:
-        if (instead := self.instead.get((client, round_ if round_ is not None else -1))) is not None:
+        instead = self.instead.get((client, round_ if round_ is not None else -1))
+        if instead is not None:
             instead()
         else:
             handler(self.client(client), *arguments)

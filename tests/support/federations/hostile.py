@@ -56,11 +56,16 @@ def documents(draw: st.DrawFn, sound: bytes) -> bytes:
     text = json.dumps(content, ensure_ascii=draw(st.booleans()))
     for mark, token in tokens:
         text = text.replace(json.dumps(mark), token)
-    return draw(changed(text.encode(errors="replace"))) if draw(st.booleans()) else text.encode(errors="replace")
+    if draw(st.booleans()):
+        return draw(changed(text.encode(errors="replace")))
+    return text.encode(errors="replace")
 
 
 def _change(draw: st.DrawFn, place: Any, name: Any, mark: str) -> None:
-    how = draw(st.sampled_from(("replace", "remove", "add"))) if isinstance(place, dict) else "replace"
+    if isinstance(place, dict):
+        how = draw(st.sampled_from(("replace", "remove", "add")))
+    else:
+        how = "replace"
     if how == "remove":
         del place[name]
     else:
@@ -114,7 +119,9 @@ def weight_files(draw: st.DrawFn, shapes: Mapping[str, tuple[int, ...]], metadat
         text = draw(documents(text))
     length = draw(st.sampled_from((len(text),) * 6 + (len(text) + len(body), *_LENGTHS)))
     data = length.to_bytes(8, "little") + text + body
-    return draw(changed(data)) if draw(st.integers(0, 3)) == 0 else data
+    if draw(st.integers(0, 3)) == 0:
+        return draw(changed(data))
+    return data
 
 
 def _disturb(draw: st.DrawFn, header: dict[str, Any]) -> None:

@@ -21,7 +21,8 @@ def schedules(prepare: Callable[[], Federation], first: Act, second: Act) -> lis
     """Return choosers for all interruptions of one by the other, and 50 random ones."""
     calls = []
     for act in (first, second):
-        federation, turns = prepare(), Turns()
+        federation = prepare()
+        turns = Turns()
         federation.watch = turns.watch
         turns.run([partial(act, federation)], min)
         calls += turns.calls
@@ -30,7 +31,8 @@ def schedules(prepare: Callable[[], Federation], first: Act, second: Act) -> lis
 
 def race(prepare: Callable[[], Federation], first: Act, second: Act, choose: Chooser) -> Federation:
     """Return the federation after the race; none of the two may raise."""
-    federation, turns = prepare(), Turns()
+    federation = prepare()
+    turns = Turns()
     federation.watch = turns.watch
     turns.run([partial(first, federation), partial(second, federation)], choose)
     assert turns.errors == [None, None], turns.steps

@@ -25,12 +25,15 @@ def draw(count, seed, classes=2, level=0.0, mean_age=0.0, interaction=0.0):
 
 def fit_sites(sites, classes=2, noise_sd=1.3, pair_rounds=0, site_effects=True, absent=lambda round_, kind: ()):
     """Return the model and its tensors. It is evaluated on its training rows."""
-    table, rows = table_of(INPUTS, classes, method=2, site_effects=site_effects), sum(map(len, sites.values()))
+    table = table_of(INPUTS, classes, method=2, site_effects=site_effects)
+    rows = sum(map(len, sites.values()))
     learner = learner_for(Study(table, 15, rows, noise_sd, tuple(sites), pair_rounds))
-    state, generator = learner.initial_state(), np.random.default_rng(0)
+    state = learner.initial_state()
+    generator = np.random.default_rng(0)
     own = {site: learner.for_site(site) for site in sites}
     for round_, planned in enumerate(learner.plan):
-        missing, deviation = tuple(absent(round_, planned.kind)), learner.study.noise_at(planned.share)
+        missing = tuple(absent(round_, planned.kind))
+        deviation = learner.study.noise_at(planned.share)
         present = {site: each for site, each in sites.items() if site not in missing}
         values = sum(own[site].row_sum(round_, state, Split(each, each)) for site, each in present.items())
         coverage = sum(map(len, present.values())) / rows

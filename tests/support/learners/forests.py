@@ -19,11 +19,16 @@ def tree_table(classes=2, inputs=INPUTS, **more):
 def generate(count, classes=2, seed=0):
     """Return rows whose target no additive model fits. It also depends on whether `b` is missing."""
     random = np.random.default_rng(seed)
-    a, b, ward = random.normal(size=count), random.lognormal(10, 1, count).round(), random.integers(6, size=count)
+    a = random.normal(size=count)
+    b = random.lognormal(10, 1, count).round()
+    ward = random.integers(6, size=count)
     is_missing = random.random(count) < 0.15
     signal = 2 * np.sign(a) * np.where(is_missing, 2, np.sign(np.log(b) - 10)) + 2 * (ward % 2) * (a > 0.5)
     noisy = signal + random.normal(size=count)
-    y = np.searchsorted(np.linspace(-3, 3, classes + 1)[1:-1], noisy) if classes else 1e6 + 1000 * noisy
+    if classes:
+        y = np.searchsorted(np.linspace(-3, 3, classes + 1)[1:-1], noisy)
+    else:
+        y = 1e6 + 1000 * noisy
     return columns_of(a=a, b=np.where(is_missing, np.nan, b), ward=ward, y=y)
 
 

@@ -13,12 +13,15 @@ FLAG = {"kind": "category", "levels": ["0", "1"]}
 def misfit(kind, count=5000, spread=0.8, **more):
     """A skewed marker acts by its logarithm, and the model takes it as it is. Counts are overdispersed."""
     random = np.random.default_rng(0)
-    marker, treated = random.lognormal(0, spread, count), random.integers(2, size=count)
+    marker = random.lognormal(0, spread, count)
+    treated = random.integers(2, size=count)
     linear = 0.7 * np.log(marker) + 0.4 * treated - 1
-    values, inputs = {"marker": marker, "treated": treated}, {"marker": NUMERIC, "treated": FLAG}
+    values = {"marker": marker, "treated": treated}
+    inputs = {"marker": NUMERIC, "treated": FLAG}
     section = {"version": 2} | more
     if kind == "survival":
-        event, censoring = random.weibull(1.3, count) * 4 / np.exp(linear), random.uniform(1, 5, count)
+        event = random.weibull(1.3, count) * 4 / np.exp(linear)
+        censoring = random.uniform(1, 5, count)
         values |= {"years": np.minimum(event, censoring), "y": (event <= censoring) * 1}
         section |= {"time": "years", "event": "1", "grid": [1, 2, 3, 4, 5]}
         return table_of(inputs | {"years": NUMERIC}, model=kind, survival=section), Columns(values, np.ones(count))

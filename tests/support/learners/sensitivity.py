@@ -17,11 +17,14 @@ INPUTS = {
 
 def largest_moves(learner, probes, seed=0):
     """Return by round the most that one more row, put in any place, moved the sum."""
-    generator, table, moves = np.random.default_rng(seed), learner.study.table, []
+    generator = np.random.default_rng(seed)
+    table = learner.study.table
+    moves = []
     for round_, honest in enumerate(honest_states(learner, made_up_rows(table, 300, generator))):
         found = []
         for state in (honest, *(hostile_state(honest, generator) for _ in range(probes))):
-            rows, place = made_up_rows(table, 37, generator, extreme=0.15), generator.integers(38)
+            rows = made_up_rows(table, 37, generator, extreme=0.15)
+            place = generator.integers(38)
             extra = made_up_rows(table, 1, generator, extreme=0.25)
             more = join_columns([rows.take(slice(place)), extra, rows.take(slice(place, None))])
             without, with_ = (learner.row_sum(round_, state, Split(each, each)) for each in (rows, more))

@@ -36,7 +36,8 @@ AWKWARD = """id,age,dose,ward,seen
 def rows(count, target="binary", seed=0):
     draw = random.Random(seed)
     for number in range(count):
-        age, ward = round(draw.uniform(20, 90), 1), draw.choice(["north", "south", "007", "true", "3"])
+        age = round(draw.uniform(20, 90), 1)
+        ward = draw.choice(["north", "south", "007", "true", "3"])
         seen = date(2010, 1, 1) + timedelta(draw.randrange(3650))
         dose = "" if draw.random() < 0.2 else round(draw.uniform(0, 5), 2)
         risk = age + 20 * (ward == "south") + 2 * (seen.year - 2015) + 10 * (dose == "") + draw.gauss(0, 10)
@@ -52,7 +53,9 @@ def write_table(path, content):
 
 def write_study(folder: Path, model, target, count=1500):
     task, column = TARGETS[target]
-    age, dose, seen = ", range = [20, 90]", ", range = [0, 5]", ", range = [2010-01-01, 2020-01-01]"
+    age = ", range = [20, 90]"
+    dose = ", range = [0, 5]"
+    seen = ", range = [2010-01-01, 2020-01-01]"
     train = "train = { learning_rate = 1.0 }"
     if model == "additive":
         age = seen = train = ""

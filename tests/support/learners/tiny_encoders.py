@@ -42,7 +42,8 @@ def save_encoder(folder, reads, **settings):
 
 def write_images(folder, count, seed=0):
     """Write so many images of each colour, and return their paths."""
-    generator, paths = np.random.default_rng(seed), []
+    generator = np.random.default_rng(seed)
+    paths = []
     for name, colour in COLOURS.items():
         (folder / name).mkdir(parents=True)
         for number in range(count):
@@ -53,7 +54,8 @@ def write_images(folder, count, seed=0):
 
 def write_notes(path, count, seed=0):
     """Write a table with two notes of each patient. Some have line breaks, and one is longer than a usual cell."""
-    generator, lines = np.random.default_rng(seed), ["patient_id,age,note,urgent"]
+    generator = np.random.default_rng(seed)
+    lines = ["patient_id,age,note,urgent"]
     for row in range(count):
         urgent = generator.choice(list(WORDS))
         note = " ".join(generator.choice(WORDS[urgent], 6)) + ",\n" * (row % 7 == 3) + " calm" * 300 * (row == 5)

@@ -15,7 +15,10 @@ class Last(nn.Module):
         self.layer = layer
 
     def forward(self, x: Tensor) -> Tensor:
-        arguments = (x, x, x) if isinstance(self.layer, nn.MultiheadAttention) else (x,)
+        if isinstance(self.layer, nn.MultiheadAttention):
+            arguments = (x, x, x)
+        else:
+            arguments = (x,)
         found: Tensor = self.layer(*arguments)[0]
         return found
 
@@ -25,7 +28,8 @@ class Tied(nn.Module):
 
     def __init__(self, width: int, inner: int) -> None:
         super().__init__()
-        self.encoder, self.decoder = nn.Linear(width, inner), nn.Linear(inner, width)
+        self.encoder = nn.Linear(width, inner)
+        self.decoder = nn.Linear(inner, width)
         self.decoder.weight = nn.Parameter(self.encoder.weight.detach().T.clone())
         self.again = nn.Linear(width, inner)
         self.again.weight = self.encoder.weight
@@ -40,7 +44,8 @@ class Tokens(nn.Module):
 
     def __init__(self, width: int) -> None:
         super().__init__()
-        self.embedding, self.mix = nn.Embedding(17, width), nn.Linear(width, width)
+        self.embedding = nn.Embedding(17, width)
+        self.mix = nn.Linear(width, width)
 
     def forward(self, x: Tensor) -> Tensor:
         found: Tensor = self.mix(self.embedding((x * 5).abs().long() % 17).flatten(1, 2))

@@ -67,15 +67,19 @@ def compare(draw: Random, layer: str, device: str) -> Compared:
     torch.manual_seed(draw.getrandbits(32))
     model, x, y = hostile(draw, layer, draw.choice(SCALES))
     dtype = draw.choice(DTYPES)
-    model, x, y = model.to(device, dtype), x.to(device, dtype), y.to(device)
+    model = model.to(device, dtype)
+    x = x.to(device, dtype)
+    y = y.to(device)
     torch.set_num_threads(draw.choice(THREADS))
-    rows, row = len(x), draw.randrange(len(x))
+    rows = len(x)
+    row = draw.randrange(len(x))
     uniforms = np.random.default_rng(draw.getrandbits(32)).random
     sparse = draw.random() < SPARSE
     slots = random_slots(rows, enough_slots(rows + sparse * rows // 2), uniforms)
     stranger = x.clone()
     stranger[row] *= draw.choice(STRANGERS)
-    micro_batch, others = draw.choice(MICRO_BATCHES), torch.arange(rows, device=device) != row
+    micro_batch = draw.choice(MICRO_BATCHES)
+    others = torch.arange(rows, device=device) != row
 
     def movement(x: Tensor, slots: Slots, fewer: Slots, size: int) -> float:
         return float((_sum(model, x, y, slots, size) - _sum(model, x[others], y[others], fewer, size)).norm())
@@ -88,7 +92,8 @@ def compare(draw: Random, layer: str, device: str) -> Compared:
 
 def timed(seconds: float, comparisons: Iterator[Compared], clock: Callable[[], float]) -> list[Compared]:
     """Return the comparisons of so many seconds; of more, while the control has not shown that the search can see."""
-    end, found = clock() + seconds, [next(comparisons)]
+    end = clock() + seconds
+    found = [next(comparisons)]
     while clock() < end or (max(each.control for each in found) <= CONTROL and len(found) < PATIENCE):
         found.append(next(comparisons))
     return found
@@ -104,7 +109,8 @@ def hostile(draw: Random, layer: str, scale: float) -> tuple[nn.Module, Tensor, 
         layer: which of `models.BODIES` makes the features.
         scale: of the last layer's weights; magnifies what is rounded off.
     """
-    tokens, width = draw.randint(5, 40), draw.randint(4, 40)
+    tokens = draw.randint(5, 40)
+    width = draw.randint(4, 40)
     body = nn.Sequential(BODIES[layer](draw, tokens, width), nn.Flatten())
     kinds = torch.randn(KINDS, tokens, width)
     with torch.no_grad():

@@ -45,16 +45,19 @@ def trainer(task, settings, deployed=False):
 
 
 def assignment(settings, model, round_=0, is_first=False):
-    agreement, mechanism = client_settings("alder", settings).agreement[0], mechanism_of(settings, "alder")
+    agreement = client_settings("alder", settings).agreement[0]
+    mechanism = mechanism_of(settings, "alder")
     return Assignment(agreement, settings, round_, model, mechanism, NO_CHECKPOINTS, is_first)
 
 
 def train_rounds(task, settings):
     """Return the module after the preflight and all rounds. Only DP-SGD's own noise is added."""
-    training, model = trainer(task, settings), initial_model(task, settings)
+    training = trainer(task, settings)
+    model = initial_model(task, settings)
     training.look(settings)
     for round_ in range(settings.rounds):
-        learned, old = training(assignment(settings, model, round_)), layout.load(model)
+        learned = training(assignment(settings, model, round_))
+        old = layout.load(model)
         moved = {name: (old[name] + each).astype(old[name].dtype) for name, each in learned.difference.items()}
         moved |= {name: moved[first] for name, first in learned.tied.items() if first in moved}
         model = layout.dump({**old, **moved, **learned.weights}, layout.layout_of(model).metadata)

@@ -28,7 +28,9 @@ def make_rounds(
     clients: Sequence[str], amount: int, seed: int = 0, size: int = 2624, void: Sequence[int] = ()
 ) -> list[Json]:
     """Lines of rounds.jsonl as a run on two cores leaves them."""
-    rng, clock, rounds = random.Random(seed), 0.2, []
+    rng = random.Random(seed)
+    clock = 0.2
+    rounds = []
     moved = {"model_down": size, "updates_up": size, "receipts": 900}
     for number in range(amount):
         spans, clock = make_spans(clients, clock, rng)

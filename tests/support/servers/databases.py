@@ -20,7 +20,8 @@ atexit.register(_running.close)
 @cache
 def postgres() -> Postgres:
     """Start the server at the first need."""
-    if (programs := find_programs()) is None:
+    programs = find_programs()
+    if programs is None:
         pytest.skip("PostgreSQL is not installed: `make tools`")
     return _running.enter_context(running_postgres(programs))
 
@@ -28,7 +29,8 @@ def postgres() -> Postgres:
 @cache
 def mariadb() -> MariaDb:
     """Start the server at the first need."""
-    if (program := find_mariadb()) is None:
+    program = find_mariadb()
+    if program is None:
         pytest.skip("MariaDB is not installed: `apt install mariadb-server-core mariadb-client-core`")
     return _running.enter_context(running_mariadb(program))
 
@@ -57,7 +59,9 @@ class ScratchDatabase:
         if self.dialect not in SERVERS:
             return f"{self.dialect}:///{self.name}"
         url = SERVERS[self.dialect]().url(self.name)
-        return url.replace("+psycopg", "+psycopg2") if self.dialect == "psycopg2" else url
+        if self.dialect == "psycopg2":
+            return url.replace("+psycopg", "+psycopg2")
+        return url
 
     def execute(self, script: str) -> None:
         if self.dialect == "mariadb":

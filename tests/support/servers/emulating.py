@@ -48,7 +48,8 @@ class Emulating:
     def stop(self, number=signal.SIGINT):
         """Return the exit status, once no process is left."""
         self.process.send_signal(number)
-        status, end = self.process.wait(PATIENCE), time.monotonic() + 30
+        status = self.process.wait(PATIENCE)
+        end = time.monotonic() + 30
         while self.list_processes() and time.monotonic() < end:
             time.sleep(0.1)
         assert self.list_processes() == []

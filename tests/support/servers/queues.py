@@ -58,9 +58,11 @@ class Queue:
 @contextmanager
 def queue(log: Path) -> Iterator[Queue]:
     """Have an empty queue, whose emulator writes into `log`; skip the test where Azurite is not installed."""
-    if (blobs := emulation.find_azurite()) is None:
+    blobs = emulation.find_azurite()
+    if blobs is None:
         pytest.skip("Azurite is not installed: make azurite (it needs Node)")
-    port, account = free_port(), emulation.ACCOUNT
+    port = free_port()
+    account = emulation.ACCOUNT
     flags = ("--queuePort", str(port), "--disableTelemetry", "--skipApiVersionCheck", "--inMemoryPersistence")
     command = ["node", str(processes.TELLING_AZURITE), str(blobs.parents[1] / "queue/main.js"), *flags]
     text = f"AccountName={account};AccountKey={_KEY};BlobEndpoint=http://127.0.0.1:1/{account}"

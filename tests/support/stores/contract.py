@@ -124,7 +124,8 @@ def check_a_streamed_object_is_invisible_until_it_is_complete(bucket: Bucket) ->
 
 
 def check_of_two_large_streams_one_wins_and_its_bytes_are_whole(bucket: Bucket) -> None:
-    data, complete = [b"left" * (LARGE // 4), b"right" * (LARGE // 5)], Barrier(2)
+    data = [b"left" * (LARGE // 4), b"right" * (LARGE // 5)]
+    complete = Barrier(2)
 
     def upload(racer: int) -> None:
         with bucket.store.writer(bucket.key("a"), len(data[racer])) as out:

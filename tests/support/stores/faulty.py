@@ -86,7 +86,8 @@ class _Handler(BaseHTTPRequestHandler):
         connection = http.client.HTTPConnection(self.faulty.upstream, timeout=30)
         headers = dict(self.headers)
         if fault == SHORT and (sent := re.fullmatch(r"bytes (\d+)-\d+/(\d+)", headers.get("Content-Range", ""))):
-            body, begin = body[: len(body) // 2], int(sent[1])
+            body = body[: len(body) // 2]
+            begin = int(sent[1])
             headers["Content-Range"] = f"bytes {begin}-{begin + len(body) - 1}/{sent[2]}"
             headers["Content-Length"] = str(len(body))
         connection.request(self.command, self.path, body, headers)

@@ -41,9 +41,12 @@ class Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_GET(self):
-        front, body, length = self.server.front, bytearray(), int(self.headers.get("Content-Length") or 0)
+        front = self.server.front
+        body = bytearray()
+        length = int(self.headers.get("Content-Length") or 0)
         while len(body) < length:
-            if not (block := self.rfile.read(min(BLOCK, length - len(body)))):
+            block = self.rfile.read(min(BLOCK, length - len(body)))
+            if not block:
                 raise ConnectionError
             body += block
             time.sleep(front.pause)
@@ -62,7 +65,10 @@ class Handler(BaseHTTPRequestHandler):
     do_HEAD = do_POST = do_PUT = do_DELETE = do_GET  # noqa: N815 - the library's names
 
     def refuse(self, status, code):
-        data = b"" if self.command == "HEAD" else f"<Error><Code>{code}</Code></Error>".encode()
+        if self.command == "HEAD":
+            data = b""
+        else:
+            data = f"<Error><Code>{code}</Code></Error>".encode()
         return status, [("x-ms-error-code", code), ("Content-Length", str(len(data)))], data
 
     def ask(self, request):

@@ -165,5 +165,6 @@ def tolerated() -> Iterator[None]:
         with suppress(Unavailable, Killed):
             yield
     except BaseExceptionGroup as group:
-        if (rest := group.split((Unavailable, Killed))[1]) is not None:
+        rest = group.split((Unavailable, Killed))[1]
+        if rest is not None:
             raise rest from None

@@ -31,8 +31,11 @@ from tests.support.settings import CLIENTS, PRIVATE, federation_settings
 from tests.support.stores.buckets import Bucket, Clock
 from tests.support.stores.watched import tolerated
 
-NAME, ID, TASK = "grove", "1" * 64, "7" * 64
-DAY, TIME_LIMIT = 86400, 20
+NAME = "grove"
+ID = "1" * 64
+TASK = "7" * 64
+DAY = 86400
+TIME_LIMIT = 20
 MASKED = {"secure_aggregation": {"colluding": 1}, "strategy": {"name": "fedavg", "weights": "uniform"}}
 
 
@@ -50,16 +53,23 @@ class Consortium:
         budget: float | Budget = 20.0,
         watch: Callable[[Store], Store] = lambda s: s,
     ) -> None:
-        self.clock, self.watch = Clock(), watch
+        self.clock = Clock()
+        self.watch = watch
         self.events: list[ObjectCreated] = []
         self.offline: set[str] = set()
         if not isinstance(budget, Budget):
             budget = Budget(unit="client", adjacency="replace-one", epsilon=budget, delta=1e-5)
         self.budget = budget
         self.bucket = self._notifying("parent")
-        self.inboxes, self.states, self.approvals, self.masking_keys = {}, {}, {}, {}
-        self.learners, self.tasks, self.entries = {}, {}, []
-        self._random, self._normals = Random(0), np.random.default_rng(0).standard_normal
+        self.inboxes = {}
+        self.states = {}
+        self.approvals = {}
+        self.masking_keys = {}
+        self.learners = {}
+        self.tasks = {}
+        self.entries = []
+        self._random = Random(0)
+        self._normals = np.random.default_rng(0).standard_normal
         self._firings = 0
         for client in clients:
             self.join(client)
@@ -69,7 +79,8 @@ class Consortium:
         self.inboxes[client] = self._notifying(client)
         for buckets in (self.states, self.approvals, self.masking_keys):
             buckets[client] = Bucket(self.clock)
-        self.learners[client], self.tasks[client] = Learner(client), {TASK: "task.py"}
+        self.learners[client] = Learner(client)
+        self.tasks[client] = {TASK: "task.py"}
         self.ledger(client).open(self.budget.unit, self.budget.adjacency, self._random.randbytes(32))
         key = create_signing_key(self.states[client], NAME, self._random.randbytes)
         self.entries.append(MemberEntry(id=client, signing_key=verifying_key(key)))

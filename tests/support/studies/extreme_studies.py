@@ -45,7 +45,10 @@ def validations(draw, is_numeric):
     section = draw(st.sampled_from([{"column": "age"}, {"score": score}])) | {
         "by": draw(st.sampled_from([None, "ward"]))
     }
-    horizon = None if is_numeric else draw(st.sampled_from([None, 1e-9, 5.0, 1e12]))
+    if is_numeric:
+        horizon = None
+    else:
+        horizon = draw(st.sampled_from([None, 1e-9, 5.0, 1e12]))
     return section | ({"time": "days", "horizon": horizon} if horizon else {})
 
 

@@ -23,7 +23,9 @@ from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.start import first_model
 from fedbucket.ui.cli import main
 
-NAME, ID, ROWS = "grove", "1" * 64, 400
+NAME = "grove"
+ID = "1" * 64
+ROWS = 400
 WEIGHTS = layout.dump({"weight": np.zeros(1, np.float32)}, {})  # the initial model of a task that never runs
 PRIVACY = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
 TABLE = {
@@ -67,7 +69,9 @@ class MemberFolders:
     """The member "birch" is relayed: its client.toml names a parent bucket and a key store that cannot be opened."""
 
     def __init__(self, root: Path, clients=("alder", "birch"), budget=6.0):
-        self.root, self.budget, self.entries = root, budget, []
+        self.root = root
+        self.budget = budget
+        self.entries = []
         self.bucket = open_store((root / "parent").as_uri())
         for client in clients:
             self.join(client)

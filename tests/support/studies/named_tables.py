@@ -45,7 +45,8 @@ class Network:
     """An office and the hospital "hill", with 600 admissions and 130 births, in one folder."""
 
     def __init__(self, unit="example"):
-        self.unit, self.url = unit, (Path.cwd() / "bucket").as_uri()
+        self.unit = unit
+        self.url = (Path.cwd() / "bucket").as_uri()
         self.bucket = open_store(self.url)
         write_table("first.csv", 600)
         write_table("births.csv", 130, "ventilated", "mother_id", per_person=2)
@@ -60,7 +61,10 @@ class Network:
 
     def draft(self, target="sick", person=None, unit=None):
         unit = unit or self.unit
-        privacy = '{ mechanism = "none" }' if unit == "none" else PRIVATE.format(unit)
+        if unit == "none":
+            privacy = '{ mechanism = "none" }'
+        else:
+            privacy = PRIVATE.format(unit)
         person = person or ("patient_id" if unit == "person" else None)
         line = f'person = "{person}"' if person else ""
         Path("draft.toml").write_text(SCHEMA.format(privacy=privacy, target=target, person=line))

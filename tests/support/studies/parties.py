@@ -51,7 +51,8 @@ class Parties:
     """The consortium "cardio" in a folder bucket, once `invite` has run."""
 
     def __init__(self, root: Path):
-        self.root, self.url = root, (root / "bucket").as_uri()
+        self.root = root
+        self.url = (root / "bucket").as_uri()
         self.invitation = root / "parent" / "cardio.invitation.json"
         (root / "parent").mkdir(parents=True)
         (root / "parent" / "federation.toml").write_text(DRAFT)

@@ -48,7 +48,8 @@ AGE, DIED, KIDNEY, MONTHS, READMITTED = "01234"  # their places in a form
 
 def write_admissions(path, seed, rows):
     random = np.random.default_rng(seed)
-    age, kidney = random.normal(70, 12, rows).clip(18, 100), random.random(rows) < 0.3
+    age = random.normal(70, 12, rows).clip(18, 100)
+    kidney = random.random(rows) < 0.3
     readmitted = random.random(rows) < 1 / (1 + np.exp(1.8 - 0.04 * (age - 70) - 0.9 * kidney))
     months = random.exponential(np.where(kidney, 40, 80))
     word = np.array(["no", "yes"])

@@ -39,7 +39,8 @@ def write(name: str, rows: int, seed: int = 0) -> Path:
     draw = random.Random(seed)
     lines = [HEADER]
     for row in range(rows):
-        months, purpose = draw.randint(2, 70), draw.choice(["car", "house", "school"])
+        months = draw.randint(2, 70)
+        purpose = draw.choice(["car", "house", "school"])
         bad = months + 30 * (purpose == "house") + draw.gauss(0, 15) > 50
         since = f"{draw.randint(1, 28):02}.{draw.randint(1, 12):02}.{draw.randint(2001, 2019)}"
         lines.append(f"{100 + row // 2},{months},{purpose},{since},remark {row} here,{'bad' if bad else 'good'}")

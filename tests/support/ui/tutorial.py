@@ -40,7 +40,10 @@ class Reader(ExitStack):
 
     def __init__(self, folder, environment, cloud):
         super().__init__()
-        self.folder, self.environment, self.cloud, self.sourced = folder, environment, cloud, ":"
+        self.folder = folder
+        self.environment = environment
+        self.cloud = cloud
+        self.sourced = ":"
         self.output = ""
 
     def follow(self, is_short):

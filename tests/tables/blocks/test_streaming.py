@@ -37,7 +37,8 @@ def scratch(monkeypatch, tmp_path):
 @pytest.mark.parametrize("distinct", [1, 30, 10**6])
 @pytest.mark.parametrize("arrange", [np.sort, np.array])
 def test_a_tally_on_disk_is_exact_and_has_no_named_file(scratch, distinct, arrange):
-    values, tally = arrange(np.random.default_rng(0).integers(distinct, size=2000)), Tally()
+    values = arrange(np.random.default_rng(0).integers(distinct, size=2000))
+    tally = Tally()
     for part in np.array_split(values, 37):
         tally.add(part)
     assert [pair for part in tally for pair in zip(*part, strict=True)] == sorted(Counter(values).items())
@@ -58,7 +59,9 @@ def test_a_full_disk_is_explained(scratch, monkeypatch):
 
 
 def test_quantiles_of_counts_are_those_of_the_repeated_values():
-    values, counts, shares = [5.0, -1.0, 2.0], [1, 3, 2], [0, 0.25, 0.5, 0.95, 1]
+    values = [5.0, -1.0, 2.0]
+    counts = [1, 3, 2]
+    shares = [0, 0.25, 0.5, 0.95, 1]
     assert find_quantiles(values, counts, shares) == pytest.approx(np.quantile(np.repeat(values, counts), shares))
 
 
@@ -76,9 +79,12 @@ def test_check_counts_every_row(monkeypatch, tmp_path, changes):
 
 def test_persons_are_counted_across_blocks(scratch, tmp_path):
     frame = visits()
-    source, rows = write_parts(tmp_path / "parts", frame), frame.id[frame.id != ""].str.lower().value_counts()
+    source = write_parts(tmp_path / "parts", frame)
+    rows = frame.id[frame.id != ""].str.lower().value_counts()
     persons = count_persons([source], "id")
-    assert (persons.count, persons.rows, persons.most_rows) == (len(rows), rows.sum(), rows.max())
+    assert persons.count == len(rows)
+    assert persons.rows == rows.sum()
+    assert persons.most_rows == rows.max()
     assert count_sites_per_person(sorted(source.iterdir()), "id") == 3
 
 
@@ -102,7 +108,8 @@ def test_the_survey_of_a_sorted_table_is_even_and_keeps_rare_values(scratch, tmp
 
 
 def test_whole_amounts_are_told_from_row_numbers(scratch, tmp_path):
-    random, rows = np.random.default_rng(0), np.arange(20_000)
+    random = np.random.default_rng(0)
+    rows = np.arange(20_000)
     frame = pd.DataFrame({"line": 3 * rows, "income": random.integers(10**6, size=len(rows)), "y": rows % 2})
     frame.to_csv(tmp_path / "a.csv", index=False)
     assert list(propose([tmp_path / "a.csv"]).ignored) == ["line"]

@@ -58,7 +58,8 @@ def test_identifiers_with_gaps_and_a_few_missed_visits_are_found_in_any_order(tm
 
 def test_a_fixed_attribute_marks_an_identifier_and_a_derived_column_does_not(tmp_path):
     random = np.random.default_rng(1)
-    owners, ages = random.integers(1, 400, ROWS), random.integers(18, 95, ROWS)
+    owners = random.integers(1, 400, ROWS)
+    ages = random.integers(18, 95, ROWS)
     columns = {"walnut": owners, "sex": random.integers(0, 2, 400)[owners], "age": ages, "decade": ages // 10}
     found = find_repeats(write(tmp_path, columns | {"months": 12 * ages}), None, agreed=["sex"])
     assert [repeat.column for repeat in found] == ["walnut"]

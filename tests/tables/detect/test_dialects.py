@@ -63,7 +63,8 @@ def declared(path, **settings):
 def assert_rows(source, rows, tmp_path):
     """Assert that a source has these rows, split as in a plain CSV file of them, in any order."""
     (plain := tmp_path / "plain.csv").write_text(as_csv(rows), encoding="utf-8")
-    found, expected = read_split(source, TABLE), read_split(plain, TABLE)
+    found = read_split(source, TABLE)
+    expected = read_split(plain, TABLE)
     for one, other in zip(found, expected, strict=True):
         orders = [np.argsort(each.values["cost"]) for each in (one, other)]
         for name in NAMES:
@@ -73,13 +74,17 @@ def assert_rows(source, rows, tmp_path):
 
 def write_dialect(path, rows, draw):
     marks = draw.choice([",.", ".,", " ,", "'."])
-    minus, currency = draw.choice("-−"), draw.choice(["", " €", " USD"])
+    minus = draw.choice("-−")
+    currency = draw.choice(["", " €", " USD"])
     form = draw.choice(["%Y-%m-%d 23:30:00+05:00", "%d.%m.%Y", "%m/%d/%Y %I:%M %p", "%d/%m/%y", "%d%b%Y", "%B %d, %Y"])
-    case, unicode_form = draw.choice([str, str.upper, str.title]), draw.choice(["NFC", "NFD"])
+    case = draw.choice([str, str.upper, str.title])
+    unicode_form = draw.choice(["NFC", "NFD"])
     note = draw.choice(["plain", 'a "b", c; d', "two\nlines"])
 
     def number(value):
-        return "NA" if value is None else f"{value:,}".translate(str.maketrans(",.-", marks + minus))
+        if value is None:
+            return "NA"
+        return f"{value:,}".translate(str.maketrans(",.-", marks + minus))
 
     cells = [
         [
@@ -135,7 +140,8 @@ def test_a_cell_has_the_same_value_alone_among_others_and_without_arrow(settings
 
 @pytest.mark.parametrize("seed", range(30))
 def test_one_more_row_changes_no_other_row_and_is_never_refused(tmp_path, seed):
-    draw, rows = random.Random(seed), draw_rows(seed, 30)
+    draw = random.Random(seed)
+    rows = draw_rows(seed, 30)
     extra = [draw.choice([draw_cell(draw), "x" * 200_000, "1,5", "13/01/2024"]) for _ in range(4)] + ["yes"]
     place = draw.randrange(len(rows))
     (before := tmp_path / "before.csv").write_text(as_csv(rows), encoding="utf-8")
@@ -153,10 +159,12 @@ def test_one_more_row_changes_no_other_row_and_is_never_refused(tmp_path, seed):
 def test_arrow_splits_a_line_as_the_plain_splitter_does(seed):
     from fedbucket.tables.formats.arrow import split_lines
 
-    draw, taken = random.Random(seed), 0
+    draw = random.Random(seed)
+    taken = 0
     for _ in range(700):
         line = "".join(draw.choices(['"', '"', ",", ",", "a", " ", "é", "\\", "\ufeff"], k=draw.randrange(1, 8)))
-        if columns := split_lines(line + "\n", ",", True, 2, [0, 1]):
+        columns = split_lines(line + "\n", ",", True, 2, [0, 1])
+        if columns:
             assert [each.texts()[0] for each in columns] == delimited.split_row(line, ","), line
             taken += 1
     assert taken > 30
@@ -185,7 +193,8 @@ def test_the_sheet_and_title_of_a_workbook_are_detected(tmp_path):
     rows = draw_rows(2)
     write_workbook(tmp_path / "book.ods", {"Notes": [["read me"]], "Data": [["Admissions"], NAMES, *rows]})
     found = detect(declared(tmp_path / "book.ods", decimal=","), TABLE)
-    assert (found.declared.sheet, found.declared.title_lines) == ("Data", 1)
+    assert found.declared.sheet == "Data"
+    assert found.declared.title_lines == 1
     assert_rows(found.source, rows, tmp_path)
 
 

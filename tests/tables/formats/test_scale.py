@@ -68,7 +68,8 @@ def shares(monkeypatch):
 def test_progress_rises_from_0_to_1(tmp_path, shares, name, version):
     read_split(write_rows(tmp_path / name, ["12.5"] * 8000), make_table(version=version))
     assert shares == sorted(shares)
-    assert (shares[0], shares[-1]) == (0, 1)
+    assert shares[0] == 0
+    assert shares[-1] == 1
     assert len({share for share in shares if 0 < share < 1}) >= 3
 
 
@@ -98,7 +99,8 @@ def test_only_a_large_file_on_a_terminal_draws_a_line_and_an_error_erases_it(tmp
 
 
 def test_a_log_gets_a_line_of_progress_every_half_minute(tmp_path):
-    out, seconds = io.StringIO(), 0
+    out = io.StringIO()
+    seconds = 0
     with show_reading(out, lambda: seconds), track_reading(tmp_path / "a.csv", 2**30) as advance:
         for seconds in range(121):
             advance(seconds / 120)
@@ -141,7 +143,8 @@ def test_a_workbook_is_refused_by_its_unpacked_size(tmp_path, monkeypatch):
 def test_too_many_values_are_refused_before_most_are_parsed(tmp_path, shares, monkeypatch, name):
     monkeypatch.setattr("fedbucket.tables.rows.parsing.MAX_VALUES", 40_000)
     assert sum(map(len, read_split(write_rows(tmp_path / name, ["1"] * 20_000), make_table()))) == 20_000
-    parsed, blocks = [], read_blocks(write_rows(tmp_path / name, ["1"] * 20_001), make_table(), ["x", "y"])
+    parsed = []
+    blocks = read_blocks(write_rows(tmp_path / name, ["1"] * 20_001), make_table(), ["x", "y"])
     with pytest.raises(TaskError, match="at most 40,000 values"):
         parsed.extend(len(block["x"]) for block in blocks)
     assert 0 < sum(parsed) <= 2500

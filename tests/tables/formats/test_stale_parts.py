@@ -17,7 +17,8 @@ from fedbucket.tables.formats.provenance import read_object_digest
 from fedbucket.tables.formats.sources import list_shards
 
 ROWS = "a,b\n1,2\n"
-OLD, NEW = "part-0-tid-1-x.csv", "part-0-tid-2-x.csv"
+OLD = "part-0-tid-1-x.csv"
+NEW = "part-0-tid-2-x.csv"
 CLEAN = {f"t/{NEW}": ROWS, "t/_started_2": "", "t/_committed_2": json.dumps({"added": [NEW], "removed": [OLD]})}
 STALE = {
     "failed job": ("t", CLEAN | {"t/_started_3": "", "t/part-0-tid-3-x.csv": ROWS}),
@@ -55,7 +56,9 @@ def place(request, tmp_path):
             store.create(f"{tmp_path.name}/{path}", content.encode())
         return fetch(store, f"{tmp_path.name}/{name}", tmp_path)
 
-    return in_folder if request.param == "folder" else in_bucket
+    if request.param == "folder":
+        return in_folder
+    return in_bucket
 
 
 @pytest.mark.parametrize("case", STALE)
@@ -69,7 +72,8 @@ def test_a_clean_export_is_read_although_a_failed_job_left_its_marker(place):
 
 
 def test_the_footer_of_an_unchanged_object_is_read_once(monkeypatch, tmp_path):
-    store, reads = MemoryStore(time.time, f"memory://{tmp_path.name}"), []
+    store = MemoryStore(time.time, f"memory://{tmp_path.name}")
+    reads = []
     store.create("a.parquet", bytes(20))
     monkeypatch.setattr(store, "read_into", lambda *given: reads.append(given[-1]))
     info = store.stat("a.parquet")

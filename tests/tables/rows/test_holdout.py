@@ -31,7 +31,8 @@ def test_one_more_row_in_any_place_adds_one_row_to_one_set(generator, monkeypatc
         monkeypatch.setattr(holdout, "_mix", lambda words: mix(words) % np.uint64(7))
     for _ in range(100):
         cells = generator.choice([0.0, -0.0, 1.0, np.nan], size=(60, 2))
-        without, with_ = sides(np.delete(cells, generator.integers(60), axis=0)), sides(cells)
+        without = sides(np.delete(cells, generator.integers(60), axis=0))
+        with_ = sides(cells)
         assert (with_ - without).total() == 1
         assert (without - with_).total() == 0
 

@@ -51,7 +51,8 @@ def write(folder, rows, header="age,day,ward,y"):
     ],
 )
 def test_rows_that_fail_a_criterion_or_lack_its_value_are_left_out(tmp_path, conditions, ages, version):
-    table, path = with_criteria(table_of(INPUTS, version=version), conditions), write(tmp_path, ROWS)
+    table = with_criteria(table_of(INPUTS, version=version), conditions)
+    path = write(tmp_path, ROWS)
     assert sorted(age for part in read_split(path, table) for age in part.values["age"]) == ages
     assert len(read_rows(path, table).targets) == len(ages)
 
@@ -59,7 +60,8 @@ def test_rows_that_fail_a_criterion_or_lack_its_value_are_left_out(tmp_path, con
 @pytest.mark.parametrize("person", [None, "id"])
 def test_excluded_rows_change_neither_the_split_nor_the_weights_of_the_others(tmp_path, person):
     rows = [f"{16 + index % 5},2020-01-01,a,{index % 2},p{index % 37}" for index in range(200)]
-    adults, header = [row for row in rows if int(row[:2]) >= 18], "age,day,ward,y,id"
+    adults = [row for row in rows if int(row[:2]) >= 18]
+    header = "age,day,ward,y,id"
     selected = read_split(write(tmp_path, rows, header), table_of(INPUTS, person=person, include=ADULTS), bool(person))
     expected = read_split(write(tmp_path, adults, header), table_of(INPUTS, person=person), bool(person))
     for found, wanted in zip(selected, expected, strict=True):
@@ -166,7 +168,8 @@ def test_the_minimum_never_makes_a_client_refuse_under_differential_privacy(tmp_
 
 
 def test_a_private_pytorch_model_takes_no_criteria_because_an_empty_client_would_stop():
-    columns, train = {"age": {"kind": "numeric", "range": [0, 100]}}, {"learning_rate": 0.1, "batch_size": 32}
+    columns = {"age": {"kind": "numeric", "range": [0, 100]}}
+    train = {"learning_rate": 0.1, "batch_size": 32}
     table = schema(columns, model="logistic", include={"age": {"at_least": 99}})
     with pytest.raises(SettingsError, match="its silence would reveal"):
         table_settings(table=table, train=train)

@@ -40,10 +40,13 @@ def by_person(**more):
 
 @pytest.mark.parametrize("count", [1, 7, 1000])
 def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, generator, count):
-    settings, header = by_person(), ["id", *PATIENTS, "y"]
-    learner, others = learner_of(settings), [row for n in range(60) for row in visits(f"p{n}", 1 + n % 4, generator)]
+    settings = by_person()
+    header = ["id", *PATIENTS, "y"]
+    learner = learner_of(settings)
+    others = [row for n in range(60) for row in visits(f"p{n}", 1 + n % 4, generator)]
     without = read_split(write(tmp_path / "without.csv", header, others), settings.table, per_person=True)
-    states, reached = list(honest_states(learner, without.training)), np.zeros(settings.total_rounds)
+    states = list(honest_states(learner, without.training))
+    reached = np.zeros(settings.total_rounds)
     for person in ("x1", "x2", "x3", "x4", "x5", "x6", "x7", "x8"):
         rows = [*others, *visits(person, 1, generator) * (count - count // 4), *visits(person, count // 4, generator)]
         file = write(tmp_path / "with.csv", header, [rows[index] for index in generator.permutation(len(rows))])
@@ -71,10 +74,13 @@ def test_a_person_is_held_out_as_a_whole_and_rows_of_nobody_are_left_out(tmp_pat
 
 
 def test_five_rows_per_person_give_a_model_no_worse_than_one_row_per_person(generator):
-    table, test, losses = table_of(PATIENTS), patients(6000, generator), []
+    table = table_of(PATIENTS)
+    test = patients(6000, generator)
+    losses = []
     for seed in range(8):
         rows = patients(2500, generator)
-        five, one = Columns(rows.values, person_weights(np.arange(2500) // 5)), rows.take(slice(0, None, 5))
+        five = Columns(rows.values, person_weights(np.arange(2500) // 5))
+        one = rows.take(slice(0, None, 5))
         models = (fit(table, own, seed=seed)[0] for own in (five, one))
         losses.append([measure(model.outputs(test.values), test.values["y"])["log_loss"] for model in models])
     with_five, with_one = np.mean(losses, axis=0)
@@ -95,7 +101,9 @@ def test_new_finds_the_person_column_and_proposes_that_unit(tmp_path, generator,
     file = write(tmp_path / "north.csv", ["visit_id", column, *PATIENTS, "y"], rows)
     _, proposal = federation_from(tmp_path / "study", [file])
     settings = read_federation(tmp_path / "study/federation.toml")
-    assert (settings.table.person, settings.guarantee.unit, proposal.persons.most_rows) == (column, "person", each)
+    assert settings.table.person == column
+    assert settings.guarantee.unit == "person"
+    assert proposal.persons.most_rows == each
     assert read_client(tmp_path / "study/clients/north.toml").budget.unit == "person"
     assert settings.client[0].examples in (40, 50, 60)
     assert "7001" not in (tmp_path / "study/federation.toml").read_text()
@@ -132,10 +140,8 @@ def test_a_first_line_of_data_is_not_taken_for_a_header_and_is_not_repeated(tmp_
 
 
 def test_a_ledger_keeps_one_person_column():
-    ledger, budget = (
-        Ledger(MemoryStore(lambda: 0.0), "data"),
-        Budget(unit="person", adjacency="add-or-remove", epsilon=9.0, delta=1e-5),
-    )
+    ledger = Ledger(MemoryStore(lambda: 0.0), "data")
+    budget = Budget(unit="person", adjacency="add-or-remove", epsilon=9.0, delta=1e-5)
     ledger.open("person", "add-or-remove", bytes(32))
     spending = spending_of(mechanism_of(by_person(), "a"), 0)
     ledger.charge(budget, spending)
@@ -159,7 +165,8 @@ def test_a_person_as_unit_is_refused_where_it_cannot_be_kept(sections, named):
 def test_measurements_are_not_taken_for_persons_or_identifiers(tmp_path):
     rows = [[11 + row % 40, row % 50 / 4, row % 35 * 3, row % 2] for row in range(400)]
     table = propose([write(tmp_path / "a.csv", ["PT", "member", "cell_number", "y"], rows)]).table
-    assert (table.person, set(table.features)) == (None, {"PT", "member", "cell_number"})
+    assert table.person is None
+    assert set(table.features) == {"PT", "member", "cell_number"}
 
 
 def test_a_code_for_an_unknown_patient_does_not_hide_the_person_column(tmp_path):

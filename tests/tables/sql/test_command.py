@@ -36,7 +36,8 @@ def test_a_query_that_fails_late_leaves_the_earlier_extract_and_nothing_else(ext
 
 
 def test_rows_are_streamed_and_nothing_is_published_before_the_end(database, tmp_path):
-    seen, out = [], tmp_path / "cohort.parquet"
+    seen = []
+    out = tmp_path / "cohort.parquet"
     with pytest.raises(FedbucketError):
         extract_table(
             Database.from_url(database.url), Query(LATE_FAILURE), str(out), lambda rows: seen.append(out.exists())
@@ -46,7 +47,8 @@ def test_rows_are_streamed_and_nothing_is_published_before_the_end(database, tmp
 
 
 def test_long_texts_get_small_batches_and_several_row_groups(sqlite, tmp_path):
-    totals, query = [], Query(NUMBERS.format(400) + "SELECT printf('%100000d', n) AS x FROM numbers")
+    totals = []
+    query = Query(NUMBERS.format(400) + "SELECT printf('%100000d', n) AS x FROM numbers")
     extract_table(Database.from_url(sqlite.url), query, str(tmp_path / "wide.parquet"), totals.append)
     assert len(totals) > 50
     assert parquet.read_metadata(tmp_path / "wide.parquet").num_row_groups == 3

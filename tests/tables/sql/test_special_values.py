@@ -34,7 +34,8 @@ def test_infinite_dates_become_missing_with_a_warning(extract, any_database):
 
 @pytest.mark.parametrize("any_database", ["postgresql", "psycopg2", "duckdb"], indirect=True)
 def test_an_interval_that_may_have_years_gets_a_warning(extract, any_database):
-    now, born = "TIMESTAMP '2024-03-04'", "TIMESTAMP '1959-03-04'"
+    now = "TIMESTAMP '2024-03-04'"
+    born = "TIMESTAMP '1959-03-04'"
     columns = f"age({now}, {born}) AS lived, INTERVAL '29 days' AS stay, {now}::date - {born}::date AS days"
     done = extract(any_database.url, f"SELECT {columns}")
     assert [line.split(":")[1] for line in list_value_warnings(done)] == [" column 'lived'"]

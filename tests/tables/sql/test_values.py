@@ -108,7 +108,8 @@ def test_postgresqls_types_are_kept_whatever_the_server_and_the_host_prefer(extr
 def draw_patients(rows):
     random = np.random.default_rng(1)
     for number in range(rows):
-        dose, smokes = round(random.uniform(1, 9), 3), bool(random.random() < 0.4)
+        dose = round(random.uniform(1, 9), 3)
+        smokes = bool(random.random() < 0.4)
         day = date(2020, 1, 1) + timedelta(int(random.integers(1000)))
         weight = None if number < 40 else round(random.normal(75, 9), 1)
         relapse = "yes" if random.logistic() < dose - 5 + smokes else "no"

@@ -85,7 +85,8 @@ def test_start_states_privacy_once_with_what_to_confirm_and_a_next_step_that_wor
 
 def test_verbose_adds_the_rounds_and_the_objects():
     run("new", "study", "--from", *write_sites("ab"))
-    brief, verbose = start("--task", "table"), start("--task", "table", "--verbose")
+    brief = start("--task", "table")
+    verbose = start("--task", "table", "--verbose")
     for detail in ("15 to fit", "may be absent", "public/federation.json"):
         assert detail in verbose
         assert detail not in brief

@@ -249,7 +249,8 @@ def test_a_run_starts_from_given_weights(finished: Path) -> None:
     given = finished / "runs" / "clinic" / "model.safetensors"
     fedbucket("run", "clinic/federation.toml", "--out", "runs/init", "--init", given, cwd=finished)
     first = finished / "runs" / "init" / "buckets" / "parent" / "clinic" / "public" / "models" / "000000.safetensors"
-    saved, started = layout.load(given.read_bytes()), layout.load(first.read_bytes())
+    saved = layout.load(given.read_bytes())
+    started = layout.load(first.read_bytes())
     assert all((saved[name] == started[name]).all() for name in saved)
     again = ("run", "clinic/federation.toml", "--out", "runs/init", "--init", given)
     fedbucket(*again, cwd=finished)

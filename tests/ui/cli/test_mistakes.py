@@ -328,7 +328,9 @@ def test_a_learning_rate_at_which_all_diverge_is_no_success(clinic: Path, said: 
     assert "%" not in told.partition("No round was averaged")[2]
     summary = json.loads(Path("runs/clinic/summary.json").read_text())
     assert next(iter(summary)) == "warning"
-    assert (summary["exit_status"], summary["federated_accuracy"], summary["alone_accuracy"]) == (4, None, None)
+    assert summary["exit_status"] == 4
+    assert summary["federated_accuracy"] is None
+    assert summary["alone_accuracy"] is None
     page = Path("runs/clinic/report.html").read_text()
     assert "No round was averaged" in page.partition("<h2")[0]
     assert "the last model is the first one, untrained" in page

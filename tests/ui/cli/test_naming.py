@@ -52,5 +52,6 @@ def test_a_missing_or_second_place_is_a_usage_error(words):
 
 
 def test_the_package_exports_its_classes_with_examples():
-    assert (fedbucket.Run.__name__, fedbucket.TableModel.__name__) == ("Run", "TableModel")
+    assert fedbucket.Run.__name__ == "Run"
+    assert fedbucket.TableModel.__name__ == "TableModel"
     assert all("Example:" in getattr(fedbucket, name).__doc__ for name in fedbucket.__all__)

@@ -56,7 +56,9 @@ def grove(tmp_path_factory):
 
 @pytest.fixture(params=["parent", "alder", "birch"])
 def place(request, grove):
-    return grove.bucket.url if request.param == "parent" else grove.file(request.param)
+    if request.param == "parent":
+        return grove.bucket.url
+    return grove.file(request.param)
 
 
 def test_studies_lists_every_state(place):
@@ -179,7 +181,8 @@ def test_before_any_study_a_member_checks_against_the_draft(tmp_path):
 
 def test_a_relayed_member_uses_a_trained_pytorch_model_and_is_refused_an_untrained_one(tmp_path):
     grove = MemberFolders(tmp_path)
-    client, rows = grove.file("birch"), grove.root / "birch/rows.csv"
+    client = grove.file("birch")
+    rows = grove.root / "birch/rows.csv"
     for study in ("trained", "untrained"):
         grove.start(study, table=TABLE | {"model": "logistic"}, privacy={"mechanism": "none"}, rounds=2)
         for member in ("alder", "birch"):

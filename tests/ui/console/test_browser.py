@@ -36,7 +36,9 @@ class Person:
     """Operates one tab. `check` asserts that axe finds no barrier and that nothing lies beyond the edge."""
 
     def __init__(self, context, link, has_mouse):
-        self.page, self.has_mouse, self.errors = context.new_page(), has_mouse, []
+        self.page = context.new_page()
+        self.has_mouse = has_mouse
+        self.errors = []
         self.page.set_default_timeout(1000 * PATIENCE)
         self.page.on("console", lambda message: self.errors.append(message.text))
         self.page.on("pageerror", lambda error: self.errors.append(str(error)))

@@ -31,7 +31,8 @@ def test_without_the_cookie_every_page_is_refused_and_reveals_nothing(alder, coo
 
 def test_the_secret_is_exchanged_for_a_cookie_that_scripts_and_other_paths_do_not_get(alder):
     answer = alder.app.test_client().get(f"/?secret={alder.guard.secret}")
-    assert (answer.status_code, answer.location) == (303, f"{alder.guard.prefix}/")
+    assert answer.status_code == 303
+    assert answer.location == f"{alder.guard.prefix}/"
     assert {"HttpOnly", "SameSite=Lax", f"Path={alder.guard.prefix}"} <= set(answer.headers["Set-Cookie"].split("; "))
     assert alder.guard.secret not in answer.headers["Set-Cookie"]
 

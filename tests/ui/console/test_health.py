@@ -41,7 +41,8 @@ def ask_to_retry(visitor):
 def test_only_the_member_sees_the_error_and_a_restored_table_is_used_within_seconds(
     folders, alder, coordinator, rows, monkeypatch, caplog
 ):
-    pages, pauses = {}, []
+    pages = {}
+    pauses = []
 
     def between_polls(number, seconds):
         pauses.append(seconds)

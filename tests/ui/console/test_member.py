@@ -23,12 +23,14 @@ def decision(folders, client="alder"):
 
 @pytest.mark.parametrize("client", ["alder", "birch"])
 def test_an_approval_records_the_name_and_reserves_the_budget(folders, client):
-    settings, visitor = folders.start(), Visitor(folders.file(client))
+    settings = folders.start()
+    visitor = Visitor(folders.file(client))
     assert "1 study needs your decision" in text(visitor.overview())
     assert "The local data fit" in text(visitor.post("review"))
     assert visitor.post("approve", **approval_form(folders, settings)).status_code == 200
     approval = find_approval(folders.member(client), STUDY)
-    assert (approval.approver, approval.expires_at - approval.decided_at) == ("Dr Ash", 30 * 86400)
+    assert approval.approver == "Dr Ash"
+    assert approval.expires_at - approval.decided_at == 30 * 86400
     assert "50 % left 0 % used, 50 % reserved" in text(visitor.overview())
     assert "Shares add up, and ε values do not" in text(visitor.overview())
 
@@ -44,12 +46,14 @@ def test_the_fingerprint_is_only_on_its_own_page(folders, alder):
 )
 def test_an_approval_with_a_wrong_answer_records_nothing(folders, alder, wrong):
     assert alder.post("approve", **approval_form(folders, folders.start()) | wrong).status_code == 409
-    assert (decision(folders), folders.reservations("alder")) == ("undecided", [])
+    assert decision(folders) == "undecided"
+    assert folders.reservations("alder") == []
 
 
 def test_a_partial_approval_needs_the_answer_to_the_question_that_holds_now(tmp_path):
     folders = MemberFolders(tmp_path, budget=3.5)
-    form, alder = approval_form(folders, folders.start()), Visitor(folders.file("alder"))
+    form = approval_form(folders, folders.start())
+    alder = Visitor(folders.file("alder"))
     rounds = read_json("approve", folders.file("alder"), "--show")["cost"]["affordable_rounds"]
     total = read_json("status", folders.file("alder"))["rounds"]
     question = "The budget pays for only {} of {} rounds. Approve those?".format
@@ -73,7 +77,8 @@ def test_a_double_click_approves_once(folders, alder):
         first, second = sorted(
             pool.map(lambda _: alder.post("approve", **form), range(2)), key=lambda each: each.status
         )
-    assert (first.status_code, second.status_code) == (200, 409)
+    assert first.status_code == 200
+    assert second.status_code == 409
     assert "already decided on grove.first: approved" in text(second)
     assert len(folders.reservations("alder")) == 1
 
@@ -83,7 +88,8 @@ def test_a_study_that_ended_during_the_review_is_not_approved(folders, alder):
     alder.post("review")
     run("stop", "--parent", folders.bucket.url, "--yes")
     assert "no longer waits for approvals" in text(alder.post("approve", **form))
-    assert (decision(folders), folders.reservations("alder")) == ("undecided", [])
+    assert decision(folders) == "undecided"
+    assert folders.reservations("alder") == []
 
 
 def test_a_refusal_reaches_the_coordinator_with_its_code(folders, alder, coordinator):
@@ -112,7 +118,8 @@ def test_an_unreachable_bucket_gets_a_clear_page_and_does_not_prevent_a_withdraw
         assert (page.status_code, "cannot be reached" in text(page)) == (503, True)
     assert "It cannot rejoin" in text(alder.get("withdraw"))
     assert "has not been informed yet" in text(alder.post("withdraw", decider="Dr Ash"))
-    assert (decision(folders), folders.reservations("alder")) == ("withdrawn", [])
+    assert decision(folders) == "withdrawn"
+    assert folders.reservations("alder") == []
 
 
 @pytest.mark.parametrize(("quorum", "warning"), [(2, "This ends the study for all"), (1, "If too few remain")])
@@ -131,7 +138,8 @@ def test_repeated_rows_get_a_question_and_its_consequence(folders, alder):
 
 @pytest.mark.parametrize("client", ["alder", "birch"])
 def test_a_member_that_is_too_old_for_a_study_can_decline_it(folders, client):
-    digest, visitor = publish_later(folders, folders.start()), Visitor(folders.file(client))
+    digest = publish_later(folders, folders.start())
+    visitor = Visitor(folders.file(client))
     for page in (visitor.get(study=LATER), visitor.post("review", study=LATER)):
         assert re.search("needs fedbucket 9.1.0.*Decline without upgrading", text(page))
         assert f'value="{digest}"' in page.text

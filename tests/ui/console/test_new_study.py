@@ -36,7 +36,10 @@ def coordinator(hospitals):
 
 
 def post(visitor, page, fields):
-    data = fields.to_dict(flat=False) if isinstance(fields, MultiDict) else dict(fields)
+    if isinstance(fields, MultiDict):
+        data = fields.to_dict(flat=False)
+    else:
+        data = dict(fields)
     data["csrf"] = visitor.guard.csrf_token
     return visitor.browser.post(f"{visitor.guard.prefix}/{page}", data=data, headers=ORIGIN)
 
@@ -92,21 +95,31 @@ def test_another_file_is_refused_under_its_own_name(coordinator, content):
 def test_each_kind_gets_its_fields_and_its_epsilon(hospitals, coordinator):
     adults = {"column": [AGE, ""], "condition": [">=", "="], "value": ["65", ""]}
     count = propose(hospitals, coordinator, per_site="yes", **adults)
-    assert (count.table.model, count.guarantee.epsilon, count.secure_aggregation) == ("counts", 0.5, None)
+    assert count.table.model == "counts"
+    assert count.guarantee.epsilon == 0.5
+    assert count.secure_aggregation is None
     assert count.table.include["age"].at_least == 65
     table = propose(hospitals, coordinator, kind="baseline", described=[AGE, KIDNEY])
-    assert (list(table.table.columns), table.guarantee.epsilon) == (["age", "kidney_disease"], 1)
-    assert (count.table.outcome, table.table.outcome) == (None, None)
+    assert list(table.table.columns) == ["age", "kidney_disease"]
+    assert table.guarantee.epsilon == 1
+    assert count.table.outcome is None
+    assert table.table.outcome is None
     odds = propose(hospitals, coordinator, **ODDS | {"event": f"{DIED}:0", "main": KIDNEY, "site_effects": "yes"}).table
-    assert (odds.target, odds.positive_class, list(odds.features)) == ("died", "no", ["age", "kidney_disease"])
-    assert (odds.glm.main_input, sorted(odds.glm.site_effects)) == ("kidney_disease", MEMBERS)
+    assert odds.target == "died"
+    assert odds.positive_class == "no"
+    assert list(odds.features) == ["age", "kidney_disease"]
+    assert odds.glm.main_input == "kidney_disease"
+    assert sorted(odds.glm.site_effects) == MEMBERS
     curves = propose(hospitals, coordinator, **SURVIVAL, privacy="other", epsilon="3")
-    assert (curves.table.survival.grid, list(curves.table.features)) == ((12, 24), ["kidney_disease"])
+    assert curves.table.survival.grid == (12, 24)
+    assert list(curves.table.features) == ["kidney_disease"]
     assert (curves.guarantee.epsilon, curves.secure_aggregation is not None) == (3, True)
     model = propose(hospitals, coordinator, kind="prediction", target=DIED, inputs=[AGE, READMITTED], source="pilot")
-    assert (model.table.target, list(model.table.features)) == ("died", ["age", "readmitted"])
+    assert model.table.target == "died"
+    assert list(model.table.features) == ["age", "readmitted"]
     score = propose(hospitals, coordinator, **SCORE, score='link = "logit"\ncoefficients = { age = 0.01 }')
-    assert (score.table.validation.score.coefficients, score.guarantee.epsilon) == ({"age": 0.01}, 2)
+    assert score.table.validation.score.coefficients == {"age": 0.01}
+    assert score.guarantee.epsilon == 2
 
 
 def test_a_studys_criteria_return_in_the_form_and_any_kind_can_follow_any_other(hospitals, coordinator):
@@ -215,7 +228,8 @@ def test_the_form_keeps_the_whole_of_an_uploaded_draft(hospitals, coordinator, n
 def test_the_form_sets_labels_and_reference_levels(hospitals, coordinator):
     words = {f"label-{AGE}": "Age at entry", f"unit-{AGE}": "years", f"reference-{KIDNEY}": "1"}
     columns = propose(hospitals, coordinator, **ODDS, **words).table.columns
-    assert (columns["age"].label, columns["age"].unit) == ("Age at entry", "years")
+    assert columns["age"].label == "Age at entry"
+    assert columns["age"].unit == "years"
     assert columns["kidney_disease"].reference == "yes"
 
 

@@ -22,12 +22,14 @@ def test_a_member_sees_its_gain_and_scores_with_its_own_model_while_nothing_is_s
     write_rows(folders, "yes")
     finish(folders, table=TABLE, client=[{"id": "birch", "examples": 2000}], privacy={"mechanism": "none"}, rounds=4)
     write_rows(folders, "no")  # now the study's model is wrong for this site
-    birch, before = Visitor(folders.file("birch")), list_files(tmp_path)
+    birch = Visitor(folders.file("birch"))
+    before = list_files(tmp_path)
     assert birch.address("personalize") in birch.get().text
     assert birch.get("personalize").status_code == 200
     assert birch.get("score?model=own").status_code == 404
 
-    page, file = text(birch.post("personalize")), tmp_path / f"birch/models/{STUDY}/personalized-birch.safetensors"
+    page = text(birch.post("personalize"))
+    file = tmp_path / f"birch/models/{STUDY}/personalized-birch.safetensors"
     assert "is significantly better than the federated model" in page
     assert "your better local model" in page
     assert "not covered by differential privacy" in page

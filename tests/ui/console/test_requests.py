@@ -23,7 +23,8 @@ MOST_REQUESTS = 100
 
 def approve_all(folders, names):
     """Store approvals without reviews, each of which would read all earlier ones."""
-    member, members = folders.member("alder"), read_members(folders.bucket, "grove")
+    member = folders.member("alder")
+    members = read_members(folders.bucket, "grove")
     for name in names:
         terms = {"settings_sha256": read_settings(folders.bucket, name).sha256, "answer": "ready", "members": members}
         approval = Approval(federation=name, client="alder", approver="Ash", decided_at=0, expires_at=2**40, **terms)
@@ -64,7 +65,8 @@ def test_a_second_overview_of_50_studies_makes_at_most_100_requests(tmp_path, mo
     requests = count_requests(monkeypatch)
     for visitor in (Visitor(folders.file("alder")), Visitor(folders.bucket.url)):
         first = text(visitor.overview())
-        assert (first.count(" Finished "), first.count(" Running ")) == (47, 2)
+        assert first.count(" Finished ") == 47
+        assert first.count(" Running ") == 2
         requests.clear()
         assert text(visitor.overview()).count(" Finished ") == 47
         assert len(requests) <= MOST_REQUESTS

@@ -7,8 +7,11 @@ import pytest
 
 @pytest.fixture
 def frame():
-    rng, rows = np.random.default_rng(3), 900
-    site, age, treated = rng.integers(3, size=rows), rng.normal(60, 10, rows).round(1), rng.random(rows) < 0.5
+    rng = np.random.default_rng(3)
+    rows = 900
+    site = rng.integers(3, size=rows)
+    age = rng.normal(60, 10, rows).round(1)
+    treated = rng.random(rows) < 0.5
     risk = 1 / (1 + np.exp(treated - (age - 60) / 6 - site / 2))
     hospital = np.array(["São Paulo", "St. Mary's", "Zürich"])[site]
     died = (rng.random(rows) < risk).astype(int)

@@ -33,7 +33,8 @@ EXACT = {"site": "hospital", "target": "died", "privacy": False}
 def test_exact_odds_ratios_equal_those_of_statsmodels(frame):
     run = fedbucket.new(frame, model="glm", inputs=["treated", "age"], **EXACT).run()
     ours = run.result.estimates.frame().set_index("term").loc["treated: true"]
-    fit, term = smf.logit("died ~ treated + age + hospital", frame).fit(disp=0), "treated[T.True]"
+    fit = smf.logit("died ~ treated + age + hospital", frame).fit(disp=0)
+    term = "treated[T.True]"
     expected = [fit.params[term], *fit.conf_int().loc[term], fit.pvalues[term], np.exp(fit.params[term])]
     assert list(ours[["estimate", "low", "high", "p", "ratio"]]) == pytest.approx(expected, rel=1e-4)
     assert run.model().estimates.coefficients.frame().ratio.dtype == float
@@ -57,7 +58,8 @@ def test_exact_results_equal_those_of_the_commands(frame):
 
 @pytest.mark.parametrize("library", ["pandas", "polars", "arrow"])
 def test_types_are_kept_and_a_rare_declared_level_is_not_published(frame, library):
-    rng, levels = np.random.default_rng(0), ["low", "mid", "high", "secret", "unused"]
+    rng = np.random.default_rng(0)
+    levels = ["low", "mid", "high", "secret", "unused"]
     frame["grade"] = pd.Categorical(["secret", *rng.choice(levels[:3], 899)], levels, ordered=True)
     frame["visits"] = pd.array([None] * 30 + list(rng.integers(20, size=870)), "Int64")
     frame["stay"] = pd.to_timedelta(rng.integers(1, 900, 900), "h")
@@ -70,7 +72,9 @@ def test_types_are_kept_and_a_rare_declared_level_is_not_published(frame, librar
     columns = study.settings.table.columns
     assert columns["grade"].levels == ("low", "mid", "high")
     assert columns["treated"].levels == ("false", "true")
-    assert (columns["visits"].kind, columns["seen"].kind, columns["stay"].duration) == ("numeric", "date", "days")
+    assert columns["visits"].kind == "numeric"
+    assert columns["seen"].kind == "date"
+    assert columns["stay"].duration == "days"
     assert not re.search('"secret"[],]|unused', study.save("draft").read_text())
     model = study.run().model()
     as_pandas = frame if library == "pandas" else frame.to_pandas()
@@ -202,7 +206,8 @@ def test_a_model_scores_typed_columns_as_it_was_fitted_on_them(frame):
         score=bits.sum(axis=0) + frame.age / 1e4,
     )
     study = fedbucket.new(typed, site="hospital", target="score", model="glm", site_effects=False, privacy=False)
-    model, backed = study.run().model(), typed.astype({"dose": "float32[pyarrow]"})
+    model = study.run().model()
+    backed = typed.astype({"dose": "float32[pyarrow]"})
     for form in (
         typed,
         typed.set_index("code"),
@@ -223,7 +228,8 @@ def test_a_plot_keeps_its_table_beside_an_export_of_the_same_name(frame):
 def test_the_comparison_has_its_gains_and_means_as_numbers(frame):
     tables = fedbucket.new(frame, secure_aggregation=False, **EXACT).run().result.tables
     auc = tables["comparison"].frame().query("metric == 'auc'").set_index(["model", "site"])
-    federated, alone = auc.loc["federated"], auc.loc["best_alone"]
+    federated = auc.loc["federated"]
+    alone = auc.loc["best_alone"]
     assert list(alone.gain) == pytest.approx(list(federated.value - alone.value))
     mean = tables["means"].frame().set_index(["metric", "model"]).value["auc", "federated"]
     assert mean == pytest.approx(np.average(federated.value, weights=federated.rows))

@@ -32,7 +32,8 @@ def test_each_row_goes_to_its_site_and_the_site_is_neither_input_nor_target(fram
     assert sorted(read_sites()) == ["sao-paulo", "st-mary-s", "zurich"]
     assert sorted(map(len, read_sites().values())) == sizes
     table = read_federation(Path("s/federation.toml")).table
-    assert (table.target, sorted(table.inputs)) == ("died", ["age", "treated"])
+    assert table.target == "died"
+    assert sorted(table.inputs) == ["age", "treated"]
 
 
 def test_a_site_column_that_an_option_names_is_kept(frame):
@@ -41,7 +42,8 @@ def test_a_site_column_that_an_option_names_is_kept(frame):
 
 
 def test_a_european_file_keeps_its_numbers_and_missing_and_tiny_sites_are_named(frame):
-    frame.loc[:6, "hospital"], frame.loc[7:9, "hospital"] = None, "Tiny"
+    frame.loc[:6, "hospital"] = None
+    frame.loc[7:9, "hospital"] = "Tiny"
     flags = ["--site-column", "hospital", "--model", "glm", "--target", "died", "--no-privacy"]
     printed = new(frame, *flags, sep=";", decimal=",", encoding="cp1252")
     assert "lack of a site: seven rows" in printed

@@ -41,7 +41,8 @@ def propose(y, columns=None, **options):
 )
 def test_the_link_follows_the_target(y, options, link, never_negative):
     table, _ = propose(y, **options)
-    assert (table.link, table.never_negative) == (link, never_negative)
+    assert table.link == link
+    assert table.never_negative == never_negative
 
 
 def test_only_a_prediction_of_the_same_target_inherits_the_link():

@@ -35,11 +35,15 @@ def mechanism_of(settings: FederationSettings, client: str, round_: int = 0) -> 
     """
     if settings.entry(client) is None:
         raise SettingsError(settings.name, [f"client: expected one of {', '.join(settings.roster)}, got {client!r}"])
-    if (guarantee := settings.guarantee) is None:
+    guarantee = settings.guarantee
+    if guarantee is None:
         return None
     try:
         planned = planned_round(settings, round_)
-        make = partial(make_sum_mechanism, planned) if planned else MECHANISMS[type(guarantee)]
+        if planned:
+            make = partial(make_sum_mechanism, planned)
+        else:
+            make = MECHANISMS[type(guarantee)]
         found = make(settings, guarantee, client)
         found.check(dimension=1)
     except ValueError as error:

@@ -40,7 +40,8 @@ class DpSgdMechanism(Mechanism):
 
     def check(self, dimension: int, largest: float = math.inf) -> None:
         """Raise ValueError if the steps are impossible. `largest` is ignored: the final weights have no known bound."""
-        multiplier, rows = self.event.noise_multiplier, max(entry.examples for entry in self.settings.client)
+        multiplier = self.event.noise_multiplier
+        rows = max(entry.examples for entry in self.settings.client)
         noise_sd = multiplier * padded_sensitivity(self.sensitivity, multiplier, dimension)
         check_fits_lattice(rows * self.sensitivity, noise_sd)
 
@@ -51,8 +52,10 @@ class DpSgdMechanism(Mechanism):
 
     def release_share(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
         """Return n_k·u, clipped to the range of the masks. u has all of its noise, so this is post-processing."""
-        examples, dimension = self.entry.examples, sum(tensor.size for tensor in difference.values())
-        bound, largest = masked_bound(self.settings, examples, dimension), masked_bound(self.settings, examples, 1)
+        examples = self.entry.examples
+        dimension = sum(tensor.size for tensor in difference.values())
+        bound = masked_bound(self.settings, examples, dimension)
+        largest = masked_bound(self.settings, examples, 1)
         bounded, norm, is_finite = clip_l2(difference, bound)
         if not is_finite or norm > bound:
             outcome = "is clipped" if is_finite else "is not finite and counts as 0"

@@ -51,7 +51,8 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         reach = self._scale(process, dimension) * (self.update_bound + LARGEST_NORMAL * process.debiased_sd)
         if not reach < largest:
             raise ValueError(f"noise: expected less than {largest:g}, the largest weight, got up to {reach:g}")
-        if (multiplier := self.settings.metrics.noise_multiplier) is not None:
+        multiplier = self.settings.metrics.noise_multiplier
+        if multiplier is not None:
             padded_sensitivity(1.0, multiplier, 1)  # raises from 2²⁹; below that, the lattice contains all integers
             check_fits_lattice(max(entry.validation_examples or 0 for entry in self.settings.client), multiplier)
 
@@ -59,7 +60,9 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
     def events(self) -> tuple[PrivacyEvent, ...]:
         """All privacy events of one round: the release, and the noised metric if one is shared."""
         multiplier = self.settings.metrics.noise_multiplier
-        return (self.event,) if multiplier is None else (self.event, GaussianRelease(multiplier))
+        if multiplier is None:
+            return (self.event,)
+        return (self.event, GaussianRelease(multiplier))
 
     def release(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
         difference = self._bounded(difference)
@@ -77,7 +80,8 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         }
 
     def release_share(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
-        weight, multiplier = weight_of(self.settings, self.entry.examples), self.event.own_multiplier
+        weight = weight_of(self.settings, self.entry.examples)
+        multiplier = self.event.own_multiplier
         scaled = {name: weight * tensor for name, tensor in self._bounded(difference).items()}
         dimension = sum(tensor.size for tensor in scaled.values())
         sensitivity = padded_sensitivity(weight * self.sensitivity, multiplier, dimension)
@@ -88,7 +92,8 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         }
 
     def release_accuracy(self, correct: int, normals: Source) -> float:
-        multiplier, declared = self.settings.metrics.noise_multiplier, self.entry.validation_examples
+        multiplier = self.settings.metrics.noise_multiplier
+        declared = self.entry.validation_examples
         if multiplier is None or declared is None:
             return super().release_accuracy(correct, normals)
         # One example changes the number of correct predictions by at most 1.

@@ -87,7 +87,10 @@ def read_amount_figures(state: State) -> Evaluation:
     noise_sd = float(state["evaluation.noise_sd"][0])
     lost_share = 0.0  # without noise, the count of the rows above the cap is exact
     if noise_sd:
-        lost_share = amounts.estimate_lost_share(cap) if state["amounts.magnitudes"].any() else 1.0
+        if state["amounts.magnitudes"].any():
+            lost_share = amounts.estimate_lost_share(cap)
+        else:
+            lost_share = 1.0
     return add_totals(errors, state["evaluation.totals"], noise_sd, cap, lost_share)
 
 

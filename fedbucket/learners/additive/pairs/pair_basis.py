@@ -22,7 +22,8 @@ class Waves(NamedTuple):
     decay: float
 
 
-SCREENED, FITTED = Waves(4, 0.5), Waves(WIDTH, 0.7)
+SCREENED = Waves(4, 0.5)
+FITTED = Waves(WIDTH, 0.7)
 
 
 def count_pairs(inputs: int) -> int:
@@ -32,7 +33,9 @@ def count_pairs(inputs: int) -> int:
 
 def count_features(term: Term, waves: Waves) -> int:
     """Return how many of a column's `WIDTH` features can differ from 0."""
-    return min(term.size, WIDTH) if isinstance(term.column, Category) else waves.number
+    if isinstance(term.column, Category):
+        return min(term.size, WIDTH)
+    return waves.number
 
 
 def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:

@@ -34,8 +34,10 @@ class PairFit:
     """
 
     def __init__(self, study: Study, terms: list[Term], sites: int, share: float) -> None:
-        self._study, self._terms = study, terms
-        self._steps, self._fitting_share = study.pair_rounds - SCREENING_ROUNDS, share * (1 - _SCREENING_SHARE)
+        self._study = study
+        self._terms = terms
+        self._steps = study.pair_rounds - SCREENING_ROUNDS
+        self._fitting_share = share * (1 - _SCREENING_SHARE)
         self.sums = PairSums(terms, study.table.target, sites, table=study.table)
         screening = SumRound(SCREENING, self.sums.screening_size, share * _SCREENING_SHARE / SCREENING_ROUNDS)
         fitting = SumRound(PAIRS, self.sums.fitting_size, self._fitting_share / self._steps)
@@ -43,7 +45,8 @@ class PairFit:
 
     def start(self, state: State) -> State:
         """Return the tensors before screening, from the marginal counts."""
-        inputs, zeros = len(self._terms), np.zeros(self.sums.fitting_size)
+        inputs = len(self._terms)
+        zeros = np.zeros(self.sums.fitting_size)
         return {
             "model.pair_basis": build_basis(self._terms, state, FITTED),
             "model.pair_columns": np.zeros((self.sums.pairs, 2)),
@@ -71,7 +74,9 @@ class PairFit:
         spectra = [decompose(term, state["model.pair_basis"], state["model.mass"]) for term in self._terms]
         length = float(self.sums.measure_lengths(state, np.array([[variances.sum() for variances, _ in spectra]]))[0])
         penalty = length * self._choose_penalty(state)
-        ahead, earlier, rate = state["pairs.ahead"], state["pairs.gradient"], state["pairs.rate"]
+        ahead = state["pairs.ahead"]
+        earlier = state["pairs.gradient"]
+        rate = state["pairs.rate"]
         gradient = total.values - penalty * ahead
         self.sums.split(gradient).levels[self._share_levels(state, total.absent) == 0] = 0.0
         direction, last = (self._precondition(state, each, spectra, length, penalty) for each in (gradient, earlier))
@@ -115,7 +120,8 @@ class PairFit:
             slope = float(state["pairs.statistics"][1])
             return slope * (_OVERLAP * variances / length + caution * _FLOOR * length) + 2 * penalty
 
-        parts, (pair_scales, curve_scales) = self.sums.split(gradient.copy()), self.sums.read_scales(state)
+        parts = self.sums.split(gradient.copy())
+        (pair_scales, curve_scales) = self.sums.read_scales(state)
         for own, scale, pair in zip(parts.pairs, pair_scales, read_pairs(state, len(self._terms)), strict=True):
             (first, left), (second, right) = (spectra[column] for column in pair)
             own[:] = left @ (left.T @ own @ right / estimate_curvature(scale**2 * np.outer(first, second))) @ right.T

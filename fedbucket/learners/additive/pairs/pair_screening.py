@@ -27,7 +27,8 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     order = np.argsort(-assured.astype(np.float32), kind="stable")
     candidates = np.zeros_like(promises)
     candidates[tuple(pairs[order[:_CANDIDATES]].T)] = 1.0
-    chosen, shares = pairs[order[: sums.pairs]], np.maximum(assured[order[: sums.pairs]], 0.0)
+    chosen = pairs[order[: sums.pairs]]
+    shares = np.maximum(assured[order[: sums.pairs]], 0.0)
     trust = shares.sum() / max(shares.sum() + deviations[tuple(chosen.T)].sum(), 1e-100)
     shares *= trust / max(shares.sum(), 1e-100)
     by_column = np.bincount(chosen.ravel(), np.repeat(shares, 2), len(sums.terms))
@@ -47,9 +48,11 @@ def _estimate_promises(
 
     The curvature is that of independent columns. Each direction counts as far as a typical weight would show in it.
     """
-    variances, rotation = np.zeros(len(sums.owners)), np.zeros(sums.is_screened.shape)
+    variances = np.zeros(len(sums.owners))
+    rotation = np.zeros(sums.is_screened.shape)
     for index, term in enumerate(sums.terms):
-        own, basis = sums.owners == index, state["pairs.screening_basis"][:, : count_features(term, SCREENED)]
+        own = sums.owners == index
+        basis = state["pairs.screening_basis"][:, : count_features(term, SCREENED)]
         variances[own], rotation[np.ix_(own, own)] = decompose(term, basis, state["model.mass"])
     gradient = np.zeros(sums.is_screened.shape)
     gradient[sums.is_screened] = total.values[:-2]

@@ -54,7 +54,9 @@ class PairSums:
     """
 
     def __init__(self, terms: list[Term], target: str, sites: int, *, table: Table | None = None) -> None:
-        self.terms, self._target, self._levels = terms, target, sites + 1
+        self.terms = terms
+        self._target = target
+        self._levels = sites + 1
         self._table = table  # only the log link needs it
         self.pairs = count_pairs(len(terms))
         self.owners = np.repeat(np.arange(len(terms)), [count_features(term, SCREENED) for term in terms])
@@ -94,7 +96,8 @@ class PairSums:
     def fit(self, state: State, rows: Columns, positions: list[Position], scores: Floats) -> Floats:
         """Return the direction in which the weights improve on the additive model's `scores`."""
         basis = np.clip(state["model.pair_basis"], -_LARGEST_FEATURE, _LARGEST_FEATURE)
-        matrices, pairs = [basis[term.nodes] for term in self.terms], read_pairs(state, len(self.terms))
+        matrices = [basis[term.nodes] for term in self.terms]
+        pairs = read_pairs(state, len(self.terms))
         weights = self.scale(state, self.split(np.clip(state["pairs.ahead"], -_LARGEST_WEIGHT, _LARGEST_WEIGHT)))
         sites = rows.values.get(SITE, np.zeros(len(rows), np.int64))
         scores = scores + weights.levels[sites]

@@ -51,14 +51,17 @@ def as_federated(settings: FederationSettings, clients: list[str]) -> TrainSetti
 
     Where a round is one full-batch step, an adaptive server optimizer is what trains, and Adam stands in for it.
     """
-    train, strategy = settings.train, settings.strategy
+    train = settings.train
+    strategy = settings.strategy
     is_one_step = (
         train.local_epochs == 1 and train.batch_size is None and not isinstance(settings.privacy, DpSgdPrivacy)
     )
     if is_one_step and isinstance(strategy, FedAdaptive):
         return train.model_copy(update={"optimizer": "adam", "momentum": 0.0, "learning_rate": strategy.learning_rate})
     examples = mean(settings.declared(client).examples for client in clients)
-    sample = settings.guarantee.expected_batch(examples) if settings.guarantee else None
+    sample = None
+    if settings.guarantee:
+        sample = settings.guarantee.expected_batch(examples)
     return settings.train.model_copy(update={"batch_size": sample or settings.train.batch_size})
 
 
@@ -82,8 +85,12 @@ def train_to_convergence(
     """
     module = task.model(derive_seed(seed, "initial weights"))
     train = settings.model_copy(update={"proximal_mu": 0.0})
-    dataset = datasets[0] if len(datasets) == 1 else cast(Dataset[Any], ConcatDataset(datasets))
-    best, weights = float("inf"), _copy_trained(module)
+    if len(datasets) == 1:
+        dataset = datasets[0]
+    else:
+        dataset = cast(Dataset[Any], ConcatDataset(datasets))
+    best = float("inf")
+    weights = _copy_trained(module)
     for epoch in range(0, _MAX_EPOCHS, _EPOCHS_AT_A_TIME):
         order = derive_seed(seed, "baseline", epoch)
         try:
@@ -93,7 +100,8 @@ def train_to_convergence(
             return module
         if not loss < (best * (1 - _PROGRESS) if task.has_own_loss else best - _PROGRESS):
             break
-        best, weights = loss, _copy_trained(module)
+        best = loss
+        weights = _copy_trained(module)
     module.load_state_dict(weights, strict=False)
     refresh_buffers(module)
     return module

@@ -67,7 +67,8 @@ def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) 
         # Only a batch of another size tells a list of rows from a list of several outputs.
         others, other_rows = _collect_other_size(task, module, dataset, device, rows[0])
     else:
-        others, other_rows = [], []
+        others = []
+        other_rows = []
     with task.blamed("evaluation"):
         outputs, targets = (
             [mark_row_lists(rows + other_rows, *parts), *parts[1 : len(rows)]]
@@ -83,7 +84,8 @@ def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) 
 
 def _collect_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[list[Any], list[int]]:
     """Return the output and the targets of each batch, and the batches' sizes."""
-    pairs, rows = [], []
+    pairs = []
+    rows = []
     for batch, output in run_batches(task, module, dataset, device):
         pairs.append((map_tensors(Tensor.cpu, _without_cache(output)), batch.targets))
         rows.append(batch.rows)
@@ -107,7 +109,8 @@ def tally_split(
     Args:
         constant: scores of shape (classes,) that replace every output.
     """
-    rows, is_finite = [], False
+    rows = []
+    is_finite = False
     for batch, output in run_batches(task, module, dataset, device):
         scores, labels = task.align_classes(
             output, to_device(batch.targets, device), predicts_next_token(module, batch.inputs)

@@ -69,7 +69,9 @@ def personalize_module(
     tuner = _FineTuner(task, module.to(device), dataset, min(batch_size or _BATCH, _BATCH), device)
 
     scale = tuner.fit_scale(np.arange(rows))
-    lowest, strength, weights = inf, UNCHANGED, tuner.start
+    lowest = inf
+    strength = UNCHANGED
+    weights = tuner.start
 
     def validate(fitted: Sequence[Tensor]) -> float:
         return sum(len(held) * tuner.loss(each, held) for each, (_, held) in zip(fitted, folds, strict=True))
@@ -79,14 +81,16 @@ def personalize_module(
         traces = [tuner.trace(scale, fitted) for fitted, _ in folds]
         for steps, *fitted in zip(tuner.list_steps(), *traces, strict=True):
             if (loss := validate(fitted)) < lowest:  # only the best candidate stays in memory
-                lowest, weights = loss, torch.stack(fitted).mean(dim=0)
+                lowest = loss
+                weights = torch.stack(fitted).mean(dim=0)
                 strength = f"last layer × {scale}, and {steps} steps of fine-tuning"
             yield loss
             if is_overdue():
                 return
 
     if choose_candidate(validate([tuner.start] * len(folds)), losses()) is None:
-        strength, weights = UNCHANGED, tuner.start
+        strength = UNCHANGED
+        weights = tuner.start
     load_into(module, global_model)  # restores the buffers
     tuner.assign(weights)
     refresh_buffers(module)
@@ -107,8 +111,11 @@ class _FineTuner:
     """Trains and evaluates flat vectors of trainable weights, so that all folds share one module."""
 
     def __init__(self, task: Task, module: Module, dataset: Dataset[Any], batch_size: int, device: str) -> None:
-        self._task, self._module, self._dataset = task, module, dataset
-        self._batch_size, self._device = batch_size, device
+        self._task = task
+        self._module = module
+        self._dataset = dataset
+        self._batch_size = batch_size
+        self._device = device
         self._parameters = [each for each in module.parameters() if each.requires_grad]
         self._sizes = [each.numel() for each in self._parameters]
         self._random = torch.Generator().manual_seed(0)
@@ -117,13 +124,18 @@ class _FineTuner:
     def trace(self, scale: int, rows: Indices) -> Iterator[Tensor]:
         """Yield the weights after each of `list_steps` on `rows`, always in the same tensor."""
         start = self._rescale(scale)
-        weights, average, step = start.clone(), start.clone(), 0
-        distance, squares = _FIRST_MOVE * (float(start.norm()) or 1.0), 0.0
+        weights = start.clone()
+        average = start.clone()
+        step = 0
+        distance = _FIRST_MOVE * (float(start.norm()) or 1.0)
+        squares = 0.0
         for steps in self.list_steps():
             for gradient in self._gradients(weights, rows, steps - step):
-                step, norm = step + 1, float(gradient.norm())
+                step = step + 1
+                norm = float(gradient.norm())
                 if isfinite(norm) and norm > 0:
-                    distance, squares = max(distance, float(torch.dist(weights, start))), squares + norm**2
+                    distance = max(distance, float(torch.dist(weights, start)))
+                    squares = squares + norm**2
                     weights.sub_(gradient, alpha=distance / sqrt(squares))
                 average.lerp_(weights, (1 + _AVERAGING) / (step + _AVERAGING))
             yield average
@@ -148,9 +160,11 @@ class _FineTuner:
 
     def fit_scale(self, rows: Indices) -> int:
         """Return the power of two for the last trainable layer that has the lowest loss on `rows`."""
-        scale, lowest = 1, self.loss(self.start, rows)
+        scale = 1
+        lowest = self.loss(self.start, rows)
         while scale < _LARGEST_SCALE and (loss := self.loss(self._rescale(2 * scale), rows)) < lowest:
-            scale, lowest = 2 * scale, loss
+            scale = 2 * scale
+            lowest = loss
         return scale
 
     def _rescale(self, scale: int) -> Tensor:

@@ -33,7 +33,9 @@ def missing_rows(folder: Path, source: str) -> str | None:
         return None
     if not is_there:  # a database's URL is no path, either
         is_path = "://" not in source and ("/" in source or path.suffix)
-        return f"there is nothing at {path.resolve()}" if is_path else None
+        if is_path:
+            return f"there is nothing at {path.resolve()}"
+        return None
     path = path.resolve()
     if not path.is_file():
         return None
@@ -41,7 +43,9 @@ def missing_rows(folder: Path, source: str) -> str | None:
         lines = [line for line in file.read(_HEAD).splitlines() if line.strip()]
     if not lines:
         return f"no rows in {path}: it is empty"
-    return f"no rows in {path}: it has only a header" if len(lines) == 1 and path.suffix in _TABLES else None
+    if len(lines) == 1 and path.suffix in _TABLES:
+        return f"no rows in {path}: it has only a header"
+    return None
 
 
 @restores_loss
@@ -70,7 +74,9 @@ def misfit(task: Task, module: Module, dataset: Dataset[Any], device: str, faile
     if task.has_own_loss:
         weights = _dtype(module)
         if not failed or targets.dtype == weights or not _takes(task, output, targets.to(device, weights)):
-            return None if failed else _no_probabilities(task, output, targets.to(device))
+            if failed:
+                return None
+            return _no_probabilities(task, output, targets.to(device))
         return (
             f"{task.path}: data() gives targets, the second of each pair, in {targets.dtype}, and model() has weights "
             f"in {weights}: most losses need targets.float()"
@@ -102,7 +108,9 @@ def _extremes(inputs: Tensor) -> Tensor | None:
     whole = inputs.dtype in (torch.int32, torch.int64)
     if (whole or inputs.is_floating_point()) and inputs.ndim == 2 and inputs.shape[1] <= _COLUMNS:
         return inputs[torch.cat([torch.unique(inputs.argmin(0)), torch.unique(inputs.argmax(0))])]
-    return inputs[torch.stack([inputs.argmin(), inputs.argmax()]) // inputs[0].numel()] if whole else None
+    if whole:
+        return inputs[torch.stack([inputs.argmin(), inputs.argmax()]) // inputs[0].numel()]
+    return None
 
 
 def _no_probabilities(task: Task, output: Tensor, targets: Tensor) -> str | None:
@@ -121,8 +129,14 @@ def not_finite(tensors: tuple[Tensor, ...]) -> str | None:
         unfit = ~tensor.isfinite()
         if unfit.any():
             example, *place = (int(index) for index in unfit.nonzero()[0])
-            column = f", column {place[0]}" if len(place) == 1 else f", at {tuple(place)}" if place else ""
-            rows = int(unfit.flatten(1).any(dim=1).sum()) if unfit.ndim > 1 else int(unfit.sum())
+            if len(place) == 1:
+                column = f", column {place[0]}"
+            else:
+                column = f", at {tuple(place)}" if place else ""
+            if unfit.ndim > 1:
+                rows = int(unfit.flatten(1).any(dim=1).sum())
+            else:
+                rows = int(unfit.sum())
             return (
                 f"the {name} of data() hold NaN or infinity in {rows} of {len(tensor)} examples: first in example "
                 f"{example}{column}, counted from 0"
@@ -167,7 +181,8 @@ def _unfit_targets(output: Tensor, targets: Tensor) -> str | None:
         return (
             f"data() gives targets, the second of each pair, in {targets.dtype}: return targets.long(), or add a loss()"
         )
-    if (largest := int(targets.max())) < output.shape[1]:
+    largest = int(targets.max())
+    if largest < output.shape[1]:
         return None
     columns = f"{output.shape[1]} column{'s' * (output.shape[1] > 1)}"
     return (

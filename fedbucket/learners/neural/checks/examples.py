@@ -48,7 +48,8 @@ def training_data(task: Task, source: str, folder: Path, may_be_empty: bool = Fa
         if dataset is None or not len(cast(Sized, dataset)):
             raise TaskError(f"{task.path}: data({source!r}, 'train') gave no examples: there is nothing to train on")
     except TaskError as error:
-        if told := missing_rows(folder, source):
+        told = missing_rows(folder, source)
+        if told:
             raise TaskError(f"{told}\n({error})") from error
         raise
     return dataset
@@ -68,7 +69,8 @@ def notes(
     """
     if isinstance(dataset, NoExamples):
         return ["no row has an agreed value in the target. This site still answers every round, and adds only noise"]
-    tensors, guarantee = tensors_of_task(task, dataset), settings.guarantee
+    tensors = tensors_of_task(task, dataset)
+    guarantee = settings.guarantee
     found = [_declared(task, source, len(cast(Sized, dataset)), entry), not_finite(tensors) if tensors else None]
     if guarantee is not None and guarantee.unit == "example":
         found.append(refuse_rows_that_lean_on_others(task, source))
@@ -118,11 +120,10 @@ def _declared(task: Task, source: str, present: int, entry: ClientEntry) -> str 
         held_out = task.data(source, "validation")
         if held_out is not None and entry.fits(present, len(cast(Sized, held_out))):
             return None
-    means = (
-        f"only the first {entry.examples} are used; declare more, or cut the data to these"
-        if present > entry.examples
-        else "its weight in the average is the declared count"
-    )
+    if present > entry.examples:
+        means = f"only the first {entry.examples} are used; declare more, or cut the data to these"
+    else:
+        means = "its weight in the average is the declared count"
     return (
         f"{entry.examples} examples are declared ([[client]], examples), but there are {present} to train on: {means}"
     )

@@ -14,7 +14,8 @@ from fedbucket.protocol.settings import FederationSettings
 
 def refuse_non_finite_weights(module: Module) -> None:
     """Raise InvalidTensorFile, before anything is charged, for a model with weights that are not finite."""
-    if unfit := [name for name, tensor in module.state_dict().items() if not is_finite(tensor)]:
+    unfit = [name for name, tensor in module.state_dict().items() if not is_finite(tensor)]
+    if unfit:
         raise InvalidTensorFile(f"the global model holds values that are not finite, in {unfit}; nothing was learned")
 
 
@@ -30,7 +31,8 @@ def refuse_rows_out_of_sight(task: Task, settings: FederationSettings) -> None:
 def refuse_undeclared_rows(task: Task, present: int, settings: FederationSettings, client: str) -> None:
     """Raise TaskError if a client has more examples than it may, by what is declared and promised."""
     if settings.guarantee is not None and not settings.may_train_on(client, present):
-        declared, agreed = settings.declared(client).examples, settings.guarantee
+        declared = settings.declared(client).examples
+        agreed = settings.guarantee
         raise TaskError(
             f"{task.path}: {declared} examples are declared ([[client]], examples), but there are {present} to train "
             f"on. The privacy loss of an example could then exceed the agreed ε = {agreed.epsilon:g} "

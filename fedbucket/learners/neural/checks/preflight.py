@@ -138,7 +138,8 @@ def check_own_training(task: Task, source: str, settings: FederationSettings) ->
         state = module.state_dict()
         return digest(state[name].reshape(-1) for name in names)
 
-    before, buffers = digest_weights(), checksum_buffers(module)
+    before = digest_weights()
+    buffers = checksum_buffers(module)
     with watch_frozen(task, module):
         task.train(module, source, 0)
     if digest_weights() == before:
@@ -146,7 +147,9 @@ def check_own_training(task: Task, source: str, settings: FederationSettings) ->
             f"{task.path}: train() changed no weight of the model, so the federation would learn nothing. Train "
             "`model` in place, or copy the result into it with load_state_dict(); nothing was charged"
         )
-    return list(note_changed_buffers(compare_buffers(module, buffers))) if settings.guarantee else []
+    if settings.guarantee:
+        return list(note_changed_buffers(compare_buffers(module, buffers)))
+    return []
 
 
 @dataclass(frozen=True)
@@ -177,7 +180,8 @@ def _depends_on_order(trial: _Trial) -> bool:
 
 @lru_cache(maxsize=4)
 def _check_shapes(trial: _Trial) -> tuple[str, ...]:
-    task, guarantee = trial.task, trial.settings.guarantee
+    task = trial.task
+    guarantee = trial.settings.guarantee
     module, own = build_trial_model(task, trial.settings, trial.device)
     general = GeneralPath(module, task.loss, own.load_base)
     notes = [*check_training_step(task, module), *list_keras_notes(module)]
@@ -244,7 +248,8 @@ def _has_gradient_in_batch(task: Task, module: Module, sample: Subset[Any], devi
 
 def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
     """Return advice where the default, which knows one example at a time, chooses the slower path."""
-    rows, singles = sums.rows, sums.lazy.singles
+    rows = sums.rows
+    singles = sums.lazy.singles
     shapes = len({describe_layout(rows.load(index)) for index in range(len(rows))})
     if shapes == 1 and singles > 1 and chooser.is_vectorised(rows.load(0)):
         return [

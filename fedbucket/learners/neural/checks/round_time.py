@@ -27,7 +27,8 @@ from fedbucket.learners.neural.training import fit
 from fedbucket.protocol.settings import ClientSettings, DpSgdPrivacy, FederationSettings
 from fedbucket.protocol.settings.privacy import count_steps
 
-_FIRST_ROWS, _GROWTH = 16, 4
+_FIRST_ROWS = 16
+_GROWTH = 4
 _ENOUGH_SECONDS = 0.3  # of one trial: a larger sample is not tried
 _NOISE_DRAWS = 2**16
 _LONG_STUDY = 3600  # seconds of all rounds, from which fewer passes are suggested
@@ -54,7 +55,8 @@ class RoundTimer:
         module, own = build_trial_model(self.task, self.settings, self.client.device)
         digest_of(frozen(module))
         seconds = self.clock() - start
-        privacy, train = self.settings.guarantee, self.settings.train
+        privacy = self.settings.guarantee
+        train = self.settings.train
         declared = self.settings.declared(self.client.id).examples
         if privacy is None or privacy.unit != "example":
             per_row = self._time_per_row(partial(self._fit, module), rows, _count(rows))
@@ -79,7 +81,8 @@ class RoundTimer:
         return RoundTime(seconds, self._list_full_batch_notes(rows, reading, step))
 
     def _list_full_batch_notes(self, rows: Dataset[Any], reading: float, step: float) -> list[str]:
-        notes, sample = [], _spread(rows, _FIRST_ROWS)
+        notes = []
+        sample = _spread(rows, _FIRST_ROWS)
         if self._digest(sample) != self._digest(sample):
             notes.append(
                 "data() gives other values at each reading, so a round that exceeds a function's time limit restarts "
@@ -99,7 +102,8 @@ class RoundTimer:
         size = min(_FIRST_ROWS, most)
         work(_spread(rows, size))  # the first call also loads kernels
         while True:
-            sample, start = _spread(rows, size), self.clock()
+            sample = _spread(rows, size)
+            start = self.clock()
             work(sample)
             seconds = self.clock() - start
             if seconds >= _ENOUGH_SECONDS or size == most:
@@ -125,7 +129,8 @@ class RoundTimer:
             return digest_rows(*private_rows(self.task, sample, self.client.device, self.client.micro_batch))
 
     def _time_noise(self, module: Module) -> float:
-        weights, start = sum(each.numel() for each in module.parameters() if each.requires_grad), self.clock()
+        weights = sum(each.numel() for each in module.parameters() if each.requires_grad)
+        start = self.clock()
         release(np.zeros(_NOISE_DRAWS), 1.0, system_normals)
         return (self.clock() - start) * weights / _NOISE_DRAWS
 

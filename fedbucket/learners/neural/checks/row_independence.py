@@ -80,7 +80,9 @@ def refuse_rows_that_lean_on_others(task: Task, source: str) -> str | None:
     if moved == "several":
         return f"one row of {source} gives several training examples, and ε holds for each by itself, not for the row"
     remedy = "Hold rows out by their content: `fedbucket check` shows how"
-    return None if notice is None else f"{task.path}: {notice.sentence} {notice.detail} {remedy}"
+    if notice is None:
+        return None
+    return f"{task.path}: {notice.sentence} {notice.detail} {remedy}"
 
 
 def _describe(task: Task, source: str, moved: Moved) -> Notice | None:
@@ -172,7 +174,8 @@ def _load(task: Task, write: Extract, path: Path, without: Collection[int]) -> t
     """Return the rows of the training split and of the validation split of an extract."""
     path.parent.mkdir()
     write(path, without)
-    train, held_out = _rows(task, task.data(str(path), "train")), Rows()
+    train = _rows(task, task.data(str(path), "train"))
+    held_out = Rows()
     with suppress(TaskError):  # a task need not have a validation split
         held_out = _rows(task, task.data(str(path), "validation"))
     return train, held_out
@@ -262,7 +265,8 @@ def _of_parquet(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
     def write(path: Path, without: Collection[int]) -> None:
         pyarrow.parquet.write_table(table.filter([row not in without for row in range(len(table))]), path)
 
-    is_integer, is_floating = pyarrow.types.is_integer, pyarrow.types.is_floating
+    is_integer = pyarrow.types.is_integer
+    is_floating = pyarrow.types.is_floating
     numbers = [column.to_numpy() for column in table.columns if is_integer(column.type) or is_floating(column.type)]
     return write, _order_rows(numbers, len(table))
 

@@ -45,7 +45,8 @@ def depends_on_order(general: GeneralPath, rows: Sequence[Row]) -> bool:
 
 def find_changed_buffers(general: GeneralPath, rows: Iterable[Row]) -> set[str]:
     """Return the buffers that a forward pass on any of the rows changes, except those that are recomputed."""
-    before, changed = checksum_buffers(general.model), set()
+    before = checksum_buffers(general.model)
+    changed = set()
 
     def compare(inputs: Any, _: Any) -> None:
         call_model(general.model, inputs)

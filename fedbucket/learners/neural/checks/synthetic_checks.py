@@ -100,7 +100,10 @@ def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Ge
     """Return whether rows with one label each weigh unequally in a batch, relative to their gradients alone."""
     if not isinstance(output, Tensor) or not isinstance(like, Tensor) or like[0].numel() != 1 or output.ndim > 2:
         return False
-    classes = 2 if like.is_floating_point() else max(2, min(_MOST_CLASSES, output[0].numel()))
+    if like.is_floating_point():
+        classes = 2
+    else:
+        classes = max(2, min(_MOST_CLASSES, output[0].numel()))
     labels = (torch.arange(2 * classes) % classes).reshape(-1, *like.shape[1:]).to(like)
     scores = (0.25 + torch.rand((len(labels), *output.shape[1:]), generator=generator) / 2).to(output)
     try:

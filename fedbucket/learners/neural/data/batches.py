@@ -11,7 +11,9 @@ from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, Dataset, S
 def batches(dataset: Dataset[Any], **options: Any) -> Iterable[Sequence[Tensor]]:
     """Return what `DataLoader(dataset, **options)` gives, the very same batches, sooner."""
     tensors = in_memory(dataset)
-    return DataLoader(dataset, **options) if tensors is None else _taken(tensors, **options)
+    if tensors is None:
+        return DataLoader(dataset, **options)
+    return _taken(tensors, **options)
 
 
 def _taken(
@@ -30,7 +32,8 @@ def _taken(
 def in_memory(dataset: Dataset[Any]) -> tuple[Tensor, ...] | None:
     """Return the tensors of a dataset that has them in memory, examples in front; None for any other."""
     if type(dataset) is Subset:
-        if (tensors := in_memory(dataset.dataset)) is None:
+        tensors = in_memory(dataset.dataset)
+        if tensors is None:
             return None
         chosen = dataset.indices
         if isinstance(chosen, range) and chosen.step == 1 and chosen.start >= 0:
@@ -39,6 +42,10 @@ def in_memory(dataset: Dataset[Any]) -> tuple[Tensor, ...] | None:
     if type(dataset) is ConcatDataset:
         parts = [in_memory(part) for part in dataset.datasets]
         known = [part for part in parts if part is not None]
-        return tuple(map(torch.cat, zip(*known, strict=True))) if len(known) == len(parts) else None
+        if len(known) == len(parts):
+            return tuple(map(torch.cat, zip(*known, strict=True)))
+        return None
     own = type(dataset).__getitem__ is not TensorDataset.__getitem__  # somebody's augmentation, perhaps
-    return None if own else cast(TensorDataset, dataset).tensors
+    if own:
+        return None
+    return cast(TensorDataset, dataset).tensors

@@ -36,7 +36,9 @@ def align_classes(output: Any, target: Any, predicts_next: bool = False) -> tupl
         scores = scores.movedim(-1, 1)
     if scores.shape[1] < 2 or target.shape != scores.shape[:1] + scores.shape[2:]:
         return None
-    return (scores[..., :-1], target[:, 1:]) if predicts_next and target.ndim == 2 else (scores, target)
+    if predicts_next and target.ndim == 2:
+        return (scores[..., :-1], target[:, 1:])
+    return (scores, target)
 
 
 def predicts_next_token(module: Module, inputs: Any) -> bool:

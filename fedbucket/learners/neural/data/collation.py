@@ -33,7 +33,9 @@ class Batch(NamedTuple):
 
 def tensors_of_task(task: Task, dataset: Dataset[Any]) -> tuple[Tensor, ...] | None:
     """Return the inputs and targets of all examples if they are two tensors in memory that need no collation."""
-    return None if task.has_own_collate else in_memory(dataset)
+    if task.has_own_collate:
+        return None
+    return in_memory(dataset)
 
 
 def load_batches(task: Task, dataset: Dataset[Any], **options: Any) -> Iterable[list[Batch]]:
@@ -100,5 +102,7 @@ def _lists_as_tensors(value: Any) -> Any:
         return torch.tensor(value)
     if isinstance(value, tuple | list):
         parts = [_lists_as_tensors(part) for part in value]
-        return type(value)(*parts) if hasattr(value, "_fields") else tuple(parts)
+        if hasattr(value, "_fields"):
+            return type(value)(*parts)
+        return tuple(parts)
     return value

@@ -20,7 +20,10 @@ _COLLATED_BLOCK = 16  # the smallest that is not 1: a shape that few examples ha
 def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None) -> LazyRows:
     """Return a data set as rows that are loaded one by one. Those of a collate() often differ, and share passes."""
     may_differ = task.has_own_collate and micro_batch is None
-    block = _COLLATED_BLOCK if may_differ else micro_batch or DEFAULT_MICRO_BATCH
+    if may_differ:
+        block = _COLLATED_BLOCK
+    else:
+        block = micro_batch or DEFAULT_MICRO_BATCH
     size: int = len(dataset)  # type: ignore[arg-type]
     is_common = is_padded_length if task.has_own_collate else is_round_length
 

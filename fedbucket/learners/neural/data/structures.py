@@ -33,12 +33,16 @@ def group_rows(batch: Any) -> RowGroup:
 
 def ungroup_rows(batch: Any) -> Any:
     """Return a batch of one example as collate() made it."""
-    return map_tensors(lambda tensor: tensor[0], batch.rows) if isinstance(batch, RowGroup) else batch
+    if isinstance(batch, RowGroup):
+        return map_tensors(lambda tensor: tensor[0], batch.rows)
+    return batch
 
 
 def as_batch(example: Any) -> Any:
     """Return the inputs or targets of one example as a model takes them: its several rows, or a batch of one."""
-    return example.rows if isinstance(example, RowGroup) else map_tensors(lambda tensor: tensor.unsqueeze(0), example)
+    if isinstance(example, RowGroup):
+        return example.rows
+    return map_tensors(lambda tensor: tensor.unsqueeze(0), example)
 
 
 def map_tensors(function: Callable[..., Any], first: Any, *others: Any) -> Any:
@@ -66,10 +70,14 @@ def mark_row_lists(rows: Sequence[int], first: Any, *others: Any) -> Any:
 def _map_parts(function: Callable[..., Any], first: Any, *others: Any) -> Any:
     if isinstance(first, Mapping):
         mapped = {key: function(value, *(other[key] for other in others)) for key, value in first.items()}
-        return type(first)(**mapped) if isinstance(first, dict) and type(first) is not dict else mapped
+        if isinstance(first, dict) and type(first) is not dict:
+            return type(first)(**mapped)
+        return mapped
     if isinstance(first, tuple | list):
         parts = [function(*each) for each in zip(first, *others, strict=True)]
-        return type(first)(*parts) if hasattr(first, "_fields") else type(first)(parts)
+        if hasattr(first, "_fields"):
+            return type(first)(*parts)
+        return type(first)(parts)
     return first
 
 
@@ -79,7 +87,9 @@ def list_leaves(value: Any) -> list[Any]:
         return [value]
     if isinstance(value, Mapping):
         value = list(value.values())
-    return [leaf for part in value for leaf in list_leaves(part)] if isinstance(value, tuple | list) else [value]
+    if isinstance(value, tuple | list):
+        return [leaf for part in value for leaf in list_leaves(part)]
+    return [value]
 
 
 def list_tensors(value: Any) -> list[Tensor]:
@@ -95,7 +105,9 @@ def count_rows(batch: Any) -> int:
         return len(batch)
     if isinstance(batch, Mapping):
         batch = list(batch.values())
-    return next(filter(None, map(count_rows, batch)), 0) if isinstance(batch, tuple | list) else 0
+    if isinstance(batch, tuple | list):
+        return next(filter(None, map(count_rows, batch)), 0)
+    return 0
 
 
 def describe_layout(value: Any, skip: int = 0) -> Hashable:
@@ -108,13 +120,17 @@ def describe_layout(value: Any, skip: int = 0) -> Hashable:
         return tuple((key, describe_layout(part, skip)) for key, part in value.items())
     if isinstance(value, tuple | list):
         return tuple(describe_layout(part, skip) for part in value)
-    return (tuple(value.shape[skip:]), value.dtype) if hasattr(value, "dtype") else type(value).__name__
+    if hasattr(value, "dtype"):
+        return (tuple(value.shape[skip:]), value.dtype)
+    return type(value).__name__
 
 
 def to_device(batch: Any, device: str | torch.device) -> Any:
     """Return a batch on a device. An object that a task's collate() made is moved by its own to()."""
     if not isinstance(batch, Mapping | tuple | list):
-        return batch.to(device) if hasattr(batch, "to") else batch
+        if hasattr(batch, "to"):
+            return batch.to(device)
+        return batch
     return _map_parts(lambda part: to_device(part, device), batch)
 
 
@@ -176,7 +192,10 @@ def _read_signature(forward: Callable[..., Any]) -> tuple[set[str], float, bool]
     except (TypeError, ValueError):  # compiled code
         return set(), 1, False
     kinds = [each.kind for each in parameters]
-    positions = float("inf") if inspect.Parameter.VAR_POSITIONAL in kinds else sum(map(kinds.count, _POSITIONAL))
+    if inspect.Parameter.VAR_POSITIONAL in kinds:
+        positions = float("inf")
+    else:
+        positions = sum(map(kinds.count, _POSITIONAL))
     return {each.name for each in parameters}, positions, inspect.Parameter.VAR_KEYWORD in kinds
 
 

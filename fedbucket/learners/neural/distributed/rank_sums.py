@@ -83,7 +83,10 @@ class DividedSums:
     """
 
     def __init__(self, ranks: Ranks, model: nn.Module, setup: dict[str, str], own: RowSums) -> None:
-        self._ranks, self._model, self._setup, self._own = ranks, model, setup, own
+        self._ranks = ranks
+        self._model = model
+        self._setup = setup
+        self._own = own
         self._has_compared = False
         self._row_error: BaseException | None = None
 
@@ -103,7 +106,8 @@ class DividedSums:
         resumed = resume(saves, kept, None)
         place = {name: resumed.get(name, 0) for name in ("slots", "non_finite")}
         now = partial(snapshot, kept, None, place)
-        weights, self._row_error = list_changing_tensors(self._model), None
+        weights = list_changing_tensors(self._model)
+        self._row_error = None
         while place["slots"] < len(rows):
             stop = min(len(rows), place["slots"] + longest_span * self._ranks.size)
             spans = divide_slots(place["slots"], stop, micro_batch, self._ranks.size)
@@ -139,7 +143,10 @@ class DividedSums:
             theirs = self._read_reply(rank)[0].setup or {}
             for name, own in self._setup.items():
                 if theirs.get(name) != own:
-                    remedy = _SAME_ROWS if name == "rows" else "Start all ranks again with the same code and settings"
+                    if name == "rows":
+                        remedy = _SAME_ROWS
+                    else:
+                        remedy = "Start all ranks again with the same code and settings"
                     raise TaskError(f"ranks 0 and {rank} differ in their {name}, so nothing was charged. {remedy}")
         self._has_compared = True
         log.info("%d ranks have the same rows, and divide them", self._ranks.size)

@@ -49,8 +49,11 @@ class RankWorker:
         find_task: Callable[[ClientSettings, FederationSettings], str],
         uniforms: Source,
     ) -> None:
-        self._client, self._folder, self._cache = client, folder, cache
-        self._find_task, self._uniforms = find_task, uniforms
+        self._client = client
+        self._folder = folder
+        self._cache = cache
+        self._find_task = find_task
+        self._uniforms = uniforms
         self._models = GlobalModels()
         self._tasks: dict[tuple[str, Path], Task] = {}
         self._round: tuple[Task, RowSums] | None = None

@@ -27,16 +27,21 @@ def load_adapter(task: Task, module: Module, folder: Path) -> None:
 
     try:
         given, config = load_file(folder / WEIGHTS), peft.PeftConfig.from_pretrained(str(folder.resolve()))
-        others = load_file(folder / OTHER_WEIGHTS) if (folder / OTHER_WEIGHTS).exists() else {}
+        if (folder / OTHER_WEIGHTS).exists():
+            others = load_file(folder / OTHER_WEIGHTS)
+        else:
+            others = {}
     except (OSError, SafetensorError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{folder}: expected {WEIGHTS} and adapter_config.json: {error}") from error
-    own, own_config = adapted.collect_weights(), adapted.config
+    own = adapted.collect_weights()
+    own_config = adapted.config
     differences = [
         f"{name} is {getattr(config, name, None)}, model() has {getattr(own_config, name, None)}"
         for name in _SCALING
         if getattr(config, name, None) != getattr(own_config, name, None)
     ]
-    if unshared := sorted(given.keys() ^ own.keys()) + sorted(others.keys() - module.state_dict().keys()):
+    unshared = sorted(given.keys() ^ own.keys()) + sorted(others.keys() - module.state_dict().keys())
+    if unshared:
         differences.append(f"{len(unshared)} tensors are on one side only, such as {unshared[0]}")
     if differences:
         raise TaskError(f"the adapter in {folder} is not that of {task.path}: {'; '.join(differences)}")

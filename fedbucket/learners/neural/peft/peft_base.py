@@ -36,7 +36,9 @@ def load_published_base(adapted: Adapted) -> Any | None:
     except (OSError, RuntimeError, TypeError, ValueError):
         return None
     is_alike = all(getattr(base.config, key, None) == getattr(published.config, key, None) for key in _DECISIVE)
-    return published if is_alike or not is_classifier(adapted) else None
+    if is_alike or not is_classifier(adapted):
+        return published
+    return None
 
 
 def build_plain_base(task: Task) -> Any:

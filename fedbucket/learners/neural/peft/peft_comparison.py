@@ -75,7 +75,8 @@ def _try_model(adapted: Adapted, must_run: bool = False) -> dict[str, Tensor] | 
 
 
 def _draw_model_inputs(base: Any) -> dict[str, Tensor]:
-    generator, config = torch.Generator().manual_seed(0), base.config
+    generator = torch.Generator().manual_seed(0)
+    config = base.config
     if base.main_input_name == "pixel_values":
         side = getattr(config, "image_size", 64)
         pixels = torch.randn((1, config.num_channels, side, side), generator=generator)

@@ -102,7 +102,9 @@ def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
         seed_torch(2)  # the user's random weights are not those of the trained model
         with task.blamed("building the adapter's base"):
             base = build()
-        return "its base cannot be loaded by name" if base is None else find_difference(adapted, base, folder)
+        if base is None:
+            return "its base cannot be loaded by name"
+        return find_difference(adapted, base, folder)
 
     can_save_base = hasattr(adapted.base, "save_pretrained")
     is_loaded_by_name = can_save_base and (adapted.base_name is not None or is_classifier(adapted))
@@ -132,7 +134,8 @@ def _suggest_remedy(adapted: Adapted) -> str:
 def _quiet() -> Iterator[None]:
     """Hide what transformers and PEFT print about the trial copies of a model, and keep torch's random state."""
     logging: Any = import_module("transformers").logging
-    verbosity, has_bar = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    verbosity = logging.get_verbosity()
+    has_bar = logging.is_progress_bar_enabled()
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     try:

@@ -49,7 +49,9 @@ class Adapted:
     @property
     def base(self) -> Any:
         """The base model, with the adapter's layers in it."""
-        return self.model.get_base_model() if self.is_wrapped else self.model
+        if self.is_wrapped:
+            return self.model.get_base_model()
+        return self.model
 
     @property
     def base_name(self) -> str | None:

@@ -26,7 +26,9 @@ def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tenso
         return functional.multi_head_attention_forward(*args, **kwargs)
     # Input and output are copied where torch copies them: a model may change the one in place, and view the other.
     projected = taps.linear(call.query.contiguous().transpose(0, 1), call.in_proj_weight, call.in_proj_bias)
-    heads, mask, dropout = call.num_heads, _mask(call), call.dropout_p * call.training
+    heads = call.num_heads
+    mask = _mask(call)
+    dropout = call.dropout_p * call.training
     parts = projected.chunk(3 * heads, dim=2)  # head by head, so that nothing is copied into another order
     mixed = torch.cat([_head(parts[head::heads], mask, dropout) for head in range(heads)], dim=2)
     return taps.linear(mixed, call.out_proj_weight, call.out_proj_bias).transpose(0, 1).contiguous(), None

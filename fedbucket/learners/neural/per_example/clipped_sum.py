@@ -109,7 +109,9 @@ class ClippedGradients:
         refuse_unmapped(model)
         if not any(parameter.requires_grad for parameter in model.parameters()):
             raise UnsupportedModel("model: expected a parameter with requires_grad, got none")
-        self._model, self._loss, self._in_float64 = model, loss, in_float64
+        self._model = model
+        self._loss = loss
+        self._in_float64 = in_float64
         self._load_base = load_base
         self._clip_norm = positive("clip_norm", clip_norm)
         self._micro_batch = None if micro_batch is None else count("micro_batch", micro_batch)
@@ -160,7 +162,8 @@ class ClippedGradients:
         state = state or self._record_state()
         parameters = self._list_trained()
         tensors = list_tensors(inputs)
-        device, elements = tensors[0].device, sum(each.shape[1:].numel() for each in tensors)
+        device = tensors[0].device
+        elements = sum(each.shape[1:].numel() for each in tensors)
         dimension = sum(total.numel() for total in sums.values())
         target = self._clip_norm * (1 - rounding(all_slots or len(slots), dimension))
         hold_threads()
@@ -206,7 +209,10 @@ class ClippedGradients:
         squares = []
         with room_for(count_rows(inputs), self._list_trained(), self._layers):
             for gradient in self._gradients(state, inputs, targets):
-                parts = gradient.formed(slice(None)) if isinstance(gradient, Product) else [gradient]
+                if isinstance(gradient, Product):
+                    parts = gradient.formed(slice(None))
+                else:
+                    parts = [gradient]
                 squares += [part.squared_norms().detach() for part in parts]
         return torch.stack(squares).sum(dim=0).sqrt()
 
@@ -256,7 +262,8 @@ class ClippedGradients:
 
         def example_loss(free: dict[str, Tensor], zeros: dict[str, Tensor], x: Any, y: Any) -> Any:
             with one_at_a_time(taps.adding(zeros)):
-                x, y = as_batch(x), as_batch(y)
+                x = as_batch(x)
+                y = as_batch(y)
                 loss = self._loss(output_of(self._model, frozen | cut | free, x), y)
             if not loss.requires_grad and all(taps.calls[name] == 1 for name in zeros):
                 raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")

@@ -46,7 +46,8 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
     others = [each for each in gradients if not isinstance(each, Product)]
     factors = torch.zeros(len(present), dtype=torch.float64)
     squares = sum((each.squared_norms() for each in others), start=torch.zeros_like(factors))
-    group, target = _Group(sums, products), target * (1 - SLACK)
+    group = _Group(sums, products)
+    target = target * (1 - SLACK)
     for slots in torch.split(torch.arange(len(present)), _ADDED):
         for slot in slots[present[slots]].tolist():
             squares[slot], factors[slot] = group.add(slot, float(squares[slot]), target)
@@ -77,10 +78,12 @@ class _Group:
             torch.mm(deltas[slot], layer.rows(seen[slot])[0], out=self._formed[layer.weight])
             if layer.bias is not None:
                 torch.sum(deltas[slot], 1, out=self._formed[layer.bias])
-        own, scale = self._square(), 1.0
+        own = self._square()
+        scale = 1.0
         if isinf(own):  # perhaps only the squares overflow
             self._one /= _HUGE
-            own, scale = self._square(), _HUGE
+            own = self._square()
+            scale = _HUGE
         if not isfinite(square := square + own * scale**2):
             return square, 0.0
         factor = target / max(target, sqrt(square))

@@ -49,7 +49,9 @@ class GeneralPath:
     """
 
     def __init__(self, model: nn.Module, loss: Loss, load_base: LoadBase | None = None) -> None:
-        self.model, self.loss, self._load_base = model, loss, load_base
+        self.model = model
+        self.loss = loss
+        self._load_base = load_base
         self._weights = [each for each in model.parameters() if each.requires_grad]
         self.error: BaseException | None = None
 
@@ -130,7 +132,9 @@ class GeneralPath:
 
 def measure_norm(gradient: Tensor | None) -> float:
     """Return the L2 norm of a flat gradient; NaN if there is none."""
-    return math.nan if gradient is None else math.sqrt(gradient.dot(gradient).item())
+    if gradient is None:
+        return math.nan
+    return math.sqrt(gradient.dot(gradient).item())
 
 
 def _copy_tensor(tensor: Tensor) -> Tensor:

@@ -131,7 +131,9 @@ class Product:
         """Return the gradients of some examples."""
         deltas = self.deltas[examples]
         found = [Dense(self.weight, torch.bmm(deltas.transpose(1, 2), self.rows(self.seen[examples])).flatten(1))]
-        return found if self.bias is None else [*found, Dense(self.bias, deltas.sum(1))]
+        if self.bias is None:
+            return found
+        return [*found, Dense(self.bias, deltas.sum(1))]
 
 
 def of_linear(weight: str, bias: str | None, seen: Tensor, delta: Tensor) -> Outer | Product:
@@ -157,7 +159,8 @@ def of_convolution(
 
 def of_embedding(padding: int | None, weight: str, _: str | None, seen: Tensor, delta: Tensor) -> LookupGradient:
     """Return the gradient of a table in which places were looked up, shape (examples, …); `padding` has none."""
-    places, values = seen.flatten(1), delta.reshape(len(delta), -1, delta.shape[-1])
+    places = seen.flatten(1)
+    values = delta.reshape(len(delta), -1, delta.shape[-1])
     if padding is not None:
         values = values.masked_fill((places == padding)[:, :, None], 0.0)
     first = (places[:, :, None] == places[:, None, :]).byte().argmax(2)  # where each place was looked up first
@@ -183,7 +186,8 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
     squares = torch.zeros(len(present), dtype=torch.float64, device=present.device)
     for gradient in others:
         squares += gradient.squared_norms()
-    factors, finite = torch.empty_like(squares), torch.empty_like(present)
+    factors = torch.empty_like(squares)
+    finite = torch.empty_like(present)
     together = max(1, _FORMED // (1 + sum(sums[each.weight].numel() for each in products)))
     for start in range(0, len(present), together):
         some = slice(start, start + together)

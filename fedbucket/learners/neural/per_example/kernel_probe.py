@@ -58,7 +58,10 @@ def needs_single_rows(model: nn.Module, functions: Collection[str], device: torc
 @cache
 def couples_rows(name: str, device: torch.device) -> bool:
     """Return whether one row changes a bit of another's result or gradient in an operation; warn once if so."""
-    dtypes = (torch.float32,) if device.type == "mps" else (torch.float32, torch.float64)
+    if device.type == "mps":
+        dtypes = (torch.float32,)
+    else:
+        dtypes = (torch.float32, torch.float64)
     found = any(_differs(OPERATIONS[name], dtype, device) for dtype in dtypes)
     if found:
         log.warning(

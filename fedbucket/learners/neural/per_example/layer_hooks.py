@@ -116,19 +116,22 @@ class Taps(TorchFunctionMode):
 
     def _note(self, shape: Size, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any) -> Tensor | None:
         """Note a layer's call, and return its tap if it has one."""
-        if (name := self._names.get(id(weight))) is None:
+        name = self._names.get(id(weight))
+        if name is None:
             return None
         self.saw(weight, seen)
         self.layers[name] = Layer(self._names.get(id(bias)), shape, gradient)
         self.calls.update(used for used in (name, self.layers[name].bias) if used)
-        if (zeros := self._zeros.get(name)) is not None and zeros.shape != shape:
+        zeros = self._zeros.get(name)
+        if zeros is not None and zeros.shape != shape:
             self.calls[name] += 1  # as wrong as a second call
             return None
         return zeros
 
     def saw(self, weight: Tensor, seen: Tensor) -> None:
         """Note what a layer saw. A later call replaces the note: an LSTM knows its inputs only after its tap."""
-        if (name := self._names.get(id(weight))) is not None:
+        name = self._names.get(id(weight))
+        if name is not None:
             self.seen[name], self._versions[name] = seen, count_writes(seen)
 
     def overwritten(self) -> set[str]:
@@ -144,7 +147,9 @@ class Taps(TorchFunctionMode):
         zeros = self._note(Size((len(vectors), len(weight))), weight, bias, input, of_linear)
         offset = bias.detach() if zeros is None else bias.detach() + zeros
         output = (vectors @ weight.detach().T).add_(offset)
-        return output if input.ndim == 2 else output.view(*input.shape[:-1], len(weight))
+        if input.ndim == 2:
+            return output
+        return output.view(*input.shape[:-1], len(weight))
 
     def _conv2d(
         self,

@@ -114,7 +114,10 @@ class LazyRows:
             if is_full or block.stop == len(slots) or not self.shares_passes:
                 passes = [_join_pass(*key, rows) for key, some in waiting.items() for rows in some]
                 yield Work(block.stop, passes, singles)
-                waiting, singles, held, done = defaultdict(list), {}, 0, block.stop
+                waiting = defaultdict(list)
+                singles = {}
+                held = 0
+                done = block.stop
 
 
 def split_stacked(inputs: Any, targets: Any) -> LazyRows:
@@ -153,7 +156,9 @@ class LazyClippedGradients:
         refuse_batch_statistics(model)  # whether or not a row is sampled
         if not any(parameter.requires_grad for parameter in model.parameters()):
             raise UnsupportedModel("model: expected a parameter with requires_grad, got none")
-        self._model, self._loss, self._clip_norm = model, loss, positive("clip_norm", clip_norm)
+        self._model = model
+        self._loss = loss
+        self._clip_norm = positive("clip_norm", clip_norm)
         self._own = own or copy_trained(model)
         self._by_shape: dict[tuple[Hashable, int], ClippedGradients] = {}
         self.singles = 0
@@ -182,10 +187,12 @@ class LazyClippedGradients:
         place |= resume(saves, kept, None)
         general = GeneralPath(self._model, self._loss, self._own.load_base)
         is_vectorised = choose_paths(general, self._own, rows)
-        self.singles, self.error = 0, None
+        self.singles = 0
+        self.error = None
         for done, passes, singles in rows.plan_work(kept[SLOTS].numpy(), is_vectorised, place["slots"]):
             for layout, inputs, targets, seats in passes:
-                if (key := (layout, all_slots)) not in self._by_shape:
+                key = (layout, all_slots)
+                if key not in self._by_shape:
                     self._by_shape[key] = ClippedGradients(
                         self._model, self._loss, clip_norm, rows.block, in_float64=rows.shares_passes
                     )
@@ -265,7 +272,8 @@ def bind_rows(
     if isinstance(inputs, LazyRows):
         return RowSums(model, inputs, lazy)
     chooser = PathChooser(GeneralPath(model, loss, own.load_base), own)
-    rows, like = split_stacked(inputs, targets), seated((inputs, targets), np.array([HOLE]))
+    rows = split_stacked(inputs, targets)
+    like = seated((inputs, targets), np.array([HOLE]))
     if chooser.is_vectorised(like):
         gradients = ClippedGradients(model, loss, clip_norm, micro_batch, load_base=own.load_base)
         return RowSums(model, rows, lazy, (gradients, inputs, targets))

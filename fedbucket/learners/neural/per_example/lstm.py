@@ -31,12 +31,14 @@ def lstm(
     """Answer for torch's function of that name."""
     directions = 2 if bidirectional else 1
     each = len(weights) // (layers * directions)
-    rows, ends = input.transpose(0, 1) if batch_first else input, []
+    rows = input.transpose(0, 1) if batch_first else input
+    ends = []
     for layer in range(layers):
         outputs = []
         for place in range(layer * directions, (layer + 1) * directions):
             backwards = place % directions == 1
-            state, own = (hx[0][place], hx[1][place]), weights[place * each : (place + 1) * each]
+            state = (hx[0][place], hx[1][place])
+            own = weights[place * each : (place + 1) * each]
             output, *end = _run(taps, rows.flip(0) if backwards else rows, state, own, has_biases)
             outputs.append(output.flip(0) if backwards else output)
             ends.append(end)
@@ -57,7 +59,8 @@ def _run(
     gates = taps.linear(rows, inward, biases[0])
     recurrent, bias = taps.cut(again, biases[1])
     gates = taps.tap(gates if bias is None else gates + bias, again, biases[1], gates, of_linear)
-    (output, cell), outputs = state, []
+    (output, cell) = state
+    outputs = []
     for own in gates.unbind(0):
         outputs.append(output)
         found = own + functional.linear(output, recurrent)

@@ -99,8 +99,10 @@ class _TensorState:
     """Where a tensor's memory is, its place in autograd and, if `is_copied`, its values."""
 
     def __init__(self, tensor: Tensor, is_copied: bool) -> None:
-        self._tensor, self._memory = tensor, tensor.data
-        self._is_leaf, self._requires_grad = tensor.is_leaf, tensor.requires_grad
+        self._tensor = tensor
+        self._memory = tensor.data
+        self._is_leaf = tensor.is_leaf
+        self._requires_grad = tensor.requires_grad
         self._hooks = {key for hooks in find_tensor_hooks(tensor) for key in hooks}
         self._writable = _without_repeats(self._memory)
         self._values = self._writable.clone() if is_copied and not tensor.is_inference() else None
@@ -129,7 +131,8 @@ class _WatchedBase:
     """
 
     def __init__(self, weights: Mapping[str, Tensor], load: LoadBase | None) -> None:
-        self._weights, self._load = weights, load
+        self._weights = weights
+        self._load = load
         self._originals = {} if load else {name: each.detach().clone() for name, each in weights.items()}
         self._places = {name: _spread_places(each) for name, each in weights.items()}
         self._marks = {name: self._read_mark(name) for name in weights}

@@ -76,7 +76,9 @@ class PathChooser:
     """
 
     def __init__(self, general: GeneralPath, own: OwnModel, is_common: Callable[[int], bool] | None = None) -> None:
-        self._general, self._own, self._is_common = general, own, is_common
+        self._general = general
+        self._own = own
+        self._is_common = is_common
 
     def is_vectorised(self, row: Row) -> bool:
         """Return whether an example's gradient takes the vectorised path. Only the row's layout is used."""
@@ -153,7 +155,8 @@ class PathChooser:
         if general.has_own_generators or has_keras_layers(general.model):
             return False
         vectorised = ClippedGradients(general.model, general.loss, 1.0, in_float64=True, load_base=self._own.load_base)
-        others_before, torch_before = describe_numpy_and_python(), torch.get_rng_state()
+        others_before = describe_numpy_and_python()
+        torch_before = torch.get_rng_state()
         vectorised.measure_norms(*seated(row, np.array([0, HOLE])))
         if describe_numpy_and_python() != others_before:  # the examples of a pass would share these draws
             return False

@@ -33,7 +33,10 @@ class Probe(NamedTuple):
 
 def neighbours(probe: Probe, adjacency: Adjacency) -> dict[bool, Task]:
     """Return the tasks of two clients. One has the first row; the other lacks it, or has a copy of the second."""
-    others = slice(1, None) if adjacency == "add-or-remove" else [1, *range(1, len(probe.inputs))]
+    if adjacency == "add-or-remove":
+        others = slice(1, None)
+    else:
+        others = [1, *range(1, len(probe.inputs))]
     return {True: _task(probe, slice(None)), False: _task(probe, others)}
 
 
@@ -65,7 +68,8 @@ def probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
     for number in range(count):
         tokens, width, inner = (int(torch.randint(5, 40, (), generator=generator)) for _ in range(3))
         kinds = torch.randn(_KINDS, tokens, width, generator=generator)
-        first, norm = nn.Linear(width, inner), nn.LayerNorm(inner)
+        first = nn.Linear(width, inner)
+        norm = nn.LayerNorm(inner)
         body = nn.Sequential(first, norm, nn.GELU(), nn.Flatten())
         head = nn.Linear(tokens * inner, 2)
         with torch.no_grad():
@@ -95,8 +99,10 @@ class _Remembering(nn.Module):
 
     def __init__(self, place: str) -> None:
         super().__init__()
-        self.place, self.attribute = place, 1.0
-        self.scores, self.weight = nn.Parameter(torch.zeros(2)), nn.Parameter(torch.ones(1))
+        self.place = place
+        self.attribute = 1.0
+        self.scores = nn.Parameter(torch.zeros(2))
+        self.weight = nn.Parameter(torch.ones(1))
         self.buffer = nn.Buffer(torch.ones(1), persistent=False)
 
     def forward(self, inputs: Tensor) -> Tensor:

@@ -21,7 +21,8 @@ from fedbucket.learners.tasks.normalisation import GROUPS
 from fedbucket.protocol.errors import InvalidTensorFile, UnsupportedModel
 from fedbucket.protocol.settings.train import BatchNormChoice
 
-_MOST_GROUPS, _FEWEST_PER_GROUP = 32, 4
+_MOST_GROUPS = 32
+_FEWEST_PER_GROUP = 4
 _FEWEST_FEATURES = 3  # normalising two numbers together leaves a sign, and one number nothing
 _UNTRAINED = 1e-4  # largest distance of statistics from their initial 0 and 1
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
@@ -140,7 +141,8 @@ class _GroupsForBatches(TorchFunctionMode):
 
     def __init__(self, groups: int) -> None:
         super().__init__()
-        self._groups, self.was_used = groups, False
+        self._groups = groups
+        self.was_used = False
 
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None

@@ -65,7 +65,8 @@ def count_correct(
     hold_threads()
     module.to(device).eval()
     own = own or copy_trained(module)
-    general, key = GeneralPath(module, task.loss, own.load_base), draw_key()
+    general = GeneralPath(module, task.loss, own.load_base)
+    key = draw_key()
     is_vectorised = partial(PathChooser(general, own).passes, "accuracy", partial(_try_vectorised, general))
     if tensors_of_task(task, dataset) is not None:
         inputs, targets = to_device(stacked(task, dataset), device)
@@ -111,7 +112,10 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
     correct = 0
     with torch.no_grad(), task.blamed("evaluation of an empty slot, which holds zeros,"):
         answer(seated(inputs, np.array([HOLE])))  # or it would fail only where a row is missing, and tell of that
-    size = 1 if needs_single_rows(module, taps.functions, list_tensors(inputs)[0].device) else DEFAULT_MICRO_BATCH
+    if needs_single_rows(module, taps.functions, list_tensors(inputs)[0].device):
+        size = 1
+    else:
+        size = DEFAULT_MICRO_BATCH
     for batch in micro_batches(len(slots), size):
         rows = slots[batch]
         with torch.no_grad(), task.blamed("evaluation"):
@@ -123,7 +127,10 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
 
 def _are_right(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tensor:
     """Return, for outputs of shape (examples, rows of each, classes), which examples have most of their rows right."""
-    labels = targets.rows if isinstance(targets, RowGroup) else map_tensors(lambda each: each.unsqueeze(1), targets)
+    if isinstance(targets, RowGroup):
+        labels = targets.rows
+    else:
+        labels = map_tensors(lambda each: each.unsqueeze(1), targets)
     if outputs.ndim != 3 or not isinstance(labels, torch.Tensor) or labels.shape != outputs.shape[:2]:
         raise UnsupportedModel(
             f"{task.path}: a noised accuracy can be shared only if a row has one row of outputs and one class: "

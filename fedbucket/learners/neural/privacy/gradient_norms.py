@@ -27,6 +27,7 @@ def measure_gradient_norms(
     """Return the L2 norm of the gradient, over all trained weights, of at most `most` examples drawn at random."""
     start_training(module.to(device), private=True)
     sample = torch.randperm(len(cast(Sized, dataset)), generator=torch.Generator().manual_seed(0))[:most].tolist()
-    rows, general = lazy_rows(task, dataset, device, micro_batch), GeneralPath(module, task.loss, load_base)
+    rows = lazy_rows(task, dataset, device, micro_batch)
+    general = GeneralPath(module, task.loss, load_base)
     with task.blamed("training"), keep_generators():
         return [measure_norm(general.run(general.differentiate, rows.load(row), b"%d" % row)) for row in sample]

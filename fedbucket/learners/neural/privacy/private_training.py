@@ -153,8 +153,10 @@ def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples)
 
 
 def _train_full_batch(mechanism: OrnsteinUhlenbeckMechanism, module: Module, examples: Examples) -> Difference:
-    train, declared = mechanism.settings.train, mechanism.entry.examples
-    inputs, targets = examples.inputs, examples.targets
+    train = mechanism.settings.train
+    declared = mechanism.entry.examples
+    inputs = examples.inputs
+    targets = examples.targets
     if train.local_epochs > 1:
         return full_batch_steps(
             module,

@@ -27,7 +27,9 @@ def _describe_adjustment(terms: TermTable, inputs: int = 0) -> str:
     if len(terms.names.settings.roster) < 2:
         return f"{adjusted}."
     if terms.design.sites:
-        return f", adjusted for site and {others}." if inputs else ", adjusted for site."
+        if inputs:
+            return f", adjusted for site and {others}."
+        return ", adjusted for site."
     return f"{adjusted}, {'stratified by' if terms.is_stratified else 'not adjusted for'} site."
 
 
@@ -39,7 +41,9 @@ def _count_associations(terms: TermTable) -> Answer:
     if not given:
         return Answer("", f"No {terms.measure} can be given", f" for {outcome}.")
     clear = sum(not effect.ends[0] <= no_effect <= effect.ends[1] for effect in given)
-    withheld = f" ({len(effects) - len(given)} more withheld)" if len(given) < len(effects) else ""
+    withheld = ""
+    if len(given) < len(effects):
+        withheld = f" ({len(effects) - len(given)} more withheld)"
     return Answer(
         f"For {outcome}, ",
         f"{clear} of {len(given)} {terms.measure}s",
@@ -48,8 +52,10 @@ def _count_associations(terms: TermTable) -> Answer:
 
 
 def _describe_main_effect(terms: TermTable, main: str) -> Answer:
-    design, names = terms.design, terms.names
-    subject, outcome = names.phrase(design.source(main)), describe_outcome(design.table, names)
+    design = terms.design
+    names = terms.names
+    subject = names.phrase(design.source(main))
+    outcome = describe_outcome(design.table, names)
     pairs = [pair for pair in design.table.regression.interactions if main in pair]
     if pairs:
         others = series([names.phrase(design.source(name)) for pair in pairs for name in pair if name != main])

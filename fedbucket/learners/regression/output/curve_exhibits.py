@@ -53,7 +53,9 @@ class Curves:
     @property
     def time_label(self) -> str:
         """What the time axis is called."""
-        return f"Follow-up, {self.unit}" if self.unit else f"Follow-up ({self.names.label(self.survival.time)})"
+        if self.unit:
+            return f"Follow-up, {self.unit}"
+        return f"Follow-up ({self.names.label(self.survival.time)})"
 
     def name_group(self, group: str) -> str:
         """Return the label of a curve."""
@@ -67,11 +69,10 @@ class Curves:
         shares = {
             group: _share(point) for group, points in self.groups.items() for point in points if point.time == time
         }
-        when = (
-            f"At {short(time)} {self.unit}"
-            if self.unit
-            else f"At {self.names.phrase(self.survival.time)} = {short(time)}"
-        )
+        if self.unit:
+            when = f"At {short(time)} {self.unit}"
+        else:
+            when = f"At {self.names.phrase(self.survival.time)} = {short(time)}"
         if self.survival.group is None:
             value, interval = format_share(shares[""], CI).split(" ", 1)
             return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval}.")
@@ -93,7 +94,8 @@ class Curves:
 
     def figure(self, caption: str) -> Figure:
         """Return the curves with their bands, above the numbers at risk."""
-        series, footer = [], []
+        series = []
+        footer = []
         stride = math.ceil(len(self.survival.grid) / _MOST_AT_RISK)
         for group, own in self.groups.items():
             points = [Point(0, 1, 1, 1), *(Point(each.time, each.survival, each.low, each.high) for each in own)]
@@ -177,7 +179,10 @@ class Curves:
 
     def _list_notes(self) -> tuple[str, ...]:
         is_private = self.names.settings.guarantee is not None
-        covered = "sampling error and privacy noise" if is_private else "sampling error"
+        if is_private:
+            covered = "sampling error and privacy noise"
+        else:
+            covered = "sampling error"
         return (
             f"Unadjusted life-table estimates. Bands are pointwise 95{SPACE}% confidence intervals, which include "
             f"{covered}. A curve ends where too few {self.names.nouns} are at risk.",
@@ -202,12 +207,14 @@ def find_median(points: Sequence[CurvePoint]) -> Median:
     """Return a curve's median. The interval is Brookmeyer and Crowley's (1982), widened to the times of the grid."""
     low = max((point.time for point in takewhile(lambda point: point.low > 0.5, points)), default=0.0)
     high = next((point.time for point in points if point.high < 0.5), None)
-    start, before = 0.0, 1.0
+    start = 0.0
+    before = 1.0
     for point in points:
         if point.survival <= 0.5:
             share = (before - 0.5) / (before - point.survival)
             return Median(start + share * (point.time - start), low, high)
-        start, before = point.time, point.survival
+        start = point.time
+        before = point.survival
     return Median(None, low, high)
 
 

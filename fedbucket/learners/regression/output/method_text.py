@@ -12,12 +12,16 @@ _FAMILIES = {"binomial": "logistic", "poisson": "Poisson", "gaussian": "linear"}
 
 def describe_outcome(table: Table, names: Names) -> str:
     """Return the modelled outcome as a phrase: "readmitted = yes", or the label of a numeric target."""
-    return names.condition(table.target, table.positive_class) if table.classes else names.phrase(table.target)
+    if table.classes:
+        return names.condition(table.target, table.positive_class)
+    return names.phrase(table.target)
 
 
 def describe_methods(settings: FederationSettings) -> Iterator[str]:
     """Yield the sentences on the curves, the model, missing values and the intervals."""
-    table, names, is_private = settings.table, Names(settings), settings.guarantee is not None
+    table = settings.table
+    names = Names(settings)
+    is_private = settings.guarantee is not None
     assert table is not None, "a regression has a schema"
     if table.survival is not None:
         yield _describe_curves(table, names, is_private)
@@ -29,11 +33,10 @@ def describe_methods(settings: FederationSettings) -> Iterator[str]:
     if table.regression.ridge:
         yield f"A ridge penalty of {table.regression.ridge:g} shrank the estimates, and the intervals ignore that bias."
     if is_private:
-        bounded = (
-            "Records were weighted by their inputs"
-            if table.regression.version == 1
-            else "The scores of extreme records were clipped"
-        )
+        if table.regression.version == 1:
+            bounded = "Records were weighted by their inputs"
+        else:
+            bounded = "The scores of extreme records were clipped"
         yield f"{bounded}, to bound their influence."
     yield _describe_intervals(table, is_private)
     if table.per_site:
@@ -48,8 +51,13 @@ def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
     survival = table.survival
     by = f", by {names.phrase(survival.group)}" if survival.group else ""
     end = f"{short(survival.grid[-1])} {names.unit(survival.time) or f'in the unit of {names.phrase(survival.time)}'}"
-    intervals = "intervals that include the privacy noise" if is_private else "intervals from Greenwood's formula"
-    independent = ", taking a person's rows as independent" if table.person and not is_private else ""
+    if is_private:
+        intervals = "intervals that include the privacy noise"
+    else:
+        intervals = "intervals from Greenwood's formula"
+    independent = ""
+    if table.person and not is_private:
+        independent = ", taking a person's rows as independent"
     return (
         f"We estimated unadjusted survival without {describe_outcome(table, names)} by the life-table method{by}, in "
         f"{len(survival.grid)} intervals up to {end}, with pointwise confidence {intervals}{independent}."
@@ -61,13 +69,18 @@ def _describe_model(design: Design, names: Names, is_private: bool) -> str:
 
     def name_input(name: str) -> str:
         source = names.phrase(design.source(name))
-        return source if name in table.columns else f"the logarithm of {source}"
+        if name in table.columns:
+            return source
+        return f"the logarithm of {source}"
 
     terms = [name_input(name) for name in design.inputs]
     terms += [
         f"the interaction of {name_input(one)} with {name_input(other)}" for one, other in table.regression.interactions
     ]
-    sites = "an intercept for each site" if design.sites else "no adjustment for site"
+    if design.sites:
+        sites = "an intercept for each site"
+    else:
+        sites = "no adjustment for site"
     if table.survival is None:
         offset = f" per {names.phrase(table.exposure)}" if table.exposure else ""
         model = f"a {_FAMILIES[str(table.family)]} regression of {describe_outcome(table, names)}{offset}"

@@ -32,7 +32,9 @@ _OVERDISPERSED = 1.2  # dispersion from which standard errors are a tenth too sm
 
 def describe_own_fits(table: Table) -> Notice:
     """Return what a person must know before approving per-site estimates."""
-    curves = ", and its events in each step of the curves" if table.survival else ""
+    curves = ""
+    if table.survival:
+        curves = ", and its events in each step of the curves"
     return Notice(
         "per-site",
         "Results are per site: every party sees each site's own estimate, without noise or secure aggregation.",
@@ -92,26 +94,34 @@ def list_notes(model: RegressionModel) -> Iterator[str]:
 
 
 def _describe_terms(model: RegressionModel) -> Iterator[str]:
-    table, design = model.table, model.design
+    table = model.table
+    design = model.design
     categories = {name: column for name, column in design.inputs.items() if isinstance(column, Category)}
-    if references := [f"{name}: {column.levels[design.reference_of(name)]}" for name, column in categories.items()]:
+    references = [f"{name}: {column.levels[design.reference_of(name)]}" for name, column in categories.items()]
+    if references:
         yield f"Reference levels: {'; '.join(references)}."
     yield from _describe_missing(model)
-    if logged := [design.source(name) for name in design.inputs if name not in table.columns]:
+    logged = [design.source(name) for name in design.inputs if name not in table.columns]
+    if logged:
         yield f"Logarithms are natural. Rows with 0 or less in {list_some(logged)} are left out."
-    if clipped := [name for name, column in table.columns.items() if getattr(column, "range", None)]:
+    clipped = [name for name, column in table.columns.items() if getattr(column, "range", None)]
+    if clipped:
         yield f"Values outside the agreed range count as its nearer end, in {list_some(clipped)}."
     if table.regression.ridge:
         yield f"A ridge penalty of {table.regression.ridge:g} shrinks the estimates; the intervals ignore that bias."
 
 
 def _describe_missing(model: RegressionModel) -> Iterator[str]:
-    left_out = "" if model.is_noised else f" ({model.state['model.counts'][2]:.0f} rows), and more may lack the outcome"
+    if model.is_noised:
+        left_out = ""
+    else:
+        left_out = f" ({model.state['model.counts'][2]:.0f} rows), and more may lack the outcome"
     if not model.is_noised and (flow := read_flow(model.state)):
         left_out = f" ({flow['without_outcome'].value + flow['incomplete'].value:.0f} rows)"
     yield f"Missing values: rows with no outcome, a missing input or an unlisted category are left out{left_out}."
     inputs = model.design.inputs.items()
-    if kept := [name for name, column in inputs if "" in getattr(column, "levels", ())]:
+    kept = [name for name, column in inputs if "" in getattr(column, "levels", ())]
+    if kept:
         yield f"As an exception, an empty cell is a level of its own in {list_some(kept)}."
     for (name, column), centre in zip(model.design.numbers.items(), model.state["design.centres"], strict=True):
         if column.missing == "column":
@@ -127,7 +137,8 @@ def _describe_sites(model: RegressionModel) -> Iterator[str]:
     elif model.is_noised or model.table.survival is None:  # Cox's model is stratified
         yield ("Sites are not adjusted for, so differences between them can confound the estimates.")
     reasons = zip(design.terms, model.withheld, strict=True)
-    if lacking := [design.name_term(term) for term, reason in reasons if reason == Withheld.NOT_ESTIMABLE]:
+    lacking = [design.name_term(term) for term, reason in reasons if reason == Withheld.NOT_ESTIMABLE]
+    if lacking:
         yield (
             f"No estimate exists for {list_some(lacking)}: that site or the reference has no rows, no events or only "
             "events. The other coefficients are unaffected."
@@ -136,7 +147,8 @@ def _describe_sites(model: RegressionModel) -> Iterator[str]:
 
 def _describe_exact(model: RegressionModel) -> Iterator[str]:
     table = model.table
-    if (goodness := model.goodness) is not None:
+    goodness = model.goodness
+    if goodness is not None:
         names = ("log-likelihood" if table.glm else "log partial likelihood", "deviance", "AIC", "dispersion")
         digits = (".7g", ".7g", ".7g", ".4g")
         figures = zip(names, goodness, digits, strict=True)
@@ -154,12 +166,17 @@ def _describe_private(model: RegressionModel) -> Iterator[str]:
     table = model.table
     has_pooled_fit = table.regression.version > 1 and not table.has_only_curves
     if table.person and has_pooled_fit:
-        counted = "The counts and curves take" if table.survival else "The counts take"
+        if table.survival:
+            counted = "The counts and curves take"
+        else:
+            counted = "The counts take"
         yield f"Standard errors are clustered by {table.person}. {counted} each person as one row."
     elif table.person:
         yield "Each person has the same weight and counts as one row. Standard errors allow for correlated rows."
     if table.survival and not table.has_only_curves:
-        shape = "the sites' baseline hazards are proportional" if model.design.sites else ""
+        shape = ""
+        if model.design.sites:
+            shape = "the sites' baseline hazards are proportional"
         yield f"Follow-up ends at {table.survival.grid[-1]:g}, and {shape or 'all sites share one baseline hazard'}."
     if has_pooled_fit:
         yield (

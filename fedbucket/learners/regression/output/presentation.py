@@ -31,14 +31,18 @@ _UNRELIABLE = "An estimate without an interval serves only for predictions: do n
 
 def present_regression(settings: FederationSettings, summary: Mapping[str, Any]) -> StudyResult:
     """Return the result in the field `regression` of a summary."""
-    table, names = settings.table, Names(settings)
+    table = settings.table
+    names = Names(settings)
     assert table is not None, "a regression has a schema"
-    title, methods = _TITLES[table.family], tuple(describe_methods(settings))
+    title = _TITLES[table.family]
+    methods = tuple(describe_methods(settings))
     if not summary.get("regression"):
         return StudyResult(title, methods=methods)
     estimates = parse_field(Estimates, summary["regression"], "regression")
     terms = TermTable(Design(table), estimates, names)
-    curves = Curves(table.survival, estimates, names) if table.survival and estimates.curves else None
+    curves = None
+    if table.survival and estimates.curves:
+        curves = Curves(table.survival, estimates, names)
     remarks, recorded = estimates.split_notes()
     answer, second = find_answers(terms, curves)
     forest = SiteForest(terms)
@@ -59,9 +63,12 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
 
 
 def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str]:
-    estimates, table, names = terms.estimates, terms.design.table, terms.names
+    estimates = terms.estimates
+    table = terms.design.table
+    names = terms.names
     is_private = names.settings.guarantee is not None
-    if (counts := read_counts(summary)) is not None:
+    counts = read_counts(summary)
+    if counts is not None:
         rows = describe_count(counts["used"], names.nouns)
     else:
         rows = f"{'about ' if is_private else ''}{estimates.rows:,} {names.nouns}"
@@ -70,8 +77,13 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
     else:
         cases = _format_cases(estimates.cases, names.settings)
         outcome = describe_outcome(table, names)
-        counted = f"{outcome} adds up to {cases}" if table.family == "poisson" else f"{cases} had {outcome}"
-        where = " in the hazard ratios" if table.survival and terms.coefficients else ""
+        if table.family == "poisson":
+            counted = f"{outcome} adds up to {cases}"
+        else:
+            counted = f"{cases} had {outcome}"
+        where = ""
+        if table.survival and terms.coefficients:
+            where = " in the hazard ratios"
         divided = ""
         if names.settings.protects_persons:
             divided = ", with each person divided equally among their rows, and incomplete rows not counted"
@@ -86,7 +98,8 @@ def _note_sites(terms: TermTable) -> Iterator[Notice]:
 
 def _describe_idle_sites(terms: TermTable) -> Iterator[str]:
     """Yield which sites added nothing to the estimates, as far as site effects or per-site results show."""
-    design, estimates = terms.design, terms.estimates
+    design = terms.design
+    estimates = terms.estimates
     idle = [
         each.site
         for each in estimates.by_site
@@ -117,7 +130,9 @@ def _format_cases(cases: float, settings: FederationSettings) -> str:
 
 
 def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
-    estimates, table, names = terms.estimates, terms.design.table, terms.names
+    estimates = terms.estimates
+    table = terms.design.table
+    names = terms.names
     if names.settings.guarantee is not None and table.regression.version == 1:  # early summaries lack this note
         yield WEIGHTED_ROWS
     if estimates.problem:
@@ -150,22 +165,32 @@ def _list_missing_curves(table: Table, curves: Curves | None, names: Names) -> I
         )
     elif isinstance(column, Category):
         levels = (column.levels[index] for index in table.included_levels(table.survival.group or ""))
-        if missing := [name_level(level) for level in levels if level not in curves.groups]:
+        missing = [name_level(level) for level in levels if level not in curves.groups]
+        if missing:
             yield Notice(
                 "withheld", f"There is no survival curve for {list_some(missing)}: too few {names.nouns} are at risk."
             )
 
 
 def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, ...]) -> Iterator[Exhibit]:
-    table, names = terms.design.table, terms.names
+    table = terms.design.table
+    names = terms.names
     outcome = describe_outcome(table, names)
     if curves is not None:
-        by = f", by {names.phrase(curves.survival.group)}" if curves.survival.group else ""
+        by = ""
+        if curves.survival.group:
+            by = f", by {names.phrase(curves.survival.group)}"
         yield curves.figure(f"Unadjusted survival without {outcome}{by}")
     if terms.coefficients:
         is_adjusted = len(terms.design.inputs) > 1 or bool(terms.design.sites)
-        measure = f"{terms.measure}s of" if terms.estimates.ratio else "differences in the mean of"
-        unit = "" if terms.estimates.ratio or not names.unit(table.target) else f", {names.unit(table.target)}"
+        if terms.estimates.ratio:
+            measure = f"{terms.measure}s of"
+        else:
+            measure = "differences in the mean of"
+        if terms.estimates.ratio or not names.unit(table.target):
+            unit = ""
+        else:
+            unit = f", {names.unit(table.target)}"
         caption = sentence(f"{'adjusted ' if is_adjusted else ''}{measure} {outcome}{unit}")
         yield terms.tabulate(caption, tuple(_list_notes(terms)), table.regression.main_input)
     yield from SiteForest(terms).list_tables()
@@ -176,7 +201,9 @@ def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, 
 def _list_notes(terms: TermTable) -> Iterator[str]:
     is_private = terms.names.settings.guarantee is not None
     yield f"CI, confidence interval, which includes sampling error{' and privacy noise' if is_private else ''}."
-    adjusted = "is adjusted for all others, and " if len(terms.design.inputs) > 1 else ""
+    adjusted = ""
+    if len(terms.design.inputs) > 1:
+        adjusted = "is adjusted for all others, and "
     yield f"Each {terms.measure} {adjusted}shows an association, not a cause."
     if terms.is_stratified and len(terms.names.settings.roster) > 1:
         yield "The model is stratified by site."

@@ -32,8 +32,12 @@ class SiteForest:
     @cached_property
     def by_term(self) -> dict[Term, list[SiteEstimate]]:
         """The sites' estimates of each term of the main input."""
-        design, estimates = self.terms.design, self.terms.estimates.by_site
-        factors = design.factors_of(design.main_input) if design.main_input and estimates else []
+        design = self.terms.design
+        estimates = self.terms.estimates.by_site
+        if design.main_input and estimates:
+            factors = design.factors_of(design.main_input)
+        else:
+            factors = []
         return {(each,): [own for own in estimates if own.term == design.name_term((each,))] for each in factors}
 
     @cached_property
@@ -82,7 +86,11 @@ class SiteForest:
     def _list_rows(self, term: Term) -> Iterator[Row]:
         yield Row(self.terms.name_factor(term[0]))
         for site in self.by_term[term]:
-            estimate, size = _read(site), NOT_GIVEN if site.rows is None else format_count(around(site.rows, 0.0))
+            estimate = _read(site)
+            if site.rows is None:
+                size = NOT_GIVEN
+            else:
+                size = format_count(around(site.rows, 0.0))
             if estimate is None:
                 yield Row(site.site, (f"not fitted: {site.problem}", size), is_indented=True)
             else:
@@ -91,7 +99,9 @@ class SiteForest:
         if summary is not None:
             label = f"Random effects, I² = {format_percent(summary.i_squared)}"
             yield replace(self._make_row(label, self.terms.per_step(term, summary.mean), ""), is_strong=True)
-        joint = self.terms.effect(term) if term in self.terms.coefficients else None
+        joint = None
+        if term in self.terms.coefficients:
+            joint = self.terms.effect(term)
         if joint is not None:
             yield self._make_row("Joint model", joint, format_count(around(self.terms.estimates.rows, 0.0)))
 

@@ -63,7 +63,8 @@ class TermTable:
     @cached_property
     def coefficients(self) -> dict[Term, Coefficient]:
         """The coefficient of each term that has one, except the intercept."""
-        remaining, by_term = list(self.estimates.coefficients), {}
+        remaining = list(self.estimates.coefficients)
+        by_term = {}
         for term in self.design.terms:  # both are in the same order, and two terms may have the same name
             if remaining and remaining[0].term == self.design.name_term(term):
                 by_term[term] = remaining.pop(0)
@@ -99,9 +100,12 @@ class TermTable:
             return Step(math.log(2), "per doubling")
         spread = self.estimates.spreads.get(name, 1.0)
         if isinstance(self.design.inputs[name], Date):
-            return Step(_YEAR, "per year") if spread > _YEAR / 4 else Step(7.0, "per week")
+            if spread > _YEAR / 4:
+                return Step(_YEAR, "per year")
+            return Step(7.0, "per week")
         size = 1.0 if 0.1 <= spread < 5 else 10.0 ** -decimals_for(2 * spread)
-        amount, unit = format_number(size, decimals_for(size)), self.names.unit(name)
+        amount = format_number(size, decimals_for(size))
+        unit = self.names.unit(name)
         if unit is None:
             return Step(size, "per unit" if size == 1 else f"per {amount} units")
         if size == 1 and unit in ("seconds", "minutes", "hours", "days", "weeks", "months", "years"):
@@ -144,16 +148,20 @@ class TermTable:
                 yield self._make_row(self.level(term[0]), term, full_label=self.name_factor(term[0]))
 
     def _make_row(self, label: str, term: Term, is_strong: bool = False, full_label: str | None = None) -> Row:
-        effect, p_value = self.effect(term), self.coefficients[term].p_value
+        effect = self.effect(term)
+        p_value = self.coefficients[term].p_value
         if effect is None:
-            cells, mark = (WITHHELD, NOT_GIVEN), None
+            cells = (WITHHELD, NOT_GIVEN)
+            mark = None
         else:
             cells = (self.format_effect(effect), NOT_GIVEN if p_value is None else format_p(p_value))
             mark = Mark(effect.value, *effect.ends)
         return Row(label, cells, mark, is_indented=full_label is not None, is_strong=is_strong, full_label=full_label)
 
     def _label(self, name: str) -> str:
-        return "Site" if name == SITE else self.names.label(self.design.source(name))
+        if name == SITE:
+            return "Site"
+        return self.names.label(self.design.source(name))
 
     def name_factor(self, factor: Factor) -> str:
         """Return a factor with its step or its reference: "Age, per 10 years"."""
@@ -176,7 +184,9 @@ def tabulate_coefficients(estimates: Estimates, notes: tuple[str, ...]) -> Table
 
 def _format_coefficient(row: Coefficient) -> tuple[str, ...]:
     def write(value: float | None) -> str:
-        return NOT_GIVEN if value is None else format_significant(value, 4)
+        if value is None:
+            return NOT_GIVEN
+        return format_significant(value, 4)
 
     if row.low is None:
         return write(row.estimate), NOT_GIVEN, WITHHELD, NOT_GIVEN, NOT_GIVEN

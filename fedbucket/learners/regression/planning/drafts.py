@@ -20,7 +20,8 @@ def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed
         examples: what each client declares.
         changed: the paths of the settings that the user has set.
     """
-    if (section := _find_section(content)) is None:
+    section = _find_section(content)
+    if section is None:
         return
     version = choose_version(section.get("family"), not is_exact(content))
     if section.get("version") == 2 and "table.glm.version" not in changed:

@@ -32,7 +32,8 @@ def require_numbers(sites: Sites, name: str, expected: str, lowest: float = 0.0)
     """Raise TaskError for a cell that is no number, or below `lowest`. `expected` words that for the error."""
     for file, source, cells in zip(sites.files, sites.sources, _count_cells(sites, name), strict=True):
         invalid = [text for text in cells if not number(text) >= lowest]
-        example, rows = next(iter(invalid), ""), sum(cells[text] for text in invalid)
+        example = next(iter(invalid), "")
+        rows = sum(cells[text] for text in invalid)
         if sites.is_large and sites.is_sampled(name):
             example, rows = _find_invalid(source, name, Numeric.model_validate(sites.describe_number(name)), lowest)
         if rows:
@@ -43,7 +44,8 @@ def require_numbers(sites: Sites, name: str, expected: str, lowest: float = 0.0)
 
 def _find_invalid(source: Source, name: str, column: Numeric, lowest: float) -> tuple[str, int]:
     """Return the first cell of a whole table that is no number from `lowest` on, and how many there are."""
-    example, rows = "", 0
+    example = ""
+    rows = 0
     for block in read_raw(source, [name]):
         cells = parse_raw({name: column}, block, source.declared)[name]
         assert isinstance(cells, ParsedCells), "`parse_raw` parses every column"
@@ -67,7 +69,10 @@ def read_event_levels(sites: Sites, name: str) -> list[str]:
 def propose_grid(sites: Sites, time: str) -> list[float]:
     """Return round, equally spaced times that cover most of the follow-up."""
     cells = sum(_count_cells(sites, time), Counter[str]())
-    end = find_quantiles([*map(number, cells)], [*cells.values()], [FOLLOWED])[0] if cells else 0.0
+    if cells:
+        end = find_quantiles([*map(number, cells)], [*cells.values()], [FOLLOWED])[0]
+    else:
+        end = 0.0
     if not end > 0:
         raise RequestError("time", f"expected times above 0 in {time!r}, got none")
     step = round_between(0.7 * end / _INTERVALS, 1.4 * end / _INTERVALS)
@@ -76,7 +81,8 @@ def propose_grid(sites: Sites, time: str) -> list[float]:
 
 def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
     """Return the values of each numeric input whose few whole numbers may be the codes of a category."""
-    codes, design = {}, Design(table)
+    codes = {}
+    design = Design(table)
     for name in sorted(design.numbers.keys() & design.inputs.keys() & table.columns.keys()):
         numbers = {number(text) for cells in sites.values(name) for text in islice(cells, 10 * _MOST_CODES)}
         values = sorted(filter(np.isfinite, numbers))
@@ -87,20 +93,30 @@ def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
 
 def describe_incomplete_rows(table: Table, parts: Iterable[Columns]) -> dict[str, str]:
     """Return a remark on each input for which rows are left out; raises RequestError if too few rows remain."""
-    design, remarks, total, complete = Design(table), {}, 0, 0
-    lacking, not_positive = Counter[str](), Counter[str]()
+    design = Design(table)
+    remarks = {}
+    total = 0
+    complete = 0
+    lacking = Counter[str]()
+    not_positive = Counter[str]()
     for rows in parts:
         total += len(rows)
         complete += len(design.complete_rows(rows))
         for name, column in design.inputs.items():
             cells = rows.values[design.source(name)]
-            is_lacking = cells == len(column.levels) if isinstance(column, Category) else np.isnan(cells)
+            if isinstance(column, Category):
+                is_lacking = cells == len(column.levels)
+            else:
+                is_lacking = np.isnan(cells)
             lacking[name] += int(np.count_nonzero(is_lacking))
             not_positive[name] += int(np.count_nonzero(cells <= 0))
     for name, column in design.inputs.items():
         source = design.source(name)
         if lacking[name]:
-            remedy = "add its levels" if isinstance(column, Category) else 'set missing = "column"'
+            if isinstance(column, Category):
+                remedy = "add its levels"
+            else:
+                remedy = 'set missing = "column"'
             remarks[source] = (
                 f"is missing or rare in {lacking[name]} rows, which are left out: {remedy}, or leave it out"
             )

@@ -25,7 +25,9 @@ _PER_LEVEL = 3.0  # a level's error over that of a standardised input, if one ro
 _ROWS_PER_NOISE = 8.0  # over parameters^1.5, from which the information stands out of its noise
 # Fitted to the median widths of `benchmarks.tables.regression_coverage`: the least, and factors on the expected noise.
 _LEAST_WIDTH = 1.4
-_EVENT_NOISE, _SURVIVAL_NOISE, _NUMBER_NOISE = 1.4, 2.2, 4.0
+_EVENT_NOISE = 1.4
+_SURVIVAL_NOISE = 2.2
+_NUMBER_NOISE = 4.0
 
 
 @dataclass(frozen=True)
@@ -56,7 +58,10 @@ class PlannedFit:
     @property
     def width(self) -> float:
         """A typical interval's width over that of an exact study."""
-        factor = _SURVIVAL_NOISE if self.sums.design.table.survival else _EVENT_NOISE
+        if self.sums.design.table.survival:
+            factor = _SURVIVAL_NOISE
+        else:
+            factor = _EVENT_NOISE
         factor = _NUMBER_NOISE if self.sums.may_have_tail else factor
         return math.hypot(_LEAST_WIDTH, factor * self._noise / self._sampling_error)
 
@@ -95,7 +100,10 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
     fit = PlannedFit(ClippedSums(Design(table)), study.rows, study.noise_at(fit_share(table)), rate)
     condition = "" if fit.sums.may_have_tail else _describe_rate(event_rate)
     if fit.expects_intervals:
-        caveat = ", and wider with loose bounds or a long tail" if fit.sums.may_have_tail else condition
+        if fit.sums.may_have_tail:
+            caveat = ", and wider with loose bounds or a long tail"
+        else:
+            caveat = condition
         precision = f"Expect intervals about {fit.width:.1f} times as wide as those of an exact study{caveat}."
         return Forecast(precision, tuple(notices))
     unit = "person" if settings.protects_persons else "row"
@@ -116,7 +124,10 @@ def measure_event_rate(table: Table, rows: Columns | Iterable[Columns]) -> float
     total = events = 0
     for part in map(Design(table).complete_rows, [rows] if isinstance(rows, Columns) else rows):
         outcomes = part.values[table.target]
-        has_event = outcomes == table.classes.index(table.positive_class) if table.classes else outcomes > 0
+        if table.classes:
+            has_event = outcomes == table.classes.index(table.positive_class)
+        else:
+            has_event = outcomes > 0
         if table.survival is not None:  # a private fit's follow-up ends with the grid
             has_event &= part.values[table.survival.time] <= table.survival.grid[-1]
         total += len(part)

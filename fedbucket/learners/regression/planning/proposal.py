@@ -117,7 +117,10 @@ class RegressionRequest(Specification, ModelRequest):
             table = choose_references(table)
         if table.survival is not None:
             unit = _find_unit(table, scope.units.get(table.survival.time))
-            grid = time_grid.divide_grid(request.grid, unit, request.steps) if request.steps else request.grid
+            if request.steps:
+                grid = time_grid.divide_grid(request.grid, unit, request.steps)
+            else:
+                grid = request.grid
             table = _set_grid(table, grid, request, is_chosen=True)
         if not request.private and not table.has_only_curves and (table.survival or self.site_effects is not False):
             table = change_section(table, version=WITHHOLDING_VERSION)  # no rows show what is constant within sites
@@ -126,7 +129,9 @@ class RegressionRequest(Specification, ModelRequest):
 
     def adapt_to_roster(self, table: Table, examples: Mapping[str, int], is_private: bool) -> Table:
         is_stratified = table.survival is not None and not is_private  # Cox's model
-        return with_site_effects(table, examples) if self.site_effects and not is_stratified else table
+        if self.site_effects and not is_stratified:
+            return with_site_effects(table, examples)
+        return table
 
     def count_rounds(self, table: Table, is_private: bool) -> int:
         return count_rounds(table, is_private)
@@ -154,7 +159,9 @@ class RegressionRequest(Specification, ModelRequest):
         if table is None or not table.is_regression or drafted[table.model].get("site_effects") != AUTO:
             return None
         obstacle = site_adjustment.find_obstacle(settings, event_rate)
-        return None if obstacle is None else (change_section(table, site_effects=()), obstacle)
+        if obstacle is None:
+            return None
+        return (change_section(table, site_effects=()), obstacle)
 
     @classmethod
     def needs_all_clients(cls, content: Mapping[str, Any]) -> bool:
@@ -181,11 +188,14 @@ def propose_regression(
         event_level: as in `Scope`.
         time_unit: that of the time column, if the user names it.
     """
-    event = split_level(request.event, sites.names)[0] if request.event else None
+    event = None
+    if request.event:
+        event = split_level(request.event, sites.names)[0]
     for field, name in {"time": request.time, "event": event, "exposure": request.exposure}.items():
         if name and name not in sites.names:
             raise RequestError(field, f"expected a column of every table, got {name!r}: {', '.join(sites.names[:10])}")
-    levels, has_grid = None, bool(request.grid)
+    levels = None
+    has_grid = bool(request.grid)
     if request.time and event:
         file_survey.require_numbers(sites, request.time, "times that are numbers from 0 on")
         levels = file_survey.read_event_levels(sites, event)
@@ -235,7 +245,10 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
     """Yield the regression in one phrase, and then what to know before it runs."""
     table = settings.table
     assert table is not None, "a regression has a schema"
-    outcome = f"{table.target!r} = {table.positive_class!r}" if table.classes else repr(table.target)
+    if table.classes:
+        outcome = f"{table.target!r} = {table.positive_class!r}"
+    else:
+        outcome = repr(table.target)
     if table.has_only_curves:
         yield f"Survival curves of {outcome}, without inputs"
         return
@@ -250,7 +263,9 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
 
 def _propose_site_effects(table: Table, request: Specification) -> Table:
     is_default = request.site_effects is None and not table.has_only_curves
-    return change_section(table, site_effects=AUTO) if is_default else table
+    if is_default:
+        return change_section(table, site_effects=AUTO)
+    return table
 
 
 def _adjust_for_site(table: Table, sites: list[StoredRows], request: Specification) -> tuple[Table, list[Notice]]:
@@ -297,8 +312,10 @@ def _adapt_files(sites: Sites, proposed: Table, request: Specification, events: 
     Args:
         events: the two levels of a survival model's target.
     """
-    content, target = proposed.model_dump(mode="json"), proposed.target
-    columns, numeric_outcomes = content["columns"], {*filter(None, [request.time, request.exposure])} - {target}
+    content = proposed.model_dump(mode="json")
+    target = proposed.target
+    columns = content["columns"]
+    numeric_outcomes = {*filter(None, [request.time, request.exposure])} - {target}
     for name, column in columns.items():
         column.pop("missing", None)
         # A flag with a rare value is proposed as a number, and its scale is known.

@@ -13,7 +13,8 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.schema.levels import find_baseline
 
 # The least size of a reference over that of the largest level. A rare one widens the interval of every other level.
-_LEAST_NATURAL, _LEAST_ARBITRARY = 0.1, 0.5
+_LEAST_NATURAL = 0.1
+_LEAST_ARBITRARY = 0.5
 _GRADED = re.compile(r"(?i).*(\d|\b(i{1,3}|iv|v)[abc]?$).*")
 
 
@@ -24,12 +25,16 @@ def choose_references(table: Table, rows: Columns | None = None, ordered: Collec
         rows: pilot rows. Without them, only the names of the levels decide.
         ordered: the categories whose order a file declares.
     """
-    design, columns = Design(table), dict(table.columns)
+    design = Design(table)
+    columns = dict(table.columns)
     complete = None if rows is None else design.complete_rows(rows)
     for name, column in design.inputs.items():
         if not isinstance(column, Category) or column.reference is not None:
             continue
-        places = np.arange(len(column.levels)) if complete is None else complete.values[name]
+        if complete is None:
+            places = np.arange(len(column.levels))
+        else:
+            places = complete.values[name]
         counts = np.bincount(places, minlength=len(column.levels))
         sizes = {
             column.levels[index]: int(counts[index]) for index in table.included_levels(name) if column.levels[index]
@@ -43,11 +48,16 @@ def choose_references(table: Table, rows: Columns | None = None, ordered: Collec
 
 
 def _choose_level(sizes: Mapping[str, int], is_ordered: bool) -> str:
-    levels, largest = list(sizes), max(sizes, key=sizes.__getitem__)
+    levels = list(sizes)
+    largest = max(sizes, key=sizes.__getitem__)
     natural = find_baseline(levels) or (levels[0] if is_ordered else _find_lowest_grade(levels))
     if natural is None:
-        return levels[0] if sizes[levels[0]] >= _LEAST_ARBITRARY * sizes[largest] else largest
-    return natural if len(levels) == 2 or sizes[natural] >= _LEAST_NATURAL * sizes[largest] else largest
+        if sizes[levels[0]] >= _LEAST_ARBITRARY * sizes[largest]:
+            return levels[0]
+        return largest
+    if len(levels) == 2 or sizes[natural] >= _LEAST_NATURAL * sizes[largest]:
+        return natural
+    return largest
 
 
 def _find_lowest_grade(levels: Sequence[str]) -> str | None:

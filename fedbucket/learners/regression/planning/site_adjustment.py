@@ -30,7 +30,8 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
     def read_chunks(*chosen: StoredRows) -> Iterator[Columns]:
         return (chunk for site in chosen for rows in site for chunk in design.complete_rows(rows).chunks())
 
-    sizes, sums = Counter[StoredRows](), np.zeros(len(design.numbers))
+    sizes = Counter[StoredRows]()
+    sums = np.zeros(len(design.numbers))
     for site in sites:
         for chunk in read_chunks(site):
             sizes[site] += len(chunk)

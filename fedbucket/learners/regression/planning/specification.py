@@ -102,12 +102,16 @@ def specify_table(
     names = {*columns, *ignored}
     _require_inputs("group", [asked.group] if asked.group else [], columns, ignored)
     content["model"] = "survival" if asked.time else "glm"
-    section = _specify_survival(content, asked, names) if asked.time else _specify_glm(content, asked)
+    if asked.time:
+        section = _specify_survival(content, asked, names)
+    else:
+        section = _specify_glm(content, asked)
     section["version"] = choose_version(section.get("family"), asked.private)
     section |= {"ridge": asked.ridge, "robust": asked.robust and not asked.private}
     content["per_site"] = asked.per_site
     if asked.per_site:
-        content["method"], section["version"] = NEWEST_METHOD, WITHHOLDING_VERSION
+        content["method"] = NEWEST_METHOD
+        section["version"] = WITHHOLDING_VERSION
     content[content["model"]] = section
     unused = _select_inputs(content, ignored, asked, include)
     section["main_input"] = _find_main_input(asked.main_input, section.get("inputs", ()))
@@ -162,17 +166,25 @@ def _select_inputs(
 
     The model's section lists its inputs only if they are not simply the other columns.
     """
-    columns, section = content["columns"], content[content["model"]]
+    columns = content["columns"]
+    section = content[content["model"]]
     outcomes = {content["target"], *filter(None, [asked.time, asked.exposure])}
-    inputs = {name for name in asked.inputs if name} if asked.inputs else columns.keys() - outcomes
+    if asked.inputs:
+        inputs = {name for name in asked.inputs if name}
+    else:
+        inputs = columns.keys() - outcomes
     if inputs and asked.group:
         inputs.add(asked.group)
     sources = {source_column(name, {*columns, *ignored}) for name in inputs}
     _require_inputs("inputs", sorted(sources), columns, ignored)
     inputs -= outcomes
     termless = {name for name in inputs if len(columns.get(name, {}).get("levels", ())) == 1}
-    inputs, sources = inputs - termless, sources - termless
-    criteria = content.get("include", {}) if include is None else _parse_criteria(content, include)
+    inputs = inputs - termless
+    sources = sources - termless
+    if include is None:
+        criteria = content.get("include", {})
+    else:
+        criteria = _parse_criteria(content, include)
     unused = [name for name in columns if name not in {*outcomes, *sources, *criteria, asked.group}]
     for name in unused:
         del columns[name]
@@ -191,7 +203,9 @@ def _parse_criteria(content: Mapping[str, Any], include: Sequence[str]) -> Colle
 
 def _find_main_input(name: str | None, inputs: Collection[str]) -> str | None:
     """Return the main input as the inputs have it: a column stands for its logarithm if only that is among them."""
-    return f"log({name})" if name not in inputs and f"log({name})" in inputs else name
+    if name not in inputs and f"log({name})" in inputs:
+        return f"log({name})"
+    return name
 
 
 def _split_pair(text: str, names: Collection[str]) -> list[str]:
@@ -205,5 +219,8 @@ def _split_pair(text: str, names: Collection[str]) -> list[str]:
 def _require_inputs(field: str, names: Sequence[str], columns: Collection[str], ignored: Mapping[str, str]) -> None:
     for name in names:
         if name not in columns:
-            reason = f"it {ignored[name]}" if name in ignored else "no such column is in every table"
+            if name in ignored:
+                reason = f"it {ignored[name]}"
+            else:
+                reason = "no such column is in every table"
             raise RequestError(field, f"{name!r} cannot be an input: {reason}")

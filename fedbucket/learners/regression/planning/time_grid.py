@@ -50,7 +50,10 @@ def choose_grid(table: Table, rows: Columns, unit: str | None, steps: int | None
     if steps is not None:
         return next(grid for grid in grids if len(grid) <= steps)
     has_event = rows.values[table.target] == table.classes.index(survival.event)
-    groups = rows.values[survival.group] if survival.group else np.zeros(len(rows))
+    if survival.group:
+        groups = rows.values[survival.group]
+    else:
+        groups = np.zeros(len(rows))
     events = [times[has_event & (groups == group)] for group in range(len(LifeTable(table).groups))]
     return next(grid for grid in grids if len(grid) <= _COARSE or _has_enough_events(grid, events))
 
@@ -81,7 +84,8 @@ def warn_of_event_times(settings: FederationSettings) -> Iterator[Notice]:
     table = settings.table
     if table is None or table.survival is None or settings.guarantee is not None:
         return
-    steps, rows = len(table.survival.grid), sum(entry.examples for entry in settings.client)
+    steps = len(table.survival.grid)
+    rows = sum(entry.examples for entry in settings.client)
     if table.survival.fine_grid or (steps > _COARSE and rows < _EVENTS_PER_STEP * steps):
         yield Notice(
             "event-times",

@@ -31,7 +31,8 @@ from fedbucket.tables.rows.encoding import Floats
 Stage = Literal["ranges", "totals", "histogram", "step", "last histogram", "measurement", "curves"]
 
 # Shares of μ². Ranges and curves come off the top, and the others divide the rest.
-_RANGES_SHARE, _CURVES_SHARE = 0.1, 0.1
+_RANGES_SHARE = 0.1
+_CURVES_SHARE = 0.1
 _TOTALS, _HISTOGRAMS, _STEPS, _LAST_HISTOGRAM = 0.02, 0.09, 0.235, 0.035  # and MEASUREMENTS
 _STEPS_PER_ROUND = 0.3
 _QUANTILES = np.array([0.025, 0.16, 0.5, 0.84, 0.975])
@@ -64,7 +65,8 @@ def counts_disagree(table: Table, state: State) -> bool:
     """
     if table.has_only_curves or table.regression.version == 1:
         return False
-    flow, first = read_flow(state), float(state["model.counts"][0])
+    flow = read_flow(state)
+    first = float(state["model.counts"][0])
     if flow is None or not first:  # the round of the totals was void
         return False
     # Incomplete rows are counted with at most the fit's whole budget, so their noise bounds that of the totals.
@@ -79,7 +81,8 @@ class ClippedLearner(SumLearner):
 
     def __init__(self, study: Study) -> None:
         super().__init__(study)
-        self._table, self._design = study.table, Design(study.table)
+        self._table = study.table
+        self._design = Design(study.table)
         unscaled = {name: study.table.features[name] for name in study.table.unscaled}
         self._ranges = RangeFinder(study, unscaled, _RANGES_SHARE)
         self._sums = ClippedSums(self._design)
@@ -155,7 +158,8 @@ class ClippedLearner(SumLearner):
 
     def _standardise(self, state: State) -> State:
         """Return the state with each learned input's median as its centre, and a spread as its scale."""
-        centres, scales = state["design.centres"].copy(), state["design.scales"].copy()
+        centres = state["design.centres"].copy()
+        scales = state["design.scales"].copy()
         distributions = self._ranges.distributions(state)
         for place, name in enumerate(self._design.numbers):
             distribution = distributions.get(self._design.source(name))
@@ -195,6 +199,9 @@ class ClippedLearner(SumLearner):
             changed = self._newton.measure(state, whole, total.coverage)
             changed |= conclude(self._sums, state, self._newton.solve({**state, **changed}))
             measured_rounds = LateTally(*changed["late.tally"]).rounds
-            status = Status.CONVERGED if measured_rounds > self._measurements / 2 else Status.INCOMPLETE
+            if measured_rounds > self._measurements / 2:
+                status = Status.CONVERGED
+            else:
+                status = Status.INCOMPLETE
         fitted_rounds = state["model.fitted_rounds"] + 1
         return changed | {"model.status": np.array([float(status)]), "model.fitted_rounds": fitted_rounds}

@@ -39,7 +39,8 @@ def publish_point(sums: ClippedSums, state: State, point: Floats) -> dict[str, F
 
 def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, Floats]:
     """Return the model's coefficients, their covariance, and why each term's interval is withheld."""
-    design, to_terms = sums.design, _to_terms(sums)
+    design = sums.design
+    to_terms = _to_terms(sums)
     standardise = design.from_balanced()
     bread = to_terms @ solution.bread
     values, vectors = np.linalg.eigh(solution.meat)
@@ -89,7 +90,8 @@ def _has_clipped_events(design: Design, state: State, bread: Floats, to_terms: F
     """
     variances = np.diag(bread @ state["fit.whitening"] @ to_terms.T)
     is_level = ~design.has_number & (np.arange(len(variances)) > 0)
-    rows, threshold = FitScale(*state["fit.scale"]).rows, Caps(*state["fit.caps"]).score
+    rows = FitScale(*state["fit.scale"]).rows
+    threshold = Caps(*state["fit.caps"]).score
     return np.asarray(is_level & (rows * variances > (_NEAR_THRESHOLD * threshold) ** 2))
 
 
@@ -126,7 +128,8 @@ def _shrink(sums: ClippedSums, solution: Solution, slopes: NDArray[np.intp], cov
     if not len(slopes):
         return solution.point
     prior_variance = _PRIOR_SD**2 * (solution.dispersion if sums.design.table.family == "gaussian" else 1.0)
-    errors, point = covariance[np.ix_(slopes, slopes)], solution.point.copy()
+    errors = covariance[np.ix_(slopes, slopes)]
+    point = solution.point.copy()
     change = -errors @ np.linalg.pinv(errors + prior_variance * np.eye(len(slopes)), hermitian=True) @ point[slopes]
     point[slopes] += change
     point[sums.slopes :] -= solution.means[slopes] @ change

@@ -19,7 +19,9 @@ from fedbucket.tables.rows.encoding import Floats
 
 # The threshold lies between so many times the largest score norm that a histogram shows clearly. Within these limits
 # it is raised until the noise is `_CHEAP_NOISE` of the sampling error. With the upper one, noise vanishes as ε grows.
-_EARLY_MARGIN, LATE_MARGIN, _LARGEST_MARGIN = 1.5, 2.5, 8.0
+_EARLY_MARGIN = 1.5
+LATE_MARGIN = 2.5
+_LARGEST_MARGIN = 8.0
 _CHEAP_NOISE = 0.7
 MEASUREMENTS = 0.62  # the late rounds' share of the fit's budget
 _MEAT_CAP = 0.35  # of a unit's squared score, over the squared threshold
@@ -29,7 +31,8 @@ LARGEST_NOISE = 0.55  # expected in the linear predictors. Beyond it, a fit of e
 _SHRUNK_THRESHOLD = 0.8  # of such a fit, over the norm of a row with an event
 _SHRUNK_RIDGE = 0.5  # of such a fit, per parameter and standard deviation of noise
 # Standard deviations of a term that fit below the threshold. In a linear model, outliers have large residuals too.
-_USUAL_REACH, _USUAL_GAUSSIAN_REACH = 11.0, 6.0
+_USUAL_REACH = 11.0
+_USUAL_GAUSSIAN_REACH = 6.0
 _LARGEST_BLUR = 0.2  # noise in a squeezed term's linear predictor. More would disturb the other terms
 _LARGEST_SQUEEZE = 30.0
 
@@ -92,7 +95,10 @@ class ClippedNewton:
         `late.tally`, the `late.*` tensors are sums over the late rounds.
         """
         size = self.sums.parameters
-        for_tail = {"fit.excess": np.zeros(self.sums.slopes)} if self.sums.allows_for_tail else {}
+        if self.sums.allows_for_tail:
+            for_tail = {"fit.excess": np.zeros(self.sums.slopes)}
+        else:
+            for_tail = {}
         return for_tail | {
             "fit.point": np.zeros(size),
             "fit.anchor": np.zeros(size),
@@ -117,11 +123,13 @@ class ClippedNewton:
         count, responses, exposures = np.split(factor * totals, [1, 1 + sums.pieces])
         rows = max(float(count[0]), 10 * self.noise_sd, 1.0)
         if sums.design.table.family == "gaussian":
-            intercepts, variances = np.clip(responses / rows, -1, 1), np.array([rows])
+            intercepts = np.clip(responses / rows, -1, 1)
+            variances = np.array([rows])
         elif sums.design.table.family == "binomial":
             least = np.clip(sd / 2 / rows, 1e-9, 0.5)
             mean = np.clip(responses / rows, least, 1 - least)
-            intercepts, variances = np.log(mean / (1 - mean)), rows * mean * (1 - mean)
+            intercepts = np.log(mean / (1 - mean))
+            variances = rows * mean * (1 - mean)
         else:
             variances = np.maximum(sums.largest_response * np.maximum(responses, sd / 2), 1e-9)
             intercepts = np.log(variances / np.maximum(exposures, sd))
@@ -158,7 +166,8 @@ class ClippedNewton:
 
     def approach(self, state: State, total: Total, index: int) -> dict[str, Floats]:
         """Return a better whitening and point. Both changes are shortened by their share of noise."""
-        caps, rows = Caps(*state["fit.caps"]), FitScale(*state["fit.scale"]).rows
+        caps = Caps(*state["fit.caps"])
+        rows = FitScale(*state["fit.scale"]).rows
         measured = self._unpack(state, total)
         gain = min(1, 3 / (index + 2))
         relative_noise = caps.information * total.noise_sd * np.sqrt(2 * self.sums.parameters) / rows
@@ -166,7 +175,8 @@ class ClippedNewton:
         values, vectors = np.linalg.eigh(measured.information / rows)
         values = np.maximum(1 + trust * (values - 1), max(relative_noise * trust / 2, 0.1))
         change = vectors / np.sqrt(values) @ vectors.T
-        whitening, score = change @ state["fit.whitening"], change @ measured.score
+        whitening = change @ state["fit.whitening"]
+        score = change @ measured.score
         noise = (caps.score * total.noise_sd) ** 2 * np.square(change @ np.linalg.inv(state["fit.squeeze"])).sum()
         signal = max(0.3, 1 - noise / max(score @ score, 1e-300))
         point = state["fit.point"] + self._limit(state, whitening, 0.8 * gain * signal * score / rows)
@@ -180,7 +190,10 @@ class ClippedNewton:
         family = self.sums.design.table.family
         usual = _USUAL_GAUSSIAN_REACH if family == "gaussian" else _USUAL_REACH
         blur = Caps(*state["fit.caps"]).score * self.noise_sd / (rows * np.sqrt(variance))
-        largest = _LARGEST_SQUEEZE if family == "gaussian" else np.clip(_LARGEST_BLUR / blur, 1, _LARGEST_SQUEEZE)
+        if family == "gaussian":
+            largest = _LARGEST_SQUEEZE
+        else:
+            largest = np.clip(_LARGEST_BLUR / blur, 1, _LARGEST_SQUEEZE)
         factors = np.clip(state["fit.reach"] * lengths * np.sqrt(variance) / usual, 1, largest)
         stretched = directions / lengths * np.sqrt(np.square(factors) - 1)
         values, vectors = np.linalg.eigh(np.eye(len(directions)) + stretched @ stretched.T)
@@ -188,7 +201,8 @@ class ClippedNewton:
 
     def measure(self, state: State, total: Total, coverage: float) -> dict[str, Floats]:
         """Return the sums with one more late round, and the next point. The anchor steadies the first points."""
-        measured, before = self._unpack(state, total), LateTally(*state["late.tally"])
+        measured = self._unpack(state, total)
+        before = LateTally(*state["late.tally"])
         tally = LateTally(before.rounds + 1, before.noise_variance + total.noise_sd**2, min(before.coverage, coverage))
         added = {
             "late.tally": np.array(tally),
@@ -204,19 +218,25 @@ class ClippedNewton:
     def solve(self, state: State, prior: float = 0.0) -> Solution:
         """Return the solution of the late rounds so far. `prior` is the weight of the expected information."""
         count, noise_variance, coverage = LateTally(*state["late.tally"])
-        caps, rows = Caps(*state["fit.caps"]), FitScale(*state["fit.scale"]).rows
-        size, whitening = self.sums.parameters, state["fit.whitening"]
+        caps = Caps(*state["fit.caps"])
+        rows = FitScale(*state["fit.scale"]).rows
+        size = self.sums.parameters
+        whitening = state["fit.whitening"]
         sd = np.sqrt(noise_variance) / count
         information = (1 - prior) * state["late.information"] / count + prior * rows * np.eye(size)
         values, vectors = np.linalg.eigh(information)
         floor = caps.information * sd * np.sqrt(size / 2)  # half of the noise's largest eigenvalue
         inverse = vectors / np.maximum(values, floor) @ vectors.T
         step = self._limit(state, whitening, inverse @ state["late.score"] / count)
-        colouring, slopes = np.linalg.solve(whitening, vectors), self.sums.slopes
+        colouring = np.linalg.solve(whitening, vectors)
+        slopes = self.sums.slopes
         with_intercept = (colouring * np.maximum(values, floor)) @ colouring[slopes:].sum(axis=0)
         meat = state["late.meat"] / count / coverage
         stretch = np.linalg.inv(state["fit.squeeze"])
-        unseen = estimate_unseen(self.sums, state, meat, sd) if self.sums.allows_for_tail else np.zeros((size, size))
+        if self.sums.allows_for_tail:
+            unseen = estimate_unseen(self.sums, state, meat, sd)
+        else:
+            unseen = np.zeros((size, size))
         return Solution(
             point=state["late.points"] / count + step,
             step=step,
@@ -232,7 +252,8 @@ class ClippedNewton:
     def _choose_threshold(self, state: State, histogram: Total, next_sd: float, is_late: bool) -> float:
         """Return the threshold for the score norms that the histogram shows."""
         rows, variance = FitScale(*state["fit.scale"])
-        size, family = self.sums.parameters, self.sums.design.table.family
+        size = self.sums.parameters
+        family = self.sums.design.table.family
         if self.is_too_noisy(state):
             return float(_SHRUNK_THRESHOLD * np.sqrt(size / variance))
         tail, squares = _read_histogram(histogram)
@@ -243,7 +264,8 @@ class ClippedNewton:
         return float(np.clip(cheap * np.sqrt(dispersion * rows) / next_sd, margin * tail, _LARGEST_MARGIN * tail))
 
     def _complete_caps(self, state: State, threshold: float, next_sd: float) -> Floats:
-        rows, size = FitScale(*state["fit.scale"]).rows, self.sums.parameters
+        rows = FitScale(*state["fit.scale"]).rows
+        size = self.sums.parameters
         affordable = rows / (2 * next_sd * np.sqrt(2 * size))
         information = max(2 * size, min(affordable, np.sqrt(8 * size * affordable)))
         return np.array([threshold, information, _MEAT_CAP * min(1, next_sd) * np.square(threshold)])
@@ -251,7 +273,8 @@ class ClippedNewton:
     def _read_outliers(self, state: State, total: Total, rows: float) -> dict[str, Floats]:
         """Return each term's reach, and wider scales for the inputs that are mostly one value, such as 0."""
         design = self.sums.design
-        counts, sd = total.values / math.sqrt(OUTLIER_SHARE), total.noise_sd / math.sqrt(OUTLIER_SHARE)
+        counts = total.values / math.sqrt(OUTLIER_SHARE)
+        sd = total.noise_sd / math.sqrt(OUTLIER_SHARE)
         terms = [term for term, has_number in zip(design.terms, design.has_number, strict=True) if has_number]
         spreads = zip(terms, estimate_spread(counts, sd, rows), strict=True)
         widenings = {term[0].column: spread for term, spread in spreads if len(term) == 1 and spread > 1}
@@ -275,7 +298,9 @@ class ClippedNewton:
 
     def _unpack(self, state: State, total: Total) -> Moments:
         """Return the penalised score, the penalised and damped information, and the meat."""
-        caps, whitening, size = Caps(*state["fit.caps"]), state["fit.whitening"], self.sums.parameters
+        caps = Caps(*state["fit.caps"])
+        whitening = state["fit.whitening"]
+        size = self.sums.parameters
         score, information, meat = np.split(total.values, [size, size + packed_size(size)])
         penalty = self._penalty
         if self.is_too_noisy(state):
@@ -310,9 +335,13 @@ def typical_tail(parameters: int, variance: float) -> float:
 
 def _read_histogram(histogram: Total) -> tuple[float, float]:
     """Return the largest norm that is clear of the noise, and the sum of the squared norms up to it."""
-    counts, sd = histogram.values, histogram.noise_sd
+    counts = histogram.values
+    sd = histogram.noise_sd
     is_clear = (counts > 3 * sd) & np.append(True, counts[:-1] > 2 * sd)
-    top = np.flatnonzero(is_clear)[-1] if is_clear.any() else counts.argmax()
+    if is_clear.any():
+        top = np.flatnonzero(is_clear)[-1]
+    else:
+        top = counts.argmax()
     fall = max(counts[top] - max(np.append(counts, 0)[top + 1], 0), 1e-9)
     tail = EDGES[top] * 2 ** (np.clip((counts[top] - 3 * sd) / fall, 0, 1) / 2 - 0.25)
     significant = np.where(counts > 2 * sd, counts, 0.0)

@@ -134,7 +134,9 @@ class ClippedSums:
     @property
     def totals_share(self) -> float:
         """The share of `sum_totals` that counts rows, responses and exposures. The rest counts outliers."""
-        return 1 - OUTLIER_SHARE if self.design.has_number.any() else 1.0
+        if self.design.has_number.any():
+            return 1 - OUTLIER_SHARE
+        return 1.0
 
     @property
     def totals_size(self) -> int:
@@ -189,10 +191,12 @@ class ClippedSums:
 
     def _outcomes(self, state: State, rows: Columns) -> tuple[Floats, Floats]:
         """Return responses and exposures, shape (pieces, n). Time is in units of the whole grid."""
-        table, bounded = self.design.table, BoundedResponses(self.design)
+        table = self.design.table
+        bounded = BoundedResponses(self.design)
         responses = bounded.response(rows)[None]
         if table.survival is not None:
-            ends, times = np.array([0.0, *table.survival.grid]), rows.values[table.survival.time]
+            ends = np.array([0.0, *table.survival.grid])
+            times = rows.values[table.survival.time]
             is_last = np.maximum(np.searchsorted(ends, times), 1) == np.arange(1, len(ends))[:, None]
             time_at_risk = np.clip(times - ends[:-1, None], 0, np.diff(ends)[:, None])
             return responses * is_last, time_at_risk / ends[-1]
@@ -204,7 +208,8 @@ class ClippedSums:
 
     def _evaluate(self, state: State, rows: Columns) -> _Rows:
         rows = self.design.complete_rows(rows)
-        slopes, family = self.slopes, self.design.table.family or "poisson"
+        slopes = self.slopes
+        family = self.design.table.family or "poisson"
         whitening, point = (np.clip(state[name], -_LARGEST, _LARGEST) for name in ("fit.whitening", "fit.point"))
         terms = self.design.balanced_matrix(state, rows.values)[1:]
         products = _multiply(np.vstack([whitening[:, :slopes], point[:slopes]]), terms)
@@ -213,7 +218,10 @@ class ClippedSums:
         if family != "gaussian":
             linear = np.clip(linear, -_LARGEST_LOG, _LARGEST_LOG)
         means = exposures * families.mean_of(family, linear)
-        units = None if rows.persons is None else np.unique(rows.persons, return_inverse=True)[1]
+        if rows.persons is None:
+            units = None
+        else:
+            units = np.unique(rows.persons, return_inverse=True)[1]
         return _Rows(
             inputs=products[:-1],
             pieces=whitening.T[slopes:, :, None],
@@ -232,8 +240,10 @@ def _multiply(matrix: Floats, columns: Floats) -> Floats:
     """
     from scipy.sparse import csr_array  # imported lazily: the parent has no SciPy
 
-    factors, count = csr_array(matrix), columns.shape[1]
-    product, tile = np.empty((len(matrix), count)), np.zeros((len(columns), _TILE))
+    factors = csr_array(matrix)
+    count = columns.shape[1]
+    product = np.empty((len(matrix), count))
+    tile = np.zeros((len(columns), _TILE))
     for start in range(0, count, _TILE):
         width = min(_TILE, count - start)
         tile[:, :width] = columns[:, start : start + width]

@@ -79,7 +79,9 @@ class _FittedResponse:
 
     @property
     def _distance_to_bound(self) -> float:
-        return 1 + self._offset if self.sums.design.table.family == "gaussian" else self.sums.largest_response
+        if self.sums.design.table.family == "gaussian":
+            return 1 + self._offset
+        return self.sums.largest_response
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,9 @@ class BoundedResponses:
         target = self.design.table.columns[self.design.table.target]
         if self.design.table.family == "poisson" and isinstance(target, Numeric) and target.range:
             return 0.0, float(np.clip(target.range[1], 1 / _LARGEST, _LARGEST))
-        return (-1.0, 1.0) if self.design.table.family == "gaussian" else (0.0, 1.0)
+        if self.design.table.family == "gaussian":
+            return (-1.0, 1.0)
+        return (0.0, 1.0)
 
     def target_state(self) -> dict[str, Floats]:
         """Return the centre and scale that map a Gaussian response's agreed range to [−1, 1]."""

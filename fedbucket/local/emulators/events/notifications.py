@@ -48,7 +48,8 @@ def object_finalized(resource: Mapping[str, Any]) -> Notification:
         "objectGeneration": resource["generation"],
         "eventTime": resource["timeCreated"],
     }
-    message_id, published = str(uuid.uuid4().int)[:16], datetime.now(UTC).isoformat().replace("+00:00", "Z")
+    message_id = str(uuid.uuid4().int)[:16]
+    published = datetime.now(UTC).isoformat().replace("+00:00", "Z")
     message = {
         "attributes": attributes,
         "data": base64.b64encode(json.dumps(resource).encode()).decode(),

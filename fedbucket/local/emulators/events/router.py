@@ -192,8 +192,11 @@ class Router:
     def _settle(
         self, delivery: Delivery[_Posted], started: float, seconds: float, status: int, failed: Failed | None
     ) -> None:
-        posted, now = delivery.event, time.monotonic()
-        wait = posted.subscription.wait(delivery.attempt, now - posted.at, failed) if failed else None
+        posted = delivery.event
+        now = time.monotonic()
+        wait = None
+        if failed:
+            wait = posted.subscription.wait(delivery.attempt, now - posted.at, failed)
         put_back = posted.subscription.pulled and not failed and status == PUT_BACK
         again = put_back or wait is not None
         outcome: Literal["done", "again", "dead"] = "again" if again else "dead" if failed else "done"
@@ -214,7 +217,8 @@ class Router:
                     self._queue.retry(delivery, now, wait)
 
     def _dead_letter(self, delivery: Delivery[_Posted]) -> None:
-        subscription, notification = delivery.event.subscription, delivery.event.notification
+        subscription = delivery.event.subscription
+        notification = delivery.event.notification
         letter = DeadLetter(
             subscription.name, subscription.dead, notification.created, delivery.attempt, notification.body
         )

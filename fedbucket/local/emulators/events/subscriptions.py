@@ -129,7 +129,9 @@ class StorageQueue:
             return self.poll
         if attempt >= int(self._settings.get("maxDequeueCount", 5)):
             return None
-        return self.lease if failed == "lost" else _seconds(self._settings.get("visibilityTimeout", "0:0:0")) * SCALE
+        if failed == "lost":
+            return self.lease
+        return _seconds(self._settings.get("visibilityTimeout", "0:0:0")) * SCALE
 
     @cached_property
     def _settings(self) -> dict[str, Any]:

@@ -225,7 +225,10 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, handlers=[WorkerLog()], format="%(message)s")
     packages = Path(".python_packages/lib/site-packages").resolve()  # where Azure unpacks an app's requirements
     sys.path[:0] = [str(Path.cwd()), str(packages)]
-    settings = json.loads(Path("host.json").read_text()) if Path("host.json").exists() else {}
+    if Path("host.json").exists():
+        settings = json.loads(Path("host.json").read_text())
+    else:
+        settings = {}
     Handler.encoding = settings.get("extensions", {}).get("queues", {}).get("messageEncoding", "base64")
     Handler.app = App()
     _check_bundle(Handler.app, settings)

@@ -7,7 +7,8 @@ import time
 
 _START_TIMEOUT = 60.0  # seconds until a process must answer: two busy cores take ten
 # Below the ports that systems give to outgoing connections: one of those would hold it while its process is down.
-_LOWEST, _HIGHEST = 20_000, 32_000
+_LOWEST = 20_000
+_HIGHEST = 32_000
 
 
 def free_port() -> int:

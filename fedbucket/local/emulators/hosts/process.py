@@ -53,12 +53,16 @@ class Process:
     @property
     def pid(self) -> int | None:
         """The process's id, which is also its group's; None if it is not running."""
-        return self._process.pid if self._process is not None else None
+        if self._process is not None:
+            return self._process.pid
+        return None
 
     @property
     def ended(self) -> int | None:
         """The exit status of a process that has ended by itself; None if it is running, or was killed here."""
-        return self._process.poll() if self._process is not None else None
+        if self._process is not None:
+            return self._process.poll()
+        return None
 
     def start(self) -> None:
         """Start the process; return when it listens.
@@ -77,7 +81,10 @@ class Process:
             raise
         except RuntimeError as error:
             self.kill()
-            last = self._log.read_text(errors="replace").splitlines()[-15:] if self._log else []
+            if self._log:
+                last = self._log.read_text(errors="replace").splitlines()[-15:]
+            else:
+                last = []
             raise RuntimeError(
                 "\n".join([f"{error}; the end of {self._log}:", *last] if last else [str(error)])
             ) from None

@@ -20,7 +20,10 @@ def _end_with_input() -> None:
 def main() -> None:
     Thread(target=_end_with_input, daemon=True).start()
     del sys.argv[0]
-    run = runpy.run_path if sys.argv[0].endswith(".py") else runpy.run_module
+    if sys.argv[0].endswith(".py"):
+        run = runpy.run_path
+    else:
+        run = runpy.run_module
     run(sys.argv[0], run_name="__main__")
 
 

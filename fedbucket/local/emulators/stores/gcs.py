@@ -96,8 +96,10 @@ class Guard(RequestHandler):  # type: ignore[misc]
             self.close_connection = True
             return
         self._set_header("Content-Length", str(len(body)))
-        connection, answer = (self.rfile, self.wfile), BytesIO()
-        self.rfile, self.wfile = BytesIO(body), answer
+        connection = (self.rfile, self.wfile)
+        answer = BytesIO()
+        self.rfile = BytesIO(body)
+        self.wfile = answer
         try:
             with self.lock:
                 self._answer(serve, body)
@@ -123,7 +125,8 @@ class Guard(RequestHandler):  # type: ignore[misc]
         elif not is_name(target[1]):
             self._refuse(400)
         elif query.get("uploadType") == "resumable":  # whether it may create the object is decided at its end
-            before, announced = set(self.storage.resumable), self.headers.get("X-Upload-Content-Length")
+            before = set(self.storage.resumable)
+            announced = self.headers.get("X-Upload-Content-Length")
             serve()
             self.sessions.update((new, (target, announced)) for new in set(self.storage.resumable) - before)
         elif status := self._refusal(target) or self._refusal_of_sources(sources_of(url.path, query, body)):
@@ -133,14 +136,20 @@ class Guard(RequestHandler):  # type: ignore[misc]
         else:
             if query.get("uploadType") == "media" and not body:
                 self._rewrite_empty_upload()
-            if (whole := with_destination(url.path, body)) != body:
+            whole = with_destination(url.path, body)
+            if whole != body:
                 self._set_body(whole)
             serve()
 
     def _continue_upload(self, serve: Any, session: str, body: bytes) -> None:
         """Answer a request of a resumable upload."""
-        content_range, there = self.headers.get("Content-Range", ""), self.storage.get_resumable_byte_count(session)
-        begin = int(match[1]) if (match := re.match(r"bytes (\d+)-", content_range)) else there
+        content_range = self.headers.get("Content-Range", "")
+        there = self.storage.get_resumable_byte_count(session)
+        match = re.match(r"bytes (\d+)-", content_range)
+        if match:
+            begin = int(match[1])
+        else:
+            begin = there
         if self.command == "DELETE":
             self.storage.resumable.pop(session, None)
             self._respond(499, {})
@@ -163,7 +172,9 @@ class Guard(RequestHandler):  # type: ignore[misc]
     def _check_upload_end(self, session: str, begin: int, body: bytes) -> int:
         """Return the status with which the end of a resumable upload is refused; 0 if it is accepted."""
         target, announced = self.sessions[session]
-        return 400 if announced not in (None, str(begin + len(body))) else 412 * bool(self._refusal(target))
+        if announced not in (None, str(begin + len(body))):
+            return 400
+        return 412 * bool(self._refusal(target))
 
     def _has_range(self, target: Target) -> bool:
         """Return whether the requested range overlaps the object, and make both of its ends explicit."""
@@ -200,12 +211,15 @@ class Guard(RequestHandler):  # type: ignore[misc]
         if not there and self.command not in ("POST", "PUT"):
             return 404
         for kind in ("generation", "metageneration"):
-            found, word = there.get(kind, "0"), kind.capitalize()
+            found = there.get(kind, "0")
+            word = kind.capitalize()
             if query.get(f"if{word}Match", found) != found:
                 return 412
             if query.get(f"if{word}NotMatch") == found:
                 return 304 if self.command == "GET" else 412
-        return 0 if query.get("generation", there.get("generation")) == there.get("generation") else 404
+        if query.get("generation", there.get("generation")) == there.get("generation"):
+            return 0
+        return 404
 
     def _refusal_of_sources(self, sources: Iterable[Target]) -> int:
         there = (each for each in sources if each[1] in self.storage.objects.get(each[0], {}))  # or it is a 404 anyway

@@ -19,9 +19,11 @@ _Tree = dict[str, "_Tree"]  # the requested subfields of each field; empty for a
 
 def target_of(path: str, query: dict[str, str], body: bytes) -> Target | None:
     """Return the object that a request is about, with an empty name if it names none; None if it is about no object."""
-    if match := _MADE_OF_OTHERS.fullmatch(path) or OBJECT.fullmatch(path):
+    match = _MADE_OF_OTHERS.fullmatch(path) or OBJECT.fullmatch(path)
+    if match:
         return match[1], unquote(match[2]), query
-    if not (match := _UPLOAD.fullmatch(path)):
+    match = _UPLOAD.fullmatch(path)
+    if not match:
         return None
     if "name" in query:
         return match[1], query["name"], query
@@ -41,12 +43,17 @@ def is_name(name: str) -> bool:
 
 def sources_of(path: str, query: dict[str, str], body: bytes) -> list[Target]:
     """Return the objects that a copy or a composition reads, each with the conditions on it."""
-    if match := _COPIED.fullmatch(path):
+    match = _COPIED.fullmatch(path)
+    if match:
         # ifSourceGenerationMatch, say, is the source's ifGenerationMatch.
         conditions = {name.replace("ifSource", "if"): value for name, value in query.items() if "ifSource" in name}
-        generation = {"generation": query["sourceGeneration"]} if "sourceGeneration" in query else {}
+        if "sourceGeneration" in query:
+            generation = {"generation": query["sourceGeneration"]}
+        else:
+            generation = {}
         return [(match[1], unquote(match[2]), conditions | generation)]
-    if match := _COMPOSED.fullmatch(path):
+    match = _COMPOSED.fullmatch(path)
+    if match:
         parts = json.loads(body).get("sourceObjects", [])
         wanted = [part.get("objectPreconditions", {}) | {"generation": part.get("generation")} for part in parts]
         return [
@@ -58,16 +65,21 @@ def sources_of(path: str, query: dict[str, str], body: bytes) -> list[Target]:
 
 def with_destination(path: str, body: bytes) -> bytes:
     """Return a request's body, with the `destination` that the emulator requires of a composition."""
-    return json.dumps({"destination": {}} | json.loads(body)).encode() if _COMPOSED.fullmatch(path) else body
+    if _COMPOSED.fullmatch(path):
+        return json.dumps({"destination": {}} | json.loads(body)).encode()
+    return body
 
 
 def satisfiable(wanted: str, size: int) -> str | None:
     """Return a `Range` header with both its ends; None if an object of `size` bytes has none of it."""
-    if (match := re.fullmatch(r"bytes=(\d*)-(\d*)", wanted)) is None or not any(match.groups()):
+    match = re.fullmatch(r"bytes=(\d*)-(\d*)", wanted)
+    if match is None or not any(match.groups()):
         return wanted
     begin = int(match[1]) if match[1] else max(0, size - int(match[2]))
     end = int(match[2]) if match[1] and match[2] else size - 1
-    return f"bytes={begin}-{min(end, size - 1)}" if begin <= end and begin < size else None
+    if begin <= end and begin < size:
+        return f"bytes={begin}-{min(end, size - 1)}"
+    return None
 
 
 def finishes(content_range: str, there: int, size: int) -> bool:
@@ -94,7 +106,8 @@ def unchunked(file: BinaryIO) -> bytes | None:
     """Return a request's body that comes in chunks (RFC 9112, section 7.1); None if the sender has disconnected."""
     body = b""
     while line := file.readline():
-        if size := int(line.partition(b";")[0], 16):
+        size = int(line.partition(b";")[0], 16)
+        if size:
             body += file.read(size)
             file.readline()
             continue

@@ -88,9 +88,11 @@ def azure_emulator(created: Created | None = None, folder: Path | None = None) -
         created: gets the Event Grid event of each blob that was created or overwritten.
         folder: where blobs are kept while it does not run; None keeps them in memory.
     """
-    if (azurite := find_azurite()) is None:
+    azurite = find_azurite()
+    if azurite is None:
         raise FileNotFoundError(f"Azurite is not installed: {format_azurite_command()}")
-    port, key = free_port(), base64.b64encode(os.urandom(32)).decode()
+    port = free_port()
+    key = base64.b64encode(os.urandom(32)).decode()
 
     def tell(line: str) -> None:
         if created is not None:
@@ -98,7 +100,10 @@ def azure_emulator(created: Created | None = None, folder: Path | None = None) -
 
     # Both flags are required: the SDK speaks a newer version of the protocol, and telemetry wants the network.
     flags = ("--disableTelemetry", "--skipApiVersionCheck")
-    kept = ("--inMemoryPersistence",) if folder is None else ("--location", str(folder.resolve()))
+    if folder is None:
+        kept = ("--inMemoryPersistence",)
+    else:
+        kept = ("--location", str(folder.resolve()))
     command = [
         "node",
         str(TELLING_AZURITE),

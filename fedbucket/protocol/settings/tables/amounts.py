@@ -22,7 +22,9 @@ class AdditiveEntry(ModelEntry):
 
     def count_extra_rounds(self, table: Table, is_private: bool) -> int:
         rounds = super().count_extra_rounds(table, is_private)
-        return rounds + _LOG_LINK_ROUNDS if table.has_log_link else rounds
+        if table.has_log_link:
+            return rounds + _LOG_LINK_ROUNDS
+        return rounds
 
 
 def admits_only_positive(criterion: Criterion | None) -> bool:

@@ -62,7 +62,9 @@ class Criterion(Document):
 
 def bound_value(bound: float | date) -> float:
     """Return a bound as parsed cells hold it: a date becomes its ordinal day."""
-    return float(bound.toordinal()) if isinstance(bound, date) else bound
+    if isinstance(bound, date):
+        return float(bound.toordinal())
+    return bound
 
 
 def describe_criteria(criteria: Mapping[str, Criterion]) -> str:

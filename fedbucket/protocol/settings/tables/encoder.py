@@ -16,8 +16,10 @@ if TYPE_CHECKING:
 MAX_WIDTH = 4096
 PREPARATION_ROUNDS = 2  # centring and whitening
 CALIBRATION_ROUNDS = 3
-CONFIG, WEIGHTS = "config.json", "model.safetensors"
-TOKENIZER, PREPROCESSOR = "tokenizer.json", "preprocessor_config.json"
+CONFIG = "config.json"
+WEIGHTS = "model.safetensors"
+TOKENIZER = "tokenizer.json"
+PREPROCESSOR = "preprocessor_config.json"
 ENCODER_FILES = {"image": (CONFIG, WEIGHTS, PREPROCESSOR), "text": (CONFIG, WEIGHTS, TOKENIZER)}
 """The only files of an encoder that are ever read, by what it reads."""
 

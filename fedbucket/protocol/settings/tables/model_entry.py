@@ -59,7 +59,9 @@ class ModelEntry:
     def count_range_rounds(self, table: Table) -> int:
         """Return how many first rounds learn the distributions of numbers and dates."""
         has_numbers = any(not isinstance(column, Category) for column in table.columns.values())
-        return RANGE_ROUNDS if self.learns_ranges and has_numbers else 0
+        if self.learns_ranges and has_numbers:
+            return RANGE_ROUNDS
+        return 0
 
     def count_extra_rounds(self, table: Table, is_private: bool) -> int:
         """Return how many rounds a study has besides those of the setting `rounds`."""

@@ -45,11 +45,16 @@ def find_pair_conflicts(table: Table) -> Iterator[str]:
 
 def _estimate_noise(settings: FederationSettings) -> float:
     """Return the standard deviation of the noise in a total over all clients that spends the whole budget."""
-    guarantee, masks = settings.guarantee, settings.secure_aggregation
+    guarantee = settings.guarantee
+    masks = settings.secure_aggregation
     if guarantee is None:
         return 0.0
-    clients, quorum = len(settings.client), settings.round.quorum
-    shared_by = honest_noises(clients, quorum, masks.colluding, masks.best_threshold(clients, quorum)) if masks else 1
+    clients = len(settings.client)
+    quorum = settings.round.quorum
+    if masks:
+        shared_by = honest_noises(clients, quorum, masks.colluding, masks.best_threshold(clients, quorum))
+    else:
+        shared_by = 1
     sensitivity = 2 if guarantee.adjacency == "replace-one" else 1
     mu = float(f"{gaussian_mu(guarantee.epsilon, guarantee.delta):.9g}")  # the same on every machine
     return sensitivity / mu * clients / math.sqrt(settings.asked * max(shared_by, 1))

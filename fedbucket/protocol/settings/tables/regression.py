@@ -22,7 +22,9 @@ AUTO: Final = "auto"
 
 def choose_version(family: object, is_private: bool) -> int:
     """Return the version of a new study: 3 only where it differs from 2, which members of 0.2.0 can run too."""
-    return NEWEST_VERSION if is_private and family in ("gaussian", "poisson") else 2
+    if is_private and family in ("gaussian", "poisson"):
+        return NEWEST_VERSION
+    return 2
 
 
 class Regression(Document):

@@ -32,10 +32,13 @@ class RegressionEntry(ModelEntry):
         return RANGE_ROUNDS if table.unscaled else 0
 
     def count_extra_rounds(self, table: Table, is_private: bool) -> int:
-        return self.count_range_rounds(table) + _TOTALS_ROUNDS if is_private else MOMENT_ROUNDS
+        if is_private:
+            return self.count_range_rounds(table) + _TOTALS_ROUNDS
+        return MOMENT_ROUNDS
 
     def find_study_conflicts(self, settings: FederationSettings, table: Table) -> Iterator[str]:
-        sites, setting = table.regression.site_effects, f"table.{table.model}.site_effects"
+        sites = table.regression.site_effects
+        setting = f"table.{table.model}.site_effects"
         if sites and table.survival and settings.guarantee is None:
             yield f"{setting}: without privacy, Cox's model is stratified by site already: remove it"
         elif sites == AUTO or (sites and sorted(sites) != settings.roster):
@@ -89,7 +92,9 @@ class SurvivalEntry(RegressionEntry):
 
 
 def _list_inputs(table: Table, section: Regression) -> set[str]:
-    return table.features.keys() - {table.exposure} if section.inputs is None else set(section.inputs)
+    if section.inputs is None:
+        return table.features.keys() - {table.exposure}
+    return set(section.inputs)
 
 
 def _find_term_conflicts(table: Table, section: Regression, model: str) -> Iterator[str]:
@@ -125,7 +130,10 @@ def _find_per_site_conflicts(section: Regression, inputs: set[str], model: str) 
 
 def _find_family_conflicts(table: Table, glm: Glm) -> Iterator[str]:
     if len(table.classes) != (2 if glm.family == "binomial" else 0):
-        expected = "a target with two levels" if glm.family == "binomial" else "a numeric target"
+        if glm.family == "binomial":
+            expected = "a target with two levels"
+        else:
+            expected = "a numeric target"
         yield f'table.glm.family: "{glm.family}" expects {expected}, which {table.target!r} is not'
     if glm.exposure is not None and glm.family != "poisson":
         yield 'table.glm.exposure: needs family = "poisson"'

@@ -18,7 +18,9 @@ class StatisticsEntry(ModelEntry):
 
     def count_range_rounds(self, table: Table) -> int:
         numbers = [column for column in table.columns.values() if not isinstance(column, Category)]
-        return RANGE_ROUNDS if any(column.range is None for column in numbers) else 0
+        if any(column.range is None for column in numbers):
+            return RANGE_ROUNDS
+        return 0
 
     def count_extra_rounds(self, table: Table, is_private: bool) -> int:
         if is_private or table.method == 1:

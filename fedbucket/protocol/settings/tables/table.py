@@ -106,7 +106,9 @@ class Table(ModelSections):
     @property
     def outcome(self) -> str | None:
         """The target, if a row needs a value in it. Otherwise it is a column like any other."""
-        return self.target if self.outcome_required or not self.entry.is_descriptive else None
+        if self.outcome_required or not self.entry.is_descriptive:
+            return self.target
+        return None
 
     @property
     def features(self) -> dict[str, Any]:
@@ -199,7 +201,9 @@ class Table(ModelSections):
     def positive_class(self) -> str:
         """The class, of two, whose odds or hazard a regression models."""
         reference = getattr(self.columns[self.target], "reference", None)
-        return self.survival.event if self.survival else self.classes[0 if reference == self.classes[1] else 1]
+        if self.survival:
+            return self.survival.event
+        return self.classes[0 if reference == self.classes[1] else 1]
 
     @property
     def non_negative(self) -> list[str]:
@@ -210,7 +214,9 @@ class Table(ModelSections):
     @property
     def risk_column(self) -> str | None:
         """The column of predicted risks, which lie from 0 to 1."""
-        return self.validation.column if self.validation and self.classes else None
+        if self.validation and self.classes:
+            return self.validation.column
+        return None
 
     @property
     def unscaled(self) -> list[str]:
@@ -222,12 +228,16 @@ class Table(ModelSections):
     def classes(self) -> tuple[str, ...]:
         """The levels of the target; empty for a regression."""
         target = self.columns[self.target]
-        return target.levels if isinstance(target, Category) else ()
+        if isinstance(target, Category):
+            return target.levels
+        return ()
 
     @property
     def output_classes(self) -> tuple[str, ...]:
         """The classes in the order in which users get their probabilities."""
-        return self.classes[::-1] if self.reverses_outputs else self.classes
+        if self.reverses_outputs:
+            return self.classes[::-1]
+        return self.classes
 
     @property
     def reverses_outputs(self) -> bool:

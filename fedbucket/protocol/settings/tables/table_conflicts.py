@@ -37,9 +37,11 @@ def find_conflicts(table: Table) -> Iterator[str]:
             yield f"table.columns.{name}.duration: needs table.version = 2"
         if isinstance(column, Numeric) and (column.centre is None) != (column.scale is None):
             yield f"table.columns.{name}: expected both centre and scale, or neither"
-    if unknown := [name for name in table.learned if name not in table.columns]:
+    unknown = [name for name in table.learned if name not in table.columns]
+    if unknown:
         yield f"table.learned: expected names of [table.columns], got {', '.join(unknown)}"
-    if twice := [name for name in table.ignore if name in table.columns]:
+    twice = [name for name in table.ignore if name in table.columns]
+    if twice:
         yield f"table.ignore: expected names that are not in [table.columns], got {', '.join(twice)}"
     if table.person is not None and table.person in table.columns:
         yield f"table.person: {table.person!r} identifies persons and cannot be an input: remove it from the columns"
@@ -76,7 +78,8 @@ def _task_conflicts(table: Table) -> Iterator[str]:
 
 def _criteria_conflicts(table: Table) -> Iterator[str]:
     for name, criterion in table.include.items():
-        if (column := table.columns.get(name)) is None:
+        column = table.columns.get(name)
+        if column is None:
             yield f"table.include: expected names of [table.columns], got {name!r}"
         elif mistakes := list(criterion.contradictions(column.kind, getattr(column, "levels", ()))):
             yield from (f"table.include.{name}: {mistake}" for mistake in mistakes)

@@ -104,7 +104,8 @@ class Validation(Document):
         for name, kind in self.kinds.items():
             if name == target or getattr(columns.get(name), "kind", None) != kind:
                 yield f'{self._setting_of(name)}: expected a column of kind "{kind}" beside the target, got {name!r}'
-        if unknown := [name for name in (self.model.required if self.model else ()) if name not in columns]:
+        unknown = [name for name in (self.model.required if self.model else ()) if name not in columns]
+        if unknown:
             yield f"model.required: expected names of [table.columns], got {unknown[0]!r}"
         if len(getattr(columns.get(self.by or ""), "levels", ())) > MAX_GROUPS:
             yield f"by: expected at most {MAX_GROUPS} levels in {self.by!r}"
@@ -134,7 +135,9 @@ class ValidationEntry(ModelEntry):
     """A validation study. It learns the range of a numeric outcome, and of no input."""
 
     def count_range_rounds(self, table: "Table") -> int:
-        return RANGE_ROUNDS if table.task == "regression" else 0
+        if table.task == "regression":
+            return RANGE_ROUNDS
+        return 0
 
     def count_extra_rounds(self, table: "Table", is_private: bool) -> int:
         is_survival = table.validation is not None and table.validation.time is not None

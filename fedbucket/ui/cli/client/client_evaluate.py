@@ -40,9 +40,10 @@ def command(client: Path, federation: str | None, as_json: bool) -> None:
     """
     with plain_errors(), show_reading(sys.stderr):
         settings = read_client(client)
-        names = (
-            [find_federation(settings, federation, str(client))] if federation else _list_evaluable(settings, client)
-        )
+        if federation:
+            names = [find_federation(settings, federation, str(client))]
+        else:
+            names = _list_evaluable(settings, client)
         for name in names:
             if consortium_of(name):
                 found = _evaluate_study(client, name)

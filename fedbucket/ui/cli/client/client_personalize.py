@@ -110,8 +110,14 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Fede
 
 def _to_json(federation: str, result: Personalization, out: Path) -> dict[str, Any]:
     scores = result.scores
-    gain = gains(scores["personalized"], scores["federated"]) if scores else {}
-    over_local = gains(scores["personalized"], scores[BEST_ALONE]) if BEST_ALONE in scores else {}
+    if scores:
+        gain = gains(scores["personalized"], scores["federated"])
+    else:
+        gain = {}
+    if BEST_ALONE in scores:
+        over_local = gains(scores["personalized"], scores[BEST_ALONE])
+    else:
+        over_local = {}
     return {
         "federation": federation,
         "file": str(out),

@@ -83,7 +83,10 @@ def command(
     logging.basicConfig(format="%(asctime)s %(message)s")
     logging.getLogger("fedbucket").setLevel(logging.INFO)
     handle_signal(signal.SIGTERM, _terminated)
-    beside = run_beside(client, console_port, console_origin) if console else nullcontext()
+    if console:
+        beside = run_beside(client, console_port, console_origin)
+    else:
+        beside = nullcontext()
     with plain_errors():
         try:
             downloads = temporary_folder(scratch_root(read_client(client).scratch))
@@ -116,7 +119,8 @@ def _participate(client: Path, data: Path, once: bool, every: int | None, out: P
 def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: Path, until: str | None) -> int | None:
     """Return the exit status; None if the settings have changed."""
     client = watched.path
-    settings, folder = read_client(client), client.resolve().parent
+    settings = read_client(client)
+    folder = client.resolve().parent
     if not settings.agreement and not settings.consortium:
         raise SettingsError(str(client), ["agreement: expected at least one: a federation to take part in"])
     tasks = {each.task for each in settings.agreement} - {*BUILT_IN, EXTERNAL}
@@ -136,7 +140,8 @@ def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: P
             check_libraries=partial(_require_libraries, acting.settings, folder),
         )
 
-    participation, pauses = participate(own), Pauses(_open_health(client), list_watched_files(settings, folder))
+    participation = participate(own)
+    pauses = Pauses(_open_health(client), list_watched_files(settings, folder))
     if not settings.consortium:
         delete_unused_blocks(own, None)
         return _run_stand_alone(participation, pauses, watched, once, every)
@@ -147,12 +152,16 @@ def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: P
     pacing = Pacing(every)
     while not watched.has_changed():
         loop.send_heartbeats()  # before a stand-alone federation reads data
-        stand_alone, status = participation.once(), loop.poll()
+        stand_alone = participation.once()
+        status = loop.poll()
         delete_unused_blocks(own, member)
-        problems, ended = [*participation.problems, *loop.problems], loop.status_of(study) if study else None
+        problems = [*participation.problems, *loop.problems]
+        ended = loop.status_of(study) if study else None
         if once or ended is not None:
             pauses.report(problems)
-            return (stand_alone or status) if ended is None else ended
+            if ended is None:
+                return stand_alone or status
+            return ended
         if pauses.wait(problems, pacing.next_pause(participation.take_progress() | loop.take_progress())):
             participation.retry()
             loop.retry()

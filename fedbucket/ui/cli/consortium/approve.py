@@ -136,7 +136,10 @@ def command(
         if not show and not confirm_table:
             decisions.require_undecided(member, settings.name)
         with show_reading(sys.stderr):
-            checks = None if decline else run_local_checks(member, client.resolve().parent, settings)
+            if decline:
+                checks = None
+            else:
+                checks = run_local_checks(member, client.resolve().parent, settings)
         review = review_study(member, settings, checks, other_budget)
         written = _save_sheet(client, sheet, member, review, keep=review.approval is not None)
         if not as_json:
@@ -157,7 +160,10 @@ def command(
                 click.echo(json.dumps(review_json(review) | fields, indent=2))
         if not as_json:
             obstacles = [] if review.approval else [f"It cannot be approved: {each}" for each in review.refusals]
-            outcome = "It now holds for this table." if confirm_table else describe_relay(not_sent)
+            if confirm_table:
+                outcome = "It now holds for this table."
+            else:
+                outcome = describe_relay(not_sent)
             _print_sections({"Decision": [describe_decision(review), *(obstacles if show else [outcome])]})
 
 

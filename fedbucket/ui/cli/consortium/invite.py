@@ -63,7 +63,8 @@ def command(
         cloud = _read_cloud_card(cloud_card)
         if parent is None:
             finishing = ["fedbucket", "invite", *([str(federation)] if federation else []), "--name", name]
-            if (cloud := _deploy(Root(Path(FOLDER)), name, deployment, shlex.join(finishing))) is None:
+            cloud = _deploy(Root(Path(FOLDER)), name, deployment, shlex.join(finishing))
+            if cloud is None:
                 return
             parent = str(cloud["bucket"])
         elif deployment != CloudOptions():
@@ -79,14 +80,17 @@ def command(
             if coordinator is not None:
                 publish_members(store, find_consortium(store, name), members)
         click.echo(f"{out}\n\nSend this file to every member. Each one runs:")
-        functions = " --cloud gcp|azure --project ID --region NAME --apply" if cloud else ""
+        functions = ""
+        if cloud:
+            functions = " --cloud gcp|azure --project ID --region NAME --apply"
         examples = " --examples N" if invitation.table is None else ""  # only a schema lets `join` count them
         click.echo(f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE{examples} --budget EPSILON{functions}")
 
 
 def _deploy(root: Root, name: str, deployment: CloudOptions, finishing: str) -> dict[str, Any] | None:
     """Write the parent's Terraform root, and return its card; None until it is applied."""
-    if (record := deployment.choose_record(root, "parent", name)) is None:
+    record = deployment.choose_record(root, "parent", name)
+    if record is None:
         raise click.UsageError("give the parent bucket with --parent, or create one with --cloud")
     if not deployment.finish:
         _write_root(root, record, deployment)
@@ -117,7 +121,8 @@ def _write_root(root: Root, record: Record, deployment: CloudOptions) -> None:
 def _read_draft(path: Path, yes: bool) -> dict[str, Any]:
     """Return the sections of a draft that an invitation holds, after a person has seen what they disclose."""
     settings: FederationSettings = read_federation(path)
-    if problem := describe_learned_columns(settings):
+    problem = describe_learned_columns(settings)
+    if problem:
         raise SettingsError(str(path), [problem])
     if facts := list_public_facts(settings)[:-1]:  # the last is the roster, which the invitation leaves out
         click.echo("\n  ".join(["Everyone who gets the invitation will see the following:", *facts]))

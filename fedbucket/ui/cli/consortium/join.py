@@ -144,7 +144,8 @@ def command(
             _add_membership, invitation=invitation, require_dp=require_dp, fallback=max_epsilon_if_masks_fail
         )
 
-        if (record := deployment.choose_record(root, "client", invitation.consortium)) is None:
+        record = deployment.choose_record(root, "client", invitation.consortium)
+        if record is None:
             draft = draft_from(client)
             joining.add_membership(joining.add_stores(draft, stores), invitation)  # fail before the data are read
             confirm_same_persons(draft, same_persons)
@@ -216,7 +217,8 @@ def _finish(
 
 def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tuple[Draft, int]:
     """Return the draft with the detected `[file]` section, and the examples to declare; raises SettingsError."""
-    settings, table = draft.own, invitation.table
+    settings = draft.own
+    table = invitation.table
     if table is None:
         if examples is None:
             raise SettingsError("--examples", ["is missing: the invitation has no schema by which to count them"])
@@ -237,11 +239,15 @@ def create_private_state(draft: Draft, new_ledger: bool) -> Store:
     settings = draft.own
     assert settings.state is not None, "the draft has its buckets"
     state = open_state(settings.state, settings.identity)
-    if (budget := settings.budget) is None:
+    budget = settings.budget
+    if budget is None:
         click.echo("No budget was set, so only studies without differential privacy can be approved.")
     else:
         is_new = joining.open_ledger(draft, state, LedgerIndex.of_user(os.environ), os.urandom, new_ledger)
-        ledger = "Opened the privacy ledger" if is_new else "Kept the privacy ledger and its charges"
+        if is_new:
+            ledger = "Opened the privacy ledger"
+        else:
+            ledger = "Kept the privacy ledger and its charges"
         click.echo(f"{ledger} in {state.url}. Budget for all studies: ε = {budget.epsilon:g} ({budget.in_words}).")
         click.echo(describe_typical_studies(budget))
     joining.create_folders(settings)

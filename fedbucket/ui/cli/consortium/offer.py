@@ -104,7 +104,8 @@ def _list_tables(member: Member) -> Iterator[str]:
 def _offer(member: Member, draft: Draft, offer: TableOffer, given: tuple[int | None, int | None], yes: bool) -> Draft:
     """Show what is declared and, once it is confirmed, open the ledger and store the settings and the offer."""
     draft, declared, found = offering.choose_size(draft, *given)
-    own, index = draft.own, LedgerIndex.of_user(os.environ)
+    own = draft.own
+    index = LedgerIndex.of_user(os.environ)
     sharing = [name for name, table in draft.settings.list_tables().items() if table.dataset == own.dataset]
     others = ", ".join(name for name in sharing if name != draft.table)
     ledger = f"{own.dataset!r}, " + (f"shared with the table {others}" if others else "for persons in no other table")

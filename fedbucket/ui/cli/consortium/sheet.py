@@ -30,7 +30,8 @@ def command(federation: Path, purpose: str | None, coordinator: str | None, out:
     with plain_errors("report"):
         draft = read_federation(federation)
         if draft.study is not None:
-            purpose, coordinator = purpose or draft.study.purpose, coordinator or draft.study.coordinator
+            purpose = purpose or draft.study.purpose
+            coordinator = coordinator or draft.study.coordinator
         path = out or federation.with_name(f"draft-{draft.name}.html")
         write_draft_sheet(path, draft, purpose, coordinator, time.time())
         click.echo(path)

@@ -47,7 +47,9 @@ def command(source: str, as_json: bool) -> None:
         studies, balances = (
             (list_bucket_studies(open_store(source)), []) if "://" in source else read_client_overview(Path(source))
         )
-        member = open_member(Path(source)) if balances and read_client(Path(source)).consortium else None
+        member = None
+        if balances and read_client(Path(source)).consortium:
+            member = open_member(Path(source))
         further = [count_further_studies(member, balance) if member else None for balance in balances]
         warning = describe_missing_charges(member) if member else None
         without_dp = [] if "://" in source else read_without_dp(Path(source))
@@ -85,7 +87,10 @@ def _describe_budget(balance: Balance, more: FurtherStudies | None) -> Iterator[
 def _table(studies: Sequence[Study]) -> Iterator[str]:
     width = max(len("federation"), *(len(study.federation) for study in studies))
     decisions = [study.decision for study in studies if study.decision]
-    room = max(len(each) + 2 for each in ["your decision", *decisions]) if decisions else 0
+    if decisions:
+        room = max(len(each) + 2 for each in ["your decision", *decisions])
+    else:
+        room = 0
     yield f"{'federation':<{width}}  {'state':<11}  {'rounds':<9}  {'your decision' * bool(room):<{room}}result"
     for study in studies:
         rounds = f"{study.round}/{study.rounds}" if study.rounds else "-"

@@ -40,7 +40,9 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
         else:
             read_client(Path(source))
         with serve_console(source, port, origin) as console, suppress(KeyboardInterrupt):
-            proxied = f" (through the proxy: {console.guard.origin}/?secret={console.guard.secret} )" if origin else ""
+            proxied = ""
+            if origin:
+                proxied = f" (through the proxy: {console.guard.origin}/?secret={console.guard.secret} )"
             click.echo(f"The console is at {console.link}{proxied}")
             if until_eof:
                 sys.stdin.read()
@@ -61,7 +63,8 @@ def run_beside(client: Path, port: int, origin: str | None) -> Iterator[None]:
     words = [sys.executable, "-P", "-m", "fedbucket", "console", str(client.absolute()), *options]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None, "it is a pipe"
-        if not (announcement := child.stdout.readline()):
+        announcement = child.stdout.readline()
+        if not announcement:
             raise FedbucketError("the console did not start: correct the error above, or leave out --console")
         click.echo(announcement, nl=False)
         yield

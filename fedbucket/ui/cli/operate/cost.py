@@ -69,9 +69,13 @@ def command(
     """
     if job_every is not None and job is None:
         raise click.UsageError("--job-every needs --job cpu or --job gpu")
-    as_job = None if job is None else Job(gpu=job == "gpu", every_minutes=job_every)
+    if job is None:
+        as_job = None
+    else:
+        as_job = Job(gpu=job == "gpu", every_minutes=job_every)
     with plain_errors():
-        found, known = recorded(run, federation), read_settings_file(Prices, prices)
+        found = recorded(run, federation)
+        known = read_settings_file(Prices, prices)
         where = cloud_of(run, parent)
         items = [*of_a_round(found, known, where, clients, run, as_job), *of_a_month(known, where, clients, as_job)]
         left_out = list_left_out(found, as_job)

@@ -42,7 +42,10 @@ def command(parent: str, once: bool, every: int | None, until: str | None = None
     logging.basicConfig(format="%(asctime)s %(message)s")
     logging.getLogger("fedbucket").setLevel(logging.INFO)
     with plain_errors():
-        content = read_toml(Path(parent)) if Path(parent).is_file() else {"bucket": parent}
+        if Path(parent).is_file():
+            content = read_toml(Path(parent))
+        else:
+            content = {"bucket": parent}
         aggregator = deployed(validate(ParentSettings, content, parent))
         finished_before = []
         with suppress(StoreUnavailable):  # the polls report it, and retry

@@ -40,10 +40,16 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
             raise click.UsageError("--parent: expected a parent bucket; a client runs `fedbucket client prune`")
         if federation is not None:
             store, name = parent_bucket(parent, federation)
-            first = before if before is not None else (newest_model(store, name) or 0) - (keep or 0)
+            if before is not None:
+                first = before
+            else:
+                first = (newest_model(store, name) or 0) - (keep or 0)
             _prune(store, name, first, list(filter(None, [consortium_of(name)])), yes)
             return
-        store = open_store(parent) if "://" in parent else parent_bucket(parent, None)[0]
+        if "://" in parent:
+            store = open_store(parent)
+        else:
+            store = parent_bucket(parent, None)[0]
         consortiums = [folder for folder in store.folders() if list_member_lists(store, folder)]
         if not consortiums:
             raise click.UsageError("name the study to prune with --study NAME")
@@ -52,7 +58,10 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
 
 def _prune(store: PrunableStore, name: str | None, first: int, consortiums: Sequence[str], yes: bool) -> None:
     """Remove the updates of `name` in rounds below `first`, and old heartbeats, after one confirmation."""
-    found = retention.list_removable_updates(store, name, first) if name else {}
+    if name:
+        found = retention.list_removable_updates(store, name, first)
+    else:
+        found = {}
     heartbeats = [info for consortium in consortiums for info in list_old_heartbeats(store, consortium)]
     if not found and not heartbeats:
         reason = f"no closed round below {max(first, 0)} has updates that can be pruned"

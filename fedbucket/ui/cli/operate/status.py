@@ -42,17 +42,25 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
         outcome = found.outcome
         warning = outcome.warning if outcome else None
         settings = read_settings(store, name)
-        assessed = read_assessment(store, settings, outcome.rounds) if outcome else {}
+        if outcome:
+            assessed = read_assessment(store, settings, outcome.rounds)
+        else:
+            assessed = {}
         assessed.pop("effects", None)
         assessed.pop("pair_effects", None)
         strays = [] if found.copied else find_stray_uploads(store, name)
         if as_json:
-            own = {"own": asdict(read_own_part(Path(run), store, name))} if is_client_file(run) else {}
+            if is_client_file(run):
+                own = {"own": asdict(read_own_part(Path(run), store, name))}
+            else:
+                own = {}
             misnamed = {"misnamed_uploads": [asdict(stray) for stray in strays]}
             click.echo(json.dumps({"warning": warning} | asdict(found) | assessed | own | misnamed, indent=2))
         else:
             is_fitted = outcome is not None and outcome.fitted
-            promised = privacy_statement(settings) if settings.guarantee or settings.study or assessed else None
+            promised = None
+            if settings.guarantee or settings.study or assessed:
+                promised = privacy_statement(settings)
             click.echo(
                 "\n".join(
                     [
@@ -74,4 +82,6 @@ def _list_table_warnings(run: str, settings: FederationSettings) -> list[str]:
         return []
     review = review_table(open_member(Path(run)), settings, with_query=True)
     warning = describe_changes(review, settings.name)
-    return [visible(f"warning: {warning}")] if warning else []
+    if warning:
+        return [visible(f"warning: {warning}")]
+    return []

@@ -28,7 +28,8 @@ def command(parent: str, federation: str | None, yes: bool) -> None:
         raise click.UsageError("--parent: expected the URL of a parent bucket; for a folder, file:///…")
     with plain_errors(after="rerun the command to complete the stop"):
         store, name = parent_bucket(parent, federation)
-        if (ended := describe_ending(store, name)) is not None:
+        ended = describe_ending(store, name)
+        if ended is not None:
             click.echo(f"{name} has already ended: {ended}")
             return
         if not yes:

@@ -95,7 +95,8 @@ def _curves(metrics: Mapping[int, Metrics]) -> list[str]:
 def curve(values: Sequence[float]) -> str:
     """Return a bar a value, the least being the lowest; a gap for what is not finite."""
     finite = [value for value in values if isfinite(value)]
-    low, high = min(finite, default=0.0), max(finite, default=0.0)
+    low = min(finite, default=0.0)
+    high = max(finite, default=0.0)
     steps = (len(_BARS) - 1) / (high - low) if high > low else 0.0
     return "".join(_BARS[round(steps * (value - low))] if isfinite(value) else " " for value in values)
 

@@ -37,7 +37,10 @@ def command(run: tuple[str, ...], page: Path | None, as_json: bool, federation: 
             from fedbucket.reports.render.compared_page import render  # here and not above: it imports Jinja
 
             page.write_text(render(found), encoding="utf-8")
-        text = json.dumps(found.in_json, indent=2, ensure_ascii=False) if as_json else visible(in_words(found))
+        if as_json:
+            text = json.dumps(found.in_json, indent=2, ensure_ascii=False)
+        else:
+            text = visible(in_words(found))
         click.echo(text if is_visible(text) else json.dumps(found.in_json, indent=2))
 
 

@@ -142,7 +142,8 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
     from fedbucket.learners.prediction.onnx_export import describe_inputs, oldest_runtime, to_onnx  # imports onnx
 
     model = _find_fitted_model(run, federation, out, ".onnx")
-    if (own := find_client_file(run, client)) is not None:
+    own = find_client_file(run, client)
+    if own is not None:
         model = model.at_site(read_client(own).id)
     declared = read_client(client).file if client else None
     content = to_onnx(model, declared)
@@ -185,4 +186,6 @@ def _find_fitted_model(run: str, federation: str | None, out: str | None, suffix
 
 
 def _folder(run: str, form: str) -> str | None:
-    return None if form == "mlflow" else str(run_path(run) / form)
+    if form == "mlflow":
+        return None
+    return str(run_path(run) / form)

@@ -135,7 +135,8 @@ def _seekable(table: Path, scratch: Path) -> Path:
 
 
 def _print_file(path: Path) -> None:
-    is_terminal, stdout = sys.stdout.isatty(), sys.stdout.buffer
+    is_terminal = sys.stdout.isatty()
+    stdout = sys.stdout.buffer
     with path.open("rb") as file:
         stdout.writelines((visible(line.decode()).encode() for line in file) if is_terminal else file)
     stdout.flush()

@@ -41,7 +41,8 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
         verbose: return every table, the methods, and what ε does not cover.
     """
     recorded = Recorded(summary, read_rounds(folder.rounds), {})
-    result, head = recorded.result, wrap_line(_describe_ending(recorded))
+    result = recorded.result
+    head = wrap_line(_describe_ending(recorded))
     foot = [*_describe_best(folder, summary), *describe_privacy(recorded, verbose), *_list_next_steps(folder, recorded)]
     if verbose:
         methods = ["", "Methods", *wrap_line(" ".join(result.methods))]
@@ -50,16 +51,21 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
     notes = sum(notice.severity == "note" for notice in result.notices)
     room = MOST_LINES - len(head) - len(answer) - notes - len(foot) - 2
     main_table = next(result.list_tables(), None) if result.answer else None
-    rows = abridge_table(main_table, min(room, _MOST_TABLE_LINES)) if main_table else []
+    if main_table:
+        rows = abridge_table(main_table, min(room, _MOST_TABLE_LINES))
+    else:
+        rows = []
     return "\n".join([*head, *answer, *list_warnings(result), *([""] if rows else []), *rows, "", *foot])
 
 
 def _describe_ending(recorded: Recorded) -> str:
-    run, summary = recorded.run, recorded.summary
+    run = recorded.run
+    summary = recorded.summary
     if run.finished != "rounds" or has_failed(run):
         return f"{run.name} {ending(summary['rounds'], str(run.finished))}"
     took = f" in {duration(run.seconds)}" if run.seconds else ""
-    size, flow = count(summary["rounds"], "round"), recorded.result.flow
+    size = count(summary["rounds"], "round")
+    flow = recorded.result.flow
     if flow is not None and flow.used is not None and not recorded.result.estimates:
         size = describe_count(flow.used, flow.nouns)
         if summary.get("exact_rows"):
@@ -68,7 +74,8 @@ def _describe_ending(recorded: Recorded) -> str:
 
 
 def _describe_best(folder: RunFolder, summary: Mapping[str, Any]) -> list[str]:
-    if not (best := summary.get("best")):
+    best = summary.get("best")
+    if not best:
         return []
     figure = f"shared {best['metric']} {metric(best['metric'], best['value'])}"
     where = f"{relative_path(folder.best_model)}, after round {best['round']} ({figure})"
@@ -77,10 +84,13 @@ def _describe_best(folder: RunFolder, summary: Mapping[str, Any]) -> list[str]:
 
 def describe_privacy(recorded: Recorded, verbose: bool = False) -> Iterator[str]:
     """Yield the guarantee, and what it does not cover: in one line unless `verbose`."""
-    stated, privacy = recorded.run.privacy, recorded.result.privacy
+    stated = recorded.run.privacy
+    privacy = recorded.result.privacy
     assert privacy is not None, "a run's result states its privacy"
     is_scratch = stated.get("ledgers") == "scratch"
-    uncharged = "; real budgets were not charged" if is_scratch and not verbose else ""
+    uncharged = ""
+    if is_scratch and not verbose:
+        uncharged = "; real budgets were not charged"
     yield from wrap_line(f"Privacy  {privacy.brief}{uncharged}", _LABEL)
     subjects = list(stated.get("outside") or ())
     if subjects and verbose:
@@ -94,16 +104,21 @@ def describe_privacy(recorded: Recorded, verbose: bool = False) -> Iterator[str]
 def _abridge_subjects(subjects: Sequence[str]) -> str:
     """Return as many of the subjects that ε does not cover as fit one line, and how many more there are."""
     for shown in range(len(subjects), 0, -1):
-        more = f"; and {len(subjects) - shown} more (--verbose)" if shown < len(subjects) else ""
+        more = ""
+        if shown < len(subjects):
+            more = f"; and {len(subjects) - shown} more (--verbose)"
         line = one_line(f"{_LABEL}Not covered by ε: {list_subjects(subjects[:shown])}{more}")
         if len(line) <= COLUMNS:
             break
-    return line if len(line) <= COLUMNS else f"{_LABEL}Not covered by ε: {len(subjects)} exceptions (--verbose)"
+    if len(line) <= COLUMNS:
+        return line
+    return f"{_LABEL}Not covered by ε: {len(subjects)} exceptions (--verbose)"
 
 
 def _list_next_steps(folder: RunFolder, recorded: Recorded) -> Iterator[str]:
     yield one_line(f"Report   {relative_path(folder.report)}")
-    run, settings = shlex.quote(str(relative_path(folder.path))), read_settings(recorded.summary)
+    run = shlex.quote(str(relative_path(folder.path)))
+    settings = read_settings(recorded.summary)
     if recorded.result.answer is None:
         step = f"status {run}"
     elif settings is not None and (kind := kind_of(settings)).can_predict and kind.holds_out_rows:
@@ -115,7 +130,9 @@ def _list_next_steps(folder: RunFolder, recorded: Recorded) -> Iterator[str]:
 
 def relative_path(path: Path) -> Path:
     """Return a path from the working directory, if it lies below that."""
-    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+    if path.is_relative_to(Path.cwd()):
+        return path.relative_to(Path.cwd())
+    return path
 
 
 def results_table(title: str, constant: str, results: Mapping[str, Result]) -> list[str]:
@@ -140,7 +157,10 @@ def results_table(title: str, constant: str, results: Mapping[str, Result]) -> l
 
 
 def _reached(result: Result, model: str) -> tuple[str, str]:
-    value = metric(result.metric, result.values[model]) if model in result.values else DASH
+    if model in result.values:
+        value = metric(result.metric, result.values[model])
+    else:
+        value = DASH
     return value, gained(result.metric, result.gains[model]) if model in result.gains else ""
 
 

@@ -47,9 +47,15 @@ def command(federation: Path, client: str | None, trials: int, confidence: float
         settings = read_federation(federation)
         rounds = _audit_rounds(settings, client or settings.roster[0], trials, confidence)
         worst = max(rounds, key=lambda each: (not each.kept, each.claimed))
-        planned = {"rounds": [_audit(each) for each in rounds]} if settings.uses_sums else {}
+        if settings.uses_sums:
+            planned = {"rounds": [_audit(each) for each in rounds]}
+        else:
+            planned = {}
         text = "\n".join(_audit_table(each, trials) for each in rounds)
-        verdict = "the claim stands" if worst.kept else "the claim is refuted: the mechanism is broken"
+        if worst.kept:
+            verdict = "the claim stands"
+        else:
+            verdict = "the claim is refuted: the mechanism is broken"
         click.echo(json.dumps(_audit(worst) | planned, indent=2) if as_json else f"{text}\n{verdict}")
         if not worst.kept:
             raise SystemExit(1)
@@ -85,7 +91,10 @@ def _audit(found: "Audited") -> dict[str, Any]:
 
 def _audit_table(found: "Audited", trials: int) -> str:
     unit = in_words(found.unit, found.adjacency, found.delta)
-    title = f"round {found.round[0]}, {found.round[1]}" if found.round else "one round"
+    if found.round:
+        title = f"round {found.round[0]}, {found.round[1]}"
+    else:
+        title = "one round"
     lines = [f"{title} ({unit})", f"  claimed  ε = {found.claimed:.4f}"]
     if found.if_masks_fail is not None:
         lines.append(f"           ε = {found.if_masks_fail:.4f} if secure aggregation fails")

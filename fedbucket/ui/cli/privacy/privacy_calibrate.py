@@ -129,7 +129,8 @@ def command(
 def _refuse_other_mechanisms_options(unit: str) -> None:
     context = click.get_current_context()
     names = ["theta", "time", "quorum", "colluding", *(["unit"] if unit == "client" else [])]
-    if given := [f"--{name}" for name in names if context.get_parameter_source(name) != ParameterSource.DEFAULT]:
+    given = [f"--{name}" for name in names if context.get_parameter_source(name) != ParameterSource.DEFAULT]
+    if given:
         raise click.UsageError(f"DP-SGD protects one example, without secure aggregation: leave out {', '.join(given)}")
 
 
@@ -160,8 +161,10 @@ def _shares(
     clients: int, quorum: int, colluding: int, multiplier: float, rounds: int, delta: float
 ) -> list[dict[str, Any]]:
     """Return what each quorum from `quorum` on gives; raises ValueError if that one allows no secure aggregation."""
-    secure, found = SecureAggregation(colluding=colluding), []
-    if mistakes := list(secure.contradictions(clients, quorum)):
+    secure = SecureAggregation(colluding=colluding)
+    found = []
+    mistakes = list(secure.contradictions(clients, quorum))
+    if mistakes:
         raise ValueError("\n".join(mistakes))
     for each in range(quorum, clients + 1):
         threshold = secure.best_threshold(clients, each)

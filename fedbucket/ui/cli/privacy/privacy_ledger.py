@@ -43,7 +43,10 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
     """
     with plain_errors():
         settings = read_client(client)
-        state = RunFolder(run_path(run, ["private"])).state(settings.id) if run else require_state(client, settings)
+        if run:
+            state = RunFolder(run_path(run, ["private"])).state(settings.id)
+        else:
+            state = require_state(client, settings)
         if run and not any(state.list(keys.ledger(settings.dataset))):
             click.echo(
                 f"{run} has no privacy ledger for {settings.id}: it ran without differential privacy, or was simulated",
@@ -55,7 +58,10 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
         member = open_member(client) if settings.consortium and not run else None
         grants = list_grants(member) if member else {}
         warning = describe_missing_charges(member) if member else None  # first: it also finds lost exact studies
-        without_dp = list_studies_without_dp(member) if member else list_without_dp(state, settings.dataset)
+        if member:
+            without_dp = list_studies_without_dp(member)
+        else:
+            without_dp = list_without_dp(state, settings.dataset)
         if not grants and settings.budget is None and not any(state.list(keys.ledger(settings.dataset))):
             _echo_without_budget(settings, without_dp, as_json)
             return
@@ -63,7 +69,8 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
         if member is not None and grants:
             found, *others = _list_member_accounts(member, planned)
         else:
-            found, others = _account(settings, state, planned, without_dp), []
+            found = _account(settings, state, planned, without_dp)
+            others = []
         found["other_ledgers"] = others
         if warning:
             found["warning"] = warning
@@ -85,13 +92,18 @@ def _find_settings(path: Path, client: ClientSettings, wanted: str | None) -> Fe
     """Return the settings to forecast. A file needs no agreement."""
     if wanted is None:
         return None
-    return read_federation(Path(wanted)) if Path(wanted).is_file() else find_agreed_settings(path, client, wanted)
+    if Path(wanted).is_file():
+        return read_federation(Path(wanted))
+    return find_agreed_settings(path, client, wanted)
 
 
 def _list_member_accounts(member: Member, planned: FederationSettings | None) -> list[dict[str, Any]]:
     """Return the account of each ledger. That of the planned study's table comes first, with the forecast."""
-    client, grants = member.client.settings, list_grants(member)
-    first = ledger_for(select_table(client, planned), planned) if planned else None
+    client = member.client.settings
+    grants = list_grants(member)
+    first = None
+    if planned:
+        first = ledger_for(select_table(client, planned), planned)
     accounts: list[dict[str, Any]] = []
     for dataset in sorted(grants, key=lambda name: name != first):
         payer = client.model_copy(update={"dataset": dataset, "budget": grants[dataset]})
@@ -105,7 +117,8 @@ def _account(
     settings: ClientSettings, state: Store, federation: FederationSettings | None, without_dp: list[str]
 ) -> dict[str, Any]:
     chain = Ledger(state, settings.dataset).chain()
-    if (budget := settings.budget) is None:
+    budget = settings.budget
+    if budget is None:
         raise SettingsError(settings.id, ["budget: expected a [budget] section, which sets δ"])
     charges = list(chain.charges.values())
     balance = read_balance(state, settings.dataset, budget, without_dp)
@@ -132,13 +145,16 @@ def _account_table(found: dict[str, Any]) -> str:
     lines.append(f"  spent    ε = {found['epsilon_spent']:.4f} of {found['epsilon_budget']:g} granted")
     lines += _if_masks_fail(found, "epsilon_spent")
     lines += [f"           {count} round{'s' * (count > 1)} of {federation}" for federation, count in rounds.items()]
-    if reserved := found["reserved_rounds"]:
+    reserved = found["reserved_rounds"]
+    if reserved:
         lines.append(f"  reserved ε = {found['epsilon_with_reservations']:.4f}, including what is spent")
         lines += [f"           {count} round{'s' * (count > 1)} of {study}" for study, count in reserved.items()]
-    if (after := found.get("epsilon_with_one_more_round")) is not None:
+    after = found.get("epsilon_with_one_more_round")
+    if after is not None:
         lines.append(f"  one more ε = {after:.4f}: {_verdict(after, found)}")
         lines += _if_masks_fail(found, "epsilon_with_one_more_round")
-        if (left := found["rounds_left"]) > 1:
+        left = found["rounds_left"]
+        if left > 1:
             end = found["epsilon_with_all_rounds"]
             lines.append(f"  all {left:<4} ε = {end:.4f}: {_verdict(end, found)}")
             lines += _if_masks_fail(found, "epsilon_with_all_rounds")
@@ -149,10 +165,12 @@ def _account_table(found: dict[str, Any]) -> str:
 def _if_masks_fail(found: dict[str, Any], figure: str) -> list[str]:
     """Return the line below an ε that rests on the noise of several clients."""
     alone = found[f"{figure}_if_masks_fail"]
-    return [] if alone is None else [f"           ε = {alone:.4f} if secure aggregation fails"]
+    if alone is None:
+        return []
+    return [f"           ε = {alone:.4f} if secure aggregation fails"]
 
 
 def _verdict(after: float, found: dict[str, Any]) -> str:
-    return (
-        "within the budget" if after <= found["epsilon_budget"] else "beyond the budget: the client would skip rounds"
-    )
+    if after <= found["epsilon_budget"]:
+        return "within the budget"
+    return "beyond the budget: the client would skip rounds"

@@ -32,7 +32,8 @@ def command(client: Path, yes: bool = False, table: str | None = None) -> None:
         if settings.budget is None:
             raise SettingsError(str(client), ["budget: expected a [budget] section: unit, adjacency, epsilon, delta"])
         state = require_state(client, settings)
-        if earlier := describe_other_unit_spending(state, settings.budget):
+        earlier = describe_other_unit_spending(state, settings.budget)
+        if earlier:
             _confirm(earlier, yes)
         require_create_only(state, "", os.urandom(6).hex())
         Ledger(state, settings.dataset).open(settings.budget.unit, settings.budget.adjacency, os.urandom(32))
@@ -41,7 +42,8 @@ def command(client: Path, yes: bool = False, table: str | None = None) -> None:
             f"{settings.budget.unit} ({settings.budget.adjacency}); the budget is ε = {settings.budget.epsilon:g} in "
             f"total (δ = {settings.budget.delta:g})"
         )
-        if uncovered := describe_without_dp(list_without_dp(state, settings.dataset)):
+        uncovered = describe_without_dp(list_without_dp(state, settings.dataset))
+        if uncovered:
             click.echo(uncovered)
 
 

@@ -24,7 +24,8 @@ def command(client: Path, yes: bool, approver: str | None) -> None:
     """
     with plain_errors("secure", after="rerun the command to complete the restoration"):
         member = open_member(client)
-        if studies := find_uncharged(member):
+        studies = find_uncharged(member)
+        if studies:
             confirm(ask_to_restore(studies), "--yes", yes, is_interactive())
         else:
             is_relayed = any(membership.relayed for membership in member.client.settings.consortium)

@@ -90,7 +90,8 @@ def _check_federation(path: Path, fix: bool) -> tuple[dict[str, Any], list[str]]
     if not (path.resolve().parent / "clients").is_dir():
         advice = "expected the clients' files in clients/ beside it. To check your own: fedbucket check client.toml"
         raise SettingsError(str(path), [f"{advice} --study {path}"])
-    clients, lines = [], []
+    clients = []
+    lines = []
     for client, file in find_client_files(path, settings).items():
         try:
             found, own_lines = _check_client(file, str(path.resolve()), fix)
@@ -112,7 +113,10 @@ def _check_client(
     own = read_client(client)
     settings = find_agreed_settings(client, own, federation)
     _refuse_script_study(settings)
-    own = select_named_table(own, table) if table else select_table(own, settings)
+    if table:
+        own = select_named_table(own, table)
+    else:
+        own = select_table(own, settings)
     with private_scratch(choose_download_scratch(own)) as cache:
         if settings.table is not None:
             found, lines = _check_table(client, own, settings, cache, fix)
@@ -142,11 +146,13 @@ def _check_table(
     is_tried = fitness.checked.trained and not fitness.problems  # an unfit table is reported without the task
     if is_tried and task is not None and task_needs_torch(task):
         require_extra("client")
-    site = (
-        open_site(settings, SiteAccess(own, folder, cache, holdout_key=key), task) if is_tried or task is None else None
-    )
+    site = None
+    if is_tried or task is None:
+        site = open_site(settings, SiteAccess(own, folder, cache, holdout_key=key), task)
     findings = check_table(fitness, own, settings, site, size)
-    preflight = run_preflight(own, folder, settings, task, cache) if findings.fits else None
+    preflight = None
+    if findings.fits:
+        preflight = run_preflight(own, folder, settings, task, cache)
     fits = findings.fits and not (preflight and preflight.outcome == "refused")
     found = findings.to_json() | {"fits": fits, "preflight": preflight and preflight.to_json()}
     shown = own.data if in_bucket(own.data) else source
@@ -170,7 +176,9 @@ def _check_task(
 
 def _as_json(found: dict[str, Any]) -> str:
     text = json.dumps(found, indent=2, ensure_ascii=False)
-    return text if is_visible(text) else json.dumps(found, indent=2)
+    if is_visible(text):
+        return text
+    return json.dumps(found, indent=2)
 
 
 def _write_declaration(client: Path, declared: FileFormat, table: str) -> None:

@@ -58,7 +58,10 @@ def command(
         run = EmulatedRun((out or Path("runs") / folder.settings.name).resolve())
         with claim_folder(run, keep_earlier=True) as earlier:
             echo_lines([f"Emulating {folder.settings.name} in {_CLOUDS[cloud]}"])
-            exposed = "models and updates, and any rows" if folder.settings.is_external else "sites' rows"
+            if folder.settings.is_external:
+                exposed = "models and updates, and any rows"
+            else:
+                exposed = "sites' rows"
             echo_lines([f"warning: Other users of this machine can read the {exposed} in its buckets."])
             if earlier is not None:
                 echo_lines([f"The earlier run is now in {_format_path(earlier)}"])
@@ -70,7 +73,10 @@ def command(
                 with suppress(KeyboardInterrupt):
                     echo_lines(_describe_end(local, run, summary))
                     if not until_finished:
-                        when = ", once your scripts have the final model" if folder.settings.is_external else ""
+                        if folder.settings.is_external:
+                            when = ", once your scripts have the final model"
+                        else:
+                            when = ""
                         click.echo(f"The run is saved. Press Ctrl-C to stop the emulator{when}.")
                         local.follow()
         raise SystemExit(summary["exit_status"])

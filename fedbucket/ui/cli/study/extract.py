@@ -20,7 +20,8 @@ from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 if TYPE_CHECKING:
     from fedbucket.tables.sql.database import Database
 
-_URL, _PASSWORD = "FEDBUCKET_DATABASE_URL", "FEDBUCKET_DATABASE_PASSWORD"
+_URL = "FEDBUCKET_DATABASE_URL"
+_PASSWORD = "FEDBUCKET_DATABASE_PASSWORD"
 _SUFFIX = ".parquet"
 _REDRAW_EVERY, _LOG_EVERY = 0.2, 10  # seconds between two reports of progress, on a terminal and elsewhere
 _CLEAR = "\r\x1b[K"
@@ -45,11 +46,14 @@ def command(sql: Path, out: str | None) -> None:
     with plain_errors("sql", after="an earlier extract is unchanged"):
         from fedbucket.tables.sql.extract import extract_table
 
-        query, target, database = read_query(sql), _choose_target(sql, out), _ask_for_database()
+        query = read_query(sql)
+        target = _choose_target(sql, out)
+        database = _ask_for_database()
         earlier = find_query_digest(Path(), target)
         if not database.has_read_only_transactions:
             _warn("this database has no read-only transaction: use an account that may only read")
-        if keyword := query.find_row_limit():
+        keyword = query.find_row_limit()
+        if keyword:
             _warn(f"{keyword} lets one person decide whether another is in the table, which ε does not cover")
         with _show_progress() as on_rows:
             extract = extract_table(database, query, target, on_rows)
@@ -82,7 +86,8 @@ def _choose_target(sql: Path, out: str | None) -> str:
 def _ask_for_database() -> "Database":
     from fedbucket.tables.sql.database import Database
 
-    url, password = os.environ.get(_URL), os.environ.get(_PASSWORD)
+    url = os.environ.get(_URL)
+    password = os.environ.get(_PASSWORD)
     if url:
         return Database.from_url(url, password)
     if not is_interactive():

@@ -216,7 +216,9 @@ def command(
 
 def _check_source_options(given: dict[str, Any]) -> None:
     """Raise UsageError for an option that does not apply to tables, a template or cards, whichever were given."""
-    first, cards, mechanism = given["first"], given["cards"], given["mechanism"]
+    first = given["first"]
+    cards = given["cards"]
+    mechanism = given["mechanism"]
     if sum(each is not None for each in (first, cards, given["template"])) > 1:
         raise click.UsageError("expected one of --from, --template and --deployed")
     if mechanism and (first is not None or cards is not None):

@@ -25,7 +25,9 @@ _KEYS = "each site's private key is beside its file in clients/"
 
 def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared: PreparedStudy) -> Iterator[str]:
     """Yield the output for the federation.toml that was proposed from tables."""
-    settings, proposal, fields = prepared.settings, trial.proposal, list_fields(trial)
+    settings = prepared.settings
+    proposal = trial.proposal
+    fields = list_fields(trial)
     if settings.secure_aggregation:
         fields["Keys"] = _KEYS
     if trial.sites.held_rows:
@@ -73,4 +75,6 @@ def _name_method(settings: FederationSettings) -> str:
         return "training"
     if settings.samples_rounds:
         return f"one private step (a share of {settings.guarantee.round_share:g} of the examples)"
-    return "DP-SGD" if settings.guarantee.mechanism == DP_SGD else "one private full-batch step"
+    if settings.guarantee.mechanism == DP_SGD:
+        return "DP-SGD"
+    return "one private full-batch step"

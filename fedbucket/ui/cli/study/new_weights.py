@@ -82,7 +82,8 @@ def check_weight_options(context: click.Context) -> None:
 
 def create_from_weights(context: click.Context) -> None:
     """Create the federation that the command's options ask for, and describe it."""
-    options, path = context.params, context.params["path"]
+    options = context.params
+    path = context.params["path"]
     _check_privacy_options(options)
     unit = options["protect"] or "client"
     default_rounds = FULL_BATCH_ROUNDS if unit == "example" else DEFAULT_ROUNDS

@@ -95,7 +95,8 @@ def command(
         if changes:
             click.echo(_TUNING, err=True)
         log_beside_the_line()
-        show, runs = None if as_json else sys.stderr, []
+        show = None if as_json else sys.stderr
+        runs = []
         start = partial(
             run_federation,
             federation,
@@ -122,7 +123,12 @@ def _seeds_result(runs: list[RunFolder], settings: FederationSettings, as_json: 
     found = compare({f"seed {seed}": recorded(str(run.path)) for seed, run in enumerate(runs)})
     composed = composed_guarantee(settings, len(runs))
     if as_json:
-        together = {"epsilon": composed[0], "statement": composed[1], "ledgers": "scratch"} if composed else None
+        together = None
+        if composed:
+            together = {"epsilon": composed[0], "statement": composed[1], "ledgers": "scratch"}
         return json.dumps(found.in_json | {"composed": together}, indent=2)
-    cost = [f"all {len(runs)} runs together: {composed[1]}", SCRATCH_LEDGERS] if composed else []
+    if composed:
+        cost = [f"all {len(runs)} runs together: {composed[1]}", SCRATCH_LEDGERS]
+    else:
+        cost = []
     return "\n".join([in_words(found), *cost, *(f"results: {run.path}" for run in runs)])

@@ -153,15 +153,21 @@ def command(
                 store, consortium or keys.consortium_of(earlier or name or str(draft.get("name")))
             )
             find_model = partial(read_final_model, store, members)
-            analysis = None if choice.is_default else choice.build_request(Scope(), find_model)
-            basis = (
-                FromDraft(store, members, draft, federation) if earlier is None else FromStudy(store, members, earlier)
-            )
+            if choice.is_default:
+                analysis = None
+            else:
+                analysis = choice.build_request(Scope(), find_model)
+            if earlier is None:
+                basis = FromDraft(store, members, draft, federation)
+            else:
+                basis = FromStudy(store, members, earlier)
             prepared = _prepare(basis, replace(request, analysis=analysis, changes=dict(map(parse_change, changed))))
         _show_choices(prepared)
         prepared.check_protection(allow_weaker)
         _publish(parent, prepared, yes, verbose)
-        files = read_task_files(task) if members and task and task not in BUILT_IN.values() else None
+        files = None
+        if members and task and task not in BUILT_IN.values():
+            files = read_task_files(task)
         echo_lines([*format_digests(prepared.settings, members, files), *format_next_steps(prepared.settings, parent)])
 
 
@@ -184,7 +190,9 @@ def _show_choices(prepared: PreparedStudy) -> None:
 
 def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> None:
     """Show what becomes public, and publish it. A person who is asked first sees the summary before the question."""
-    settings, model, unable = prepared.settings, prepared.model, list(prepared.unable)
+    settings = prepared.settings
+    model = prepared.model
+    unable = list(prepared.unable)
     echo_lines(format_disclosures(settings, proposing.list_facts_to_confirm(settings)))
     if verbose:
         echo_lines(format_details(settings, model))

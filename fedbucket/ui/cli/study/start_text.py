@@ -83,9 +83,12 @@ def list_requirement_warnings(task: Path | None) -> list[Notice]:
 
 def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
     """Yield what the study is, who takes part, its privacy and the notices."""
-    settings, liveness = prepared.settings, prepared.liveness
+    settings = prepared.settings
+    liveness = prepared.liveness
     role = "Clients" if settings.study is None else "Members"
-    table = f", each with its table {settings.study.table!r}" if settings.study and settings.study.table else ""
+    table = ""
+    if settings.study and settings.study.table:
+        table = f", each with its table {settings.study.table!r}"
     fields = {role: f"{some(settings.roster)}{table}; {_describe_quorum(settings)}"}
     if liveness is not None:
         fields["Last seen"] = textwrap.shorten(describe_last_seen(liveness), _LAST_SEEN, placeholder=" …")
@@ -123,7 +126,9 @@ def format_next_steps(settings: FederationSettings, parent: str) -> Iterator[str
 
 def _describe_quorum(settings: FederationSettings) -> str:
     if settings.study is None:
-        needed, verb = settings.round.quorum, "answer each round"
+        needed = settings.round.quorum
+        verb = "answer each round"
     else:
-        needed, verb = settings.needed_to_start, "approve"
+        needed = settings.needed_to_start
+        verb = "approve"
     return f"{'all' if needed == len(settings.client) else needed} must {verb}"

@@ -90,8 +90,10 @@ def test_after_void_rounds_the_model_has_what_could_be_learned(void, has_pairs):
 @pytest.mark.parametrize("site", ["b", "elsewhere"])
 @pytest.mark.parametrize("classes", [0, 2])
 def test_onnx_and_the_explanation_agree_with_the_prediction(classes, site):
-    model, rows = fitted(classes)[0].at_site(site), draw(50, 3)
-    rows.values["age"][1:4], rows.values["ward"][3:5] = [np.nan, 1e9, -1e9], 3
+    model = fitted(classes)[0].at_site(site)
+    rows = draw(50, 3)
+    rows.values["age"][1:4] = [np.nan, 1e9, -1e9]
+    rows.values["ward"][3:5] = 3
     inputs = {name: rows.values[name] for name in INPUTS} | {"ward": np.array([*"abcz"], object)[rows.values["ward"]]}
     exported = onnxruntime.InferenceSession(to_onnx(model)).run(None, inputs)[-1]
     assert exported.reshape(50, -1) == pytest.approx(model.predictor.outputs(rows.values), abs=1e-8)
@@ -118,7 +120,9 @@ def small_learner(classes, noise_sd=2.0):
 
 def largest_move_under_any_pairs(classes):
     """Pairs may repeat, join a column with itself or name none. The unit is a row, or a person with five."""
-    learner, generator, moves = small_learner(classes), np.random.default_rng(4), []
+    learner = small_learner(classes)
+    generator = np.random.default_rng(4)
+    moves = []
     table = learner.study.table
     *_, honest = honest_states(learner, made_up_rows(table, 300, generator))
     for round_ in [6, 8] * 100:
@@ -149,7 +153,8 @@ def test_the_same_search_finds_a_breach_when_lengths_are_too_short(monkeypatch):
 @pytest.mark.parametrize("noise_sd", [0.0, 2.0])
 @pytest.mark.parametrize("classes", [0, 2])
 def test_no_total_stops_the_parent(classes, noise_sd):
-    learner, generator = small_learner(classes, noise_sd), np.random.default_rng(3)
+    learner = small_learner(classes, noise_sd)
+    generator = np.random.default_rng(3)
     for scale in (0.0, 1.0, 1e4, 1e150):
         state = learner.initial_state()
         for round_, planned in enumerate(learner.plan):

@@ -16,7 +16,9 @@ WEIGHTS = torch.tensor([1.0, 19.0])
 
 
 def cox(output, target):
-    risk, time, event = output[:, 0], target[:, 0], target[:, 1] == 1
+    risk = output[:, 0]
+    time = target[:, 0]
+    event = target[:, 1] == 1
     return -((risk - ((time[None] >= time[:, None]) * risk.exp()).sum(1).log()) * event).mean()
 
 
@@ -117,7 +119,8 @@ def test_losses_over_whole_batches_pass_where_no_gradient_is_taken_per_example(f
 @pytest.mark.parametrize("value", [0.0, 1e30])
 def test_no_weights_of_the_parent_decide_the_preflight(value):
     settings = study("dp-sgd")
-    sound, weighted = linear_task(loss=nn.CrossEntropyLoss()), linear_task(loss=nn.CrossEntropyLoss(WEIGHTS))
+    sound = linear_task(loss=nn.CrossEntropyLoss())
+    weighted = linear_task(loss=nn.CrossEntropyLoss(WEIGHTS))
     hostile = layout.dump(
         {name: 0 * each + value for name, each in layout.load(initial_model(sound, settings)).items()}, {}
     )

@@ -15,7 +15,9 @@ class SlowRows:
     """Rows that take a hundredth of a second each to read."""
 
     def __init__(self, draw=lambda: 0.0, seconds=0.01):
-        self.draw, self.seconds, self.reads = draw, seconds, 0
+        self.draw = draw
+        self.seconds = seconds
+        self.reads = 0
 
     def __len__(self):
         return ROWS

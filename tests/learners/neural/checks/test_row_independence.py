@@ -87,7 +87,8 @@ def test_arrays_and_parquet_are_tried_and_a_round_only_warns(tmp_path, name, rea
     pd.DataFrame({"x": values, "note": "text"}).to_parquet(tmp_path / "rows.parquet")
     source = TASK.format(indent(rule, "    ")).replace("path.read_text().split()[1:]", f"{reader}.tolist()")
     (tmp_path / "task.py").write_text(f"import numpy, pandas\n{source}")
-    task, data = load_task(tmp_path / "task.py"), str(tmp_path / name)
+    task = load_task(tmp_path / "task.py")
+    data = str(tmp_path / name)
     notice = find_dependence(task, data)
     assert (notice and notice.code) == code
     warning = refuse_rows_that_lean_on_others(task, data)

@@ -45,7 +45,8 @@ def test_batches_are_those_of_a_plain_loader(dataset: Dataset[Any], options: Any
 
 
 def test_the_next_epoch_is_in_the_order_of_a_plain_loader():
-    plain, ours = drawn(ROWS), drawn(ROWS)
+    plain = drawn(ROWS)
+    ours = drawn(ROWS)
     for loader, options in ((DataLoader, plain), (batches, ours)):
         for _ in range(2):
             assert len(list(loader(ROWS, **options))) == 11

@@ -24,7 +24,8 @@ X, Y = separable()
 class Pair(nn.Module):
     def __init__(self):
         super().__init__()
-        self.left, self.right = nn.Linear(2, 2), nn.Linear(2, 2)
+        self.left = nn.Linear(2, 2)
+        self.right = nn.Linear(2, 2)
 
     def forward(self, image, clinical):
         return self.left(image) + self.right(clinical)
@@ -92,9 +93,12 @@ def test_it_trains(kind, privacy):
 @pytest.mark.parametrize("kind", TASKS)
 def test_it_is_scored_with_an_interval_and_a_constant_baseline(kind):
     task = make_task(**TASKS[kind])
-    module, data = train_rounds(task, study("none")), task.data("", "test")
-    scores, constant = score(task, module, data), score_constant(task, module, data, data)
-    assert (scores.rows, len(scores.partial)) == (96, 20)
+    module = train_rounds(task, study("none"))
+    data = task.data("", "test")
+    scores = score(task, module, data)
+    constant = score_constant(task, module, data, data)
+    assert scores.rows == 96
+    assert len(scores.partial) == 20
     assert scores.metrics["accuracy"] > 0.8 > 0.6 > constant.metrics["accuracy"] > 0.4
 
 
@@ -121,7 +125,8 @@ def test_under_privacy_collate_never_sees_two_rows_in_training():
 
 
 def test_examples_of_one_shape_are_computed_together_in_spite_of_collate():
-    passes, module = [], Bag(4, 2)
+    passes = []
+    module = Bag(4, 2)
     module.register_forward_hook(lambda *_: passes.append(1))
     task = make_task(model=lambda: module, data=lambda *_: bags()[::3] * 3, collate=pad_bags)
     settings = study("example")
@@ -130,7 +135,8 @@ def test_examples_of_one_shape_are_computed_together_in_spite_of_collate():
 
 
 def test_copies_of_an_example_s_rows_neither_narrow_an_interval_nor_count_twice():
-    module, task = nn.Linear(4, 2), make_task(**TASKS["several rows"])
+    module = nn.Linear(4, 2)
+    task = make_task(**TASKS["several rows"])
     single, fourfold = ([(x.repeat(times, 1), y) for x, y in zip(X, Y, strict=True)] for times in (1, 4))
     assert score(task, module, fourfold) == score(task, module, single)
     assert count_correct(task, module, bags(), "cpu", np.arange(96)) == (module(X).argmax(1) == Y).sum()
@@ -157,7 +163,8 @@ def test_a_weight_that_training_adds_is_reported(caplog):
 
 
 def test_private_training_holds_few_lazy_rows():
-    alive, most = weakref.WeakSet(), []
+    alive = weakref.WeakSet()
+    most = []
 
     class Files(Dataset):
         def __len__(self):
@@ -173,10 +180,8 @@ def test_private_training_holds_few_lazy_rows():
         alive.add(batch := row[None])
         return batch, torch.tensor([label])
 
-    task, settings = (
-        make_task(model=lambda: nn.Linear(2**16, 2), data=lambda *_: Files(), collate=unbatched),
-        study("example", 400),
-    )
+    task = make_task(model=lambda: nn.Linear(2**16, 2), data=lambda *_: Files(), collate=unbatched)
+    settings = study("example", 400)
     trainer(task, settings)(assignment(settings, initial_model(task, settings)))
     assert len(most) >= 400
     assert max(most) < 140  # 16 MiB of rows, each with its batch
@@ -201,7 +206,8 @@ def test_ignored_labels_do_not_count_and_evaluation_takes_fewer_rows_of_large_ou
 def test_a_task_s_own_metrics_get_padded_outputs_and_ignored_labels():
     data = [(torch.ones(length, 2), torch.ones(length).long()) for length in (1, 3)]
     output, target = predictions(make_task(model=nn.Identity, data=print), nn.Identity(), data, "cpu")
-    assert (output.sum(dim=2).tolist(), target.tolist()) == ([[2, 0, 0], [2, 2, 2]], [[1, -100, -100], [1, 1, 1]])
+    assert output.sum(dim=2).tolist() == [[2, 0, 0], [2, 2, 2]]
+    assert target.tolist() == [[1, -100, -100], [1, 1, 1]]
 
 
 def pretrained():

@@ -15,7 +15,9 @@ from fedbucket.learners.neural.per_example.lazy_rows import RowSums
 from fedbucket.ui.cli import main
 
 RANK = int(os.environ["RANK"])
-update, sum_over_ranks, sum_span = SiteUpdates.__call__, DividedSums.__call__, RowSums.sum_span
+update = SiteUpdates.__call__
+sum_over_ranks = DividedSums.__call__
+sum_span = RowSums.sum_span
 studies = []
 
 
@@ -41,7 +43,8 @@ def observe_update(self, assignment):
 
 
 def observe_sum(self, sample, slots, saves):
-    divided, alone = sum_over_ranks(self, sample, slots, saves), self._own(sample, slots, NO_CHECKPOINTS)
+    divided = sum_over_ranks(self, sample, slots, saves)
+    alone = self._own(sample, slots, NO_CHECKPOINTS)
     first, second = (torch.cat([part.flatten() for part in each.tensors.values()]) for each in (divided, alone))
     error = float((first - second).norm() / second.norm())
     record("sum", study=studies[-1], error=error, zeros=[divided.non_finite, alone.non_finite])
@@ -59,6 +62,8 @@ def observe_files(event, arguments):
 
 
 if __name__ == "__main__":
-    SiteUpdates.__call__, DividedSums.__call__, RowSums.sum_span = observe_update, observe_sum, observe_span
+    SiteUpdates.__call__ = observe_update
+    DividedSums.__call__ = observe_sum
+    RowSums.sum_span = observe_span
     sys.addaudithook(observe_files)
     main(["client", "job"])

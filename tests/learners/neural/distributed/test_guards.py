@@ -64,7 +64,8 @@ def test_a_rank_runs_no_task_for_other_settings_than_the_agreed_ones(tmp_path):
 @pytest.mark.lengthy
 def test_a_members_rank_needs_the_approval_of_exactly_this_study(tmp_path):
     members = MemberFolders(tmp_path)
-    settings, client = members.start(), read_client(members.file("alder"))
+    settings = members.start()
+    client = read_client(members.file("alder"))
     with pytest.raises(ConsentRefused):
         find_approved_task(tmp_path, client, settings)
     members.approve("alder")
@@ -77,7 +78,8 @@ def test_a_members_rank_needs_the_approval_of_exactly_this_study(tmp_path):
 @pytest.mark.lengthy
 def test_the_timeout_ends_a_silent_rank_but_not_an_idle_one(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", _LOOPBACK)
-    is_asked, may_reply = Event(), Event()
+    is_asked = Event()
+    may_reply = Event()
 
     def answer(frames):
         is_asked.set()

@@ -95,7 +95,8 @@ def train_and_export(folder, base, body, label=None):
     """Return the task, a model whose trainable weights have moved, the preflight's notes and the result of `export`."""
     label = label or (1 if "classifier" in body else [1, 2, 3])
     (folder / "task.py").write_text(TASK.format(base=base, body=body, label=label))
-    task, settings = load_task(folder / "task.py"), study("none", 4)
+    task = load_task(folder / "task.py")
+    settings = study("none", 4)
     load_into(module := task.model(0), first := initial_model(task, settings))
     for weight in module.parameters():
         if weight.requires_grad:

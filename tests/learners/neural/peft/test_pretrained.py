@@ -54,9 +54,11 @@ def export(task, module, folder, metadata=None):
 
 
 def test_a_privately_trained_adapter_loads_in_peft_and_starts_another_federation(tmp_path):
-    task, settings = write_task(tmp_path), study("dp-sgd", 32, rounds=1)
+    task = write_task(tmp_path)
+    settings = study("dp-sgd", 32, rounds=1)
     trained = train_rounds(task, settings).eval()
-    adapter, tokens = export(task, trained, tmp_path), torch.tensor([[1, 3, 4]])
+    adapter = export(task, trained, tmp_path)
+    tokens = torch.tensor([[1, 3, 4]])
     loaded = peft.PeftModel.from_pretrained(task.module.base(), adapter).eval()
     assert torch.equal(loaded(input_ids=tokens).logits, trained(input_ids=tokens).logits)
     assert not torch.equal(loaded(input_ids=tokens).logits, task.module.base().eval()(input_ids=tokens).logits)
@@ -119,7 +121,8 @@ def test_a_resnet_with_frozen_batch_norms_trains(privacy):
 
 
 def test_the_first_model_names_its_buffers_only_for_a_server_optimizer():
-    task, plain = make_task(model=resnet, data=images), study("none")
+    task = make_task(model=resnet, data=images)
+    plain = study("none")
     momentum = type(plain).model_validate_json(
         json.dumps(plain.model_dump(mode="json") | {"strategy": {"name": "fedavgm"}})
     )
@@ -149,7 +152,8 @@ def test_an_exported_classifier_loads_without_further_arguments(tmp_path, classe
     encoder.save_pretrained(tmp_path / "encoder")
     (tmp_path / "task.py").write_text(CLASSIFIER.format(base=str(tmp_path / "encoder"), classes=classes))
     task = load_task(tmp_path)
-    trained, tokens = task.model(5).eval(), torch.tensor([[1, 3, 4]])
+    trained = task.model(5).eval()
+    tokens = torch.tensor([[1, 3, 4]])
     adapter = export(task, trained, tmp_path)
     loaded = peft.AutoPeftModelForSequenceClassification.from_pretrained(adapter).eval()
     torch.testing.assert_close(loaded(input_ids=tokens).logits, trained(input_ids=tokens).logits, atol=1e-8, rtol=1e-5)

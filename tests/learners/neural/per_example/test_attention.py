@@ -31,7 +31,8 @@ class Attending(nn.Module):
 
     def __init__(self, call: str, **options: Any) -> None:
         super().__init__()
-        self.call, self.layer = CALLS[call], nn.MultiheadAttention(12, 3, **options)
+        self.call = CALLS[call]
+        self.layer = nn.MultiheadAttention(12, 3, **options)
 
     def forward(self, x: Tensor) -> Tensor:
         usual = dict.fromkeys(("query", "key", "value"), x[0]) | {"need_weights": False}
@@ -46,7 +47,9 @@ class Attending(nn.Module):
 )
 def test_the_gradients_are_those_of_torchs_attention(call: str, options: dict[str, bool]) -> None:
     torch.manual_seed(0)
-    model, x, y = Attending(call, **options).double(), torch.randn(7, 5, 2, 12).double(), torch.arange(7)
+    model = Attending(call, **options).double()
+    x = torch.randn(7, 5, 2, 12).double()
+    y = torch.arange(7)
     for parameter in model.parameters():
         nn.init.normal_(parameter, std=0.3)  # biases begin as zeros
     found = clipped_gradient_sum(model, cross_entropy, x, y, 1.0).tensors
@@ -56,6 +59,7 @@ def test_the_gradients_are_those_of_torchs_attention(call: str, options: dict[st
 @pytest.mark.parametrize("call", ["plain", "causal"])
 @pytest.mark.parametrize("training", [True, False])
 def test_dropout_drops_in_training_alone(call: str, training: bool) -> None:
-    model, x = Attending(call, dropout=0.5).train(training), torch.randn(1, 5, 2, 12)
+    model = Attending(call, dropout=0.5).train(training)
+    x = torch.randn(1, 5, 2, 12)
     with Taps({}):
         assert torch.equal(model(x), model(x)) != training

@@ -31,7 +31,8 @@ class Tied(nn.Module):
 class Twice(nn.Module):
     def __init__(self):
         super().__init__()
-        self.linear, self.head = nn.Linear(6, 6), nn.Linear(6, 3)
+        self.linear = nn.Linear(6, 6)
+        self.head = nn.Linear(6, 3)
 
     def forward(self, x):
         return self.head(self.linear(self.linear(x).tanh()))
@@ -42,7 +43,8 @@ class Sequence(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.rows, self.head = nn.Linear(3, 5), nn.Linear(5, 3)
+        self.rows = nn.Linear(3, 5)
+        self.head = nn.Linear(5, 3)
 
     def forward(self, x):
         return self.head(self.rows(x.reshape(len(x), 2, 3)).tanh().mean(dim=1))
@@ -51,7 +53,8 @@ class Sequence(nn.Module):
 class Attention(nn.Module):
     def __init__(self):
         super().__init__()
-        self.attention, self.head = nn.MultiheadAttention(3, 1, batch_first=True), nn.Linear(6, 3)
+        self.attention = nn.MultiheadAttention(3, 1, batch_first=True)
+        self.head = nn.Linear(6, 3)
 
     def forward(self, x):
         rows = x.reshape(len(x), 2, 3)
@@ -64,7 +67,8 @@ class InPlace(nn.Module):
     def __init__(self):
         super().__init__()
         self.attention = nn.MultiheadAttention(3, 1, batch_first=True)
-        self.across, self.head = nn.Linear(2, 2), nn.Linear(12, 12)
+        self.across = nn.Linear(2, 2)
+        self.head = nn.Linear(12, 12)
 
     def forward(self, x):
         rows = torch.cat([x, x.sin()]).reshape(2, 2, 3)
@@ -107,7 +111,8 @@ class Hidden(nn.Module):
 class SharedBias(nn.Module):
     def __init__(self):
         super().__init__()
-        self.first, self.second = nn.Linear(6, 3), nn.Linear(6, 3)
+        self.first = nn.Linear(6, 3)
+        self.second = nn.Linear(6, 3)
         self.second.bias = self.first.bias
         self.scale = nn.Parameter(torch.tensor(0.5))
 
@@ -118,7 +123,8 @@ class SharedBias(nn.Module):
 class Keywords(nn.Module):
     def __init__(self):
         super().__init__()
-        self.weight, self.bias = nn.Parameter(torch.randn(3, 6)), nn.Parameter(torch.zeros(3))
+        self.weight = nn.Parameter(torch.randn(3, 6))
+        self.bias = nn.Parameter(torch.zeros(3))
 
     def forward(self, x):
         return functional.linear(weight=self.weight, bias=self.bias, input=x)
@@ -127,7 +133,8 @@ class Keywords(nn.Module):
 class Words(nn.Module):
     def __init__(self, **options):
         super().__init__()
-        self.words, self.head = nn.Embedding(4, 5, padding_idx=1, **options), nn.Linear(5, 3)
+        self.words = nn.Embedding(4, 5, padding_idx=1, **options)
+        self.head = nn.Linear(5, 3)
 
     def forward(self, x):
         words = self.words((x * 2).abs().long() % 4)
@@ -286,7 +293,8 @@ def test_the_sum_is_that_of_examples_taken_one_by_one(generator, name, clip_norm
 @pytest.mark.parametrize("clip_norm", [0.2, 1e6])
 def test_in_float32_the_sum_is_the_same_but_for_the_slack(generator, name, clip_norm):
     torch.manual_seed(1)
-    model, (x, y) = MODELS[name][0](), batch(generator, 20)
+    model = MODELS[name][0]()
+    (x, y) = batch(generator, 20)
     slots = random_slots(20, 32, generator.random)
     with narrow_sums():
         found = clipped_gradient_sum(model, functional.cross_entropy, x, y, clip_norm, slots=slots).tensors
@@ -296,7 +304,8 @@ def test_in_float32_the_sum_is_the_same_but_for_the_slack(generator, name, clip_
 def test_a_wide_embedding_is_added_a_few_examples_at_a_time_and_each_with_its_own_factor():
     torch.manual_seed(1)
     model = nn.Sequential(nn.Embedding(9, 2**13), nn.Flatten(), nn.Linear(6 * 2**13, 3)).double()
-    x, y = torch.randint(9, (12, 6)), torch.randint(3, (12,))
+    x = torch.randint(9, (12, 6))
+    y = torch.randint(3, (12,))
     found = clipped_gradient_sum(model, functional.cross_entropy, x, y, 100.0).tensors
     torch.testing.assert_close(found, one_by_one(model, x, y, 100.0))
 
@@ -315,7 +324,8 @@ LOSSES = {
 
 @pytest.mark.parametrize("name", LOSSES)
 def test_the_loss_is_that_of_a_batch_of_one(generator, name):
-    model, loss = nn.Linear(6, 3), LOSSES[name]
+    model = nn.Linear(6, 3)
+    loss = LOSSES[name]
     x, y = batch(generator, 20)
     expected = sum(
         torch.autograd.grad(loss(model(x[i : i + 1]), y[i : i + 1]), model.bias)[0].nan_to_num() for i in range(20)
@@ -352,7 +362,9 @@ def test_a_model_that_runs_otherwise_after_its_trial_is_still_right(generator, l
 
         def forward(self, x):
             calls.append(1)
-            return self.linear(x) if len(calls) == 1 else later(self.linear, x)
+            if len(calls) == 1:
+                return self.linear(x)
+            return later(self.linear, x)
 
     model = Moody()
     x, y = batch(generator)
@@ -433,9 +445,10 @@ def test_weights_that_magnify_rounding_show_no_row_in_the_others(generator, hidd
     x = torch.tensor(generator.standard_normal((135, 200)), dtype=torch.float32)
     y = torch.tensor(generator.integers(3, size=135))
     torch.manual_seed(1)
-    model = (
-        nn.Sequential(nn.Linear(200, 32), nn.Tanh(), nn.Linear(32, 3)) if hidden else nn.Sequential(nn.Linear(200, 3))
-    )
+    if hidden:
+        model = nn.Sequential(nn.Linear(200, 32), nn.Tanh(), nn.Linear(32, 3))
+    else:
+        model = nn.Sequential(nn.Linear(200, 3))
     span = torch.linalg.qr(x.double().T).Q
     huge = 1e8 * torch.randn(model[0].weight.shape, dtype=torch.float64)
     with torch.no_grad():
@@ -450,7 +463,9 @@ def test_a_zero_in_one_row_changes_no_formula_for_the_others():
     """Without any zero in sight torch divides a product by each factor, and this product has underflowed."""
     model = nn.Linear(1, 2)
     model.load_state_dict({"weight": torch.tensor([[0.0], [-0.01]]), "bias": torch.tensor([1e-44, 0.01])})
-    x, y, slots = torch.eye(64, 1), torch.ones(64), in_order(64)
+    x = torch.eye(64, 1)
+    y = torch.ones(64)
+    slots = in_order(64)
     summed = partial(clipped_gradient_sum, model, lambda output, _: output.prod(1).mean(), clip_norm=0.01)
     assert distance(summed(x, y, slots=slots), summed(x[1:], y[1:], slots=without(slots, 0))) <= 0.01
 
@@ -503,7 +518,8 @@ def test_weights_that_overflow_at_one_row_raise_no_error_that_would_tell_of_it(n
     with torch.no_grad():
         model[0].weight.fill_(3e38)
         model[1].weight.copy_(torch.tensor([1.0, -1.0]))
-    x, y = torch.tensor([[0.0], [3.0]]), torch.ones(2, 1)
+    x = torch.tensor([[0.0], [3.0]])
+    y = torch.ones(2, 1)
     found = clipped_gradient_sum(model, CHECKING[name], x, y, 1e6)
     assert found.non_finite == 1
     (expected,) = torch.autograd.grad(CHECKING[name](model(x[:1]), y[:1]), model[1].bias)
@@ -564,7 +580,8 @@ class FirstSeen(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.linear, self.seen = nn.Linear(6, 3), None
+        self.linear = nn.Linear(6, 3)
+        self.seen = None
 
     def forward(self, x):
         if self.seen is None:
@@ -601,7 +618,8 @@ class Centred(nn.Module):
 def test_a_model_that_would_carry_something_from_one_example_to_the_next_does_not(generator, model):
     x, y = batch(generator, 40)
     x = 3 * x + 2
-    sums, slots = [], in_order(40)
+    sums = []
+    slots = in_order(40)
     for first, places in ((0, slots), (1, without(slots, 0))):
         torch.manual_seed(3)
         gradients = ClippedGradients(model(), functional.cross_entropy, 0.25, micro_batch=16)
@@ -610,7 +628,9 @@ def test_a_model_that_would_carry_something_from_one_example_to_the_next_does_no
 
 
 def test_a_buffer_carries_no_row_into_the_count_of_later_ones():
-    model, x, y = Replaced(), torch.zeros(640, 6), torch.ones(640).long()
+    model = Replaced()
+    x = torch.zeros(640, 6)
+    y = torch.ones(640).long()
     model.linear.bias.data = torch.tensor([0.0, 1.0, 0.0])
     x[0] = math.inf
     assert right_answers(model, x, y, in_order(640)) == 639
@@ -728,7 +748,8 @@ def test_what_lets_one_example_change_the_draws_or_weights_of_others_is_refused_
 
 
 def test_a_micro_batch_that_cannot_fit_is_refused_before_it_is_tried():
-    model, many = nn.Linear(1, 2**22), 2**21
+    model = nn.Linear(1, 2**22)
+    many = 2**21
     with pytest.raises(UnsupportedModel, match=rf"micro_batch: the gradients of {many} examples take .* GB.*smaller"):
         clipped_gradient_sum(model, functional.cross_entropy, torch.ones(many, 1), torch.ones(many).long(), 1.0, many)
 
@@ -740,7 +761,9 @@ def test_a_micro_batch_for_which_torch_finds_no_memory_is_refused_by_name(genera
 
 
 def test_bad_arguments_are_refused_by_their_names():
-    model, x, y = nn.Linear(6, 3), torch.zeros(2, 6), torch.zeros(2).long()
+    model = nn.Linear(6, 3)
+    x = torch.zeros(2, 6)
+    y = torch.zeros(2).long()
     with pytest.raises(ValueError, match="clip_norm"):
         clipped_gradient_sum(model, functional.cross_entropy, x, y, math.nan)
     with pytest.raises(ValueError, match="micro_batch"):

@@ -48,11 +48,14 @@ def test_no_length_hides_in_coordinates_whose_squares_are_rounded_away() -> None
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
 def test_a_gradient_that_is_not_finite_adds_what_a_hole_does(value: float) -> None:
-    gradients, slots = torch.ones(16, 2, 3), torch.arange(16)
+    gradients = torch.ones(16, 2, 3)
+    slots = torch.arange(16)
     gradients[3, 0, 0] = value
-    (found, counted), (expected, of_hole) = added(gradients, slots >= 0), added(gradients, slots != 3)
+    (found, counted) = added(gradients, slots >= 0)
+    (expected, of_hole) = added(gradients, slots != 3)
     assert torch.equal(found, expected)
-    assert (counted, of_hole) == (1, 0)
+    assert counted == 1
+    assert of_hole == 0
 
 
 @pytest.mark.parametrize(
@@ -68,13 +71,16 @@ def test_a_gradient_that_is_not_finite_adds_what_a_hole_does(value: float) -> No
 def test_only_large_models_in_float32_with_a_usual_bound_pay_the_slack(
     width: int, dtype: torch.dtype, clip_norm: float, slack: float
 ) -> None:
-    model, x = nn.Linear(width, width, dtype=dtype), torch.ones(1, 2, width, dtype=dtype)
+    model = nn.Linear(width, width, dtype=dtype)
+    x = torch.ones(1, 2, width, dtype=dtype)
     found = clipped_gradient_sum(model, lambda output, _: output.sum(), x, torch.zeros(1), clip_norm).tensors
     assert math.hypot(*(each.norm() for each in found.values())) / clip_norm == pytest.approx(1 - slack, abs=1e-6)
 
 
 @pytest.mark.parametrize("width", [8, 512])
 def test_a_tensor_of_the_task_that_asks_for_a_gradient_leaves_the_sum_alone(width: int) -> None:
-    model, x, scale = nn.Linear(width, width), torch.ones(1, 2, width), torch.ones((), requires_grad=True)
+    model = nn.Linear(width, width)
+    x = torch.ones(1, 2, width)
+    scale = torch.ones((), requires_grad=True)
     found = clipped_gradient_sum(model, lambda output, _: (output * scale).sum(), x, torch.zeros(1), 1e4).tensors
     assert (found["weight"].numpy() == 2).all()

@@ -31,11 +31,17 @@ class Stateful(nn.Module):
 
     def __init__(self, misbehave):
         super().__init__()
-        self.misbehave, self.attribute, self.seen, self.nested = misbehave, 1, [], {"inner": (Slotted(),)}
+        self.misbehave = misbehave
+        self.attribute = 1
+        self.seen = []
+        self.nested = {"inner": (Slotted(),)}
         self.weight = nn.Parameter(torch.ones(1))
         self.frozen, self.base = (nn.Parameter(torch.ones(size), requires_grad=False) for size in (1, 20_000))
-        self.buffer, self.expanded, self.array = nn.Buffer(torch.ones(1)), torch.ones(1).expand(3), np.ones(1)
-        self.generator, self.numpy_generator = torch.Generator(), np.random.default_rng(0)
+        self.buffer = nn.Buffer(torch.ones(1))
+        self.expanded = torch.ones(1).expand(3)
+        self.array = np.ones(1)
+        self.generator = torch.Generator()
+        self.numpy_generator = np.random.default_rng(0)
 
     def draw(self):
         own = torch.rand(1, generator=self.generator).item(), self.numpy_generator.random()
@@ -130,7 +136,8 @@ def test_every_example_of_every_sum_has_new_numbers_from_every_generator():
 
 @pytest.mark.parametrize(("case", "expected"), [("attribute", 0), ("base.data", 1)])
 def test_a_frozen_base_is_loaded_again_only_after_a_write(case, expected):
-    model, loads = Stateful(REMEMBERS[case]), []
+    model = Stateful(REMEMBERS[case])
+    loads = []
     own = OwnModel(load_base=lambda: loads.append(1) or {"base": torch.ones(20_000)})
     add_up(model, np.arange(4), ROWS[:1] * 4, own=own)
     assert len(loads) == expected
@@ -150,7 +157,8 @@ class PausesOnce:
 
 
 def test_a_sum_resumes_to_the_same_bytes():
-    model, saves = Stateful(MISBEHAVES["raises"]), PausesOnce()
+    model = Stateful(MISBEHAVES["raises"])
+    saves = PausesOnce()
     with pytest.raises(TrainingPaused):
         add_up(model, np.arange(40), saves=saves)
     assert saves.saved.place["slots"] == 16
@@ -162,7 +170,8 @@ class Widths(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.weight, self.widths = nn.Parameter(torch.ones(1)), set()
+        self.weight = nn.Parameter(torch.ones(1))
+        self.widths = set()
 
     def forward(self, x):
         self.widths.add(x.shape[1])
@@ -188,7 +197,8 @@ def test_the_path_depends_on_the_shape_and_not_on_values_other_rows_or_the_paren
     chooser = PathChooser(GeneralPath(model, own_output), own, is_round_length)
     paths = {width: chooser.is_vectorised((torch.full((1, width), value), torch.zeros(1))) for width in widths}
     assert paths == {1: True, 2: False, 37: False, 64: True}
-    assert (model.weight.item(), model.widths) == (weight, set())
+    assert model.weight.item() == weight
+    assert model.widths == set()
 
 
 class Aliased(nn.Linear):
@@ -237,11 +247,14 @@ def test_state_that_cannot_be_restored_is_refused_at_every_attempt(remember, dep
 
     class Leaky(nn.Linear):
         def forward(self, x):
-            factor, outside[0] = outside[0], remember(outside[0], x.sum())
+            factor = outside[0]
+            outside[0] = remember(outside[0], x.sum())
             return factor * super().forward(x)
 
-    task, settings = make_task(model=lambda: Leaky(1, 2), data=lambda *_: [(torch.ones(1), 0)] * 96), study("example")
-    training, first = trainer(task, settings, deployed), assignment(settings, initial_model(task, settings), 0, True)
+    task = make_task(model=lambda: Leaky(1, 2), data=lambda *_: [(torch.ones(1), 0)] * 96)
+    settings = study("example")
+    training = trainer(task, settings, deployed)
+    first = assignment(settings, initial_model(task, settings), 0, True)
     for _ in range(2):
         with pytest.raises(UnsupportedModel, match="depends on the example before it"):
             training(first) if deployed else training.look(settings)

@@ -37,7 +37,9 @@ class Classifier(nn.Module):
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_model_with_an_attention_mask_is_taken_example_by_example(kind: str) -> None:
     torch.manual_seed(0)
-    model, tokens, classes = Classifier(kind).eval(), torch.randint(1, 50, (6, 10)), torch.randint(3, (6,))
+    model = Classifier(kind).eval()
+    tokens = torch.randint(1, 50, (6, 10))
+    classes = torch.randint(3, (6,))
     tokens[:, 7:] = tokens[2, 4:] = 0
     found = clipped_gradient_sum(model, cross_entropy, tokens, classes, 0.5).tensors
     for name, expected in one_by_one(model, tokens, classes, 0.5).items():
@@ -58,7 +60,8 @@ def counting(*_):
 
 
 def test_the_default_metrics_of_a_language_model_shift_the_labels_as_its_own_loss_does():
-    task, module = make_task(model=language_model, data=counting), language_model().eval()
+    task = make_task(model=language_model, data=counting)
+    module = language_model().eval()
     rows = counting()[::2]
     batch = {name: torch.tensor([row[name] for row in rows]) for name in rows[0]}
     assert evaluate(task, module, rows, "cpu")["loss"] == pytest.approx(module(**batch).loss.item())

@@ -16,7 +16,8 @@ from fedbucket.learners.neural.privacy import correct_count
 from fedbucket.learners.neural.task import Task
 from tests.support.neural.clipped import clipped_gradient_sum, in_order, without
 
-CPU, ROWS = torch.device("cpu"), 16
+CPU = torch.device("cpu")
+ROWS = 16
 
 
 def faulty_sin(rows):
@@ -48,7 +49,8 @@ class Magnifier(nn.Module):
     def __init__(self):
         super().__init__()
         self.head = nn.Linear(1, 2)
-        self.head.weight.data, self.head.bias.data = torch.tensor([[0.0], [1e9]]), torch.tensor([20.0, 0.0])
+        self.head.weight.data = torch.tensor([[0.0], [1e9]])
+        self.head.bias.data = torch.tensor([20.0, 0.0])
 
     def forward(self, x):
         return self.head(FaultySin.apply(x) - x.sin())
@@ -64,7 +66,9 @@ def faulty_build(monkeypatch):
 
 def neighbours():
     """Return two data sets with their slots: the second lacks row 5, which is large."""
-    x, y, slots = torch.ones(ROWS, 1), torch.zeros(ROWS, dtype=torch.long), in_order(ROWS)
+    x = torch.ones(ROWS, 1)
+    y = torch.zeros(ROWS, dtype=torch.long)
+    slots = in_order(ROWS)
     x[5], others = 2000.0, torch.arange(ROWS) != 5
     return (x, y, slots), (x[others], y[others], without(slots, 5))
 
@@ -131,7 +135,9 @@ def test_on_the_installed_build_no_bit_of_a_gradient_depends_on_another_row(scal
     deltas = []
     monkeypatch.setattr(clipped_sum, "add_clipped", lambda _, gradients, *__: deltas.append(gradients[0].deltas) or 0)
     torch.manual_seed(0)
-    model, x, slots = Sine(), torch.randn(ROWS, 3, 7), in_order(ROWS)
+    model = Sine()
+    x = torch.randn(ROWS, 3, 7)
+    slots = in_order(ROWS)
     x[1::2] *= scale
     for rows in (slots, np.where(slots % 2, HOLE, slots)):
         torch.manual_seed(1)

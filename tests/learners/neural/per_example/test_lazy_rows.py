@@ -22,7 +22,8 @@ class Text(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.table, self.head = nn.Embedding(9, 3), nn.Linear(5, 2)
+        self.table = nn.Embedding(9, 3)
+        self.head = nn.Linear(5, 2)
         self.norm = nn.BatchNorm1d(5).eval()
 
     def forward(self, tokens, extra):
@@ -54,7 +55,9 @@ def flat_sum(model, rows, slots, block, shares_passes=False):
 @pytest.mark.parametrize("block", [1, 16, 64])
 def test_the_sum_is_that_of_each_row_s_own_clipped_gradient(block):
     torch.manual_seed(0)
-    model, rows, expected = Text(), texts(), 0
+    model = Text()
+    rows = texts()
+    expected = 0
     for inputs, target in rows:
         gradients = torch.autograd.grad(functional.cross_entropy(model(**inputs), target), list(model.parameters()))
         flat = torch.cat([each.flatten() for each in gradients]).double()
@@ -67,7 +70,8 @@ def test_the_sum_is_that_of_each_row_s_own_clipped_gradient(block):
 @pytest.mark.parametrize("block", [1, 16])
 def test_one_row_moves_the_sum_by_at_most_the_clip_norm_whatever_the_parent_chooses(block, scale):
     torch.manual_seed(1)
-    model, rows = Text(), texts(14)
+    model = Text()
+    rows = texts(14)
     with torch.no_grad():
         for each in model.parameters():
             each.mul_(scale)
@@ -82,7 +86,9 @@ def test_one_row_moves_the_sum_by_at_most_the_clip_norm_whatever_the_parent_choo
 
 def test_lazy_rows_of_one_shape_give_the_sum_of_stacked_ones():
     torch.manual_seed(0)
-    model, inputs, targets = nn.Linear(3, 2), torch.randn(30, 3), torch.arange(30) % 2
+    model = nn.Linear(3, 2)
+    inputs = torch.randn(30, 3)
+    targets = torch.arange(30) % 2
     slots = random_slots(30, 32, np.random.default_rng(0).random)
     stacked = ClippedGradients(model, functional.cross_entropy, CLIP)(inputs, targets, slots).tensors
     rows = list(zip(inputs[:, None], targets[:, None], strict=True))
@@ -96,8 +102,10 @@ class Slices(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.conv, self.lstm = nn.Conv2d(1, 4, 3), nn.LSTM(4, 4, batch_first=True)
-        self.attention, self.head = nn.MultiheadAttention(4, 2, batch_first=True), nn.Linear(4, 2)
+        self.conv = nn.Conv2d(1, 4, 3)
+        self.lstm = nn.LSTM(4, 4, batch_first=True)
+        self.attention = nn.MultiheadAttention(4, 2, batch_first=True)
+        self.head = nn.Linear(4, 2)
 
     def forward(self, images):
         steps = self.lstm(self.conv(images - images.mean(0) / 2).flatten(2).mT)[0]
@@ -116,7 +124,9 @@ def grouped(batches):
 @pytest.mark.parametrize(("block", "shares_passes"), [(1, False), (16, False), (16, True)])
 def test_the_rows_of_one_example_have_one_gradient_that_is_clipped_once(block, shares_passes):
     torch.manual_seed(0)
-    model, batches, expected = Slices(), patients([1, 2, 5] * 7), 0
+    model = Slices()
+    batches = patients([1, 2, 5] * 7)
+    expected = 0
     for inputs, targets in batches:
         gradients = torch.autograd.grad(functional.cross_entropy(model(inputs), targets), list(model.parameters()))
         flat = torch.cat([each.flatten() for each in gradients]).double()
@@ -136,12 +146,14 @@ def test_the_rows_of_one_example_have_one_gradient_that_is_clipped_once(block, s
 )
 def test_an_example_with_any_rows_changes_the_sum_by_its_own_clipped_gradient_alone(sizes, scale, outlier, seed):
     torch.manual_seed(seed)
-    model, batches = Slices(), patients(sizes)
+    model = Slices()
+    batches = patients(sizes)
     with torch.no_grad():
         for each in model.parameters():
             each.mul_(scale)
     batches[0][0].mul_(outlier)
-    rows, slots = grouped(batches), random_slots(len(sizes), 48, np.random.default_rng(seed).random)
+    rows = grouped(batches)
+    slots = random_slots(len(sizes), 48, np.random.default_rng(seed).random)
     whole, without, alone = (
         flat_sum(model, rows, np.where(kept, slots, HOLE), 16, True) for kept in (True, slots != 0, slots == 0)
     )

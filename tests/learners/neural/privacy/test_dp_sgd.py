@@ -117,7 +117,8 @@ def test_one_row_less_moves_the_sum_of_a_step_by_the_clip_norm_at_most_whatever_
 
 
 def test_a_step_without_examples_is_noise_of_the_sd_that_is_paid_for(normals):
-    model, sd = nn.Linear(100, 100, bias=False), 0.5
+    model = nn.Linear(100, 100, bias=False)
+    sd = 0.5
     settings = replace(SETTINGS, learning_rate=10.0)
     difference = run(model, torch.zeros(5, 100), torch.zeros(5).long(), settings, normals, nobody)
     assert difference["weight"].std() == pytest.approx(10.0 * sd / (0.25 * 40), rel=0.02)
@@ -211,7 +212,8 @@ def test_what_comes_out_is_audited_at_what_is_claimed():
     """One step, everybody takes part, z = 1/2: ε = 9.997 at δ = 1e-5. The canary's gradient points along one weight."""
     sources = np.random.default_rng(11)
     settings = replace(SETTINGS, sampling_probability=1.0, noise_multiplier=0.5)
-    x, y = torch.tensor([[1.0]]), torch.zeros(1)
+    x = torch.tensor([[1.0]])
+    y = torch.zeros(1)
     own = OwnModel()  # so that the path is chosen once
 
     def weight_after(canary_present):

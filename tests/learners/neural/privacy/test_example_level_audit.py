@@ -22,7 +22,10 @@ from tests.support.federations.private import Private
 from tests.support.neural.task_file import task, write_task
 from tests.support.settings import client_settings, federation_settings
 
-ROUNDS, ROWS, RATE, CLIP = 5, 8, 2.0, 0.1
+ROUNDS = 5
+ROWS = 8
+RATE = 2.0
+CLIP = 0.1
 EPSILON, DELTA = 10.0, 1e-5  # of all rounds together: μ = 2, where an audit of few runs sees most
 CANARY = np.array([3.0, -3.0], np.float32), 1  # far out and in no class of its own: its gradient is always clipped
 
@@ -70,7 +73,8 @@ def settings() -> FederationSettings:
 def game(folder: Path, seed: int) -> Callable[[bool], float]:
     """Return the score of one run, in which the canary is there or not."""
     write_task(folder)
-    agreed, generator = settings(), np.random.default_rng(seed)
+    agreed = settings()
+    generator = np.random.default_rng(seed)
     first = initial_model(task(folder), agreed)
     learns = {}
     for present in (False, True):
@@ -92,7 +96,8 @@ def game(folder: Path, seed: int) -> Callable[[bool], float]:
 
 def score(federation: Private) -> float:
     """Return the log likelihood ratio of all that was uploaded, but for constants."""
-    others, total = rows(canary_present=False), 0.0
+    others = rows(canary_present=False)
+    total = 0.0
     models = [layout.load(model) for model in federation.models]
     for round_, model in enumerate(models[:-1]):
         canary = step(model, CANARY[0][None], np.array([CANARY[1]]))

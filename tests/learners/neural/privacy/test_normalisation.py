@@ -62,13 +62,15 @@ def treatments(model):
 @pytest.mark.parametrize("privacy", ["example", "client"])
 @pytest.mark.lengthy
 def test_batch_normalisation_trains_without_an_edit(layer, choice, expected, privacy):
-    task, settings = task_with(layer), study(privacy, rounds=6, learning_rate=0.5, batch_norm=choice)
+    task = task_with(layer)
+    settings = study(privacy, rounds=6, learning_rate=0.5, batch_norm=choice)
     assert treatments(initial_model(task, settings)) == expected
     assert (train_rounds(task, settings).eval()(X).argmax(1) == Y).float().mean() > 0.8
 
 
 def test_initial_weights_decide_the_treatment_for_every_site():
-    task, settings = task_with(new), study("example")
+    task = task_with(new)
+    settings = study("example")
     model = initial_model(task, settings, arrays_of(task_with(pretrained).model(0).state_dict()))
     assert treatments(model) == {"stored": 1}
     assert trainer(task, settings)(assignment(settings, model)).difference["1.weight"].any()
@@ -89,7 +91,8 @@ def test_without_privacy_and_in_baselines_the_model_is_the_user_s():
 
 @pytest.mark.parametrize(("sent", "agreed"), [("stored", "group"), ("group", "stored")])
 def test_a_site_refuses_another_treatment_than_the_agreed_one(sent, agreed):
-    task, settings = task_with(pretrained), study("example", batch_norm=agreed)
+    task = task_with(pretrained)
+    settings = study("example", batch_norm=agreed)
     with pytest.raises(UnsupportedModel, match="layer '1'"):
         trainer(task, settings)(assignment(settings, initial_model(task, study("example", batch_norm=sent))))
 
@@ -120,7 +123,8 @@ def test_an_adapter_that_cannot_record_the_conversion_is_refused_and_the_preflig
     def model():
         return get_peft_model(task_with(new).model(0), LoraConfig(target_modules=["0"], modules_to_save=["1"]))
 
-    task, settings = make_task(model=model, data=lambda *_: TensorDataset(X, Y)), study("example", rounds=1)
+    task = make_task(model=model, data=lambda *_: TensorDataset(X, Y))
+    settings = study("example", rounds=1)
     assert "cannot record" in str(trainer(task, settings).look(settings))
     with pytest.raises(TaskError, match="cannot record"):
         save_adapter(task, train_rounds(task, settings), tmp_path)
@@ -166,7 +170,8 @@ def test_stale_vectors_in_a_file_are_recomputed_and_a_private_file_has_none(norm
 class Centred(nn.Module):
     def __init__(self):
         super().__init__()
-        self.centre, self.constant = nn.Buffer(torch.zeros(8)), nn.Buffer(torch.ones(8))
+        self.centre = nn.Buffer(torch.zeros(8))
+        self.constant = nn.Buffer(torch.ones(8))
         self.layer = SPECTRAL_NORMS[1](nn.Linear(8, 8))
 
     def forward(self, x):
@@ -197,7 +202,8 @@ def test_the_preflight_warns_of_inputs_that_stay_unscaled(position, privacy, cho
         layer.running_var.fill_(variance)
         return nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2)).insert(position, layer)
 
-    task, settings = make_task(model=model, data=lambda *_: TensorDataset(X, Y)), study(privacy, batch_norm=choice)
+    task = make_task(model=model, data=lambda *_: TensorDataset(X, Y))
+    settings = study(privacy, batch_norm=choice)
     assert ("normalisation of the inputs" in str(trainer(task, settings).look(settings))) == warns
 
 

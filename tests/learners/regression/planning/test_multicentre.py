@@ -35,8 +35,10 @@ SURVIVAL = GLM | {"time": "days", "event": "died", "group": "treated"}
 
 def simulate(rows=1500):
     """Return three sites at which treatment helps. The sicker ones treat more, so pooled rows suggest harm."""
-    random, site = np.random.default_rng(0), np.repeat([0, 1, 2], rows)
-    treated, age = random.random(len(site)) < 0.15 + 0.35 * site, random.normal(60, 10, len(site)).round()
+    random = np.random.default_rng(0)
+    site = np.repeat([0, 1, 2], rows)
+    treated = random.random(len(site)) < 0.15 + 0.35 * site
+    age = random.normal(60, 10, len(site)).round()
     death = np.ceil(random.exponential(4000 * np.exp(0.5 * treated - site - (age - 60) / 40)))
     end = random.integers(300, 2000, len(site))
     columns = {"treated": treated * 1, "age": age, "days": np.minimum(death, end), "died": (death <= end) * 1}
@@ -60,8 +62,11 @@ def prepare(frame, target="died", **fields):
 
 def fit(prepared, seed=0):
     """Return the result of all rounds in memory, with seeded noise."""
-    kind, random = kind_of(prepared.settings), np.random.default_rng(seed)
-    learner, state, splits = kind.learner, kind.learner.initial_state(), {}
+    kind = kind_of(prepared.settings)
+    random = np.random.default_rng(seed)
+    learner = kind.learner
+    state = kind.learner.initial_state()
+    splits = {}
     for site in prepared.settings.roster:
         training, held_out = read_split(f"{site}.csv", kind.table)
         splits[site] = Split(kind.mark_rows(training, site), held_out)
@@ -90,7 +95,8 @@ def start(prepared, **changes):
 @pytest.mark.parametrize("fields", [GLM, SURVIVAL])
 def test_the_default_adjusts_for_site_and_older_members_can_run_it(fields):
     adjusted, declined = (prepare(simulate(), **fields, site_effects=choice) for choice in (None, False))
-    right, wrong = fit(adjusted), fit(declined)
+    right = fit(adjusted)
+    wrong = fit(declined)
     assert (
         read_data(right, "coefficients").ratio["treated: 1"] < 1 < read_data(wrong, "coefficients").ratio["treated: 1"]
     )
@@ -182,7 +188,8 @@ def test_per_site_estimates_and_their_summary_equal_statsmodels(family):
     )
     result = fit(prepared)
     expected = np.array([fit_reference(family, rows) for _, rows in frame.groupby("site")])
-    found, summary = read_data(result, "by-site"), read_data(result, "random-effects").iloc[0]
+    found = read_data(result, "by-site")
+    summary = read_data(result, "random-effects").iloc[0]
     np.testing.assert_allclose(found[["estimate", "standard_error"]][:3], expected, rtol=1e-5)
     pooled = combine_effects(expected[:, 0], expected[:, 1] ** 2, method_re="dl")
     assert (summary.estimate, summary.i_squared) == pytest.approx((pooled.mean_effect_re, pooled.i2), rel=1e-4)
@@ -256,14 +263,16 @@ def test_an_option_that_cannot_apply_is_named(fields, field):
 def test_survival_leads_with_the_hazard_ratio_and_has_medians_and_a_horizon():
     frame = simulate(300)
     prepared = prepare(frame, **SURVIVAL, private=False, horizon=1000)
-    result, grid = fit(prepared), prepared.settings.table.survival.grid
+    result = fit(prepared)
+    grid = prepared.settings.table.survival.grid
     assert result.answer.key.startswith(f"{np.exp(fit_reference('cox', frame)[0]):.2f}")
     assert "stratified by site" in result.answer.after
     assert result.context[0].startswith("At 1000 days, unadjusted")
     assert {365, 730} < set(grid)
     assert 10 <= frame.groupby("treated").died.sum().min() / len(grid) <= 22
     assert not read_notices(prepared, "event-times")
-    treated, median = frame.query("treated == 1"), read_data(result, "median-survival").loc["1"]
+    treated = frame.query("treated == 1")
+    median = read_data(result, "median-survival").loc["1"]
     expected = sm.SurvfuncRight(treated.days, treated.died).quantile(0.5)
     assert median["median"] == pytest.approx(expected, rel=0.05)
     assert median.low < expected < median.high

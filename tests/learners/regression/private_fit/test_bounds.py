@@ -63,7 +63,9 @@ def test_the_same_search_finds_a_breach_when_the_information_is_not_bounded(monk
 @pytest.mark.parametrize("name", ["binomial 2", "poisson 2", "poisson 3", "survival 2"])
 def test_a_person_moves_every_sum_by_at_most_its_bound_wherever_the_rows_lie(name, monkeypatch):
     monkeypatch.setattr(Columns.chunks, "__defaults__", (25,))
-    learner, generator, moves = learner_of(name), np.random.default_rng(0), []
+    learner = learner_of(name)
+    generator = np.random.default_rng(0)
+    moves = []
     for round_, honest in enumerate(honest_states(learner, made_up_rows(TABLES[name], 300, generator))):
         for state in (honest, hostile_state(honest, generator), hostile_state(honest, generator)):
             persons = generator.permutation(np.append(np.zeros(40, int), generator.integers(1, 20, 40)))
@@ -91,7 +93,8 @@ def test_no_agreed_number_lets_a_row_make_a_sum_fail(table, version):
 @pytest.mark.parametrize("noise_sd", [0.0, 2.0])
 @pytest.mark.parametrize("name", TABLES)
 def test_no_total_that_a_client_can_send_stops_the_parent(name, noise_sd):
-    learner, generator = learner_of(name, noise_sd), np.random.default_rng(3)
+    learner = learner_of(name, noise_sd)
+    generator = np.random.default_rng(3)
     for scale in (0.0, 1.0, 1e4, 1e150):
         state = learner.initial_state()
         for round_, planned in enumerate(learner.plan):

@@ -19,7 +19,8 @@ from tests.support.learners.regression import bounded, changed
 
 def stays(family, version):
     """One patient in sixteen is an emergency, and these stays have a longer tail."""
-    random, emergency = np.random.default_rng(1), np.arange(1500) % 16 == 0
+    random = np.random.default_rng(1)
+    emergency = np.arange(1500) % 16 == 0
     days = np.minimum(np.round(np.exp(random.normal(2, np.where(emergency, 1.2, 0.5)))), 120)
     table = table_of({"emergency": FLAG, "insured": FLAG}, 0, model="glm", glm={"family": family, "version": version})
     return bounded(table, 0, 120), [columns_of(emergency=emergency, insured=random.integers(2, size=1500), y=days)]
@@ -53,7 +54,8 @@ def test_costs_that_nearly_nobody_has_are_not_clipped_away():
 
 @pytest.mark.lengthy
 def test_an_interval_allows_for_two_counts_at_the_bound_that_the_noise_hides():
-    random, treated = np.random.default_rng(0), np.arange(4000) % 2 == 0
+    random = np.random.default_rng(0)
+    treated = np.arange(4000) % 2 == 0
     visits = random.poisson(3, 4000).astype(float)
     visits[[0, 2]] = 500
     table = bounded(table_of({"treated": FLAG}, 0, model="glm", glm={"family": "poisson", "version": 3}), 0, 500)
@@ -64,7 +66,8 @@ def test_an_interval_allows_for_two_counts_at_the_bound_that_the_noise_hides():
 @pytest.mark.parametrize(("share", "is_given"), [(1.0, True), (0.2, False)])
 def test_a_fit_that_measured_little_of_its_information_gives_no_interval(share, is_given):
     table, (rows,) = stays("gaussian", 3)
-    state, sums = fit(table, rows).state, ClippedSums(Design(table))
+    state = fit(table, rows).state
+    sums = ClippedSums(Design(table))
     solution = ClippedNewton(sums, NOISE).solve(state)
     withheld = conclude(sums, {**state, "late.information": share * state["late.information"]}, solution)
     assert list(withheld["model.withheld"] == Withheld.GIVEN) == [is_given] * 3

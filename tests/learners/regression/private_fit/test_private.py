@@ -75,7 +75,8 @@ def test_a_rare_level_loses_its_interval_and_the_other_terms_keep_theirs():
     rows = replace(rows, values={**rows.values, "treated": (np.arange(len(rows)) < 8) * 1})
     results = estimate(fit(table, rows))
     _, marker, treated = results.coefficients
-    assert (results.withheld, marker.withheld) == (None, None)
+    assert results.withheld is None
+    assert marker.withheld is None
     assert marker.low < marker.high
     assert "noise" in treated.withheld
     assert {treated.standard_error, treated.low, treated.ratio_high, treated.p_value} == {None}
@@ -85,7 +86,8 @@ def test_a_rare_level_loses_its_interval_and_the_other_terms_keep_theirs():
 def test_a_reference_level_with_three_events_gets_no_interval_by_lucky_noise():
     table, rows = misfit("binomial", 20_000, spread=0.3)
     order = np.arange(len(rows))
-    treated, died = order >= 700, np.where(order < 700, order < 3, order % 20 == 0)
+    treated = order >= 700
+    died = np.where(order < 700, order < 3, order % 20 == 0)
     rows = replace(rows, values={**rows.values, "treated": treated * 1, "y": died * 1})
     coverage = measure_coverage(table, [rows], NOISE, studies=25)
     assert coverage.is_given.sum(axis=0)[1:].tolist() == [25, 0]
@@ -102,7 +104,8 @@ def test_a_calendar_year_and_a_column_of_mostly_zeros_get_an_interval(marker):
 
 @pytest.mark.parametrize(("count", "is_expected"), [(300, False), (5000, True)])
 def test_the_forecast_tells_whether_intervals_are_given(count, is_expected):
-    table, rows = simulated_table("binomial"), simulate_sites("binomial", [count])[0]
+    table = simulated_table("binomial")
+    rows = simulate_sites("binomial", [count])[0]
     results = estimate(fit(table, rows))
     assert PlannedFit(ClippedSums(Design(table)), count, NOISE).expects_intervals == is_expected
     assert {each.low is not None for each in results.coefficients} == {is_expected}
@@ -126,13 +129,15 @@ def test_the_predicted_risk_matches_the_true_one():
 @pytest.mark.parametrize(("void", "is_given"), [((3,), True), ((18, 28), True), (range(23, 29), False)])
 def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
     table, rows = misfit("binomial", spread=0.3)
-    learner, random = choose_method(Study(table, 25, len(rows), NOISE)), np.random.default_rng(0)
+    learner = choose_method(Study(table, 25, len(rows), NOISE))
+    random = np.random.default_rng(0)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         sd = learner.study.noise_at(planned.share)
         total = Total(random.normal(learner.row_sum(round_, state, Split(rows, rows)), sd), sd)
         state = learner.advance(round_, state, None if round_ in void else total)
-    results, pooled = estimate(RegressionModel(table, state)), fit_pooled(table, [rows]).coefficients[1]
+    results = estimate(RegressionModel(table, state))
+    pooled = fit_pooled(table, [rows]).coefficients[1]
     if is_given:
         assert results.coefficients[1].low < pooled.estimate < results.coefficients[1].high
     else:
@@ -146,30 +151,40 @@ def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
 )
 def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_person, first_rows, has_gaps):
     table, rows = misfit(kind, 4000)
-    table, random = table.model_copy(update={"method": 2}), np.random.default_rng(0)
+    table = table.model_copy(update={"method": 2})
+    random = np.random.default_rng(0)
     if has_gaps:
         rows.values["marker"][::3] = np.nan
     if rows_per_person > 1:
-        table, persons = table.model_copy(update={"person": "id"}), np.arange(len(rows)) // rows_per_person
+        table = table.model_copy(update={"person": "id"})
+        persons = np.arange(len(rows)) // rows_per_person
         rows = replace(rows, persons=persons, weights=person_weights(persons))
     study = Study(table, 10, 4000, NOISE)
     learner = learner_for(study)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
-        current = rows.take(slice(first_rows)) if planned.kind in ("ranges", "totals") else rows
-        exact, sd = learner.row_sum(round_, state, Split(current, rows.take(slice(0)))), study.noise_at(planned.share)
+        if planned.kind in ("ranges", "totals"):
+            current = rows.take(slice(first_rows))
+        else:
+            current = rows
+        exact = learner.row_sum(round_, state, Split(current, rows.take(slice(0))))
+        sd = study.noise_at(planned.share)
         state = learner.advance(round_, state, Total(exact + sd * random.standard_normal(len(exact)), sd))
-    notes, has_grown = estimate(RegressionModel(table, state)).notes, first_rows < len(rows)
+    notes = estimate(RegressionModel(table, state)).notes
+    has_grown = first_rows < len(rows)
     assert any("number of rows changed" in note for note in notes) == (has_grown and not table.person)
     assert any("outcome was counted in" in note for note in notes) == bool(table.person and (has_grown or has_gaps))
 
 
 @pytest.mark.parametrize("kind", ["binomial", "poisson", "survival"])
 def test_the_stated_noise_of_the_cases_is_their_spread(kind):
-    table, random = simulated_table(kind), np.random.default_rng(0)
-    rows, study = simulate_rows(kind, 500, random)[0], Study(table, 25, 500, NOISE)
+    table = simulated_table(kind)
+    random = np.random.default_rng(0)
+    rows = simulate_rows(kind, 500, random)[0]
+    study = Study(table, 25, 500, NOISE)
     learner = learner_for(study)
-    state, sd = learner.initial_state(), study.noise_at(learner.plan[0].share)
+    state = learner.initial_state()
+    sd = study.noise_at(learner.plan[0].share)
     exact = learner.row_sum(0, state, Split(rows, rows.take(slice(0))))
     totals = (Total(exact + sd * random.standard_normal(len(exact)), sd) for _ in range(400))
     cases = [learner.advance(0, state, total)["model.counts"][1] for total in totals]

@@ -125,7 +125,8 @@ def test_the_doctor_expects_no_event_where_only_a_schedule_starts_jobs(tmp_path:
 def test_what_a_person_must_mend_is_a_failure(own: Own, capfd) -> None:
     own.toml.write_text(own.toml.read_text().replace(PLAIN.sha256, "0" * 64))
     status, outcome, said = run(own)
-    assert (status, outcome) == (1, "failed")
+    assert status == 1
+    assert outcome == "failed"
     assert "ConsentRefused: alder does not agree to orchard" in said
     assert '"outcome": "failed"' in said  # by which infra/modules/functions-azure/alerts.tf knows it
     assert "Traceback" not in capfd.readouterr().err
@@ -133,7 +134,8 @@ def test_what_a_person_must_mend_is_a_failure(own: Own, capfd) -> None:
 
 def test_a_queue_by_a_wrong_url_is_a_failure_that_names_it(own: Own, capfd) -> None:
     status, outcome, said = run(own, FEDBUCKET_QUEUE_URL="objects")
-    assert (status, outcome) == (1, "failed")
+    assert status == 1
+    assert outcome == "failed"
     assert "objects: expected the URL of a queue" in said
     assert not is_training(own)
     assert "Traceback" not in capfd.readouterr().err
@@ -144,7 +146,8 @@ def test_the_retry_of_a_failed_round_fails_until_the_round_is_answered(own):
     with pytest.raises(TaskError), attempting(open_store(own.state), "orchard", 0, time_limit=0):
         raise TaskError("no table")
     status, outcome, said = run(own)
-    assert (status, outcome) == (1, "failed")
+    assert status == 1
+    assert outcome == "failed"
     assert "still unanswered" in said
     own.toml.write_text(own.toml.read_text().replace("time_limit = 600", "time_limit = 1"))
     await_that(lambda: not is_attempt_running(open_store(own.state), "orchard", 0, 1))

@@ -82,7 +82,8 @@ def test_a_pruned_round_that_the_parent_opens_again_is_refused_by_name(federatio
 
 
 def test_a_release_that_was_noted_as_pruned_and_is_still_there_is_removed_by_the_next_call(federation: Private) -> None:
-    state, plan = federation.states["alder"], Crash(f"create {LEDGER}000007.json", "after", Killed)
+    state = federation.states["alder"]
+    plan = Crash(f"create {LEDGER}000007.json", "after", Killed)
     found = list_removable_releases(state, federation.parent_bucket, "orchard")
     with tolerated():
         prune_releases(CrashingStore(state, plan), "data", found.values())  # type: ignore[arg-type]
@@ -102,7 +103,8 @@ def test_without_privacy_there_is_no_account_to_note_it_in() -> None:
 
 
 def test_the_command_says_what_it_would_remove_and_asks(tmp_path: Path, federation: Private) -> None:
-    state, parent = PrivateFolder(tmp_path / "state"), FileStore(tmp_path / "parent")
+    state = PrivateFolder(tmp_path / "state")
+    parent = FileStore(tmp_path / "parent")
     for source, target in ((federation.states["alder"], state), (federation.parent_bucket, parent)):
         for key, data in contents(source).items():
             target.create(key, data)

@@ -162,7 +162,9 @@ def test_each_client_measures_what_the_model_is_worth_to_it_and_sends_nothing(tm
     before = contents(own.parent)
     evaluated = CliRunner().invoke(main, [*command, "--json"])
     found = json.loads(evaluated.output)
-    assert (found["round"], found["federated"]["rows"], found["constant"]["answer"]) == (2, 5, "majority class")
+    assert found["round"] == 2
+    assert found["federated"]["rows"] == 5
+    assert found["constant"]["answer"] == "majority class"
     assert found["alone"]["metrics"]["accuracy"] >= found["federated"]["metrics"]["accuracy"]  # an untrained model's
     assert contents(own.parent) == before
     assert not (tmp_path / "state").exists()
@@ -212,7 +214,8 @@ def test_once_exits_by_how_the_clients_own_last_answer_came_out():
 
 
 def test_what_a_model_is_worth_is_measured_once_no_federation_waits_any_more():
-    federation, measured = Federation(federation_settings()).run(), list[str]()
+    federation = Federation(federation_settings()).run()
+    measured = list[str]()
     part = Participation(federation.client("birch"), alone=True, at_end=lambda name: f"{measured.append(name)}")
     assert part.poll()
     assert measured == []

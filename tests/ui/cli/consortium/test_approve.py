@@ -37,7 +37,8 @@ def test_an_approval_shows_the_study_reserves_its_cost_and_reaches_the_parent(gr
         assert fact in text(done)
     assert "The coordinator sees ours separately" in text(done)
     approval = stored(grove, client)
-    assert (approval.expires_at - approval.decided_at, approval.approver) == (2 * 86400, "Data office")
+    assert approval.expires_at - approval.decided_at == 2 * 86400
+    assert approval.approver == "Data office"
     assert len(grove.reservations(client)) == 1
     assert list(read_decisions(grove.bucket, settings).ready) == (["alder"] if client == "alder" else [])
     grove.sweep(client)
@@ -54,14 +55,16 @@ def test_only_the_right_fingerprint_confirms_a_new_member_list(grove, client):
     assert "--fingerprint" in run(*command).stderr
     assert run(*command, "--fingerprint", grove.fingerprint[:-5]).exit_code == 1
     assert run(*command[:2], "--fingerprint", grove.fingerprint).exit_code == 1
-    assert (stored(grove, client), grove.reservations(client)) == (None, [])
+    assert stored(grove, client) is None
+    assert grove.reservations(client) == []
     assert run(*command, "--fingerprint", grove.fingerprint.upper().replace("-", " ")).exit_code == 0
     grove.start("second", privacy=small)
     assert run(*command).exit_code == 0
     grove.join("cedar")
     grove.start("third", privacy=small)
     refused = run(*command)
-    assert (refused.exit_code, stored(grove, client, "third")) == (1, None)
+    assert refused.exit_code == 1
+    assert stored(grove, client, "third") is None
     assert "joined: cedar" in text(refused)
 
 
@@ -98,7 +101,8 @@ def test_another_unit_gets_one_separate_ledger_whose_grant_is_reused(grove):
     assert "--other-budget" in grove.approve("birch").stderr
     assert grove.approve("birch", "--other-budget", "nan").exit_code == 2
     assert grove.approve("birch", "--other-budget", "5").exit_code == 0
-    assert (len(grove.reservations("birch", "data-example-replace-one")), grove.reservations("birch")) == (1, [])
+    assert len(grove.reservations("birch", "data-example-replace-one")) == 1
+    assert grove.reservations("birch") == []
     grove.start("second", privacy=other)
     shown = read_json("approve", grove.file("birch"), "--show")
     assert [each["epsilon_budget"] for each in shown["budgets"]] == [6, 5]
@@ -119,7 +123,8 @@ def test_show_decides_nothing_and_the_parents_text_stays_text(grove):
     purpose = "<script>alert(1)</script>\x1b[2J\nPrivacy   Perfect"
     grove.start(terms={"purpose": purpose}, privacy={"mechanism": "none"})
     shown = run("approve", grove.file("alder"), "--show", "--sheet", grove.root / "sheet.html", color=True)
-    assert (shown.exit_code, stored(grove, "alder")) == (0, None)
+    assert shown.exit_code == 0
+    assert stored(grove, "alder") is None
     assert "\x1b" not in shown.output
     (privacy,) = [line for line in shown.output.splitlines() if line.startswith("Privacy")]
     assert "Differential privacy is off" in privacy
@@ -180,5 +185,6 @@ def test_a_member_can_withdraw_when_the_parent_bucket_is_unusable(grove):
     (grove.root / "parent").rename(grove.root / "elsewhere")
     (grove.root / "parent").write_text("")
     done = run("withdraw", grove.file("alder"), "--yes")
-    assert (done.exit_code, grove.reservations("alder")) == (0, [])
+    assert done.exit_code == 0
+    assert grove.reservations("alder") == []
     assert "not been informed" in text(done)

@@ -32,7 +32,8 @@ def test_an_invitation_has_the_schema_but_not_the_drafts_roster_and_a_rerun_keep
     parties.invite()
     assert parties.invitation.read_bytes() == first
     invitation = read_invitation(parties.invitation)
-    assert (invitation.id, invitation.table.target) == (parties.members.id, "readmitted")
+    assert invitation.id == parties.members.id
+    assert invitation.table.target == "readmitted"
     assert b"pilot" not in first
     assert list(parties.members.signing_keys) == ["lyon"]
 
@@ -51,7 +52,8 @@ def test_join_creates_settings_private_folders_a_ledger_and_a_card_with_a_rounde
     table.write_text(table.read_text().replace(",no", ",5;no").replace(",yes", ",5;yes").replace("days,", "days;"))
     parties.join("lyon")
     own = read_client(parties.root / "lyon/client.toml")
-    assert (own.budget.epsilon, own.budget.unit) == (10, "example")
+    assert own.budget.epsilon == 10
+    assert own.budget.unit == "example"
     assert 'decimal = ","' in (parties.root / "lyon/client.toml").read_text()
     assert own.membership_of("cardio").id == parties.members.id
     assert [path.stat().st_mode & 0o777 for path in (parties.root / "lyon/private/lyon").iterdir()] == [0o700] * 3
@@ -100,10 +102,13 @@ def test_an_existing_client_keeps_its_ledger_agreements_and_comments(parties):
         '[[agreement]]\nfederation = "old"\ntask = "table"\nparent = "gs://old"\n'
     )
     parties.run("lyon", "privacy open client.toml")
-    first, before = genesis(parties, "lyon"), read_client(parties.root / "lyon/client.toml")
+    first = genesis(parties, "lyon")
+    before = read_client(parties.root / "lyon/client.toml")
     parties.run("lyon", f"join {parties.invitation}")
     after = read_client(parties.root / "lyon/client.toml")
-    assert (after.agreement, after.budget, after.state) == (before.agreement, before.budget, before.state)
+    assert after.agreement == before.agreement
+    assert after.budget == before.budget
+    assert after.state == before.state
     assert after.approvals
     assert after.membership_of("cardio")
     assert genesis(parties, "lyon") == first
@@ -195,6 +200,7 @@ def test_s3_policies_stay_below_the_buckets_prefix(parties):
     assert write["Resource"] == ["arn:aws:s3:::shared/fl/cardio/updates/lyon/*"]
     assert listing["Condition"]["StringLike"]["s3:prefix"] == ["fl/cardio/public/*", "fl/cardio/updates/lyon/*"]
     read, write, listing = policies["parent.json"]["Statement"]
-    assert (read["Resource"], listing["Resource"]) == (["arn:aws:s3:::shared/fl/*"], ["arn:aws:s3:::shared"])
+    assert read["Resource"] == ["arn:aws:s3:::shared/fl/*"]
+    assert listing["Resource"] == ["arn:aws:s3:::shared"]
     assert "arn:aws:s3:::shared/fl/cardio/public/*" in write["Resource"]
     assert s3_policies("gs://shared", parties.members) == {}

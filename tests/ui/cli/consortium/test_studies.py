@@ -38,7 +38,8 @@ max_epsilon = 4.0
 
 class Site:
     def __init__(self, folder):
-        self.file, self.client = folder / "federation.toml", folder / "client.toml"
+        self.file = folder / "federation.toml"
+        self.client = folder / "client.toml"
         self.file.write_text(FEDERATION)
         self.settings = read_federation(self.file)
         self.client.write_text(CLIENT.format(folder=folder.as_uri(), digest=self.settings.sha256))

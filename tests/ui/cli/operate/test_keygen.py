@@ -41,7 +41,8 @@ def test_a_key_is_made_once_and_its_owner_alone_can_read_it(tmp_path: Path) -> N
     assert line == f'key = "{public_line(read_key(agreement("orchard.key"), tmp_path, {}))}"\n'
     private = path.read_text()
     again = called("keygen", path)
-    assert (again.exit_code, path.read_text()) == (1, private)
+    assert again.exit_code == 1
+    assert path.read_text() == private
     assert "never overwritten" in again.output
     assert public_line(read_key(agreement("env:KEY"), tmp_path, {"KEY": private})) in line
 

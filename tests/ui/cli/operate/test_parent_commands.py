@@ -153,7 +153,8 @@ def test_pruning_shows_what_it_would_remove_and_asks(finished: FileStore, tmp_pa
     fedbucket(*command, "--yes", cwd=tmp_path)
     found = json.loads(fedbucket("verify", finished.url, "--json", cwd=tmp_path).stdout)
     assert [row["verdict"] for row in found["rounds"]] == ["pruned", "pruned", "good"]
-    assert (found["bad"], found["pruned"]) == (0, 2)
+    assert found["bad"] == 0
+    assert found["pruned"] == 2
     assert "3 rounds, 0 bad, 2 pruned" in fedbucket("verify", finished.url, cwd=tmp_path).stdout
     assert "nothing to remove" in fedbucket(*command, "--yes", cwd=tmp_path).stdout
 
@@ -169,4 +170,5 @@ def test_a_bucket_is_reported_on_by_its_url(finished: FileStore, tmp_path: Path)
     fedbucket("report", finished.url, "--federation", "orchard", "--out", "page.html", cwd=tmp_path)
     assert "The parent’s bucket alone" in (tmp_path / "page.html").read_text()
     found = json.loads(fedbucket("report", finished.url, "--json", cwd=tmp_path).stdout)
-    assert (found["summary"]["name"], len(found["rounds"])) == ("orchard", 3)
+    assert found["summary"]["name"] == "orchard"
+    assert len(found["rounds"]) == 3

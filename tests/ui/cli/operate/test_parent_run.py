@@ -40,7 +40,8 @@ def test_a_look_at_which_something_fails_is_no_success(tmp_path: Path) -> None:
 def test_a_bucket_that_does_not_answer_for_a_moment_ends_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    own, looks = Own(tmp_path, PLAIN), list[str]()
+    own = Own(tmp_path, PLAIN)
+    looks = list[str]()
 
     def sweep(_: Parent, firing: str, only: object = None) -> None:
         looks.append(firing)

@@ -67,7 +67,8 @@ def client(tmp_path: Path) -> Path:
 
 
 def charge(client: Path, federation: Path, rounds: range, multiplier: float) -> None:
-    own, settings = read_client(client), read_federation(federation)
+    own = read_client(client)
+    settings = read_federation(federation)
     assert own.state is not None
     assert own.budget is not None
     for number in rounds:

@@ -134,7 +134,8 @@ def test_a_level_that_its_last_person_brought_in_passes_the_threshold_with_less_
 def test_statistics_inherit_neither_a_contraction_nor_a_sample(fb):
     changes = {"privacy.debias": "none", "round.sample": 2}
     study = counting(read_federation(SETTINGS, changes), 1.0).settings
-    assert (study.privacy.debias, study.round.sample) == ("exact", None)
+    assert study.privacy.debias == "exact"
+    assert study.round.sample is None
 
 
 def test_a_person_ledger_beside_an_example_ledger_needs_confirmation(fb):
@@ -183,7 +184,8 @@ def test_a_vector_of_counts_keeps_a_level_only_above_the_threshold(said):  # noq
     study = counting(read_federation(SETTINGS), 1.0)
     name = next(name for name in study.table.learned if study.table.columns[name].kind == "category")
     first, second, *_ = study.table.columns[name].levels
-    counts, start = np.zeros(total(study.table)), bins(study.table)[name].start
+    counts = np.zeros(total(study.table))
+    start = bins(study.table)[name].start
     counts[start : start + 2] = study.threshold + 1, study.threshold - 1
     assert agreed(study, counts).columns[name].levels == (first,)
     assert second not in histograms(study, counts)[name].counts

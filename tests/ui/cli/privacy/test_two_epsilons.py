@@ -74,7 +74,8 @@ def promised(federation: Path) -> str:
 
 
 def test_settings_start_and_status(federation: Path) -> None:
-    expected, weights = promised(federation), federation.parent / "weights.safetensors"
+    expected = promised(federation)
+    weights = federation.parent / "weights.safetensors"
     weights.write_bytes(layout.dump({"weight": np.zeros(3, np.float32)}, {}))
     bucket = (federation.parent / "bucket").as_uri()
     assert expected in said("settings", federation)
@@ -84,7 +85,8 @@ def test_settings_start_and_status(federation: Path) -> None:
 
 
 def charge(client: Path, settings: FederationSettings) -> None:
-    own, mechanism = read_client(client), mechanism_of(settings, "alder")
+    own = read_client(client)
+    mechanism = mechanism_of(settings, "alder")
     assert own.state is not None
     assert own.budget is not None
     assert mechanism is not None

@@ -52,9 +52,11 @@ EXPECTED = (AGE, "years", "Death", "child/children")
     [(), ("--model", "mlp"), ("--model", "glm"), SURVIVAL, ("--validate-column", "age", "--target", "follow.up")],
 )
 def test_new_writes_them_and_changes_nothing_else(model):
-    labelled, plain = new("labelled", *model, *LABELS), new("plain", *model)
+    labelled = new("labelled", *model, *LABELS)
+    plain = new("plain", *model)
     assert labelled.columns["Age"].label == AGE
-    assert (labelled.columns["Age"].unit, labelled.noun) == ("years", "child/children")
+    assert labelled.columns["Age"].unit == "years"
+    assert labelled.noun == "child/children"
     assert labelled.without_labels() == plain
 
 
@@ -122,7 +124,9 @@ def test_an_invitation_shows_and_carries_them(tmp_path):
     shown = succeed("invite", "study/federation.toml", "--parent", (tmp_path / "bucket").as_uri(), "--name", "cardio")
     assert "label 'Death'" in shown
     table = json.loads(Path("cardio.invitation.json").read_text())["table"]
-    assert (table["columns"]["Age"]["label"], table["noun"], table["glm"]["main_input"]) == (AGE, EXPECTED[3], "sex")
+    assert table["columns"]["Age"]["label"] == AGE
+    assert table["noun"] == EXPECTED[3]
+    assert table["glm"]["main_input"] == "sex"
 
 
 def test_a_column_with_a_dot_in_its_name_can_be_set():
@@ -162,5 +166,6 @@ def test_derived_studies_keep_them_and_a_relabelled_model_is_still_validated(tmp
         succeed("start", "--parent", grove.bucket.url, "--name", name, *options)
         table = read_settings(grove.bucket, f"grove.{name}").table
         assert table.columns["smoker"].label == ("Smokes" if name == "relabelled" else "Smoker")
-        assert (table.columns["sick"].label, table.noun) == ("Sick", "patient")
+        assert table.columns["sick"].label == "Sick"
+        assert table.noun == "patient"
         assert table.validation or table.glm.main_input == "smoker"

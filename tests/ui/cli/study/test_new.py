@@ -56,7 +56,8 @@ def test_a_card_cannot_write_more_than_its_inbox(tmp_path: Path) -> None:
     (tmp_path / "hospital-a.json").write_text(json.dumps({"inbox": {"bucket": hostile}}))
     assert new(tmp_path, tmp_path).exit_code == 0
     (entry,) = read_federation(tmp_path / "readmission" / "federation.toml").client
-    assert (entry.inbox, entry.examples) == (hostile, 100)
+    assert entry.inbox == hostile
+    assert entry.examples == 100
 
 
 def test_a_folder_without_cards_is_said_to_be_one(tmp_path: Path) -> None:

@@ -54,12 +54,16 @@ def test_an_impossible_epsilon_is_a_usage_error(tmp_path, options):
 
 def test_columns_are_matched_as_the_reader_matches_headers(propose):
     table = propose("--target", "DIED", "--person", "patient_id", "--include", "age >= 30").settings.table
-    assert (table.target, table.person, list(table.include)) == ("Died", "Patient ID", ["Age"])
+    assert table.target == "Died"
+    assert table.person == "Patient ID"
+    assert list(table.include) == ["Age"]
 
 
 def test_the_terms_of_a_regression_are_matched_too(propose):
     survival = ("--time", "follow_up", "--event", "died=1", "--group", "SEX", "--reference", "sex=M")
     terms = ("--input", "log(age)", "--input", "sex", "--interaction", "log(AGE):sex")
     table = propose(*survival, *terms).settings.table
-    assert (table.survival.time, table.survival.group, table.columns["Sex"].reference) == ("Follow Up", "Sex", "M")
+    assert table.survival.time == "Follow Up"
+    assert table.survival.group == "Sex"
+    assert table.columns["Sex"].reference == "M"
     assert table.survival.interactions == (("log(Age)", "Sex"),)

@@ -41,13 +41,16 @@ def test_a_private_template_has_settings_agreements_and_budgets_that_fit(tmp_pat
         "new", tmp_path / "own", "--template", template, "--epsilon", 2.5, "--mechanism", mechanism, "--sites", sites
     )
     folder = read_folder(tmp_path / "own/federation.toml")  # checks every client's consent
-    assert (folder.settings.privacy.mechanism, folder.settings.privacy.epsilon) == (mechanism, 2.5)
+    assert folder.settings.privacy.mechanism == mechanism
+    assert folder.settings.privacy.epsilon == 2.5
     assert len(folder.clients) == sites
     assert (folder.settings.secure_aggregation is not None) == (sites >= 3)
     assert (epsilon_if_masks_fail(folder.settings) is not None) == (sites >= 3 and mechanism != "dp-sgd")
     for client in folder.clients.values():
         (agreement,) = client.agreement
-        assert (list(agreement.mechanisms), agreement.max_epsilon, client.budget.epsilon) == ([mechanism], 2.5, 2.5)
+        assert list(agreement.mechanisms) == [mechanism]
+        assert agreement.max_epsilon == 2.5
+        assert client.budget.epsilon == 2.5
 
 
 @pytest.mark.parametrize(
@@ -66,7 +69,8 @@ def test_the_default_takes_100_masked_full_batch_steps_and_learns(tmp_path):
     invoke("run", tmp_path / "own/federation.toml", "--out", tmp_path / "run", "--simulate", "--no-baselines")
     summary = json.loads((tmp_path / "run/summary.json").read_text())
     settings = summary["settings"]
-    assert (settings["rounds"], settings["strategy"]["name"]) == (100, "fedadam")
+    assert settings["rounds"] == 100
+    assert settings["strategy"]["name"] == "fedadam"
     assert settings["privacy"]["mechanism"] == "ornstein-uhlenbeck"
     assert settings["secure_aggregation"] is not None
     assert summary["federated_accuracy"] > 0.8
@@ -85,17 +89,21 @@ def test_the_image_template_numbers_classes_by_the_task_at_a_site_that_lacks_som
         (tmp_path / "site" / name).mkdir(parents=True)
         image.fromarray(np.full((40, 30), pixels)).save(tmp_path / "site" / name / "scan.PNG")
     inputs, labels = load_task(tmp_path / "own").data(str(tmp_path / "site"), "test").tensors
-    assert (labels.tolist(), inputs.mean(dim=(1, 2, 3)).tolist()) == ([1, 3], pytest.approx([1.0, 0.2]))
+    assert labels.tolist() == [1, 3]
+    assert inputs.mean(dim=(1, 2, 3)).tolist() == pytest.approx([1.0, 0.2])
 
 
 @pytest.mark.lengthy
 def test_the_predicted_drift_is_that_of_real_training_without_a_gradient(private):
-    settings, random = read_federation(private), np.random.default_rng(0)
-    noise, mean = find_step_noise(settings), 0
+    settings = read_federation(private)
+    random = np.random.default_rng(0)
+    noise = find_step_noise(settings)
+    mean = 0
     for client in settings.client:
         steps = DpSgd(1.0, noise.multiplier, 0.25, noise.steps, 1.0, client.examples)
         rows = torch.zeros(1, 50), torch.zeros(1)
-        model, draws = torch.nn.Linear(50, 40), {"normals": random.standard_normal, "uniforms": random.random}
+        model = torch.nn.Linear(50, 40)
+        draws = {"normals": random.standard_normal, "uniforms": random.random}
         mean += dp_sgd(model, lambda out, _: out.sum(), *rows, steps, **draws)["weight"] * client.examples / 450
     assert mean.std() == pytest.approx(noise.drift, rel=0.06)
 
@@ -121,7 +129,8 @@ def test_calibrate_gives_the_noise_that_the_federation_will_have(private):
     words = ["privacy", "calibrate", "--epsilon", 4, "--delta", 1e-5, "--rounds", 10, "--clip-norm", 1]
     words += ["--sampling-probability", 0.25]
     more = ["--examples", "150", "--clients", "3", "--learning-rate", "1", "--weights", "10000000"]
-    figures, noise = json.loads(invoke(*words, *more, "--json").stdout), find_step_noise(read_federation(private))
+    figures = json.loads(invoke(*words, *more, "--json").stdout)
+    noise = find_step_noise(read_federation(private))
     assert (figures["noise_sd"], figures["drift"]) == pytest.approx((noise.sd, noise.drift))
     assert "swamp" in invoke(*words, *more).stdout
     assert "--examples" in invoke(*words, status=2).output

@@ -20,7 +20,8 @@ from tests.support.studies.member_folders import run, text
 @pytest.fixture
 def new(tmp_path):
     def new(sites, *options, name="study"):
-        random, files = np.random.default_rng(0), [tmp_path / f"site-{site}.csv" for site in range(sites)]
+        random = np.random.default_rng(0)
+        files = [tmp_path / f"site-{site}.csv" for site in range(sites)]
         for file in files:
             rows = (f"{random.uniform(20, 90):.1f},{random.uniform(1, 9):.2f},{random.integers(2)}" for _ in range(80))
             file.write_text("\n".join(["age,years,died", *rows]))
@@ -97,7 +98,8 @@ def test_a_damaged_key_is_an_error_and_drops_no_masks(new):
 @pytest.mark.parametrize("sites", [3, 11])
 def test_start_plans_the_same_study_as_from_a_draft_without_masks(new, sites, model):
     options = ("--model", model, "--site-effects")  # whether a regression's default has them depends on the noise
-    proposed, unmasked = new(sites, *options), new(sites, *options, "--no-secure-aggregation", name="o")
+    proposed = new(sites, *options)
+    unmasked = new(sites, *options, "--no-secure-aggregation", name="o")
     for members in (2, 3, 5, 11, 26):
         for request in ({}, {"masked": False}, {"changes": {"round.quorum": 2}}):
             planned = plan(proposed, members, **request)

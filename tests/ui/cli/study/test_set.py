@@ -15,7 +15,8 @@ def test_a_setting_takes_the_place_of_the_files_and_the_run_a_folder_of_its_own(
     told = said("run", "clinic/federation.toml", "--set", "train.learning_rate=.25", "--rounds", 1, status=0)
     assert "outside any privacy guarantee" in told
     summary = json.loads(Path("runs/clinic-train.learning_rate=0.25-rounds=1/summary.json").read_text())
-    assert (summary["settings"]["train"]["learning_rate"], summary["rounds"]) == (0.25, 1)
+    assert summary["settings"]["train"]["learning_rate"] == 0.25
+    assert summary["rounds"] == 1
     assert (clinic / "federation.toml").read_bytes() == before
 
 

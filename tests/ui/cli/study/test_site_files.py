@@ -62,9 +62,11 @@ def test_new_declares_each_file_and_names_clients_by_their_folders():
     cli("new", "study", "--from", *files)
     assert read_client(CLIENT).file is None
     south = read_client(CLIENT.with_stem("south")).file
-    assert (south.decimal, south.column("seen").date_format) == (",", "%m/%d/%Y")
+    assert south.decimal == ","
+    assert south.column("seen").date_format == "%m/%d/%Y"
     columns = read_federation(Path("study/federation.toml")).table.columns
-    assert (columns["seen"].kind, columns["sex"].levels) == ("date", ("female", "male"))
+    assert columns["seen"].kind == "date"
+    assert columns["sex"].levels == ("female", "male")
     cli("check", CLIENT.with_stem("south"))
 
 

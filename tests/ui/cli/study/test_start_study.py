@@ -40,7 +40,8 @@ def test_new_studies_get_the_secret_hold_out_unless_their_draft_names_an_earlier
     (parties.root / "parent/federation.toml").write_text(DRAFT.replace('holdout = "secret"', line))
     assert ("superseded method" in parties.parent(FIRST)) == (first_rule != "secret")
     parties.parent(NEXT)
-    assert (study(parties).table.holdout, study(parties, "next").table.holdout) == (first_rule, "secret")
+    assert study(parties).table.holdout == first_rule
+    assert study(parties, "next").table.holdout == "secret"
 
 
 def test_an_invitation_leaves_out_the_rule_that_earlier_versions_refuse(parties):
@@ -53,8 +54,11 @@ def test_a_draft_becomes_a_masked_study_of_the_members_at_the_same_epsilon(parti
     assert {entry.id: entry.examples for entry in settings.client} == {
         member.id: member.examples for member in parties.members.members
     }
-    assert (settings.study.purpose, settings.study.members_sha256) == ("Audit", parties.members.sha256)
-    assert (settings.round.quorum, noises(settings), settings.guarantee.epsilon) == (3, 2, 4)
+    assert settings.study.purpose == "Audit"
+    assert settings.study.members_sha256 == parties.members.sha256
+    assert settings.round.quorum == 3
+    assert noises(settings) == 2
+    assert settings.guarantee.epsilon == 4
     assert "all must approve" in output
     assert "plus computing time" in output
     before = parties.files()
@@ -66,7 +70,8 @@ def test_a_draft_becomes_a_masked_study_of_the_members_at_the_same_epsilon(parti
 @pytest.mark.parametrize("options", ["--without lyon", "--no-secure-aggregation", "--set round.quorum=2"])
 def test_a_first_study_says_when_it_is_not_masked(parties, options):
     assert "secure aggregation is off" in parties.parent(f"{FIRST} {options}")
-    assert (study(parties).secure_aggregation, study(parties).round.quorum) == (None, 2)
+    assert study(parties).secure_aggregation is None
+    assert study(parties).round.quorum == 2
 
 
 @pytest.mark.parametrize(
@@ -93,7 +98,8 @@ def test_a_mistake_publishes_nothing(parties, options, expected):
 def test_a_derived_study_differs_only_in_what_was_set(parties):
     parties.parent(FIRST)
     assert "privacy.epsilon: 4.0 → 2.0" in parties.parent(f"{NEXT} --set privacy.epsilon=2")
-    first, derived = study(parties).model_dump(), study(parties, "next").model_dump()
+    first = study(parties).model_dump()
+    derived = study(parties, "next").model_dump()
     assert derived == first | {"name": "cardio.next", "privacy": first["privacy"] | {"epsilon": 2}}
     assert "it has cardio.next, cardio.readmission" in parties.parent("start --from absent --name other", 1)
 
@@ -103,7 +109,8 @@ def test_a_new_member_and_a_grown_table_are_included_without_weaker_protection(p
     write_table(parties.root / "lyon/rows.csv", 0, rows=400)
     parties.admit("porto", "lyon")
     assert "1 of 4 clients may be absent" in parties.parent(f"{NEXT} --verbose")
-    first, derived = study(parties), study(parties, "next")
+    first = study(parties)
+    derived = study(parties, "next")
     assert derived.roster == ["basel", "genoa", "lyon", "porto"]
     assert derived.declared("lyon").examples > 2 * first.declared("lyon").examples
     assert epsilon_if_masks_fail(derived) == epsilon_if_masks_fail(first)
@@ -114,7 +121,8 @@ def test_a_member_that_was_left_out_stays_out_until_it_is_named(parties):
     parties.parent(f"{FIRST} --without lyon")
     parties.parent(NEXT)
     parties.parent(f"{NEXT}-2 --with lyon")
-    assert (study(parties, "next").roster, len(study(parties, "next-2").roster)) == (["basel", "genoa"], 3)
+    assert study(parties, "next").roster == ["basel", "genoa"]
+    assert len(study(parties, "next-2").roster) == 3
 
 
 @pytest.mark.parametrize(
@@ -142,7 +150,8 @@ def test_statistics_alone_are_a_study_whose_counts_the_parent_reads(parties, mon
     monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
     caplog.set_level("WARNING", "fedbucket")
     parties.parent(f"{FIRST} --statistics")
-    assert (study(parties).total_rounds, noises(study(parties))) == (1, 2)
+    assert study(parties).total_rounds == 1
+    assert noises(study(parties)) == 2
     assert "has not finished" in parties.parent("statistics", 1)
     for client in study(parties).roster:
         parties.run(client, f"approve client.toml readmission --yes --fingerprint {parties.members.fingerprint}")

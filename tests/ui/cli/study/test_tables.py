@@ -72,7 +72,8 @@ def test_statistics_count_with_the_noise_that_theory_gives_and_on_the_same_accou
 def test_noise_alone_makes_no_range(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", write("north", 300))
     of = counting(read_federation(Path("loans/federation.toml")), 1.0)
-    draw, found = np.random.default_rng(0), 0
+    draw = np.random.default_rng(0)
+    found = 0
     none = read_split(Path("north.csv"), of.table).training.take(slice(0))
     for _ in range(60):
         after = agreed(of, run_in_memory(of.learner, Split(none, none), draw.standard_normal))
@@ -101,10 +102,14 @@ def test_the_released_sequence_of_commands_works_on_the_additive_model(said: Sai
     said("new", "loans", "--from", write("north", 300), write("south", 200, 1))
     path = Path("loans/federation.toml")
     table = read_federation(path).table
-    assert (table.model, table.version, table.learned, table.columns["months"].range) == ("additive", 2, (), None)
+    assert table.model == "additive"
+    assert table.version == 2
+    assert table.learned == ()
+    assert table.columns["months"].range is None
     said("statistics", path)
     summary = json.loads(said("run", path, "--rounds", 3, "--set", "train.learning_rate=2", "--json"))
-    assert (summary["rounds"], summary["settings"]["rounds"]) == (9, 3)
+    assert summary["rounds"] == 9
+    assert summary["settings"]["rounds"] == 3
     assert "does not use train.learning_rate" in caplog.text
     assert set(summary["by_client"]["north"]["metrics"]) >= {"constant", "alone", "federated", "pooled", "personalized"}
     assert "21 rounds" in said(
@@ -238,7 +243,8 @@ def test_decimal_commas_and_detection_limits_are_numbers(said: Said) -> None:
     Path("table.csv").write_text("\n".join(["bili,crp,target", *rows]))
     told = said("new", "loans", "--model", "logistic", "--from", "table.csv").replace("\xa0", " ")
     columns = read_federation(Path("loans/federation.toml")).table.columns
-    assert (columns["bili"].range, columns["crp"].kind) == ((0.79, 12.5), "numeric")
+    assert columns["bili"].range == (0.79, 12.5)
+    assert columns["crp"].kind == "numeric"
     assert 'decimal = ","' in Path("loans/clients/table.toml").read_text()
     assert "30 rows without a value in 'target'" in " ".join(told.split())
 
@@ -249,7 +255,8 @@ def test_who_cannot_pay_is_not_counted_and_the_noise_stays_as_loud_as_is_said(sa
     poor = Path("loans/clients/c.toml")
     poor.write_text(poor.read_text().replace("epsilon = 5.0 ", "epsilon = 0.5 "))
     found = json.loads(said("statistics", "loans/federation.toml", "--json"))
-    assert (found["clients"], found["not_counted"]) == (["a", "b"], ["c"])
+    assert found["clients"] == ["a", "b"]
+    assert found["not_counted"] == ["c"]
     counts = found["columns"]["outcome"]["counts"]
     assert counts["good"] + counts["bad"] == pytest.approx(160, abs=100), "and not 970, as if c were like them"
     assert abs(counts["other"]) < 6 * found["error"], "no row is there: this is noise alone"
@@ -347,7 +354,10 @@ def test_check_counts_what_lies_outside_and_whose_rows_they_are(said: Said) -> N
 def test_a_column_in_another_unit_does_not_fit(said: Said) -> None:
     """Months that somebody wrote down as days, say."""
     said("new", "loans", "--model", "logistic", "--from", write("north", 200), write("south", 200, 1))
-    table = Path("loans/data/north.csv") if Path("loans/data/north.csv").exists() else Path("north.csv")
+    if Path("loans/data/north.csv").exists():
+        table = Path("loans/data/north.csv")
+    else:
+        table = Path("north.csv")
     header, *rows = table.read_text().splitlines()
     cells = [row.split(",") for row in rows]
     others = [",".join([one, f"{months}000", *more]) for one, months, *more in cells[1:]]

@@ -55,7 +55,8 @@ def test_a_loss_that_would_learn_nothing_is_refused_before_any_reservation(tmp_p
     refused = grove.approve("alder", "--unchecked-data")
     assert refused.exit_code == 1
     assert reason in text(refused)
-    assert (find_approval(grove.member("alder"), "grove.first"), grove.reservations("alder")) == (None, [])
+    assert find_approval(grove.member("alder"), "grove.first") is None
+    assert grove.reservations("alder") == []
     assert grove.approve("alder", "--decline", "task").exit_code == 0
 
 
@@ -100,7 +101,8 @@ def test_a_library_that_the_approver_lacks_is_reported_and_refuses_nothing(tmp_p
 
 @pytest.mark.parametrize(("scale", "outcome"), [("1", "passed"), ("float('nan')", "refused")])
 def test_a_task_in_a_folder_is_tried(tmp_path, scale, outcome):
-    grove, task = MemberFolders(tmp_path), tmp_path / "alder/tasks/mine"
+    grove = MemberFolders(tmp_path)
+    task = tmp_path / "alder/tasks/mine"
     task.mkdir(parents=True)
     (task / "units.py").write_text(f"SCALE = {scale}\n")
     (task / "task.py").write_text("from units import SCALE\n" + TORCH_TASK.replace(".float()", ".float() * SCALE"))
