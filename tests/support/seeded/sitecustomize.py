@@ -12,6 +12,7 @@ import sys
 
 STREAM = "FEDBUCKET_TEST_STREAM"
 COUNTERS = "FEDBUCKET_TEST_COUNTERS"  # the prefix of the counting files' paths
+ANY_CALLER = "FEDBUCKET_TEST_ANY_CALLER"  # if set, only the size and order of draws matter, so code may move
 
 _system_urandom = os.urandom
 
@@ -24,7 +25,11 @@ def draw(size, /):
         return _system_urandom(size)
     from hashlib import shake_128
 
-    key = shake_128(f"{os.environ[STREAM]}/{module}/{size}/{_find_client(caller)}".encode()).hexdigest(16)
+    if ANY_CALLER in os.environ:
+        origin = str(size)
+    else:
+        origin = f"{module}/{size}/{_find_client(caller)}"
+    key = shake_128(f"{os.environ[STREAM]}/{origin}".encode()).hexdigest(16)
     try:
         number = _count(os.environ[COUNTERS] + key)
     except OSError:  # the test has limited this process, or runs it as another user

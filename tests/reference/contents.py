@@ -1,0 +1,86 @@
+"""Divide a recorded file into data, which must not change, and text, without what varies between runs."""
+
+import json
+import re
+import tomllib
+from hashlib import sha256
+from typing import NamedTuple
+from zipfile import ZipFile
+
+_IGNORED_FILES = re.compile(r"__pycache__/")
+_DIGEST = re.compile(r"\b[0-9a-f]{64}\b|\b[0-9a-f]{4}(?:-[0-9a-f]{4}){7}\b")
+_TIME_LEFT = re.compile(r"  \d+:\d\d left")
+_FILE_VERSION = re.compile(r"\b\d+-\d{19}-\d{19}-")  # a folder store's inode and times
+
+
+class Contents(NamedTuple):
+    data: str = ""
+    text: str = ""
+
+
+def list_files(folder):
+    names = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
+    return {name for name in names if not _IGNORED_FILES.search(name)}
+
+
+def read_contents(path):
+    """Return a file's data and text. A file of an unknown type is all data."""
+    try:
+        return _parse_file(path)
+    except ValueError:
+        return _digest_file(path)
+
+
+def _parse_file(path):
+    match path.suffix:
+        case ".json" if path.name.endswith(".schema.json"):
+            return Contents(_format_json(json.loads(path.read_text(), object_hook=_drop_description)))
+        case ".json":
+            return Contents(_format_json(json.loads(path.read_text())))
+        case ".jsonl":
+            return Contents(_format_json([json.loads(line) for line in path.read_text().splitlines()]))
+        case ".toml":
+            return Contents(_format_json(tomllib.loads(path.read_text())), path.read_text())
+        case ".csv" | ".status":
+            return Contents(path.read_text())
+        case ".txt" | ".log" | ".md" | ".py":
+            return _parse_text(path.read_text())
+        case ".html" | ".svg":
+            return _parse_markup(path.read_text())
+        case ".docx":
+            with ZipFile(path) as document:
+                return _parse_markup(document.read("word/document.xml").decode())
+    return _digest_file(path)
+
+
+def _digest_file(path):
+    return Contents(f"SHA-256 {sha256(path.read_bytes()).hexdigest()}")
+
+
+def _drop_description(schema):
+    if isinstance(schema.get("description"), str):  # otherwise it is a setting of that name
+        del schema["description"]
+    return schema
+
+
+def _format_json(value):
+    return _FILE_VERSION.sub("VERSION-", "\n".join(_flatten(value, "")))
+
+
+def _flatten(value, path):
+    if isinstance(value, dict) and value:
+        for key, item in value.items():
+            yield from _flatten(item, f"{path}.{key}")
+    elif isinstance(value, list) and value:
+        for index, item in enumerate(value):
+            yield from _flatten(item, f"{path}[{index}]")
+    else:
+        yield f"{path} = {value!r}"
+
+
+def _parse_markup(markup):
+    return _parse_text(markup.replace("><", ">\n<"))
+
+
+def _parse_text(text):
+    return Contents("\n".join(_DIGEST.findall(text)), _TIME_LEFT.sub("", text))
