@@ -9,7 +9,8 @@ from zipfile import ZipFile
 
 _IGNORED_FILES = re.compile(r"__pycache__/")
 _DIGEST = re.compile(r"\b[0-9a-f]{64}\b|\b[0-9a-f]{4}(?:-[0-9a-f]{4}){7}\b")
-_TIME_LEFT = re.compile(r"  \d+:\d\d left")
+_MEASURED_FIELDS = (".preflight.round_seconds", ".preflight.total_seconds")
+_MEASURED_TEXT = re.compile(r"  \d+:\d\d left|about \S+ s, and all rounds \S+ s")
 _FILE_VERSION = re.compile(r"\b\d+-\d{19}-\d{19}-")  # a folder store's inode and times
 
 
@@ -74,6 +75,8 @@ def _flatten(value, path):
     elif isinstance(value, list) and value:
         for index, item in enumerate(value):
             yield from _flatten(item, f"{path}[{index}]")
+    elif path.endswith(_MEASURED_FIELDS) and value is not None:
+        yield f"{path} = a duration"
     else:
         yield f"{path} = {value!r}"
 
@@ -83,4 +86,4 @@ def _parse_markup(markup):
 
 
 def _parse_text(text):
-    return Contents("\n".join(_DIGEST.findall(text)), _TIME_LEFT.sub("", text))
+    return Contents("\n".join(_DIGEST.findall(text)), _MEASURED_TEXT.sub("", text))

@@ -35,6 +35,7 @@ def compare(tmp_path):
         ("a.schema.json", '{"description": {"default": 1}}', '{"description": {"default": 2}}', ["data"]),
         ("federation.toml", "rounds = 3 # old", "rounds = 3 # new", ["text"]),
         ("federation.toml", "rounds = 3", "rounds = 4", ["data", "text"]),
+        ("check.json", '{"preflight": {"round_seconds": 1}}', '{"preflight": {"round_seconds": 2}}', []),
         ("check.status", "exit status 1", "exit status 0", ["data"]),
         ("settings.log", "a" * 64, "b" * 64, ["data", "text"]),
         ("run.log", "warning: few rows", "", ["text"]),
