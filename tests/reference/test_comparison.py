@@ -37,6 +37,7 @@ def compare(tmp_path):
         ("federation.toml", "rounds = 3", "rounds = 4", ["data", "text"]),
         ("check.json", '{"preflight": {"round_seconds": 1}}', '{"preflight": {"round_seconds": 2}}', []),
         ("check.status", "exit status 1", "exit status 0", ["data"]),
+        ("check.txt", "about 1\xa0s, and all rounds 3\xa0s", "about 2\xa0s, and all rounds 6\xa0s", []),
         ("settings.log", "a" * 64, "b" * 64, ["data", "text"]),
         ("run.log", "warning: few rows", "", ["text"]),
         ("run.log", "round 1/3  0:01 left", "round 1/3  0:07 left", []),
