@@ -71,6 +71,14 @@ def additive_binary(transcript):
     transcript.run("predict run new.csv --keep patient_id --out average-site.csv")
 
 
+def additive_all_rounds(transcript):
+    """Keep the default number of rounds, because the solvers use momentum only after their first steps."""
+    for target in ("outcome", "grade", "pressure"):
+        write_tables(f"dose route {target}")
+        transcript.run(f"new {target} --no-secure-aggregation --from a.csv b.csv c.csv")
+        transcript.run(f"run {target}/federation.toml --simulate --no-baselines")
+
+
 def regression(columns, options, transcript, predict=""):
     create_study(transcript, columns, options)
     transcript.run(f"check {CLIENT}")
@@ -264,6 +272,7 @@ SCENARIOS = {
     "additive-number-exact": partial(prediction, "dose ward pressure", f"--no-site-effects {_PLAIN}"),
     "additive-amount": partial(prediction, "dose route cost", f"--link log --include 'dose >= 8' {_UNMASKED}"),
     "additive-pairs": partial(prediction, "dose route outcome", f"--pairs {_UNMASKED}"),
+    "additive-all-rounds": additive_all_rounds,
     "trees": partial(prediction, "dose route weight outcome", "--model trees --no-privacy", exports=["xgboost"]),
     "logistic": partial(regression, "dose route weight outcome", "--model glm --main-input route"),
     "logistic-exact": partial(
