@@ -10,6 +10,7 @@ from zipfile import ZipFile
 _IGNORED_FILES = re.compile(r"__pycache__/")
 _DIGEST = re.compile(r"\b[0-9a-f]{64}\b|\b[0-9a-f]{4}(?:-[0-9a-f]{4}){7}\b")
 _MEASURED_FIELDS = (".preflight.round_seconds", ".preflight.total_seconds")
+_SOURCE_DIGEST_FIELDS = (".task_sha256", ".summary.task_sha256")  # the product supplies the scenarios' task files
 _MEASURED_TEXT = re.compile(r"  \d+:\d\d left|about \S+\ss, and all rounds \S+\ss")
 _FILE_VERSION = re.compile(r"\b\d+-\d{19}-\d{19}-")  # a folder store's inode and times
 
@@ -77,6 +78,8 @@ def _flatten(value, path):
             yield from _flatten(item, f"{path}[{index}]")
     elif path.endswith(_MEASURED_FIELDS) and value is not None:
         yield f"{path} = a duration"
+    elif path in _SOURCE_DIGEST_FIELDS and value is not None:
+        yield f"{path} = a digest of source code"
     else:
         yield f"{path} = {value!r}"
 
