@@ -12,15 +12,18 @@ def find_best(store: Store, settings: FederationSettings, rounds: int) -> Best |
 
     Clients evaluate model R in round R, so the final model has no shared metric.
     """
-    metric = settings.stop.metric
-    last = None
-    if settings.stop.patience and rounds:
-        last = read_summary(store, settings.name, rounds - 1)
-    if last is None or last.best is None or not last.stale_rounds:
+    if not settings.stop.patience or rounds == 0:
         return None
-    for round_ in reversed(range(rounds - last.stale_rounds)):
+    last_summary = read_summary(store, settings.name, rounds - 1)
+    if last_summary is None or last_summary.best is None or last_summary.stale_rounds == 0:
+        return None
+
+    metric = settings.stop.metric
+    for round_ in reversed(range(rounds - last_summary.stale_rounds)):
         summary = read_summary(store, settings.name, round_)
-        if summary is not None and not summary.stale_rounds and summary.metrics.get(metric) == last.best:
-            model = str(keys.Model(settings.name, round_))
-            return Best(federation=settings.name, round=round_, model=model, metric=metric, value=last.best)
+        if summary is None or summary.stale_rounds:
+            continue
+        if summary.metrics.get(metric) == last_summary.best:
+            model_key = str(keys.Model(settings.name, round_))
+            return Best(federation=settings.name, round=round_, model=model_key, metric=metric, value=last_summary.best)
     return None

@@ -1,7 +1,8 @@
-"""Who holds up a running federation: clients that have not answered, or the parent itself."""
+"""Find the parties that a running federation waits for: clients that have not answered, or the parent itself."""
 
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import NamedTuple
 
 from fedbucket.aggregator.inspection import Blocking, Status
 from fedbucket.aggregator.studies import decide_opening, list_awaited, list_departed, read_decisions
@@ -10,95 +11,133 @@ from fedbucket.protocol.errors import NotFound, Refused
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 
-_Holdup = tuple[Blocking | None, float | None]  # `Status.blocking` and `Status.parent_due`
+
+class _Holdup(NamedTuple):
+    """The values of `Status.blocking` and `Status.parent_due`."""
+
+    blocking: Blocking | None = None
+    parent_due: float | None = None
 
 
 def with_blockers(store: Store, settings: FederationSettings, status: Status) -> Status:
-    """Return the status with `blocking` and `parent_due`. A client's permissions show only a long overdue parent."""
+    """Return the status with `blocking` and `parent_due` filled in.
+
+    With a client's permissions, only a parent that has exceeded every deadline can be detected.
+    """
     if status.finished or status.copied:
         return status
     if status.limited:
-        if status.waiting:
-            longest = status.deadline
-        else:
-            longest = settings.longest_wait + _longest_unmasking(settings)
-        return replace(status, parent_due=status.age - longest if status.age > longest else None)
+        return replace(status, parent_due=_seconds_past_all_deadlines(settings, status))
+    holdup = _find_holdup(store, settings, status)
+    return replace(status, blocking=holdup.blocking, parent_due=holdup.parent_due)
+
+
+def _seconds_past_all_deadlines(settings: FederationSettings, status: Status) -> float | None:
     if status.waiting:
-        blocking, due = _before_start(store, settings, status)
-    elif (frozen := _age(store, keys.Cohort(settings.name, status.round))) is not None:
-        blocking, due = _after_cohort(store, settings, status.round, frozen)
+        longest_wait = status.deadline
     else:
-        blocking, due = _in_round(store, settings, status)
-    return replace(status, blocking=blocking, parent_due=due)
+        longest_wait = settings.longest_wait + _longest_unmasking(settings)
+    if status.age > longest_wait:
+        return status.age - longest_wait
+    return None
 
 
-def _before_start(store: Store, settings: FederationSettings, status: Status) -> _Holdup:
+def _find_holdup(store: Store, settings: FederationSettings, status: Status) -> _Holdup:
+    if status.waiting:
+        return _holdup_before_start(store, settings, status)
+    cohort_age = _read_age(store, keys.Cohort(settings.name, status.round))
+    if cohort_age is None:
+        return _holdup_in_open_round(store, settings, status)
+    return _holdup_after_cohort(store, settings, status.round, cohort_age)
+
+
+def _holdup_before_start(store: Store, settings: FederationSettings, status: Status) -> _Holdup:
     decisions = read_decisions(store, settings)
-    late = status.age - status.deadline
     if status.stopping:
-        return None, _age(store, keys.Stop(settings.name))
+        return _Holdup(parent_due=_read_age(store, keys.Stop(settings.name)))
+
+    overdue = status.age - status.deadline
+    parent_due = overdue if overdue >= 0 else None
     opening = decide_opening(settings, decisions, is_late=False, stopped=False)
-    due = late if late >= 0 else None
     if opening is None:
-        return Blocking("decision", decisions.silent, status.age, status.deadline), due
-    silent = list_awaited(store, settings, opening)
-    if silent:
-        return Blocking("heartbeat", silent, status.age, status.deadline), due
-    answers = (kind(settings.name, each) for kind in (keys.Decision, keys.Departure) for each in settings.roster)
-    return None, min(_ages(store, answers), default=status.age)
+        return _Holdup(Blocking("decision", decisions.silent, status.age, status.deadline), parent_due)
+    silent_clients = list_awaited(store, settings, opening)
+    if silent_clients:
+        return _Holdup(Blocking("heartbeat", silent_clients, status.age, status.deadline), parent_due)
+
+    # The parent has been able to open the study since the newest decision or departure.
+    ages = _read_ages(store, [keys.Decision(settings.name, client) for client in settings.roster])
+    ages += _read_ages(store, [keys.Departure(settings.name, client) for client in settings.roster])
+    return _Holdup(parent_due=min(ages, default=status.age))
 
 
-def _in_round(store: Store, settings: FederationSettings, status: Status) -> _Holdup:
+def _holdup_in_open_round(store: Store, settings: FederationSettings, status: Status) -> _Holdup:
     if status.stopping:
-        return None, _age(store, keys.Stop(settings.name))
-    silent = [answer.client for answer in status.answers if answer.state in {"waiting", "late"}]
+        return _Holdup(parent_due=_read_age(store, keys.Stop(settings.name)))
+
+    unanswered = [answer.client for answer in status.answers if answer.state in {"waiting", "late"}]
+    departed = []
     if settings.study:
-        departed = list_departed(store, settings.name, status.round, silent)
-    else:
-        departed = []
-    silent = [client for client in silent if client not in departed]
-    answered = [answer for answer in status.answers if answer.state not in {"waiting", "late"}]
-    due = [answer.since or 0.0 for answer in answered if answer.state == "uploaded"]  # these lack their receipts
-    usable = sum(answer.state in {"uploaded", "accepted"} for answer in answered)
-    if not silent or usable + len(silent) < status.quorum:
-        departures = _ages(store, (keys.Departure(settings.name, client) for client in departed))
-        return None, max([*due, min([status.age, *departures, *(answer.since or 0.0 for answer in answered)])])
-    if usable >= status.quorum:
-        limit = status.deadline
-    else:
-        limit = settings.longest_wait
+        departed = list_departed(store, settings.name, status.round, unanswered)
+    awaited = [client for client in unanswered if client not in departed]
+
+    answers = [answer for answer in status.answers if answer.state not in {"waiting", "late"}]
+    answer_ages = [answer.since or 0.0 for answer in answers]
+    num_usable = sum(answer.state in {"uploaded", "accepted"} for answer in answers)
+    # Collect the delay of each step that the parent could have taken, starting with the missing receipts.
+    delays = [answer.since or 0.0 for answer in answers if answer.state == "uploaded"]
+
+    if not awaited or num_usable + len(awaited) < status.quorum:
+        # The round has been ready to close since its newest answer or departure.
+        departure_ages = _read_ages(store, [keys.Departure(settings.name, client) for client in departed])
+        delays.append(min([status.age, *departure_ages, *answer_ages]))
+        return _Holdup(parent_due=max(delays))
+
+    has_quorum = num_usable >= status.quorum
+    limit = status.deadline if has_quorum else settings.longest_wait
     if status.age >= limit:
-        newest_answer = [answer.since or 0.0 for answer in answered if usable >= status.quorum]
-        due.append(min([status.age - limit, *newest_answer]))
-    return Blocking("update", silent, status.age, limit), max(due, default=None)
+        closing_delay = status.age - limit
+        if has_quorum:  # the quorum may have been reached after the deadline
+            closing_delay = min([closing_delay, *answer_ages])
+        delays.append(closing_delay)
+    return _Holdup(Blocking("update", awaited, status.age, limit), max(delays, default=None))
 
 
-def _after_cohort(store: Store, settings: FederationSettings, round_: int, frozen: float) -> _Holdup:
-    """Return who holds up a round whose cohort was frozen `frozen` seconds ago."""
+def _holdup_after_cohort(store: Store, settings: FederationSettings, round_: int, cohort_age: float) -> _Holdup:
     name = settings.name
     if settings.secure_aggregation is None:
-        return None, frozen
-    decided = _age(store, keys.Outcome(name, round_))
-    if decided is not None:
-        return None, decided
+        return _Holdup(parent_due=cohort_age)
+    outcome_age = _read_age(store, keys.Outcome(name, round_))
+    if outcome_age is not None:
+        return _Holdup(parent_due=outcome_age)
+
     from fedbucket.aggregator.next_model import read_last_outcome
     from fedbucket.aggregator.unmasking import clients_to_ask, unmask_deadline  # needs the extra "secure"
     from fedbucket.protocol.masking.numbers import threshold
 
-    asked = clients_to_ask(settings, read_last_outcome(store, settings, round_))
-    requests = _ages(store, (keys.UnmaskRequest(name, client, round_) for client in asked))
-    answers = {client: _age(store, keys.UnmaskAnswer(name, client, round_)) for client in asked}
-    given = [age for age in answers.values() if age is not None]
-    if len(requests) < len(asked):
-        return None, frozen
-    silent = [client for client in asked if answers[client] is None]
+    clients = clients_to_ask(settings, read_last_outcome(store, settings, round_))
+    request_ages = _read_ages(store, [keys.UnmaskRequest(name, client, round_) for client in clients])
+    answer_ages = []
+    silent_clients = []
+    for client in clients:
+        age = _read_age(store, keys.UnmaskAnswer(name, client, round_))
+        if age is None:
+            silent_clients.append(client)
+        else:
+            answer_ages.append(age)
+    if len(request_ages) < len(clients):
+        return _Holdup(parent_due=cohort_age)
+
     limit = unmask_deadline(store, settings)
     blocking = None
-    if silent:
-        blocking = Blocking("shares", silent, max(requests, default=frozen), limit)
-    if len(given) >= threshold(settings):  # enough, unless one is invalid: so the silent ones are still named
-        return blocking, min(given)
-    return blocking, frozen - limit if frozen >= limit else None
+    if silent_clients:
+        blocking = Blocking("shares", silent_clients, max(request_ages, default=cohort_age), limit)
+    if len(answer_ages) >= threshold(settings):
+        # These answers suffice unless one is invalid, so the silent clients are still named.
+        return _Holdup(blocking, parent_due=min(answer_ages))
+    if cohort_age >= limit:
+        return _Holdup(blocking, parent_due=cohort_age - limit)
+    return _Holdup(blocking)
 
 
 def _longest_unmasking(settings: FederationSettings) -> int:
@@ -109,11 +148,13 @@ def _longest_unmasking(settings: FederationSettings) -> int:
     return settings.secure_aggregation.unmask_deadline
 
 
-def _ages(store: Store, wanted: Iterable[keys.Key]) -> list[float]:
-    return [age for key in wanted if (age := _age(store, key)) is not None]
+def _read_ages(store: Store, object_keys: Iterable[keys.Key]) -> list[float]:
+    """Return the age in seconds of each object that exists."""
+    ages = [_read_age(store, key) for key in object_keys]
+    return [age for age in ages if age is not None]
 
 
-def _age(store: Store, key: keys.Key) -> float | None:
+def _read_age(store: Store, key: keys.Key) -> float | None:
     try:
         return store.stat(str(key)).age
     except NotFound:

@@ -30,19 +30,28 @@ def close(
     accepted = sorted(client for client, receipt in receipts.items() if receipt.outcome == "accepted")
     absent = [client for client in asked if client not in receipts]
     quorum = settings.round.quorum
-    deadline = settings.round.deadline
+
     has_quorum = len(accepted) >= quorum
-    void = len(accepted) + len(absent) < quorum or (not has_quorum and age >= settings.longest_wait)
-    if not void and not (has_quorum and (not absent or age >= deadline)):
+    if has_quorum:
+        can_close = not absent or age >= settings.round.deadline
+    else:
+        is_quorum_unreachable = len(accepted) + len(absent) < quorum
+        can_close = is_quorum_unreachable or age >= settings.longest_wait
+    if not can_close:
         return None
-    members = [] if void else [receipts[client].update for client in accepted]
+
+    updates = []
+    if has_quorum:
+        updates = [receipts[client].update for client in accepted]
+    rejected = {client: receipt.code for client, receipt in sorted(receipts.items()) if receipt.code is not None}
+    withdrawn = sorted(client for client, receipt in receipts.items() if receipt.outcome == "withdrawn")
     return Cohort(
         federation=settings.name,
         round=round_,
-        members=tuple(member for member in members if member is not None),
-        void=void,
-        rejected={client: receipt.code for client, receipt in sorted(receipts.items()) if receipt.code is not None},
-        withdrawn=tuple(sorted(client for client, receipt in receipts.items() if receipt.outcome == "withdrawn")),
+        members=tuple(update for update in updates if update is not None),
+        void=not has_quorum,
+        rejected=rejected,
+        withdrawn=tuple(withdrawn),
         absent=tuple(absent),
         frozen_by=frozen_by,
     )
@@ -57,6 +66,6 @@ def discard(
     abandoned: bool = False,
 ) -> Cohort:
     """Return the void cohort that ends a stopped federation; the arguments are those of `close`."""
-    closed = close(settings, round_, asked, receipts, settings.longest_wait, frozen_by)
-    assert closed is not None, "every round closes after the longest wait"
-    return closed.model_copy(update={"members": (), "void": True, "stopped": True, "abandoned": abandoned or None})
+    cohort = close(settings, round_, asked, receipts, settings.longest_wait, frozen_by)
+    assert cohort is not None, "every round closes after the longest wait"
+    return cohort.model_copy(update={"members": (), "void": True, "stopped": True, "abandoned": abandoned or None})

@@ -14,7 +14,12 @@ from fedbucket.protocol.stores import Store, exists
 def make_responder(parent: Parent, clock: Callable[[], float], environment: Mapping[str, str]) -> ProbeResponder:
     """Return the responder that answers probes in the parent bucket."""
     return ProbeResponder(
-        parent.store, lambda: _permissions(parent), tuple, Path(__file__).parent, clock, read_alerts_flag(environment)
+        home=parent.store,
+        permissions=lambda: _permissions(parent),
+        checks=lambda: (),
+        side=Path(__file__).parent,
+        clock=clock,
+        alerts=read_alerts_flag(environment),
     )
 
 
@@ -22,10 +27,10 @@ def _permissions(parent: Parent) -> Iterator[Permission]:
     for federation in parent.store.folders():
         members = read_members(parent.store, federation)
         if members is not None:
-            for inbox in filter(None, (member.inbox for member in members.members)):
-                yield from _inbox_permissions(
-                    parent.open_inbox(inbox), keys.tickets(keys.study_name(federation, "probe"))
-                )
+            tickets = keys.tickets(keys.study_name(federation, "probe"))
+            for member in members.members:
+                if member.inbox:
+                    yield from _inbox_permissions(parent.open_inbox(member.inbox), tickets)
         if exists(parent.store, str(keys.Settings(federation))):
             for entry in read_settings(parent.store, federation).client:
                 if entry.inbox is not None:

@@ -25,8 +25,9 @@ def excluded(outcome: Outcome | None, colluding: int) -> frozenset[str]:
     if outcome is None:
         return frozenset()
     faulty = set(outcome.faulty)
-    unexplained = [dispute for dispute in outcome.disputes if not faulty & set(dispute)]
-    return frozenset(faulty | smallest_cover(unexplained, outcome.suspects, colluding - len(faulty)))
+    unexplained_disputes = [dispute for dispute in outcome.disputes if faulty.isdisjoint(dispute)]
+    cover = smallest_cover(unexplained_disputes, outcome.suspects, colluding - len(faulty))
+    return frozenset(faulty | cover)
 
 
 def add_faults(
@@ -39,26 +40,29 @@ def add_faults(
     """Add a void round's new faults to `outcome`, which holds only those of earlier rounds.
 
     Args:
-        colluding: as for `excluded`.
+        colluding: f, the largest number of faulty clients.
         disputes: the new disputes, each as (dealer, complainant).
         faulty: clients whose shares do not reconstruct the secret that they committed to.
         silent: clients that were asked for an update or for shares, and gave no valid answer.
     """
     left_out = excluded(outcome, colluding)
     still_asked_but_silent = set(silent) - left_out
-    known = set(outcome.disputes)
+    earlier_disputes = set(outcome.disputes)
     cleared = set()
     accused = set()
-    for dealer, complainant in known:
+    for dealer, complainant in earlier_disputes:
         for client, opponent in ((dealer, complainant), (complainant, dealer)):
             if client in left_out and opponent in still_asked_but_silent:
                 cleared.add(client)
                 accused.add(opponent)
     suspects = (set(outcome.suspects) - cleared) | accused
-    has_new_fault = not (known >= set(disputes) and set(outcome.faulty) >= set(faulty))
+
+    new_disputes = set(disputes) - earlier_disputes
+    newly_faulty = set(faulty) - set(outcome.faulty)
+    has_new_fault = bool(new_disputes or newly_faulty)
     return outcome.model_copy(
         update={
-            "disputes": tuple(sorted(known | set(disputes))),
+            "disputes": tuple(sorted(earlier_disputes | set(disputes))),
             "suspects": tuple(sorted(suspects)),
             "faulty": tuple(sorted({*outcome.faulty, *faulty})),
             "forgiven": has_new_fault,
@@ -73,7 +77,11 @@ def disputes_of(lacking: Mapping[str, int], refused: Mapping[str, Collection[str
         lacking: by dealer, how many more shares its masks need.
         refused: by dealer, the clients that report an invalid share.
     """
-    return {(dealer, client) for dealer, by in refused.items() if 0 < lacking[dealer] <= len(by) for client in by}
+    disputes: set[Dispute] = set()
+    for dealer, complainants in refused.items():
+        if 0 < lacking[dealer] <= len(complainants):  # with their shares, the dealer's masks could have been removed
+            disputes.update((dealer, client) for client in complainants)
+    return disputes
 
 
 def smallest_cover(
@@ -92,12 +100,17 @@ def smallest_cover(
     """
     dealers = {dealer for dealer, _ in disputes}
 
-    def price(cover: frozenset[str]) -> tuple[bool, int, int, int, list[str]]:
-        return len(cover) > colluding, len(cover - set(suspects)), len(cover), len(cover - dealers), sorted(cover)
+    def rank(cover: frozenset[str]) -> tuple[bool, int, int, int, list[str]]:
+        is_too_large = len(cover) > colluding
+        num_non_suspects = len(cover - set(suspects))
+        num_non_dealers = len(cover - dealers)
+        return is_too_large, num_non_suspects, len(cover), num_non_dealers, sorted(cover)
 
     covers = list(_covers(disputes, _MAX_FAULTY))
-    cheapest: frozenset[str] = min(covers, key=price) if covers else frozenset()
-    return set(cheapest)
+    if not covers:
+        return set()
+    best_cover = min(covers, key=rank)
+    return set(best_cover)
 
 
 def _covers(disputes: Sequence[Dispute], size: int) -> Iterator[frozenset[str]]:
@@ -106,6 +119,6 @@ def _covers(disputes: Sequence[Dispute], size: int) -> Iterator[frozenset[str]]:
         yield frozenset()
     elif size:
         for client in disputes[0]:
-            rest = [dispute for dispute in disputes if client not in dispute]
-            for cover in _covers(rest, size - 1):
+            uncovered = [dispute for dispute in disputes if client not in dispute]
+            for cover in _covers(uncovered, size - 1):
                 yield cover | {client}

@@ -1,4 +1,4 @@
-"""A round's cohort and unmasking outcome: records that several calls may compute, and of which the first one counts."""
+"""Store a round's cohort or unmasking outcome exactly once. Several calls may compute one, and the first write wins."""
 
 from dataclasses import dataclass
 from typing import Generic, TypeVar
@@ -15,7 +15,7 @@ class Frozen(Generic[_Record]):
     """A stored record.
 
     Attributes:
-        info: its age by the store's clock; None if this call has just created it.
+        info: the object's metadata, with its age by the store's clock; None if this call has just created it.
     """
 
     record: _Record
@@ -44,7 +44,7 @@ def find_frozen(store: Store, key: str, kind: type[_Record]) -> Frozen[_Record] 
 
 
 def freeze_record(store: Store, key: str, record: _Record) -> Frozen[_Record]:
-    """Store `record` unless another call was first, and return the record that counts."""
+    """Store `record` unless another call was first, and return the stored record."""
     try:
         store.create(key, record.to_bytes())
     except AlreadyExists:

@@ -8,6 +8,7 @@ from fedbucket.protocol.stores import ObjectInfo, Readable
 # Bytes per block digest: smaller blocks need more digests in memory, larger ones make short reads costlier.
 _BLOCK = 2**17
 _BLOCKS = 64  # blocks per read while hashing: 8 MiB
+_DIGEST_BYTES = 32
 
 
 class HashedObject:
@@ -26,12 +27,12 @@ class HashedObject:
         self.info = store.stat(key)
         self._store = store
         self._digests = bytearray()
-        whole = hashlib.sha256()
+        object_hash = hashlib.sha256()
         for begin in range(0, self.info.size, _BLOCKS * _BLOCK):
             data = self._read(begin, min(begin + _BLOCKS * _BLOCK, self.info.size))
-            whole.update(data)
-            self._digests += _digests(data)
-        self.sha256 = whole.hexdigest()
+            object_hash.update(data)
+            self._digests += _hash_blocks(data)
+        self.sha256 = object_hash.hexdigest()
 
     def stat(self, key: str) -> ObjectInfo:
         """Return the object's metadata from when it was hashed."""
@@ -47,12 +48,15 @@ class HashedObject:
         end = offset + len(buffer)
         if end > self.info.size:
             raise StoreError(f"{self.info.key} in {self.url}: ends before byte {end}")
-        first = offset // _BLOCK
-        last = -(-end // _BLOCK)
-        data = self._read(first * _BLOCK, min(last * _BLOCK, self.info.size))
-        if _digests(data) != self._digests[32 * first : 32 * last]:
+
+        first_block = offset // _BLOCK
+        end_block = (end + _BLOCK - 1) // _BLOCK
+        data = self._read(first_block * _BLOCK, min(end_block * _BLOCK, self.info.size))
+        expected_digests = self._digests[_DIGEST_BYTES * first_block : _DIGEST_BYTES * end_block]
+        if _hash_blocks(data) != expected_digests:
             raise VersionMismatch(f"{self.info.key} in {self.url}: changed after it was hashed")
-        buffer[:] = data[offset - first * _BLOCK :][: len(buffer)]
+        start = offset - first_block * _BLOCK
+        buffer[:] = data[start : start + len(buffer)]
 
     def _read(self, begin: int, end: int) -> memoryview:
         data = memoryview(bytearray(end - begin))
@@ -60,5 +64,7 @@ class HashedObject:
         return data
 
 
-def _digests(data: memoryview) -> bytes:
-    return b"".join(hashlib.sha256(data[begin : begin + _BLOCK]).digest() for begin in range(0, len(data), _BLOCK))
+def _hash_blocks(data: memoryview) -> bytes:
+    """Return the concatenated SHA-256 digests of the blocks of `data`."""
+    blocks = (data[begin : begin + _BLOCK] for begin in range(0, len(data), _BLOCK))
+    return b"".join(hashlib.sha256(block).digest() for block in blocks)

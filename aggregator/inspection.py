@@ -13,7 +13,7 @@ from fedbucket.protocol.endings import DISCARDING, VOID_REASONS, Outcome
 from fedbucket.protocol.errors import CohortUnreadable, FedbucketError, NotFound, Refused
 from fedbucket.protocol.kinds import find_kind
 from fedbucket.protocol.public import final_reason, is_stopped, newest_model, open_model, participants, read_settings
-from fedbucket.protocol.records import Cohort, Receipt, RemovedUpdate
+from fedbucket.protocol.records import Cohort, Receipt, RemovedUpdate, Summary
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.weights.file import digest
@@ -55,11 +55,12 @@ class Standing:
 
 @dataclass(frozen=True)
 class Blocking:
-    """The clients without whose answer a federation cannot go on now.
+    """The clients whose answers a federation is waiting for.
 
     Attributes:
-        awaited: what they have not sent. "shares" are their answer to the request to unmask the sum.
-        since, limit: for how many seconds it has been awaited, and after how many the parent stops waiting.
+        awaited: the kind of answer that is missing. "shares" is the answer to the request to unmask the sum.
+        since: seconds since the parent started waiting.
+        limit: seconds after which the parent stops waiting.
     """
 
     awaited: Literal["decision", "heartbeat", "update", "shares"]
@@ -85,7 +86,7 @@ class Status:
         waiting: whether a study waits for approvals. `quorum`, `age` and `deadline` are then those of the approvals.
         decisions: the decisions of a study's clients, as far as the caller can read them.
         missing: the clients without which a study was abandoned.
-        blocking: whom it waits for; None if for no client, or if the caller cannot see that.
+        blocking: the clients that the federation waits for; None if there are none, or the caller cannot see them.
         parent_due: for how many seconds a step of the parent has been possible and not taken; None if none is.
         liveness: for an unfinished study, when its parties were last seen and with which version; None if `copied`.
     """
@@ -133,29 +134,40 @@ def status(store: Store, federation: str) -> Status:
         raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
     age = store.stat(str(keys.Model(federation, newest))).age
     finished = final_reason(open_model(store, federation, newest))
-    overdue = age - settings.round.deadline
-    before = None
-    if settings.secure_aggregation and newest:
-        before = read_summary(store, federation, newest - 1)
-    last_void = None
-    if before and before.void_because and finished not in DISCARDING:
-        last_void = VOID_REASONS[before.void_because]
-    asked = [] if finished else participants(store, settings, newest)
-    answers = [_answer(store, settings, client, newest, overdue) for client in asked]
+    last_void = _explain_last_void(store, settings, newest, finished)
+
+    answers = []
+    final_outcome = None
+    if finished:
+        final_outcome = outcome(store, settings, newest, finished)
+    else:
+        overdue = age - settings.round.deadline
+        clients = participants(store, settings, newest)
+        answers = [_read_answer(store, settings, client, newest, overdue) for client in clients]
     return Status(
-        federation,
-        newest,
-        settings.total_rounds,
-        settings.round.quorum,
-        age,
-        settings.round.deadline,
-        settings.sha256,
-        finished,
-        answers,
-        outcome(store, settings, newest, finished) if finished else None,
-        last_void,
+        federation=federation,
+        round=newest,
+        rounds=settings.total_rounds,
+        quorum=settings.round.quorum,
+        age=age,
+        deadline=settings.round.deadline,
+        settings_sha256=settings.sha256,
+        finished=finished,
+        answers=answers,
+        outcome=final_outcome,
+        last_void=last_void,
         stopping=not finished and is_stopped(store, federation),
     )
+
+
+def _explain_last_void(store: Store, settings: FederationSettings, round_: int, finished: str | None) -> str | None:
+    """Return why secure aggregation voided the round before `round_`; None if it did not."""
+    if settings.secure_aggregation is None or round_ == 0:
+        return None
+    summary = read_summary(store, settings.name, round_ - 1)
+    if summary is None or summary.void_because is None or finished in DISCARDING:
+        return None
+    return VOID_REASONS[summary.void_because]
 
 
 def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str) -> Outcome:
@@ -164,38 +176,52 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
     Summaries are read newest first. The last one is usually enough, because it averaged every client and changed the
     model.
     """
-    read = cache(lambda round_: read_summary(store, settings.name, round_))
-    summaries = (read(round_) for round_ in reversed(range(rounds)))
-    moved = any(summary is not None and summary.averaged and summary.relative_change != 0 for summary in summaries)
-    missing: dict[str, str] = {}
-    left = set(settings.roster)
+
+    @cache
+    def summary_of(round_: int) -> Summary | None:
+        return read_summary(store, settings.name, round_)
+
+    moved = any(_changed_model(summary_of(round_)) for round_ in reversed(range(rounds)))
+
+    never_averaged = set(settings.roster)
+    last_endings: dict[str, str] = {}  # how the last round that asked each client ended for it
     for round_ in reversed(range(rounds)):
-        if not left:
+        if not never_averaged:
             break
-        summary = read(round_)
-        if summary is not None:
-            left -= set(summary.averaged)
-            asked = missing.keys() | participants(store, settings, round_)
-            missing = {client: missing.get(client) or summary.ended_for(client) for client in sorted(left & asked)}
+        summary = summary_of(round_)
+        if summary is None:
+            continue
+        never_averaged -= set(summary.averaged)
+        for client in never_averaged.intersection(participants(store, settings, round_)):
+            last_endings.setdefault(client, summary.ended_for(client))
+    causes = {client: last_endings[client] for client in sorted(never_averaged) if client in last_endings}
+
+    asked_clients = set(settings.roster)
     if settings.round.sample or settings.study:
-        never_asked = left - missing.keys()
-    else:
-        never_asked = set()
+        never_asked = never_averaged - causes.keys()
+        asked_clients -= never_asked
+
     kind = find_kind(settings)
-    last = read(rounds - 1)
-    void_at_last = last.void_rounds if last else 0
-    if reason in DISCARDING:  # the discarded round is no failure
+    last_summary = summary_of(rounds - 1)
+    void_at_last = last_summary.void_rounds if last_summary else 0
+    if reason in DISCARDING:  # the discarded round is not a failure
         void_at_last = max(0, void_at_last - 1)
     return Outcome(
-        rounds,
-        reason,
-        sorted(set(settings.roster) - never_asked),
-        missing,
-        void_at_last,
-        moved,
+        rounds=rounds,
+        reason=reason,
+        clients=sorted(asked_clients),
+        never_averaged=causes,
+        void_at_last=void_at_last,
+        moved=moved,
         fitted=kind.is_fitted(store, rounds),
         problem=kind.find_problem(store, rounds),
     )
+
+
+def _changed_model(summary: Summary | None) -> bool:
+    if summary is None or not summary.averaged:
+        return False
+    return summary.relative_change != 0
 
 
 def verify(store: Store, federation: str, workers: int = 1) -> Iterator[Verdict]:
@@ -221,23 +247,27 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
     problems = list(find_discrepancies(store, settings, cohort))
     if problems:
         return Verdict(round_, "bad", "; ".join(problems))
-    found = digest(open_model(store, settings.name, round_ + 1))
+
+    stored_sha256 = digest(open_model(store, settings.name, round_ + 1))
     try:
-        planned, computed, computed_state, change = compute(store, settings, cohort, workers, by_digest=True)
+        planned, model_sha256, state_sha256, change = compute(store, settings, cohort, workers, by_digest=True)
     except CohortUnreadable:
-        gone = _pruned(store, cohort)
-        if not gone:
+        num_pruned = _count_pruned(store, cohort)
+        if num_pruned == 0:
             raise
-        detail = (
-            f"{gone} of {len(cohort.members)} updates were removed, as recorded in {keys.Pruned(settings.name, round_)}"
-        )
-        return Verdict(round_, "pruned", f"{detail}; the model has SHA-256 {found}")
-    if computed != found and not is_result(open_model(store, settings.name, round_ + 1), planned, computed):
-        return Verdict(round_, "bad", f"the model has SHA-256 {found}, its cohort gives {computed}")
-    if computed_state is not None:
-        state = digest(open_state(store, settings.name, round_))
-        if computed_state != state:
-            return Verdict(round_, "bad", f"the optimizer's state has SHA-256 {state}, expected {computed_state}")
+        pruned_key = keys.Pruned(settings.name, round_)
+        detail = f"{num_pruned} of {len(cohort.members)} updates were removed, as recorded in {pruned_key}"
+        return Verdict(round_, "pruned", f"{detail}; the model has SHA-256 {stored_sha256}")
+
+    if model_sha256 != stored_sha256 and not is_result(
+        open_model(store, settings.name, round_ + 1), planned, model_sha256
+    ):
+        return Verdict(round_, "bad", f"the model has SHA-256 {stored_sha256}, its cohort gives {model_sha256}")
+    if state_sha256 is not None:
+        stored_state = digest(open_state(store, settings.name, round_))
+        if stored_state != state_sha256:
+            return Verdict(round_, "bad", f"the optimizer's state has SHA-256 {stored_state}, expected {state_sha256}")
+
     # Check the summary too: reports and tickets repeat it, and the next round depends on it.
     if read_summary(store, settings.name, round_) != planned.summary(settings, cohort, change):
         key = str(keys.Summary(settings.name, round_))
@@ -252,37 +282,39 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
         problem = find_outcome_discrepancy(store, settings, cohort)
         if problem is not None:
             return Verdict(round_, "bad", problem)
-    return Verdict(round_, "good", f"{len(cohort.members)} updates give {found}")
+    return Verdict(round_, "good", f"{len(cohort.members)} updates give {stored_sha256}")
 
 
-def _pruned(store: Store, cohort: Cohort) -> int:
+def _count_pruned(store: Store, cohort: Cohort) -> int:
     """Return how many of a cohort's updates are recorded as pruned.
 
     Raises:
         CohortUnreadable: another update is missing or differs from the cohort's record.
     """
     record = read_pruned(store, cohort.federation, cohort.round)
-    named = set(record.removed) if record else set()
-    gone = 0
+    removed_updates = set(record.removed) if record else set()
+    num_pruned = 0
     for member in cohort.members:
         as_recorded = RemovedUpdate(key=member.key, size=member.size, sha256=member.sha256)
-        if as_recorded in named:  # regardless of what is at its key now
-            gone += 1
+        if as_recorded in removed_updates:  # regardless of what is at its key now
+            num_pruned += 1
         else:
             open_member(store, member, by_digest=True)
-    return gone
+    return num_pruned
 
 
-def _answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> Answer:
+def _read_answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> Answer:
     key = str(keys.Receipt(settings.name, round_, client))
-    since = _age(store, key)
+    since = _read_age(store, key)
     if since is not None:
         receipt = Receipt.from_bytes(store.read(key), key)
-        return Answer(client, receipt.outcome, f"{receipt.code}: {receipt.detail}" if receipt.code else None, since)
+        detail = f"{receipt.code}: {receipt.detail}" if receipt.code else None
+        return Answer(client, receipt.outcome, detail, since)
+
     for withdrawn in (False, True):
-        answer = str(keys.Answer(settings.name, client, round_, withdrawn))
+        answer_key = str(keys.Answer(settings.name, client, round_, withdrawn))
         try:
-            since = _age(store, answer)
+            since = _read_age(store, answer_key)
             if since is not None:
                 return Answer(client, "uploaded", since=since)
         except Refused as error:  # not even its age is readable
@@ -292,7 +324,7 @@ def _answer(store: Store, settings: FederationSettings, client: str, round_: int
     return Answer(client, "waiting")
 
 
-def _age(store: Store, key: str) -> float | None:
+def _read_age(store: Store, key: str) -> float | None:
     """Return how many seconds ago an object was created; None if there is none."""
     try:
         return store.stat(key).age

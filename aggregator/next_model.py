@@ -73,22 +73,23 @@ class NextModel:
         return change if self.decision.rule else None
 
     def summary(self, settings: FederationSettings, cohort: Cohort, change: Change | None) -> Summary:
-        """Return the round's summary; `change` is what `write` returned."""
+        """Return the round's summary, given the model's `change` that `write` measured."""
         return summarise(settings, cohort, change, self.before, self.decision.left_out, self.outcome, self.too_long)
 
     def digests(self, workers: int) -> tuple[str, str | None, Change | None]:
-        """Return the SHA-256 of the model, that of the state if there is one, and what `write` returns."""
-        model = hashlib.sha256()
-        state = hashlib.sha256()
-        change = self.write(model.update, workers, state.update)
-        return model.hexdigest(), state.hexdigest() if self.state_header else None, change
+        """Return the SHA-256 of the model, that of the optimizer state if there is one, and the model's change."""
+        model_hash = hashlib.sha256()
+        state_hash = hashlib.sha256()
+        change = self.write(model_hash.update, workers, state_hash.update)
+        state_sha256 = state_hash.hexdigest() if self.state_header else None
+        return model_hash.hexdigest(), state_sha256, change
 
 
 def commit(store: Store, settings: FederationSettings, cohort: Cohort, workers: int, too_long: bool = False) -> None:
     """Write the optimizer's state, the round's summary and the next global model; this ends the round.
 
     Args:
-        too_long: as for `plan`.
+        too_long: whether the norm of the masked sum was found to exceed what honest clients can produce.
 
     Raises:
         CohortUnreadable: a frozen update, the optimizer state or the previous summary is missing or changed.
@@ -106,8 +107,11 @@ def commit(store: Store, settings: FederationSettings, cohort: Cohort, workers: 
                 store.create(str(keys.Summary(settings.name, cohort.round)), summary.to_bytes())
     except AlreadyExists:
         if not exists(store, key):  # the state exists: another call is working on this round, or crashed there
-            commit(store, settings, cohort, workers, too_long)
-        elif not is_result(open_weights(store, key), *compute(store, settings, cohort, workers)[:2]):
+            commit(store, settings, cohort, workers, too_long=too_long)
+            return
+        stored_model = open_weights(store, key)
+        planned, model_sha256, _, _ = compute(store, settings, cohort, workers)
+        if not is_result(stored_model, planned, model_sha256):
             raise DifferentContent(
                 f"{key} in {store.url} already exists and differs from the result computed from its cohort"
             ) from None
@@ -120,18 +124,27 @@ def commit(store: Store, settings: FederationSettings, cohort: Cohort, workers: 
 
 def is_result(stored: WeightFile, planned: NextModel | SolvedModel, sha256: str) -> bool:
     """Return whether a stored model has this SHA-256, or is the planned solved model up to rounding."""
-    return digest(stored) == sha256 or (isinstance(planned, SolvedModel) and planned.is_close(stored))
+    if digest(stored) == sha256:
+        return True
+    return isinstance(planned, SolvedModel) and planned.is_close(stored)
 
 
 def compute(
     store: Store, settings: FederationSettings, cohort: Cohort, workers: int, by_digest: bool = False
 ) -> tuple[NextModel | SolvedModel, str, str | None, Change | None]:
-    """Return what `commit` writes for a cohort, and its `digests`; writes nothing, and raises as `plan`."""
-    planned = plan(store, settings, cohort, workers, by_digest)
+    """Compute a cohort's next model without writing it.
+
+    Returns:
+        The planned model, its SHA-256, the SHA-256 of the optimizer state, and the change from the previous model.
+
+    Raises:
+        CohortUnreadable: a frozen update, the optimizer state or the previous summary is missing or changed.
+    """
+    planned = plan(store, settings, cohort, workers, by_digest=by_digest)
     try:
         return planned, *planned.digests(workers)
     except SumTooLong:
-        planned = plan(store, settings, cohort, workers, by_digest, too_long=True)
+        planned = plan(store, settings, cohort, workers, by_digest=by_digest, too_long=True)
         return planned, *planned.digests(workers)
 
 
@@ -157,70 +170,105 @@ def plan(
     by_digest: bool = False,
     too_long: bool = False,
 ) -> NextModel | SolvedModel:
-    """Plan the model that follows from the cohort. `by_digest` is as for `open_member`.
+    """Plan the model that follows from the cohort.
 
     Args:
+        by_digest: whether to hash each update even if its version cannot be forged.
         too_long: whether the norm of the masked sum was found to exceed what honest clients can produce.
 
     Raises:
         CohortUnreadable: a frozen update, the optimizer state or the previous summary is missing or changed.
     """
-    alike: layout.TensorCache = {}
-    model = open_model(store, settings.name, cohort.round, alike)
-    before = _summary_before(store, settings.name, cohort.round)
-    files = request_together(store, partial(open_member, store, alike=alike, by_digest=by_digest), cohort.members)
+    tensor_cache: layout.TensorCache = {}
+    model = open_model(store, settings.name, cohort.round, tensor_cache)
+    previous_summary = _read_previous_summary(store, settings.name, cohort.round)
+    open_update = partial(open_member, store, alike=tensor_cache, by_digest=by_digest)
+    files = request_together(store, open_update, cohort.members)
     members = [Member(record, file) for record, file in zip(cohort.members, files, strict=True)]
-    state = _last_state(store, settings, cohort.round, before)
+    optimizer_state = _open_last_state(store, settings, cohort.round, previous_summary)
+
     outcome = None
     if settings.secure_aggregation:
         outcome = read_outcome(store, settings.name, cohort.round)
     if too_long or (outcome is not None and outcome.void):
         members = []
-    inputs = Inputs(settings, model, members, state, workers, _masks(outcome))
+    inputs = Inputs(settings, model, members, optimizer_state, workers, _masks(outcome))
+
     if settings.uses_sums:
-        try:
-            total = add_sums(inputs, cohort.round)
-        except SumTooLong as error:
-            log.warning("%s: round %d is void: %s", settings.name, cohort.round, error)
-            total = None
-            too_long = True
-        summary = summarise(settings, cohort, None, before, (), outcome, too_long)
-        return solve(inputs, total, summary, _metadata(settings, model, cohort, summary.finished, outcome))
-    decided = decide(inputs)
+        return _plan_from_sums(inputs, cohort, previous_summary, outcome, too_long=too_long)
+    try:
+        return _plan_from_weights(inputs, cohort, previous_summary, outcome, too_long=too_long)
+    except SumTooLong:
+        return plan(store, settings, cohort, workers, by_digest=by_digest, too_long=True)
+
+
+def _plan_from_sums(
+    inputs: Inputs, cohort: Cohort, previous_summary: Summary | None, outcome: Outcome | None, *, too_long: bool
+) -> SolvedModel:
+    """Add up the clients' bounded sums, and let the table learner take one step."""
+    settings = inputs.settings
+    try:
+        total = add_sums(inputs, cohort.round)
+    except SumTooLong as error:
+        log.warning("%s: round %d is void: %s", settings.name, cohort.round, error)
+        total = None
+        too_long = True
+    summary = summarise(settings, cohort, change=None, before=previous_summary, outcome=outcome, too_long=too_long)
+    metadata = _metadata(settings, inputs.model, cohort, summary.finished, outcome)
+    return solve(inputs, total, summary, metadata)
+
+
+def _plan_from_weights(
+    inputs: Inputs, cohort: Cohort, previous_summary: Summary | None, outcome: Outcome | None, *, too_long: bool
+) -> NextModel:
+    """Apply the aggregation strategy to the clients' trained weights; raises SumTooLong."""
+    settings = inputs.settings
+    decision = decide(inputs)
     change = None
-    if settings.stop.tolerance is not None and decided.rule:
-        # The header says whether the run ends, but the data after it decide that, which takes an extra pass.
-        try:
-            change = write_data(model, decided.rule, discard, workers)
-        except SumTooLong:
-            return plan(store, settings, cohort, workers, by_digest, too_long=True)
-    finished = summarise(settings, cohort, change, before, decided.left_out, outcome, too_long).finished
-    header = model_header(model, _metadata(settings, model, cohort, finished, outcome))
-    origin = {"federation": settings.name, "round": str(cohort.round)}
-    state_header = decided.optimizer.header(origin) if decided.optimizer else None
-    return NextModel(header, state_header, model, decided, before, outcome, too_long)
+    if settings.stop.tolerance is not None and decision.rule:
+        # The header states whether the run ends, which depends on the data after it. That takes an extra pass.
+        change = write_data(inputs.model, decision.rule, discard, inputs.workers)
+    summary = summarise(settings, cohort, change, previous_summary, decision.left_out, outcome, too_long=too_long)
+
+    metadata = _metadata(settings, inputs.model, cohort, summary.finished, outcome)
+    header = model_header(inputs.model, metadata)
+    state_header = None
+    if decision.optimizer:
+        state_header = decision.optimizer.header({"federation": settings.name, "round": str(cohort.round)})
+    return NextModel(header, state_header, inputs.model, decision, previous_summary, outcome, too_long=too_long)
 
 
 def _metadata(
     settings: FederationSettings, model: WeightFile, cohort: Cohort, finished: str | None, outcome: Outcome | None
 ) -> dict[str, str]:
     """Return the metadata of the model that follows `model`."""
-    kept = {name: value for name in (BASE, BUFFERS) if (value := model.layout.metadata.get(name))}
-    metadata = {"federation": settings.name} | kept | {"round": str(cohort.round + 1)}
+    metadata = {"federation": settings.name}
+    for name in (BASE, BUFFERS):
+        if model.layout.metadata.get(name):
+            metadata[name] = model.layout.metadata[name]
+    metadata["round"] = str(cohort.round + 1)
     if finished:
         metadata[FINAL] = finished
     if settings.round.sample is not None:
         metadata[BEFORE] = digest(model)
-    left_out = settings.secure_aggregation and excluded(outcome, settings.secure_aggregation.colluding)
-    if left_out:
-        metadata[DISPUTED] = ",".join(sorted(left_out))
+    if settings.secure_aggregation:
+        excluded_clients = excluded(outcome, settings.secure_aggregation.colluding)
+        if excluded_clients:
+            metadata[DISPUTED] = ",".join(sorted(excluded_clients))
     return metadata
 
 
 def make_finished(model: WeightFile, settings: FederationSettings, round_: int, sha256: str) -> Finished:
     """Return the document that ends a run with this last model, whose file has that SHA-256."""
-    content = {"federation": settings.name, "round": round_, "model": model.key, "sha256": sha256}
-    return Finished.model_validate(content | {"settings_sha256": settings.sha256, "reason": final_reason(model)})
+    fields = {
+        "federation": settings.name,
+        "round": round_,
+        "model": model.key,
+        "sha256": sha256,
+        "settings_sha256": settings.sha256,
+        "reason": final_reason(model),
+    }
+    return Finished.model_validate(fields)
 
 
 def open_state(store: Store, federation: str, round_: int) -> WeightFile:
@@ -267,7 +315,7 @@ def _masks(outcome: Outcome | None) -> "Sequence[Mask] | None":
     return masks_left(outcome)
 
 
-def _summary_before(store: Store, federation: str, round_: int) -> Summary | None:
+def _read_previous_summary(store: Store, federation: str, round_: int) -> Summary | None:
     """Return the previous round's summary; None for round 0.
 
     The count of void rounds, early stopping and the optimizer state depend on it, so ignoring a missing summary would
@@ -275,20 +323,25 @@ def _summary_before(store: Store, federation: str, round_: int) -> Summary | Non
     """
     if round_ == 0:
         return None
-    before = read_summary(store, federation, round_ - 1)
-    if before is None:
+    summary = read_summary(store, federation, round_ - 1)
+    if summary is None:
         raise CohortUnreadable(
             f"{keys.Summary(federation, round_ - 1)} is missing, although it was written before the model: restore it"
         )
-    return before
+    return summary
 
 
-def _last_state(store: Store, settings: FederationSettings, round_: int, before: Summary | None) -> WeightFile | None:
+def _open_last_state(
+    store: Store, settings: FederationSettings, round_: int, previous_summary: Summary | None
+) -> WeightFile | None:
     """Return the optimizer state of the last non-void round; None if there is no such round or no optimizer."""
-    last = round_ - 1 - (before.void_rounds if before else 0)
-    if not settings.strategy.keeps_state or settings.uses_sums or last < 0:
+    if not settings.strategy.keeps_state or settings.uses_sums:
         return None
-    return open_state(store, settings.name, last)
+    void_rounds = previous_summary.void_rounds if previous_summary else 0
+    last_averaged_round = round_ - 1 - void_rounds
+    if last_averaged_round < 0:
+        return None
+    return open_state(store, settings.name, last_averaged_round)
 
 
 def open_member(
@@ -297,6 +350,7 @@ def open_member(
     """Open a member's update so that every read returns the bytes that the cohort recorded.
 
     Args:
+        alike: a cache through which files with the same tensors share their parsed headers.
         by_digest: hash the update even if its version cannot be forged.
 
     Raises:
@@ -314,7 +368,8 @@ def open_member(
 
 def _open_hashed(store: Store, member: StoredUpdate, alike: layout.TensorCache | None) -> WeightFile:
     hashed = HashedObject(store, member.key)
-    found = hashed.sha256
-    if found != member.sha256:
-        raise CohortUnreadable(f"{member.key} has SHA-256 {found}, the cohort recorded {member.sha256}: restore it")
-    return open_weights(hashed if hashed.info.forgeable else store, member.key, hashed.info.version, alike=alike)
+    sha256 = hashed.sha256
+    if sha256 != member.sha256:
+        raise CohortUnreadable(f"{member.key} has SHA-256 {sha256}, the cohort recorded {member.sha256}: restore it")
+    source = hashed if hashed.info.forgeable else store
+    return open_weights(source, member.key, hashed.info.version, alike=alike)

@@ -1,6 +1,6 @@
 """A federation's status as a client can read it: from `public/` and its own `updates/`, without `rounds/`."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
 from fedbucket.aggregator.inspection import Answer, Status
@@ -8,6 +8,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.endings import DISCARDING, Outcome
 from fedbucket.protocol.errors import AccessDenied, NotFound
 from fedbucket.protocol.kinds import find_kind
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.public import (
     final_reason,
     is_stopped,
@@ -27,7 +28,7 @@ _DENIED = (AccessDenied, PermissionError)  # listing a file:// bucket raises the
 def can_read_rounds(store: Store, federation: str) -> bool:
     """Return whether the caller may read the parent's records; a client may not."""
     try:
-        next(iter(store.list(keys.receipts(federation, 0))), None)
+        _try_listing(store, keys.receipts(federation, 0))
     except _DENIED:
         return False
     return True
@@ -42,19 +43,27 @@ def public_status(store: Store, federation: str) -> Status:
     age = store.stat(str(keys.Model(federation, newest))).age
     finished = final_reason(open_model(store, federation, newest))
     readable = readable_clients(store, settings)
-    asked = [] if finished else [client for client in participants(store, settings, newest) if client in readable]
+
+    answers = []
+    outcome = None
+    if finished:
+        outcome = public_outcome(store, settings, newest, finished, readable)
+    else:
+        overdue = age - settings.round.deadline
+        clients = [client for client in participants(store, settings, newest) if client in readable]
+        answers = [_read_answer(store, settings, client, newest, overdue) for client in clients]
     return Status(
-        federation,
-        newest,
-        settings.total_rounds,
-        settings.round.quorum,
-        age,
-        settings.round.deadline,
-        settings.sha256,
-        finished,
-        [_answer(store, settings, client, newest, age - settings.round.deadline) for client in asked],
-        public_outcome(store, settings, newest, finished, readable) if finished else None,
-        None,
+        federation=federation,
+        round=newest,
+        rounds=settings.total_rounds,
+        quorum=settings.round.quorum,
+        age=age,
+        deadline=settings.round.deadline,
+        settings_sha256=settings.sha256,
+        finished=finished,
+        answers=answers,
+        outcome=outcome,
+        last_void=None,
         stopping=not finished and is_stopped(store, federation),
         limited=True,
     )
@@ -65,7 +74,7 @@ def readable_clients(store: Store, settings: FederationSettings) -> list[str]:
     clients = []
     for client in settings.roster:
         with suppress(*_DENIED):
-            next(iter(store.list(keys.updates(settings.name, client))), None)
+            _try_listing(store, keys.updates(settings.name, client))
             clients.append(client)
     return clients
 
@@ -85,17 +94,24 @@ def public_outcome(
     return Outcome(rounds, reason, settings.roster, never_averaged, fitted=fitted, problem=problem)
 
 
+def _try_listing(store: Store, prefix: str) -> None:
+    """Request the first object of a listing, which raises if the caller lacks the permission."""
+    next(iter(store.list(prefix)), None)
+
+
 def _list_answers(store: Store, federation: str, client: str) -> dict[keys.Answer, ObjectInfo]:
-    parsed = ((keys.parse(info.key), info) for info in store.list(keys.updates(federation, client)))
-    return {key: info for key, info in parsed if isinstance(key, keys.Answer)}
+    return list_keys(store, keys.updates(federation, client), keys.Answer)
 
 
-def _answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> Answer:
+def _read_answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> Answer:
     code = read_rejections(store, settings.name, client).get(round_ - 1)
     detail = f"its previous update was rejected: {code}" if code else None
     for key, info in _list_answers(store, settings.name, client).items():
-        if key.round == round_:
-            return Answer(client, "withdrawn" if key.withdrawn else "uploaded", detail, info.age)
+        if key.round != round_:
+            continue
+        if key.withdrawn:
+            return Answer(client, "withdrawn", detail, info.age)
+        return Answer(client, "uploaded", detail, info.age)
     if overdue >= 0:
         return Answer(client, "late", detail, overdue)
     return Answer(client, "waiting", detail)
@@ -105,12 +121,24 @@ def _why_never_averaged(
     store: Store, settings: FederationSettings, client: str, rounds: int, reason: str
 ) -> str | None:
     """Return how the client's last answer ended if none can have been averaged; otherwise None."""
-    counted = rounds - (reason in DISCARDING)
-    answers = [key for key in _list_answers(store, settings.name, client) if key.round < counted]
-    codes = read_rejections(store, settings.name, client)
-    if not answers or any(not key.withdrawn and key.round not in codes for key in answers):
+    if reason in DISCARDING:
+        rounds -= 1
+    answers = [key for key in _list_answers(store, settings.name, client) if key.round < rounds]
+    rejections = read_rejections(store, settings.name, client)
+    return explain_unused_answers(answers, rejections)
+
+
+def explain_unused_answers(answers: Sequence[keys.Answer | keys.Release], rejections: Mapping[int, str]) -> str | None:
+    """Return how a client's last answer ended, if all were withdrawals or were rejected; otherwise None.
+
+    Args:
+        rejections: the client's rejection codes, by round.
+    """
+    if not answers:
         return None
-    last = max(answers)
-    if last.withdrawn:
+    if not all(key.withdrawn or key.round in rejections for key in answers):
+        return None
+    last_answer = max(answers, key=lambda key: (key.round, key.withdrawn))
+    if last_answer.withdrawn:
         return "withdrawn"
-    return f"rejected: {codes[last.round]}"
+    return f"rejected: {rejections[last_answer.round]}"

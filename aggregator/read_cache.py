@@ -1,7 +1,8 @@
 """A read cache that one instance of the parent's functions keeps between events."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from contextlib import suppress
+from typing import Any, TypeVar, cast
 
 from fedbucket.protocol.weights.file import WeightFile, digest
 
@@ -16,18 +17,18 @@ class ReadCache:
     """
 
     def __init__(self) -> None:
-        self._found: dict[tuple[str, str, str], tuple[Any]] = {}
+        self._entries: dict[tuple[str, str, str], Any] = {}
 
     def find(self, url: str, key: str, version: str, read: Callable[[], _T]) -> _T:
         """Return the cached result of `read` for this version. For one key, `read` must always return the same type."""
-        place = (url, key, version)
-        if (known := self._found.get(place)) is None:  # one lookup: another thread may clear the cache
-            known = (read(),)
-            if len(self._found) >= _MAX_ENTRIES:
-                self._found.clear()
-            self._found[place] = known
-        found: _T = known[0]
-        return found
+        cache_key = (url, key, version)
+        with suppress(KeyError):  # a single lookup, because another thread may clear the cache
+            return cast(_T, self._entries[cache_key])
+        value = read()
+        if len(self._entries) >= _MAX_ENTRIES:
+            self._entries.clear()
+        self._entries[cache_key] = value
+        return value
 
     def digest(self, file: WeightFile) -> str:
         """Return the SHA-256 of the whole file."""

@@ -80,14 +80,16 @@ def validate_answer(
 def _validate_update(
     store: Store, settings: FederationSettings, entry: ClientEntry, key: keys.Answer, model: WeightFile, workers: int
 ) -> StoredUpdate:
-    expected = {tensor.name: tensor for tensor in model.layout.floating}
     planned = planned_round(settings, key.round)
-    if planned:
-        expected = {SUM: Tensor(SUM, "F64", (planned.size,), 0, 0)}
     masked = settings.secure_aggregation is not None
     if masked:
         expected = masked_tensors(settings, model, planned)
-    update = _open(store, key, model, expected)
+    elif planned:
+        expected = {SUM: Tensor(SUM, "F64", (planned.size,), 0, 0)}
+    else:
+        expected = {tensor.name: tensor for tensor in model.layout.floating}
+
+    update = _open_update(store, key, model, expected)
     _check_tensors(update, expected)
     _check_order(update, model, expected)
     _check_origin(update.layout.metadata, key)
@@ -95,17 +97,16 @@ def _validate_update(
         _check_body(update.layout.metadata)
     _check_privacy(update.layout.metadata, settings)
     metrics = _shared_metrics(update.layout.metadata, settings)
+
     if masked:
-        digest = _hash(update)
+        digest = _hash_masked(update)
         norm = None
     elif planned:
-        digest, norm = _scan_sum(update, planned, largest_total(settings, planned, [entry.examples]))
+        norm_limit = largest_total(settings, planned, [entry.examples])
+        digest, norm = _scan_sum(update, planned, norm_limit)
     else:
-        digest, norm = _scan(update, model, workers)
-    if norm is not None and not planned and (limit := settings.round.max_update_norm) is not None and norm > limit:
-        raise UpdateRejected(
-            RejectionCode.NORM, f"L2 norm of the update is {norm:.6g}, round.max_update_norm is {limit}"
-        )
+        digest, norm = _scan_weights(update, model, workers)
+        _check_norm(norm, settings.round.max_update_norm)
     return StoredUpdate(
         client=key.client,
         key=str(key),
@@ -118,7 +119,14 @@ def _validate_update(
     )
 
 
-def _open(store: Store, key: keys.Answer, model: WeightFile, expected: Mapping[str, Tensor]) -> WeightFile:
+def _check_norm(norm: float, limit: float | None) -> None:
+    if limit is not None and norm > limit:
+        raise UpdateRejected(
+            RejectionCode.NORM, f"L2 norm of the update is {norm:.6g}, round.max_update_norm is {limit}"
+        )
+
+
+def _open_update(store: Store, key: keys.Answer, model: WeightFile, expected: Mapping[str, Tensor]) -> WeightFile:
     info = store.stat(str(key))
     # Twice the model's header leaves room for other dtypes and metadata. The widest dtype has 8 bytes per element.
     max_header = 2 * model.layout.data_begin + 2**16
@@ -141,12 +149,16 @@ def _check_tensors(update: WeightFile, expected: Mapping[str, Tensor]) -> None:
             RejectionCode.UNEXPECTED_TENSOR, f"tensors {extra} are not the global model's floating ones"
         )
     for name, tensor in update.layout.tensors.items():
-        if tensor.dtype != expected[name].dtype and not (tensor.floating and expected[name].floating):
-            if expected[name].floating:
-                wanted = "a floating one"
-            else:
-                wanted = expected[name].dtype
-            raise UpdateRejected(RejectionCode.WRONG_DTYPE, f"tensor {name!r} is {tensor.dtype}, expected {wanted}")
+        if expected[name].floating:
+            has_valid_dtype = tensor.floating
+            valid_dtype = "a floating one"
+        else:
+            has_valid_dtype = tensor.dtype == expected[name].dtype
+            valid_dtype = expected[name].dtype
+        if not has_valid_dtype:
+            raise UpdateRejected(
+                RejectionCode.WRONG_DTYPE, f"tensor {name!r} is {tensor.dtype}, expected {valid_dtype}"
+            )
         if tensor.shape != expected[name].shape:
             raise UpdateRejected(
                 RejectionCode.WRONG_SHAPE, f"tensor {name!r} has shape {tensor.shape}, expected {expected[name].shape}"
@@ -159,19 +171,20 @@ def _check_order(update: WeightFile, model: WeightFile, expected: Mapping[str, T
     Aggregation reads all updates in the model's order. An update that was written in another dtype may be sorted by
     name instead.
     """
-    read = [tensor.name for tensor in layout.written_order(model.layout) if tensor.name in expected]
-    allowed = _MAX_OUT_OF_ORDER + _count_out_of_order(read, sorted(read))
-    apart = _count_out_of_order(read, list(update.layout.tensors))
-    if apart > allowed:
+    read_order = [tensor.name for tensor in layout.written_order(model.layout) if tensor.name in expected]
+    allowed = _MAX_OUT_OF_ORDER + _count_out_of_order(read_order, sorted(read_order))
+    out_of_order = _count_out_of_order(read_order, list(update.layout.tensors))
+    if out_of_order > allowed:
         raise UpdateRejected(
-            RejectionCode.ORDER, f"{apart} tensors do not lie behind their neighbours, expected at most {allowed}"
+            RejectionCode.ORDER,
+            f"{out_of_order} tensors do not lie behind their neighbours, expected at most {allowed}",
         )
 
 
 def _count_out_of_order(names: list[str], order: list[str]) -> int:
     """Return how many of `names` do not directly follow their predecessor in `order`."""
-    places = {name: place for place, name in enumerate(order)}
-    return sum(places[after] != places[name] + 1 for name, after in pairwise(names))
+    positions = {name: position for position, name in enumerate(order)}
+    return sum(positions[successor] != positions[name] + 1 for name, successor in pairwise(names))
 
 
 def _check_origin(metadata: Mapping[str, str], key: keys.Answer) -> None:
@@ -180,30 +193,32 @@ def _check_origin(metadata: Mapping[str, str], key: keys.Answer) -> None:
         ("round", str(key.round), RejectionCode.WRONG_ROUND),
         ("client", key.client, RejectionCode.WRONG_CLIENT),
     ):
-        found = metadata.get(field)
-        if found != expected:
-            raise UpdateRejected(code, f"metadata names {field} {found!r}, the key {expected!r}")
+        actual = metadata.get(field)
+        if actual != expected:
+            raise UpdateRejected(code, f"metadata names {field} {actual!r}, the key {expected!r}")
 
 
 def _check_body(metadata: Mapping[str, str]) -> None:
     """Reject a masked update that lacks the body digest, which the unmasking requests need."""
-    if not re.fullmatch("[0-9a-f]{64}", found := metadata.get(BODY, ""), re.ASCII):
-        raise UpdateRejected(RejectionCode.METADATA, f"metadata {BODY!r}: expected a SHA-256, got {found!r}")
+    body_sha256 = metadata.get(BODY, "")
+    if not re.fullmatch("[0-9a-f]{64}", body_sha256, re.ASCII):
+        raise UpdateRejected(RejectionCode.METADATA, f"metadata {BODY!r}: expected a SHA-256, got {body_sha256!r}")
 
 
 def _check_privacy(metadata: Mapping[str, str], settings: FederationSettings) -> None:
     """Compare the update's privacy statement with the settings. It is only a claim, which the data cannot prove."""
-    agreed = settings.guarantee
-    if agreed is None:
+    guarantee = settings.guarantee
+    if guarantee is None:
         return
     try:
         statement = strict_json.loads(metadata.get("privacy", "{}").encode())
     except ValueError as error:
         raise UpdateRejected(RejectionCode.PRIVACY, f"the privacy statement is not JSON: {error}") from error
     for field in ("mechanism", "unit", "adjacency", "clip_norm"):
-        found = statement.get(field) if isinstance(statement, dict) else None
-        if found != (expected := getattr(agreed, field)) or found is True:  # True == 1.0 in Python
-            raise UpdateRejected(RejectionCode.PRIVACY, f"the update claims {field} {found!r}, agreed is {expected!r}")
+        claim = statement.get(field) if isinstance(statement, dict) else None
+        expected = getattr(guarantee, field)
+        if claim != expected or claim is True:  # True == 1.0 in Python
+            raise UpdateRejected(RejectionCode.PRIVACY, f"the update claims {field} {claim!r}, agreed is {expected!r}")
 
 
 def _shared_metrics(metadata: Mapping[str, str], settings: FederationSettings) -> Metrics:
@@ -216,12 +231,7 @@ def _shared_metrics(metadata: Mapping[str, str], settings: FederationSettings) -
         metrics = strict_json.loads(text.encode())
     except ValueError as error:
         raise UpdateRejected(RejectionCode.METADATA, f"metrics are not JSON: {error}") from error
-    if (
-        not isinstance(metrics, dict)
-        or len(metrics) > MAX_METRICS
-        or any(len(name) > MAX_METRIC_NAME for name in metrics)
-        or not all(map(_is_finite_number, metrics.values()))
-    ):
+    if not _are_valid_metrics(metrics):
         raise UpdateRejected(
             RejectionCode.METADATA,
             f"metrics must map at most {MAX_METRICS} names, of at most {MAX_METRIC_NAME} characters, to finite numbers",
@@ -229,21 +239,32 @@ def _shared_metrics(metadata: Mapping[str, str], settings: FederationSettings) -
     return {name: float(value) for name, value in metrics.items()}
 
 
+def _are_valid_metrics(metrics: Any) -> bool:
+    if not isinstance(metrics, dict) or len(metrics) > MAX_METRICS:
+        return False
+    return all(len(name) <= MAX_METRIC_NAME and _is_finite_number(value) for name, value in metrics.items())
+
+
 def _is_finite_number(value: Any) -> bool:
-    return isinstance(value, (int, float)) and not isinstance(value, bool) and abs(value) < LARGEST_METRIC
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        return False
+    return abs(value) < LARGEST_METRIC
 
 
-def _scan(update: WeightFile, model: WeightFile, workers: int) -> tuple[str, float]:
+def _scan_weights(update: WeightFile, model: WeightFile, workers: int) -> tuple[str, float]:
+    """Return the SHA-256 of an update and its L2 distance from the model, in one pass."""
     digest = hashlib.sha256(_read_head(update))
-    square = 0.0
-    jobs = (partial(_measure, update, model, pieces) for pieces in stripes(update.layout.floating, _BLOCK_ELEMENTS))
-    for runs, part in run_in_order(jobs, workers, caller_works=True):
+    squared_distance = 0.0
+    jobs = (
+        partial(_measure_stripe, update, model, pieces) for pieces in stripes(update.layout.floating, _BLOCK_ELEMENTS)
+    )
+    for runs, stripe_square in run_in_order(jobs, workers, caller_works=True):
         for data in runs:
             digest.update(data)
-        square += part
-    if not isfinite(square):
+        squared_distance += stripe_square
+    if not isfinite(squared_distance):
         raise UpdateRejected(RejectionCode.NORM, "the L2 norm of the update is too large for float64")
-    return digest.hexdigest(), sqrt(square)
+    return digest.hexdigest(), sqrt(squared_distance)
 
 
 def _scan_sum(update: WeightFile, planned: SumRound, limit: float) -> tuple[str, float]:
@@ -263,7 +284,7 @@ def _scan_sum(update: WeightFile, planned: SumRound, limit: float) -> tuple[str,
     return hashlib.sha256(head + data).hexdigest(), norm
 
 
-def _hash(update: WeightFile) -> str:
+def _hash_masked(update: WeightFile) -> str:
     """Return the SHA-256 of a masked update, whose values cannot be checked."""
     digest = hashlib.sha256(_read_head(update))
     for pieces in stripes(list(update.layout.tensors.values()), _BLOCK_ELEMENTS):
@@ -276,28 +297,28 @@ def _read_head(update: WeightFile) -> bytes:
     """Return the header's bytes for the digest, after checking that they match the header that was validated."""
     head = update.read_head()
     if update.forgeable:
-        again = layout.read_layout(lambda offset, count: head[offset : offset + count], update.layout.size)
-        if again != update.layout:
+        current_layout = layout.read_layout(lambda offset, count: head[offset : offset + count], update.layout.size)
+        if current_layout != update.layout:
             raise VersionMismatch(f"{update.key}: was replaced while it was examined")
     return head
 
 
-def _measure(update: WeightFile, model: WeightFile, pieces: list[Piece]) -> tuple[list[memoryview], float]:
+def _measure_stripe(update: WeightFile, model: WeightFile, pieces: list[Piece]) -> tuple[list[memoryview], float]:
     """Return the bytes of a stripe of the update, and its squared distance from the model; raises UpdateRejected."""
     runs = list(update.read_raw(pieces))
     with np.errstate(invalid="ignore", over="ignore"):  # a signalling NaN is rejected below, without a warning
-        values = _joined([layout.decode(dtype, data) for dtype, data in runs])
+        values = _concatenate([layout.decode(dtype, data) for dtype, data in runs])
         _check_finite(values, pieces, model)
-        old = _joined(list(model.read(pieces)))
-        square = 0.0
+        model_values = _concatenate(list(model.read(pieces)))
+        squared_distance = 0.0
         for begin in range(0, len(values), BLOCK):
             block = values[begin : begin + BLOCK].astype(np.float64)
-            block -= old[begin : begin + BLOCK]
-            square += float(np.square(block, out=block).sum())
-    return [data for _, data in runs], square
+            block -= model_values[begin : begin + BLOCK]
+            squared_distance += float(np.square(block, out=block).sum())
+    return [data for _, data in runs], squared_distance
 
 
-def _joined(runs: list[NDArray[Any]]) -> NDArray[Any]:
+def _concatenate(runs: list[NDArray[Any]]) -> NDArray[Any]:
     """Return the runs as one array in the widest of their dtypes; a single run is not copied."""
     if len(runs) == 1:
         return runs[0]
@@ -308,8 +329,9 @@ def _check_finite(values: NDArray[Any], pieces: list[Piece], model: WeightFile) 
     start = 0
     for piece in pieces:
         dtype = model.layout.tensors[piece.name].dtype
-        found = values[start : start + piece.count]
-        if not layout.fits(dtype, float(max(found.max(), -found.min()))):  # max and min both propagate NaN
+        piece_values = values[start : start + piece.count]
+        magnitude = float(max(piece_values.max(), -piece_values.min()))  # max and min both propagate NaN
+        if not layout.fits(dtype, magnitude):
             raise UpdateRejected(
                 RejectionCode.NON_FINITE, f"tensor {piece.name!r} holds a value that is not finite in {dtype}"
             )

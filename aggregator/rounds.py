@@ -30,6 +30,7 @@ from fedbucket.protocol.consortium.records import list_member_lists, list_studie
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.endings import ending
 from fedbucket.protocol.errors import AlreadyExists, NotFound
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.public import (
     disputed,
     final_reason,
@@ -47,6 +48,7 @@ from fedbucket.protocol.stores import ObjectInfo, Store, exists, put
 from fedbucket.protocol.stores.cached import ContentCache, StepView
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.protocol.triggers.steps import Step, Steps, take_step
+from fedbucket.protocol.weights.file import WeightFile
 
 log = logging.getLogger(__name__)
 
@@ -136,26 +138,22 @@ def publish(parent: Parent, federation: str, round_: int, *, is_new: bool = Fals
     settings = read_settings(parent.store, federation)
     model = open_model(parent.store, federation, round_)
     if final_reason(model) is not None:
-        finished = make_finished(model, settings, round_, parent.cache.digest(model))
-        best = find_best(parent.store, settings, round_)
-        if best is not None:
-            put(parent.store, str(keys.Best(settings.name)), best.to_bytes())
-        _log_ending(finished)  # first: a crash may repeat the event, but cannot lose it
-        put(parent.store, str(keys.Finished(settings.name)), finished.to_bytes())
+        _finish(parent, settings, model, round_)
         return
+
     asked = set(participants(parent.store, settings, round_))
     inboxes = {entry.id: entry.inbox for entry in settings.client if entry.inbox is not None and entry.id in asked}
     model_sha256 = parent.cache.digest(model) if inboxes else ""
-    before = read_summary(parent.store, federation, round_ - 1)
-    if before:
-        earlier = set(participants(parent.store, settings, round_ - 1))
-    else:
-        earlier = set()
+    previous_summary = read_summary(parent.store, federation, round_ - 1)
+    previously_asked = set()
+    if previous_summary:
+        previously_asked = set(participants(parent.store, settings, round_ - 1))
     failures: list[Exception] = []
 
     def invite(client: str) -> None:
         with collect_failures(failures, f"while opening round {round_} of {federation} for {client}"):
-            ticket = make_ticket(settings, round_, client, model_sha256, before if client in earlier else None)
+            summary = previous_summary if client in previously_asked else None
+            ticket = make_ticket(settings, round_, client, model_sha256, summary)
             send_ticket(parent.open_inbox(inboxes[client]), ticket, parent.cache, is_new=is_new)
 
     for_each(invite, inboxes, parent.tickets)
@@ -173,17 +171,20 @@ def record(parent: Parent, key: keys.Answer) -> None:
     receipt_key = str(keys.Receipt(key.federation, key.round, key.client))
     if _is_committed(parent, key.federation, key.round) or exists(parent.store, receipt_key):
         return
+
     try:
         model = open_model(parent.store, key.federation, key.round)
     except NotFound:
-        expected = keys.Answer(key.federation, key.client, newest_model(parent.store, key.federation) or 0)
-        log.warning("%s: round %d has not opened; expected the key %s", key, key.round, expected)
+        open_round = newest_model(parent.store, key.federation) or 0
+        expected_key = keys.Answer(key.federation, key.client, open_round)
+        log.warning("%s: round %d has not opened; expected the key %s", key, key.round, expected_key)
         return
     if final_reason(model) is not None:
         return
     if key.client not in participants(parent.store, settings, key.round):
         log.warning("%s: %s was not asked in this round", key, key.client)
         return
+
     receipt = validate_answer(parent.store, settings, entry, key, model, disputed(model), parent.workers)
     if receipt.code is not None:
         log.warning("%s: rejected, %s: %s", key, receipt.code, receipt.detail)
@@ -202,10 +203,11 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> No
     if round_ + 1 in models:
         return
     settings = read_settings(parent.store, federation)
-    opened = models.get(round_) or parent.store.stat(str(keys.Model(federation, round_)))
-    frozen = _freeze(parent, settings, round_, opened, event_id)
+    model_info = models.get(round_) or parent.store.stat(str(keys.Model(federation, round_)))
+    frozen = _freeze(parent, settings, round_, model_info, event_id)
     if frozen is None:
         return
+
     cohort = frozen.record
     if settings.secure_aggregation is None:
         must_aggregate = frozen.falls_to(event_id, parent.time_limit)
@@ -230,11 +232,16 @@ def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> N
         ExceptionGroup: some federations failed; all others were swept.
     """
     parent = parent.begin_step()
-    federations = list(parent.store.folders() if only is None else only)
+    if only is None:
+        federations = list(parent.store.folders())
+    else:
+        federations = list(only)
+
     failures: list[Exception] = []
-    for federation in federations:  # a consortium's studies are appended
+    for federation in federations:  # the list grows during the loop, by each consortium's studies
         with collect_failures(failures):
             federations += _advance(parent, federation, event_id)
+
     # Tickets come last: an unreachable inbox takes a minute, and a few of them use up the function's time.
     for federation in federations:
         with collect_failures(failures):
@@ -246,8 +253,18 @@ def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> N
 
 
 def _is_committed(parent: Parent, federation: str, round_: int) -> bool:
-    """Return whether the next model exists. Unlike a look for its key, a listing also locates the round's own model."""
+    """Return whether the next model exists. A listing is used, because it also locates the round's own model."""
     return round_ + 1 in list_models_near(parent.store, federation, round_ + 1)
+
+
+def _finish(parent: Parent, settings: FederationSettings, final_model: WeightFile, round_: int) -> None:
+    """Write `finished.json`, after `best.json` if an earlier model was better than the final one."""
+    finished = make_finished(final_model, settings, round_, parent.cache.digest(final_model))
+    best = find_best(parent.store, settings, round_)
+    if best is not None:
+        put(parent.store, str(keys.Best(settings.name)), best.to_bytes())
+    _log_ending(finished)  # before the write, so that a crash may repeat the alert but cannot lose it
+    put(parent.store, str(keys.Finished(settings.name)), finished.to_bytes())
 
 
 def _log_ending(finished: Finished) -> None:
@@ -283,9 +300,12 @@ def _advance(parent: Parent, federation: str, event_id: str) -> list[str]:
 
 
 def _send_heartbeat(parent: Parent, folder: str) -> None:
-    """Leave the parent's heartbeat, if a folder is a consortium's."""
-    for first_list in list_member_lists(parent.store, folder)[:1]:
-        parent.heartbeats.send(parent.store, folder, None, parent.store.stat(str(first_list)).now)
+    """Write the parent's heartbeat, if `folder` belongs to a consortium."""
+    member_lists = list_member_lists(parent.store, folder)
+    if not member_lists:
+        return
+    now = parent.store.stat(str(member_lists[0])).now
+    parent.heartbeats.send(parent.store, folder, None, now)
 
 
 def _close_open_round(parent: Parent, federation: str, round_: int, event_id: str) -> None:
@@ -295,7 +315,8 @@ def _close_open_round(parent: Parent, federation: str, round_: int, event_id: st
     failures: list[Exception] = []
     settings = read_settings(parent.store, federation)
     asked = set(participants(parent.store, settings, round_))
-    for client in sorted(asked - _recorded(parent, settings, round_).keys()):
+    recorded = _list_receipts(parent, settings, round_)
+    for client in sorted(asked - recorded.keys()):
         with collect_failures(failures):
             _record_missing(parent, federation, client, round_)
     with collect_failures(failures):
@@ -312,6 +333,7 @@ def _newest_if_unfinished(parent: Parent, federation: str) -> int | None:
 
 
 def _record_missing(parent: Parent, federation: str, client: str, round_: int) -> None:
+    """Write the receipt for a client's update or withdrawal, if it has uploaded one."""
     for withdrawn in (False, True):
         key = keys.Answer(federation, client, round_, withdrawn)
         if exists(parent.store, str(key)):
@@ -320,38 +342,45 @@ def _record_missing(parent: Parent, federation: str, client: str, round_: int) -
 
 
 def _freeze(
-    parent: Parent, settings: FederationSettings, round_: int, opened: ObjectInfo, event_id: str
+    parent: Parent, settings: FederationSettings, round_: int, model_info: ObjectInfo, event_id: str
 ) -> Frozen[Cohort] | None:
     """Return the round's cohort, and freeze it first if the round can close; None while the round stays open.
 
     Args:
-        opened: the metadata of the round's model, whose age is the round's.
+        model_info: the metadata of the round's model, whose age is the age of the round.
     """
     key = str(keys.Cohort(settings.name, round_))
     frozen = find_frozen(parent.store, key, Cohort)
     if frozen is not None:
         return frozen
-    cohort = _choose_cohort(parent, settings, round_, opened, event_id)
+    cohort = _choose_cohort(parent, settings, round_, model_info, event_id)
     if cohort is None:
         return None
     return freeze_record(parent.store, key, cohort)
 
 
 def _choose_cohort(
-    parent: Parent, settings: FederationSettings, round_: int, opened: ObjectInfo, event_id: str
+    parent: Parent, settings: FederationSettings, round_: int, model_info: ObjectInfo, event_id: str
 ) -> Cohort | None:
     """Return the cohort with which the round can close now; None while it stays open."""
     # If the store's clock was set back by more than a deadline, treat the round as overdue.
-    is_far_ahead = opened.created - opened.now > settings.round.deadline
-    age = settings.longest_wait if is_far_ahead else opened.age
+    is_far_ahead = model_info.created - model_info.now > settings.round.deadline
+    age = settings.longest_wait if is_far_ahead else model_info.age
     asked = participants(parent.store, settings, round_)
-    receipts = _receipts(parent, settings, round_)
-    if settings.study and record_departures(parent.store, settings.name, round_, {*asked} - {*receipts}):
-        receipts = _receipts(parent, settings, round_)
+    receipts = _read_receipts(parent, settings, round_)
+    if settings.study is not None:
+        unanswered = set(asked) - receipts.keys()
+        new_withdrawals = record_departures(parent.store, settings.name, round_, unanswered)
+        if new_withdrawals:
+            receipts = _read_receipts(parent, settings, round_)
+
     cohort = close(settings, round_, asked, receipts, age, event_id)
     if settings.study is not None and (cohort is None or cohort.void):
-        overdue = cohort.absent if cohort and age >= settings.longest_wait else ()
-        abandon_if_blocked(parent.store, settings, round_, overdue)
+        overdue_clients: Sequence[str] = ()
+        if cohort is not None and age >= settings.longest_wait:
+            overdue_clients = cohort.absent
+        abandon_if_blocked(parent.store, settings, round_, overdue_clients)
+
     stop = _read_stop(parent.store, settings.name)
     if stop is not None:
         return discard(settings, round_, asked, receipts, event_id, abandoned=bool(stop.missing))
@@ -370,7 +399,7 @@ def _read_stop(store: Store, federation: str) -> Stop | None:
 def _unmask(parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort], event_id: str) -> bool:
     """Return whether the cohort's unmasking outcome is decided and this call must aggregate it.
 
-    Until then, the call to which the cohort falls sends the unmasking requests.
+    Until then, the call that is responsible for the cohort sends the unmasking requests.
     """
     from fedbucket.aggregator.unmasking import (  # imported lazily: needs the extra "secure"
         freeze_outcome,
@@ -378,16 +407,16 @@ def _unmask(parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort]
     )
 
     cohort = frozen.record
-    decided = freeze_outcome(parent.store, settings, frozen, event_id, parent.cache)
-    outcome = decided.record if decided else None
-    if settings.study is not None and not cohort.stopped and (outcome is None or outcome.void_because == "answers"):
-        if outcome:
-            silent = sorted(set(settings.roster) - set(outcome.answers))
-        else:
-            silent = []
-        abandon_if_blocked(parent.store, settings, cohort.round, silent)
-    if decided is not None:
-        return decided.falls_to(event_id, parent.time_limit)
+    outcome = freeze_outcome(parent.store, settings, frozen, event_id, parent.cache)
+    if settings.study is not None and not cohort.stopped:
+        if outcome is None:
+            abandon_if_blocked(parent.store, settings, cohort.round)
+        elif outcome.record.void_because == "answers":
+            silent_clients = sorted(set(settings.roster) - set(outcome.record.answers))
+            abandon_if_blocked(parent.store, settings, cohort.round, silent_clients)
+    if outcome is not None:
+        return outcome.falls_to(event_id, parent.time_limit)
+
     # Requests follow the decision, so that a failing inbox cannot keep the round open.
     if frozen.falls_to(event_id, parent.time_limit):
         send_requests(
@@ -396,23 +425,20 @@ def _unmask(parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort]
     return False
 
 
-def _receipts(parent: Parent, settings: FederationSettings, round_: int) -> dict[str, Receipt]:
+def _read_receipts(parent: Parent, settings: FederationSettings, round_: int) -> dict[str, Receipt]:
     """Return the round's receipts by client, from the cache where possible."""
-    return {client: _receipt(parent, info) for client, info in _recorded(parent, settings, round_).items()}
+    listing = _list_receipts(parent, settings, round_)
+    return {client: _read_receipt(parent, info) for client, info in listing.items()}
 
 
-def _recorded(parent: Parent, settings: FederationSettings, round_: int) -> dict[str, ObjectInfo]:
+def _list_receipts(parent: Parent, settings: FederationSettings, round_: int) -> dict[str, ObjectInfo]:
     """List the round's receipts, by client."""
     roster = set(settings.roster)
-    found = {}
-    for info in parent.store.list(keys.receipts(settings.name, round_)):
-        key = keys.parse(info.key)
-        if isinstance(key, keys.Receipt) and key.client in roster:
-            found[key.client] = info
-    return found
+    listing = list_keys(parent.store, keys.receipts(settings.name, round_), keys.Receipt)
+    return {key.client: info for key, info in listing.items() if key.client in roster}
 
 
-def _receipt(parent: Parent, info: ObjectInfo) -> Receipt:
+def _read_receipt(parent: Parent, info: ObjectInfo) -> Receipt:
     def read() -> Receipt:
         return Receipt.from_bytes(parent.store.read(info.key, info.version), info.key)
 

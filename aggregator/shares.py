@@ -2,6 +2,9 @@
 
 Each share is checked against the commitment that its dealer published with the update, and so is the secret that t
 shares reconstruct. Any t answers therefore give the same masks and the same model.
+
+Clients are numbered from 1 in the order of the roster. A dealer's secret number k is its pair secret with client k, and
+client k holds the value of each secret's polynomial at point k.
 """
 
 from base64 import b64encode
@@ -20,6 +23,9 @@ from fedbucket.protocol.records import Cohort, Dealt, Shares, UnmaskAnswer, Unma
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights.file import Piece, WeightFile
 
+_OWN_SECRET = 0  # the number of the secret of a dealer's own mask
+_SECRET_POINT = 0  # the point at which a polynomial's value is the secret itself
+
 
 @dataclass(frozen=True)
 class Unmasking:
@@ -28,7 +34,7 @@ class Unmasking:
     Attributes:
         files: the members' updates, in the cohort's order.
         model_sha256: the digest of the round's global model.
-        context: as `exchange.public.masking_context` returns it; None for the digest of the settings.
+        context: the digest from `protocol.public.masking_context`; None for the digest of the settings.
     """
 
     settings: FederationSettings
@@ -39,23 +45,26 @@ class Unmasking:
 
     def requests(self, clients: Sequence[str]) -> Iterator[UnmaskRequest]:
         """Yield the unmasking request for each of `clients`."""
-        rows = [_array(file, "sealed") for file in self.files]
+        sealed_shares = [_read_tensor(file, "sealed") for file in self.files]
         for client in clients:
-            yield self._request(client, self.settings.roster.index(client), rows)
+            yield self._make_request(client, sealed_shares)
 
     def accepts(self, answer: UnmaskAnswer) -> bool:
         """Return whether an answer is for this cohort, and all its shares match their dealers' commitments."""
-        if answer.cohort_sha256 != self._sha256 or answer.client not in self.settings.roster:
+        if answer.cohort_sha256 != self._cohort_sha256 or answer.client not in self.settings.roster:
             return False
         if sorted(answer.shares) != self.members:
             return False
-        place = self.settings.roster.index(answer.client) + 1
-        return all(shares is None or self._are_dealt(dealer, place, shares) for dealer, shares in answer.shares.items())
+        point = self._number_of(answer.client)
+        return all(shares is None or self._are_dealt(dealer, point, shares) for dealer, shares in answer.shares.items())
 
     def lacking(self, answers: Sequence[UnmaskAnswer]) -> dict[str, int]:
         """Return how many more shares each member's masks need. If none is above 0, all masks can be removed."""
-        given = {dealer: sum(answer.shares[dealer] is not None for answer in answers) for dealer in self.members}
-        return {dealer: threshold(self.settings) - count for dealer, count in given.items()}
+        missing_shares = {}
+        for dealer in self.members:
+            count = sum(answer.shares[dealer] is not None for answer in answers)
+            missing_shares[dealer] = threshold(self.settings) - count
+        return missing_shares
 
     def secrets_of(self, dealer: str, answers: Sequence[UnmaskAnswer]) -> Shares | None:
         """Reconstruct the secrets of one member's remaining masks; None if they do not match its commitments.
@@ -63,26 +72,28 @@ class Unmasking:
         Args:
             answers: accepted answers, at least t of which have the dealer's shares.
         """
-        roster = self.settings.roster
-        found = {}
-        holders = [(answer, shares) for answer in answers if (shares := answer.shares[dealer]) is not None]
-        for client in (dealer, *self._absent):  # the dealer's id stands for its own mask
-            number = 0 if client == dealer else roster.index(client) + 1
-            by_place = {
-                roster.index(answer.client) + 1: int(given.own if client == dealer else given.pairs[client], 16)
-                for answer, given in holders[: threshold(self.settings)]
-            }
-            secret = combine(by_place).to_bytes(32)
-            if not self._is_committed(dealer, number, 0, secret):
-                return None
-            found[client] = secret.hex()
-        return Shares(own=found.pop(dealer), pairs=found)
+        shares_by_point: dict[int, Shares] = {}
+        for answer in answers:
+            shares = answer.shares[dealer]
+            if shares is not None and len(shares_by_point) < threshold(self.settings):
+                shares_by_point[self._number_of(answer.client)] = shares
+
+        own_secret = _reconstruct({point: shares.own for point, shares in shares_by_point.items()})
+        pair_secrets = {}
+        for client in self._absent:
+            pair_shares = {point: shares.pairs[client] for point, shares in shares_by_point.items()}
+            pair_secrets[client] = _reconstruct(pair_shares)
+
+        secrets = Shares(own=own_secret, pairs=pair_secrets)
+        if not self._are_dealt(dealer, _SECRET_POINT, secrets):
+            return None
+        return secrets
 
     def are_secrets(self, secrets: Mapping[str, Shares]) -> bool:
         """Return whether these are the secrets of all masks that are left in the sum, by member."""
-        return sorted(secrets) == self.members and all(
-            self._are_dealt(dealer, 0, theirs) for dealer, theirs in secrets.items()
-        )
+        if sorted(secrets) != self.members:
+            return False
+        return all(self._are_dealt(dealer, _SECRET_POINT, secrets[dealer]) for dealer in secrets)
 
     @property
     def members(self) -> list[str]:
@@ -94,22 +105,29 @@ class Unmasking:
         return absent(self.settings.roster, self.members)
 
     @cached_property
-    def _sha256(self) -> str:
-        return cohort_sha256(self.model_sha256, [self._dealt(number, b"", b"") for number in range(len(self.files))])
+    def _cohort_sha256(self) -> str:
+        members = [self._make_dealt(index, row=b"", commitments=b"") for index in range(len(self.files))]
+        return cohort_sha256(self.model_sha256, members)
 
     @cached_property
     def _commitments(self) -> Mapping[str, NDArray[Any]]:
-        return {client: _array(file, "commit") for client, file in zip(self.members, self.files, strict=True)}
+        """Each member's commitments, indexed by the number of the secret and then by the point."""
+        return {client: _read_tensor(file, "commit") for client, file in zip(self.members, self.files, strict=True)}
 
     @cached_property
     def _binding(self) -> Binding:
         return Binding(self.context or self.settings.sha256, self.cohort.round, self.model_sha256)
 
-    def _request(self, client: str, place: int, rows: Sequence[NDArray[Any]]) -> UnmaskRequest:
-        dealt = [
-            self._dealt(number, row[place].tobytes(), self._commitments[dealer][:, place + 1].tobytes())
-            for number, (dealer, row) in enumerate(zip(self.members, rows, strict=True))
-        ]
+    def _number_of(self, client: str) -> int:
+        return self.settings.roster.index(client) + 1
+
+    def _make_request(self, client: str, sealed_shares: Sequence[NDArray[Any]]) -> UnmaskRequest:
+        point = self._number_of(client)
+        dealt = []
+        for index, dealer in enumerate(self.members):
+            row = sealed_shares[index][point - 1].tobytes()
+            commitments = self._commitments[dealer][:, point].tobytes()
+            dealt.append(self._make_dealt(index, row, commitments))
         return UnmaskRequest(
             federation=self.settings.name,
             round=self.cohort.round,
@@ -118,28 +136,34 @@ class Unmasking:
             members=tuple(dealt),
         )
 
-    def _dealt(self, number: int, row: bytes, commitments: bytes) -> Dealt:
-        body = self.files[number].layout.metadata[BODY]
+    def _make_dealt(self, member_index: int, row: bytes, commitments: bytes) -> Dealt:
+        body = self.files[member_index].layout.metadata[BODY]
         return Dealt(
-            client=self.members[number], body_sha256=body, row=b64encode(row), commitments=b64encode(commitments)
+            client=self.members[member_index], body_sha256=body, row=b64encode(row), commitments=b64encode(commitments)
         )
 
-    def _are_dealt(self, dealer: str, place: int, shares: Shares) -> bool:
+    def _are_dealt(self, dealer: str, point: int, shares: Shares) -> bool:
+        """Return whether `shares` cover exactly the dealer's remaining masks, and match its commitments at `point`."""
         if sorted(shares.pairs) != self._absent:
             return False
-        pairs = [(self.settings.roster.index(client) + 1, share) for client, share in shares.pairs.items()]
-        return all(
-            self._is_committed(dealer, number, place, bytes.fromhex(share))
-            for number, share in [(0, shares.own), *pairs]
-        )
+        for client, share in shares.pairs.items():
+            if not self._is_committed(dealer, self._number_of(client), point, bytes.fromhex(share)):
+                return False
+        return self._is_committed(dealer, _OWN_SECRET, point, bytes.fromhex(shares.own))
 
-    def _is_committed(self, dealer: str, number: int, place: int, value: bytes) -> bool:
-        committed: bytes = self._commitments[dealer][number, place].tobytes()
-        return committed == self._binding.commitment(dealer, number, place, value)
+    def _is_committed(self, dealer: str, secret_number: int, point: int, value: bytes) -> bool:
+        commitment: bytes = self._commitments[dealer][secret_number, point].tobytes()
+        return commitment == self._binding.commitment(dealer, secret_number, point, value)
 
 
-def _array(file: WeightFile, name: str) -> NDArray[Any]:
+def _reconstruct(shares: Mapping[int, str]) -> str:
+    """Return the secret that these shares, by point, interpolate to. Shares and secret are hexadecimal."""
+    secret = combine({point: int(share, 16) for point, share in shares.items()})
+    return secret.to_bytes(32).hex()
+
+
+def _read_tensor(file: WeightFile, name: str) -> NDArray[Any]:
     """Read a whole byte tensor, in its shape."""
     tensor = file.layout.tensors[name]
-    (found,) = file.read([Piece(name, 0, tensor.count)])
-    return found.reshape(tensor.shape)
+    (values,) = file.read([Piece(name, 0, tensor.count)])
+    return values.reshape(tensor.shape)

@@ -58,8 +58,8 @@ class SolvedModel:
         """Return whether a stored model has the same header, and so the same total, and values within `TOLERANCE`."""
         if stored.layout != layout.layout_of(self.data):
             return False
-        found = _read_state(stored)
-        return all(_is_close(found[name], tensor) for name, tensor in layout.load(self.data).items())
+        stored_state = _read_state(stored)
+        return all(_is_close(stored_state[name], tensor) for name, tensor in layout.load(self.data).items())
 
 
 def add_sums(inputs: Inputs, round_: int) -> Total | None:
@@ -72,60 +72,67 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
         return None
     settings = inputs.settings
     planned = find_kind(inputs.settings).plan[round_]
-    declared = [member.record.num_examples for member in inputs.members]
+    declared_rows = [member.record.num_examples for member in inputs.members]
     own_noise_sd = client_noise_sd(settings, planned)
+
     parts = {}
     if inputs.masks is None:
         values = np.zeros(planned.size)
-        for member, file in zip(inputs.members, inputs.files, strict=True):
-            values += (own := read_all(file, [Piece(SUM, 0, planned.size)]))
+        for member in inputs.members:
+            client_sum = read_all(member.file, [Piece(SUM, 0, planned.size)])
+            values += client_sum
             if settings.table is not None and settings.table.per_site:
-                parts[member.record.client] = Total(own.astype(np.float64), own_noise_sd)
+                parts[member.record.client] = Total(client_sum.astype(np.float64), own_noise_sd)
     else:
         values = _unmask(inputs, planned)
         norm = math.sqrt(float(np.square(values[planned.declared_part]).sum()))
-        if norm > (limit := largest_total(settings, planned, declared)):
+        limit = largest_total(settings, planned, declared_rows)
+        if norm > limit:
             raise SumTooLong(f"the total has an L2 norm of {norm:.6g}, expected at most {limit:.6g}")
-    coverage = sum(declared) / sum(entry.examples for entry in settings.client)
-    absent = sorted(set(settings.roster) - {member.record.client for member in inputs.members})
-    return Total(values, own_noise_sd * math.sqrt(len(declared)), coverage, parts, tuple(absent))
+
+    noise_sd = own_noise_sd * math.sqrt(len(inputs.members))
+    coverage = sum(declared_rows) / sum(entry.examples for entry in settings.client)
+    present = {member.record.client for member in inputs.members}
+    absent = sorted(set(settings.roster) - present)
+    return Total(values, noise_sd, coverage, parts, tuple(absent))
 
 
 def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mapping[str, str]) -> SolvedModel:
     """Return the model that follows from the round's total."""
-    state = find_kind(inputs.settings).advance(summary.round, _read_state(inputs.model), total)
-    if total:
-        named = {SUM_DIGEST: sha256(total.values.astype("<f8").tobytes())}
-    else:
-        named = {}
-    if inputs.settings.table is not None and inputs.settings.table.method > 1:
-        named[ABSENCES] = _add_absences(inputs, summary).to_bytes().decode()
+    kind = find_kind(inputs.settings)
+    state = kind.advance(summary.round, _read_state(inputs.model), total)
+
     # Model 0's wording is kept, so that a version that words the statement differently verifies the same files.
-    kept = {name: text for name, text in inputs.model.layout.metadata.items() if name in (TABLE, PRIVACY)}
-    return SolvedModel(model_file(inputs.settings, state, {**kept, **metadata, **named}), summary)
+    new_metadata = {name: text for name, text in inputs.model.layout.metadata.items() if name in (TABLE, PRIVACY)}
+    new_metadata.update(metadata)
+    if total:
+        new_metadata[SUM_DIGEST] = sha256(total.values.astype("<f8").tobytes())
+    if inputs.settings.table is not None and inputs.settings.table.method > 1:
+        new_metadata[ABSENCES] = _add_absences(inputs, summary).to_bytes().decode()
+    return SolvedModel(model_file(inputs.settings, state, new_metadata), summary)
 
 
 def _add_absences(inputs: Inputs, summary: Summary) -> Absences:
-    recorded = inputs.model.layout.metadata.get(ABSENCES)
-    if recorded:
-        earlier = Absences.from_bytes(recorded.encode(), inputs.model.key)
+    absences_json = inputs.model.layout.metadata.get(ABSENCES)
+    if absences_json:
+        absences = Absences.from_bytes(absences_json.encode(), inputs.model.key)
     else:
-        earlier = Absences()
+        absences = Absences()
     purpose = purpose_of(find_kind(inputs.settings).plan, summary.round)
-    return earlier.after_round(purpose, inputs.settings.roster, summary.averaged)
+    return absences.after_round(purpose, inputs.settings.roster, summary.averaged)
 
 
 def _unmask(inputs: Inputs, planned: SumRound) -> NDArray[np.float64]:
     from fedbucket.protocol.masking.streams import add_mask  # needs cryptography, which only masked federations install
 
-    numbers = sum_fixed_point(inputs.settings, planned)
-    words = np.zeros(planned.size, numbers.unsigned)
+    fixed_point = sum_fixed_point(inputs.settings, planned)
+    words = np.zeros(planned.size, fixed_point.unsigned)
     for file in inputs.files:
         (masked,) = file.read([Piece("masked", 0, planned.size)])
         words += masked
     for mask in inputs.masks or ():
         add_mask(words, mask.kind, mask.secret, 0, -mask.sign)
-    return words.view(numbers.signed).astype(np.float64) * numbers.step
+    return words.view(fixed_point.signed).astype(np.float64) * fixed_point.step
 
 
 def _read_state(model: WeightFile) -> State:
@@ -134,7 +141,7 @@ def _read_state(model: WeightFile) -> State:
     return layout.load(bytes(data))
 
 
-def _is_close(found: NDArray[np.float64], expected: NDArray[np.float64]) -> bool:
-    sizes = np.abs(expected[expected != 0])
-    typical = float(np.median(sizes)) if sizes.size else 0.0
-    return bool(np.allclose(found, expected, rtol=TOLERANCE, atol=TOLERANCE * typical + 1e-9))
+def _is_close(actual: NDArray[np.float64], expected: NDArray[np.float64]) -> bool:
+    magnitudes = np.abs(expected[expected != 0])
+    typical = float(np.median(magnitudes)) if magnitudes.size else 0.0
+    return bool(np.allclose(actual, expected, rtol=TOLERANCE, atol=TOLERANCE * typical + 1e-9))

@@ -16,9 +16,9 @@ from fedbucket.protocol.stores.file import FileStore
 
 log = logging.getLogger(__name__)
 
-MAX_NAMES = 3  # that are shown of one client's files
-MAX_CLIENTS = 10  # whose files are shown
-_MAX_LENGTH = 160  # characters that are shown of a name
+MAX_NAMES = 3  # file names shown per client
+MAX_CLIENTS = 10  # clients whose files are shown
+_MAX_LENGTH = 160  # characters shown per name
 _ANY_CLIENT = "CLIENT"  # stands in an expected key where the folder names no client of the roster
 
 
@@ -41,12 +41,13 @@ class StrayUploads:
         names = ", ".join(map(repr, self.names))
         if self.count > len(self.names):
             names += f" and {self.count - len(self.names):,} more"
-        if self.expected:
+        if not self.expected:
+            remedy = "no round is open"
+        elif self.client:
             remedy = f"expected the key {self.expected}"
         else:
-            remedy = "no round is open"
-        roster = "" if self.client else ", in the folder of a client on the roster"
-        return f"misnamed upload {names}: {remedy}{roster * bool(self.expected)}"
+            remedy = f"expected the key {self.expected}, in the folder of a client on the roster"
+        return f"misnamed upload {names}: {remedy}"
 
 
 def find_stray_uploads(store: Store, federation: str, names: Iterable[str] | None = None) -> list[StrayUploads]:
@@ -56,27 +57,32 @@ def find_stray_uploads(store: Store, federation: str, names: Iterable[str] | Non
         names: the keys to judge; None lists the clients' folders.
     """
     roster = read_settings(store, federation).roster
-    listed = list(_list_uploads(store, federation, roster) if names is None else names)
+    if names is None:
+        names = _list_uploads(store, federation, roster)
+    uploads = list(names)
     newest = newest_model(store, federation)  # after the listing, so that no update to a new round looks early
     consortium = keys.consortium_of(federation)
+    other_studies = set()
     if consortium:
         other_studies = set(list_studies(store, consortium)) - {federation}
-    else:
-        other_studies = set()
+
     by_client: defaultdict[str | None, list[str]] = defaultdict(list)
-    for name in listed:
-        folder, _, rest = name.removeprefix(keys.all_updates(federation)).partition("/")
-        if keys.study_name(consortium or "", rest.partition("/")[0]) in other_studies:
+    for name in uploads:
+        client_folder, _, path = name.removeprefix(keys.all_updates(federation)).partition("/")
+        study_folder, _, _ = path.partition("/")
+        if keys.study_name(consortium or "", study_folder) in other_studies:
             continue
         if keys.is_unknown_upload(name) or _is_misdirected(keys.parse(name), federation, roster, newest):
-            by_client[folder if folder in roster else None].append(name)
+            client = client_folder if client_folder in roster else None
+            by_client[client].append(name)
+
     if by_client and exists(store, str(keys.Finished(federation))):
-        newest = None
+        newest = None  # no round is open
     return list(_summarize(by_client, federation, newest))
 
 
 def describe_stray_uploads(strays: list[StrayUploads]) -> Iterator[str]:
-    """Yield a bounded number of lines."""
+    """Yield one line for each of the first `MAX_CLIENTS` clients, and one that counts the others."""
     yield from map(str, strays[:MAX_CLIENTS])
     if len(strays) > MAX_CLIENTS:
         yield f"{len(strays) - MAX_CLIENTS} more clients have misnamed uploads: see `fedbucket status --json`"
@@ -87,7 +93,7 @@ class StrayLog:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._lines: Counter[tuple[str, str | None, str | None]] = Counter()
+        self._line_counts: Counter[tuple[str, str | None, str | None]] = Counter()
         self._logged: set[StrayUploads] = set()
 
     def check_folders(self, federation: str) -> None:
@@ -96,24 +102,32 @@ class StrayLog:
 
     def check_object(self, name: str) -> bool:
         """Log a new object if it is misnamed, for each federation that it may be meant for; return whether it is."""
-        folder = name.partition("/")[0]
-        is_stand_alone = exists(self._store, str(keys.Settings(folder)))
-        federations = [folder] if is_stand_alone else list_studies(self._store, folder)
-        unfinished = [each for each in federations if not exists(self._store, str(keys.Finished(each)))]
-        strays = {each: find_stray_uploads(self._store, each, [name]) for each in unfinished or federations[-1:]}
-        for federation, found in strays.items():
-            self._log(federation, found)
+        federations = self._list_candidate_federations(name.partition("/")[0])
+        strays = {federation: find_stray_uploads(self._store, federation, [name]) for federation in federations}
+        for federation in federations:
+            self._log(federation, strays[federation])
         return any(strays.values())
+
+    def _list_candidate_federations(self, folder: str) -> list[str]:
+        """Return the unfinished federations in a top-level folder or, if all have finished, the last one."""
+        if exists(self._store, str(keys.Settings(folder))):
+            federations = [folder]
+        else:
+            federations = list_studies(self._store, folder)
+        unfinished = [name for name in federations if not exists(self._store, str(keys.Finished(name)))]
+        return unfinished or federations[-1:]
 
     def _log(self, federation: str, strays: list[StrayUploads]) -> None:
         for stray in strays:
             subject = (federation, stray.client, stray.expected)
-            if stray in self._logged or self._lines[subject] >= MAX_NAMES:
+            if stray in self._logged or self._line_counts[subject] >= MAX_NAMES:
                 continue
             self._logged.add(stray)
-            self._lines[subject] += 1
-            is_last = self._lines[subject] == MAX_NAMES
-            log.warning("%s%s", stray, ". `fedbucket status` counts any further ones" * is_last)
+            self._line_counts[subject] += 1
+            if self._line_counts[subject] == MAX_NAMES:
+                log.warning("%s. `fedbucket status` counts any further ones", stray)
+            else:
+                log.warning("%s", stray)
 
 
 def _list_uploads(store: Store, federation: str, roster: list[str]) -> Iterator[str]:
@@ -133,7 +147,9 @@ def _is_misdirected(key: keys.Key | None, federation: str, roster: list[str], ne
     """Return whether a key is a well-formed answer, but of an unknown study or client, or to a future round."""
     if not isinstance(key, keys.Answer):
         return False
-    return key.federation != federation or key.client not in roster or newest is None or key.round > newest
+    if key.federation != federation or key.client not in roster:
+        return True
+    return newest is None or key.round > newest
 
 
 def _summarize(
@@ -144,5 +160,11 @@ def _summarize(
             expected = None
         else:
             expected = str(keys.Answer(federation, client or _ANY_CLIENT, round_))
-        shown = tuple(name[:_MAX_LENGTH] + "…" * (len(name) > _MAX_LENGTH) for name in names[:MAX_NAMES])
-        yield StrayUploads(client, len(names), shown, expected)
+        short_names = tuple(_shorten(name) for name in names[:MAX_NAMES])
+        yield StrayUploads(client, len(names), short_names, expected)
+
+
+def _shorten(name: str) -> str:
+    if len(name) <= _MAX_LENGTH:
+        return name
+    return name[:_MAX_LENGTH] + "…"

@@ -36,12 +36,12 @@ from fedbucket.protocol.weights.file import open_weights
 
 log = logging.getLogger(__name__)
 
-_UNUSABLE = (InvalidDocument, ObjectTooLarge, Refused)
+_UNUSABLE_DOCUMENT_ERRORS = (InvalidDocument, ObjectTooLarge, Refused)
 
 
 @dataclass(frozen=True)
 class Decisions:
-    """What the clients of a study have answered so far; the fields are those of `Opening`."""
+    """The clients' answers to a study so far. The fields have the same meaning as in `Opening`."""
 
     ready: dict[str, Decision] = field(default_factory=dict)
     declined: dict[str, Any] = field(default_factory=dict)
@@ -52,7 +52,7 @@ def propose(store: Store, settings: FederationSettings, model: bytes, version: s
     """Publish a study, which then waits for approvals, and return the keys.
 
     Args:
-        version: the oldest one that the parties need; None derives it from the settings.
+        version: the oldest version of fedbucket with which a party can take part; None derives it from the settings.
 
     Raises:
         DifferentContent: the study exists with other settings or another initial model.
@@ -73,14 +73,13 @@ def propose(store: Store, settings: FederationSettings, model: bytes, version: s
 
 def read_decisions(store: Store, settings: FederationSettings) -> Decisions:
     """Return every client's answer to a study. Needs the parent's permissions."""
-    from fedbucket.protocol.consortium.signatures import (
-        is_valid_decision,
-    )  # stand-alone federations may lack the extra "secure"
+    from fedbucket.protocol.consortium.signatures import is_valid_decision  # needs the extra "secure"
 
     assert settings.study is not None, "only a study has decisions"
     members = read_members(store, keys.consortium_of(settings.name) or "", settings.study.members_sha256)
     if members is None:
         raise NotFound(f"{store.url} lacks the member list that {settings.name} names: restore it")
+
     decisions = Decisions()
     for client in settings.roster:
         key = str(keys.Decision(settings.name, client))
@@ -89,14 +88,18 @@ def read_decisions(store: Store, settings: FederationSettings) -> Decisions:
         except NotFound:
             decisions.silent.append(client)
             continue
-        except _UNUSABLE:
+        except _UNUSABLE_DOCUMENT_ERRORS:
             decisions.declined[client] = "invalid"
             continue
+
+        reason: str | None
         if not is_valid_decision(decision, client, settings, members.signing_keys):
-            decisions.declined[client] = "invalid"
+            reason = "invalid"
         elif decision.answer != "ready":
-            decisions.declined[client] = decision.answer
-        elif reason := departure_reason(store, settings.name, client):
+            reason = decision.answer
+        else:
+            reason = departure_reason(store, settings.name, client)
+        if reason:
             decisions.declined[client] = reason
         else:
             decisions.ready[client] = decision
@@ -114,19 +117,23 @@ def decide_opening(
     """
     needed = settings.needed_to_start
     declined = decisions.declined
-    limits = [decision.rounds for decision in decisions.ready.values()]
-    may_still_approve = [] if is_late else [None] * len(decisions.silent)
+    round_limits = [decision.rounds for decision in decisions.ready.values()]
+    if not is_late:
+        round_limits += [None] * len(decisions.silent)  # these clients may still approve all rounds
+
     if stopped:
         outcome = "stopped"
     elif len(decisions.ready) + len(decisions.silent) < needed:
         outcome = "declined"
-    elif any(limits) and not can_give_model(settings, [*limits, *may_still_approve]):
+    elif _has_too_few_rounds(settings, round_limits):
         outcome = "declined"
         declined = declined | {client: "budget" for client, decision in decisions.ready.items() if decision.rounds}
     elif decisions.silent and not is_late:
         return None
+    elif len(decisions.ready) >= needed:
+        outcome = "started"
     else:
-        outcome = "started" if len(decisions.ready) >= needed else "unapproved"
+        outcome = "unapproved"
     return Opening.model_validate(
         {
             "federation": settings.name,
@@ -138,6 +145,11 @@ def decide_opening(
     )
 
 
+def _has_too_few_rounds(settings: FederationSettings, round_limits: list[int | None]) -> bool:
+    """Return whether the clients have approved too few rounds for a model. A limit of None approves all rounds."""
+    return any(round_limits) and not can_give_model(settings, round_limits)
+
+
 def list_awaited(store: Store, settings: FederationSettings, opening: Opening) -> list[str]:
     """Return the clients that are ready but silent, if the study cannot start without them; otherwise nobody."""
     if opening.outcome != "started":
@@ -145,8 +157,8 @@ def list_awaited(store: Store, settings: FederationSettings, opening: Opening) -
     consortium = keys.consortium_of(settings.name) or ""
     now = store.stat(proposal_key(settings.name)).now
     silent = [client for client in opening.ready if read_presence(store, consortium, client, now).is_silent]
-    limits = [decision.rounds for client, decision in opening.ready.items() if client not in silent]
-    if len(limits) < settings.needed_to_start or (any(limits) and not can_give_model(settings, limits)):
+    round_limits = [decision.rounds for client, decision in opening.ready.items() if client not in silent]
+    if len(round_limits) < settings.needed_to_start or _has_too_few_rounds(settings, round_limits):
         return silent
     return []
 
@@ -156,6 +168,7 @@ def open_study(store: Store, settings: FederationSettings) -> None:
     name = settings.name
     if settings.study is None or exists(store, str(keys.Model(name, 0))) or not exists(store, proposal_key(name)):
         return
+
     if not exists(store, str(keys.Opening(name))):
         require_version(store, name)
         is_late = not store.stat(proposal_key(name)).is_younger_than(settings.study.wait)
@@ -167,10 +180,14 @@ def open_study(store: Store, settings: FederationSettings) -> None:
             return
         with suppress(AlreadyExists):  # the first opening wins
             store.create(str(keys.Opening(name)), opening.to_bytes())
+
     opening = read_opening(store, name)
     for client, code in opening.declined.items():
         log.warning("%s: %s does not take part: %s", name, client, code)
-    _write_first_model(store, name, {} if opening.outcome == "started" else {FINAL: opening.outcome})
+    metadata: dict[str, str] = {}
+    if opening.outcome != "started":
+        metadata[FINAL] = opening.outcome
+    _write_first_model(store, name, metadata)
 
 
 def has_departed(store: Store, federation: str, client: str) -> bool:
@@ -182,7 +199,7 @@ def has_departed(store: Store, federation: str, client: str) -> bool:
 
 
 def list_departed(store: Store, federation: str, round_: int, clients: Collection[str]) -> list[str]:
-    """Return those of a started study's clients that take no part from this round on: they left, or approved fewer."""
+    """Return those of `clients` that have left a started study, or whose approved rounds end before `round_`."""
     if not clients:
         return []
     limits = {client: decision.rounds for client, decision in read_opening(store, federation).ready.items()}
@@ -192,10 +209,8 @@ def list_departed(store: Store, federation: str, round_: int, clients: Collectio
 
 def record_departures(store: Store, federation: str, round_: int, unanswered: Collection[str]) -> list[Receipt]:
     """Record a withdrawal for each of these clients that has departed, so that the round does not wait for it."""
-    receipts = [
-        Receipt(federation=federation, round=round_, client=client, outcome="withdrawn")
-        for client in list_departed(store, federation, round_, unanswered)
-    ]
+    departed = list_departed(store, federation, round_, unanswered)
+    receipts = [Receipt(federation=federation, round=round_, client=client, outcome="withdrawn") for client in departed]
     for receipt in receipts:
         with suppress(AlreadyExists):  # its update was recorded first
             store.create(str(keys.Receipt(federation, round_, receipt.client)), receipt.to_bytes())
@@ -225,7 +240,7 @@ def departure_reason(store: Store, federation: str, client: str) -> str | None:
         return Departure.from_bytes(store.read(key, limit=DECISION_LIMIT), key).reason
     except NotFound:
         return None
-    except _UNUSABLE:
+    except _UNUSABLE_DOCUMENT_ERRORS:
         return "withdrawn"
 
 
@@ -235,4 +250,4 @@ def _write_first_model(store: Store, federation: str, metadata: dict[str, str]) 
     size = len(header) + initial.layout.size - initial.layout.data_begin
     with suppress(AlreadyExists), store.writer(str(keys.Model(federation, 0)), size) as out:
         out.write(header)
-        write_data(initial, None, out.write)
+        write_data(initial, rule=None, out=out.write)

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from fedbucket.aggregator.inspection import Answer, Standing, Status, status
-from fedbucket.aggregator.public_view import can_read_rounds, public_status, readable_clients
+from fedbucket.aggregator.public_view import can_read_rounds, explain_unused_answers, public_status, readable_clients
 from fedbucket.aggregator.studies import departure_reason, read_decisions
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.liveness import read_liveness
@@ -13,6 +13,7 @@ from fedbucket.protocol.documents import find
 from fedbucket.protocol.endings import DISCARDING, Outcome
 from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.kinds import find_kind
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.public import is_stopped, newest_model, read_rejections
 from fedbucket.protocol.records import Finished, Stop
 from fedbucket.protocol.settings import FederationSettings
@@ -37,47 +38,57 @@ def study_status(store: Store, settings: FederationSettings) -> Status:
         raise NotFound(f"{name} in {store.url} was only partly published: rerun `fedbucket start`")
     copied = is_copy(store, name)
     limited = copied or not can_read_rounds(store, name)
-    readable = settings.roster
-    if limited:
-        readable = [] if copied else readable_clients(store, settings)
-    has_model = newest_model(store, name) is not None  # first: the opening precedes model 0
+    if copied:
+        readable = []
+    elif limited:
+        readable = readable_clients(store, settings)
+    else:
+        readable = settings.roster
+
+    has_model = newest_model(store, name) is not None  # read first, because the opening is written before model 0
     opening = find(store, str(keys.Opening(name)), Opening)
     if has_model and not copied:
-        found = public_status(store, name) if limited else status(store, name)
+        round_status = public_status(store, name) if limited else status(store, name)
     elif copied and opening is not None and opening.outcome == "started":
-        found = _copied_status(store, settings)
+        round_status = _copied_status(store, settings)
     else:
-        found = _status_before_rounds(store, settings, opening)
+        round_status = _status_before_rounds(store, settings, opening)
+
     stop = find(store, str(keys.Stop(name)), Stop)
+    missing = list(stop.missing) if stop and stop.missing else []
+    decisions = _read_standings(store, settings, opening, readable)
+    liveness = None
+    if not copied and not round_status.finished:
+        liveness = read_liveness(store, settings)
     return replace(
-        found,
-        limited=limited,
-        copied=copied,
-        decisions=_read_standings(store, settings, opening, readable),
-        liveness=None if copied or found.finished else read_liveness(store, settings),
-        missing=list(stop.missing or ()) if stop else [],
+        round_status, limited=limited, copied=copied, decisions=decisions, liveness=liveness, missing=missing
     )
 
 
 def _status_before_rounds(store: Store, settings: FederationSettings, opening: Opening | None) -> Status:
     assert settings.study is not None, "only a study waits for approvals"
-    ended = None
+    ending = None
+    outcome = None
     if opening is not None and opening.outcome != "started":
-        ended = opening.outcome
+        ending = opening.outcome
+        outcome = Outcome(rounds=0, reason=ending, clients=settings.roster, never_averaged={})
+    quorum = settings.round.quorum
+    if settings.secure_aggregation and opening is None:
+        quorum = len(settings.client)  # the masks need every client's key
     return Status(
-        settings.name,
-        0,
-        settings.total_rounds,
-        len(settings.client) if settings.secure_aggregation and opening is None else settings.round.quorum,
-        store.stat(proposal_key(settings.name)).age,
-        settings.study.wait,
-        settings.sha256,
-        ended,
-        [],
-        Outcome(0, ended, settings.roster, {}) if ended else None,
-        None,
-        stopping=not ended and is_stopped(store, settings.name),
-        waiting=not ended,
+        federation=settings.name,
+        round=0,
+        rounds=settings.total_rounds,
+        quorum=quorum,
+        age=store.stat(proposal_key(settings.name)).age,
+        deadline=settings.study.wait,
+        settings_sha256=settings.sha256,
+        finished=ending,
+        answers=[],
+        outcome=outcome,
+        last_void=None,
+        stopping=ending is None and is_stopped(store, settings.name),
+        waiting=ending is None,
     )
 
 
@@ -88,11 +99,14 @@ def _read_standings(
     if opening is None and not readable:
         return []
     decisions = opening or read_decisions(store, settings)
+    clients = settings.roster if opening else readable
     standings = []
-    for client in settings.roster if opening else readable:
+    for client in clients:
         code = decisions.declined.get(client)
-        if code is None and client in readable and opening is not None and client in opening.ready:
+        has_started = opening is not None and client in opening.ready
+        if code is None and has_started and client in readable:
             code = departure_reason(store, settings.name, client)
+
         if code in {"withdrawn", "expired", "invalid"}:
             standings.append(Standing(client, code))
         elif code is not None:
@@ -100,8 +114,9 @@ def _read_standings(
         elif client in decisions.silent:
             standings.append(Standing(client, "undecided"))
         else:
-            ready = decisions.ready.get(client)
-            standings.append(Standing(client, "approved", rounds=ready.rounds if ready else None))
+            decision = decisions.ready.get(client)
+            approved_rounds = decision.rounds if decision else None
+            standings.append(Standing(client, "approved", rounds=approved_rounds))
     return standings
 
 
@@ -109,44 +124,63 @@ def _copied_status(state: Store, settings: FederationSettings) -> Status:
     """Return the status of a started study. While it runs, its round is the last that the member has answered."""
     name = settings.name
     finished = find(state, str(keys.Finished(name)), Finished)
-    own = find(state, str(keys.KeptDecision(name)), Decision)
-    listed = ((keys.parse(info.key), info) for info in state.list(keys.releases(name)))
-    releases = {key: info for key, info in listed if isinstance(key, keys.Release)}
-    last = max(releases, default=None)
+    own_decision = find(state, str(keys.KeptDecision(name)), Decision)
+    releases = list_keys(state, keys.releases(name), keys.Release)
+    age = state.stat(str(keys.Opening(name))).age
+
+    round_ = 0
     answers = []
-    if own is not None and last is not None and finished is None:
-        answers = [Answer(own.client, "withdrawn" if last.withdrawn else "uploaded", since=releases[last].age)]
-    last_answered = last.round if last else 0
+    outcome = None
+    if finished:
+        round_ = finished.round
+        outcome = _copied_outcome(state, settings, finished, own_decision, releases)
+    elif releases:
+        last_release = max(releases)
+        round_ = last_release.round
+        if own_decision is not None:
+            answers = [_release_as_answer(own_decision.client, last_release, releases[last_release].age)]
     return Status(
-        name,
-        finished.round if finished else last_answered,
-        settings.total_rounds,
-        settings.round.quorum,
-        state.stat(str(keys.Opening(name))).age,
-        settings.round.deadline,
-        settings.sha256,
-        finished.reason if finished else None,
-        answers,
-        _copied_outcome(state, settings, finished, own, releases) if finished else None,
-        None,
+        federation=name,
+        round=round_,
+        rounds=settings.total_rounds,
+        quorum=settings.round.quorum,
+        age=age,
+        deadline=settings.round.deadline,
+        settings_sha256=settings.sha256,
+        finished=finished.reason if finished else None,
+        answers=answers,
+        outcome=outcome,
+        last_void=None,
         stopping=finished is None and is_stopped(state, name),
     )
+
+
+def _release_as_answer(client: str, release: keys.Release, age: float) -> Answer:
+    if release.withdrawn:
+        return Answer(client, "withdrawn", since=age)
+    return Answer(client, "uploaded", since=age)
 
 
 def _copied_outcome(
     state: Store,
     settings: FederationSettings,
     finished: Finished,
-    own: Decision | None,
+    own_decision: Decision | None,
     releases: dict[keys.Release, ObjectInfo],
 ) -> Outcome:
+    rounds = finished.round
+    if finished.reason in DISCARDING:
+        rounds -= 1
+    answers = [key for key in releases if key.round < rounds]
+    has_all_answers = any(key.round == 0 for key in answers)  # otherwise earlier releases may have been pruned
+
     never_averaged = {}
-    counted = [key for key in releases if key.round < finished.round - (finished.reason in DISCARDING)]
-    if own is not None and counted and min(counted).round == 0:  # otherwise earlier releases may have been pruned
-        codes = read_rejections(state, settings.name, own.client)
-        last = max(counted)
-        if all(key.withdrawn or key.round in codes for key in counted):
-            never_averaged[own.client] = "withdrawn" if last.withdrawn else f"rejected: {codes[last.round]}"
+    if own_decision is not None and has_all_answers:
+        rejections = read_rejections(state, settings.name, own_decision.client)
+        cause = explain_unused_answers(answers, rejections)
+        if cause is not None:
+            never_averaged[own_decision.client] = cause
+
     kind = find_kind(settings)
     return Outcome(
         finished.round,

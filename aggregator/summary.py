@@ -28,21 +28,27 @@ def summarise(
         outcome: whether the cohort's masks could be removed; None without secure aggregation.
         too_long: whether the norm of the sum exceeds what honest clients can produce.
     """
-    because: VoidBecause | None = outcome.void_because if outcome else None
+    void_because: VoidBecause | None = outcome.void_because if outcome else None
     if too_long:
-        because = "norm"
-    void = cohort.void or because is not None
+        void_because = "norm"
+    void = cohort.void or void_because is not None
+    void_rounds = 0
+    forgiven = 0
+    if void:
+        void_rounds = before.void_rounds + 1 if before else 1
+        forgiven = _count_forgiven(before, outcome)
+
     metrics = _mean_metrics(cohort)
-    best, stale = _progress(metrics.get(settings.stop.metric), before, void)
-    earlier_void_rounds = before.void_rounds if before else 0
-    void_rounds = earlier_void_rounds + 1 if void else 0
-    forgiven = _forgiven(before, outcome) if void_rounds else 0
-    relative = change.relative if change else None
-    ended = _finished(settings, cohort.round, relative, stale, void_rounds - forgiven)
+    stop_metric = None if void else metrics.get(settings.stop.metric)
+    best, stale_rounds = _track_progress(stop_metric, before)
+    relative_change = change.relative if change else None
+
+    ending = _find_ending(settings, cohort.round, relative_change, stale_rounds, void_rounds - forgiven)
     if cohort.abandoned:
-        ended = "abandoned"
+        ending = "abandoned"
     elif cohort.stopped:
-        ended = "stopped"
+        ending = "stopped"
+
     averaged = tuple(member.client for member in cohort.members if member.client not in left_out)
     return Summary(
         federation=cohort.federation,
@@ -54,37 +60,37 @@ def summarise(
         absent=cohort.absent,
         num_examples=sum(member.num_examples for member in cohort.members),
         norms={member.client: member.norm for member in cohort.members if member.norm is not None},
-        relative_change=relative,
+        relative_change=relative_change,
         metrics=metrics,
         client_metrics={member.client: member.metrics for member in cohort.members if member.metrics},
         best=best,
-        stale_rounds=stale,
+        stale_rounds=stale_rounds,
         void_rounds=void_rounds,
         forgiven=None if outcome is None else forgiven,
-        void_because=because,
-        finished=ended,
+        void_because=void_because,
+        finished=ending,
     )
 
 
-def _forgiven(before: Summary | None, outcome: Outcome | None) -> int:
+def _count_forgiven(previous_summary: Summary | None, outcome: Outcome | None) -> int:
     """Return how many of the consecutive void rounds up to this one revealed a new fault."""
     forgiven = 0
-    if before is not None and before.void_rounds:
-        forgiven = before.forgiven or 0
+    if previous_summary is not None and previous_summary.void_rounds:
+        forgiven = previous_summary.forgiven or 0
     if outcome is not None and outcome.forgiven:
         forgiven += 1
     return forgiven
 
 
-def _finished(
-    settings: FederationSettings, round_: int, relative: float | None, stale: int, void_rounds: int
+def _find_ending(
+    settings: FederationSettings, round_: int, relative_change: float | None, stale_rounds: int, void_rounds: int
 ) -> Ending | None:
     stop = settings.stop
     if void_rounds >= VOID_ROUNDS:
         return "void"
-    if stop.tolerance is not None and relative is not None and relative < stop.tolerance:
+    if stop.tolerance is not None and relative_change is not None and relative_change < stop.tolerance:
         return "tolerance"
-    if stop.patience is not None and stale >= stop.patience:
+    if stop.patience is not None and stale_rounds >= stop.patience:
         return "patience"
     if round_ + 1 >= settings.total_rounds:
         return "rounds"
@@ -92,22 +98,25 @@ def _finished(
 
 
 def _mean_metrics(cohort: Cohort) -> Metrics:
+    """Return each shared metric's mean over the members that report it, weighted by their examples."""
     weighted: dict[str, list[tuple[int, float]]] = {}
     for member in cohort.members:
         for name, value in sorted(member.metrics.items()):
             weighted.setdefault(name, []).append((member.num_examples, value))
-    return {name: _mean(values) for name, values in sorted(weighted.items())}
+    return {name: _weighted_mean(values) for name, values in sorted(weighted.items())}
 
 
-def _mean(values: list[tuple[int, float]]) -> float:
+def _weighted_mean(values: list[tuple[int, float]]) -> float:
     # The built-in sum of floats changed in Python 3.12, and the summary must be identical everywhere.
     return fsum(weight * value for weight, value in values) / sum(weight for weight, _ in values)
 
 
-def _progress(value: float | None, before: Summary | None, void: bool) -> tuple[float | None, int]:
-    best, stale = (before.best, before.stale_rounds) if before else (None, 0)
-    if value is None or void:
-        return best, stale  # without a metric, the round counts neither as progress nor as stale
+def _track_progress(value: float | None, previous_summary: Summary | None) -> tuple[float | None, int]:
+    """Return the best value of the stopping metric so far, and the number of rounds without an improvement."""
+    best = previous_summary.best if previous_summary else None
+    stale_rounds = previous_summary.stale_rounds if previous_summary else 0
+    if value is None:
+        return best, stale_rounds  # without a metric, the round counts neither as progress nor as stale
     if best is None or value > best:
         return value, 0
-    return best, stale + 1
+    return best, stale_rounds + 1

@@ -41,5 +41,6 @@ def send_ticket(inbox: Store, ticket: Ticket, cache: ReadCache, *, is_new: bool 
     except NotFound:
         put(inbox, key, data)
         return
-    if cache.find(inbox.url, key, version, lambda: inbox.read(key, version)) != data:
+    stored_data = cache.find(inbox.url, key, version, lambda: inbox.read(key, version))
+    if stored_data != data:
         raise DifferentContent(f"{key} in {inbox.url} already exists with different content")

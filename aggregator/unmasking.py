@@ -29,6 +29,7 @@ from fedbucket.protocol.stores import Store, put
 from fedbucket.protocol.stores.together import AT_ONCE, request_together
 
 _SHARE_CHARACTERS = 256  # upper bound per share in an answer: an id, 64 digits and JSON syntax
+_ANY_VERSION = ""  # the version under which the read cache records only that an object exists
 
 Answers = Mapping[str, tuple[UnmaskAnswer, str]]  # by client, each with its SHA-256
 
@@ -38,8 +39,9 @@ class Mask:
     """A mask that is left in the sum of a cohort.
 
     Attributes:
-        kind, secret: as `exchange.masking.streams.add_mask` takes them.
-        sign: its sign in the sum.
+        kind: `OWN` for a client's own mask, `PAIR` for one that it shares with an absent client.
+        secret: the seed of the mask's stream.
+        sign: +1 if the mask was added to the sum, −1 if it was subtracted.
     """
 
     kind: bytes
@@ -70,7 +72,9 @@ def send_requests(
     request_keys = {client: str(keys.UnmaskRequest(settings.name, client, cohort.round)) for client in settings.roster}
     missing = [client for client, key in request_keys.items() if is_first or not _exists_cached(store, cache, key)]
     if missing:
-        _publish_requests(store, open_unmasking(store, settings, cohort, cache).requests(missing))
+        unmasking = open_unmasking(store, settings, cohort, cache)
+        _publish_requests(store, unmasking.requests(missing))
+
     inboxes = {entry.id: entry.inbox for entry in settings.client if entry.inbox is not None}
     failures: list[Exception] = []
 
@@ -104,19 +108,19 @@ def decide_outcome(
         cache: records the answers that exist. Each answer triggers this call, and most do not decide the round.
     """
     frozen = Frozen(cohort, store.stat(str(keys.Cohort(settings.name, cohort.round))))
-    decided = freeze_outcome(store, settings, frozen, event_id, cache)
-    return decided.record if decided else None
+    outcome = freeze_outcome(store, settings, frozen, event_id, cache)
+    return outcome.record if outcome else None
 
 
 def freeze_outcome(
     store: Store, settings: FederationSettings, frozen: Frozen[Cohort], event_id: str, cache: ReadCache
 ) -> Frozen[Outcome] | None:
-    """As `decide_outcome`, for a caller that has the cohort's age and needs the outcome's."""
+    """Return the round's outcome with its age, and write it if this call decides it; None while it is undecided."""
     key = str(keys.Outcome(settings.name, frozen.record.round))
     if not frozen.is_new:
-        decided = find_frozen(store, key, Outcome)
-        if decided is not None:
-            return decided
+        stored_outcome = find_frozen(store, key, Outcome)
+        if stored_outcome is not None:
+            return stored_outcome
     outcome = _decide(store, settings, frozen, event_id, cache)
     if outcome is None:
         return None
@@ -129,24 +133,44 @@ def _decide(
     """Compute the round's outcome; None while answers may still come."""
     cohort = frozen.record
     if not cohort.members:
-        return outcome_without_quorum(settings, cohort, read_last_outcome(store, settings, cohort.round), event_id)
-    late = not frozen.is_younger_than(unmask_deadline(store, settings))
-    if not late and not _has_enough_answers(store, settings, cohort, settings.roster, cache):
-        return None  # most calls end here, before they have read who is excluded
-    before = read_last_outcome(store, settings, cohort.round)
-    asked = clients_to_ask(settings, before)
-    if not late and not _has_enough_answers(store, settings, cohort, asked, cache):
+        previous_outcome = read_last_outcome(store, settings, cohort.round)
+        return outcome_without_quorum(settings, cohort, previous_outcome, event_id)
+
+    is_late = not frozen.is_younger_than(unmask_deadline(store, settings))
+    if not is_late and not _has_enough_answers(store, settings, cohort, settings.roster, cache):
+        return None  # most calls end here, before they have read which clients are excluded
+    previous_outcome = read_last_outcome(store, settings, cohort.round)
+    asked = clients_to_ask(settings, previous_outcome)
+    if not is_late and not _has_enough_answers(store, settings, cohort, asked, cache):
         return None
+
     answers = read_answers(store, settings, cohort, asked)
     unmasking = open_unmasking(store, settings, cohort, cache)
-    accepted = {client: given for client, given in answers.items() if given is not None and unmasking.accepts(given[0])}
-    ended = compute_outcome(unmasking, before, accepted, event_id)
-    waiting = len(asked) - len(answers)
-    lacking = max(unmasking.lacking([answer for answer, _ in accepted.values()]).values())
-    is_sure = lacking <= 0 or (lacking > waiting and ended.void_because == "shares")
-    if is_sure or late or not waiting:
-        return ended
+    accepted = select_accepted(unmasking, answers)
+    outcome = compute_outcome(unmasking, previous_outcome, accepted, event_id)
+
+    num_pending = len(asked) - len(answers)
+    if is_late or num_pending == 0:
+        return outcome
+    lacking = unmasking.lacking([answer for answer, _ in accepted.values()])
+    most_lacking = max(lacking.values())
+    if most_lacking <= 0:
+        return outcome
+    if outcome.void_because == "shares" and most_lacking > num_pending:
+        return outcome  # the pending answers cannot make up for the invalid shares
     return None
+
+
+def select_accepted(unmasking: Unmasking, answers: Mapping[str, tuple[UnmaskAnswer, str] | None]) -> Answers:
+    """Return those results of `read_answers` that are for this cohort and match the dealers' commitments."""
+    accepted = {}
+    for client, answer_with_digest in answers.items():
+        if answer_with_digest is None:
+            continue
+        answer, _ = answer_with_digest
+        if unmasking.accepts(answer):
+            accepted[client] = answer_with_digest
+    return accepted
 
 
 def unmask_deadline(store: Store, settings: FederationSettings) -> int:
@@ -160,24 +184,34 @@ def unmask_deadline(store: Store, settings: FederationSettings) -> int:
 
 def compute_outcome(unmasking: Unmasking, before: Outcome | None, answers: Answers, event_id: str) -> Outcome:
     """Return the outcome of a non-empty cohort, as a pure function of these accepted answers."""
-    sound = [answer for answer, _ in answers.values()]
+    valid_answers = [answer for answer, _ in answers.values()]
     digests = {client: digest for client, (_, digest) in answers.items()}
-    ended = partial(_outcome, unmasking.cohort, before, event_id, digests)
-    lacking = unmasking.lacking(sound)
+    make_outcome = partial(_make_outcome, unmasking.cohort, before, event_id, digests)
+    lacking = unmasking.lacking(valid_answers)
     colluding = secure_aggregation(unmasking.settings).colluding
+
     if max(lacking.values()) <= 0:
-        opened = {dealer: unmasking.secrets_of(dealer, sound) for dealer in unmasking.members}
-        secrets = {dealer: found for dealer, found in opened.items() if found is not None}
-        faulty = opened.keys() - secrets.keys()
+        secrets = {}
+        faulty = []
+        for dealer in unmasking.members:
+            dealer_secrets = unmasking.secrets_of(dealer, valid_answers)
+            if dealer_secrets is None:
+                faulty.append(dealer)
+            else:
+                secrets[dealer] = dealer_secrets
         if faulty:
-            return add_faults(ended("shares"), colluding, faulty=faulty)
-        return ended(None, secrets)
-    refused = {dealer: [answer.client for answer in sound if answer.shares[dealer] is None] for dealer in lacking}
-    disputes = disputes_of(lacking, refused)
-    if disputes:  # the other answers are not awaited
-        return add_faults(ended("shares"), colluding, disputes)
+            return add_faults(make_outcome(void_because="shares"), colluding, faulty=faulty)
+        return make_outcome(void_because=None, secrets=secrets)
+
+    complainants = {}
+    for dealer in lacking:
+        complainants[dealer] = [answer.client for answer in valid_answers if answer.shares[dealer] is None]
+    disputes = disputes_of(lacking, complainants)
+    if disputes:  # the other answers are not awaited, so nobody is blamed for silence
+        return add_faults(make_outcome(void_because="shares"), colluding, disputes)
+
     silent = set(clients_to_ask(unmasking.settings, before)) - answers.keys()
-    return add_faults(ended("answers"), colluding, silent=silent)
+    return add_faults(make_outcome(void_because="answers"), colluding, silent=silent)
 
 
 def outcome_without_quorum(
@@ -185,12 +219,10 @@ def outcome_without_quorum(
 ) -> Outcome:
     """Return the outcome of a round without a quorum, as a pure function."""
     if cohort.stopped:  # no client is to blame for its silence
-        return _outcome(cohort, before, event_id, {}, "stopped")
-    return add_faults(
-        _outcome(cohort, before, event_id, {}, "quorum"),
-        secure_aggregation(settings).colluding,
-        silent={*cohort.rejected, *cohort.withdrawn, *cohort.absent},
-    )
+        return _make_outcome(cohort, before, event_id, answers={}, void_because="stopped")
+    outcome = _make_outcome(cohort, before, event_id, answers={}, void_because="quorum")
+    silent = {*cohort.rejected, *cohort.withdrawn, *cohort.absent}
+    return add_faults(outcome, secure_aggregation(settings).colluding, silent=silent)
 
 
 def clients_to_ask(settings: FederationSettings, before: Outcome | None) -> list[str]:
@@ -201,12 +233,12 @@ def clients_to_ask(settings: FederationSettings, before: Outcome | None) -> list
 
 def masks_left(outcome: Outcome) -> list[Mask]:
     """Return all masks that remain in the sum of the outcome's cohort."""
-    own = [Mask(OWN, int(secrets.own, 16), 1) for secrets in outcome.secrets.values()]
-    return own + [
-        Mask(PAIR, int(secret, 16), 1 if dealer < client else -1)
-        for dealer, secrets in outcome.secrets.items()
-        for client, secret in secrets.pairs.items()
-    ]
+    masks = [Mask(OWN, int(secrets.own, 16), sign=1) for secrets in outcome.secrets.values()]
+    for dealer, secrets in outcome.secrets.items():
+        for absent_client, secret in secrets.pairs.items():
+            sign = 1 if dealer < absent_client else -1
+            masks.append(Mask(PAIR, int(secret, 16), sign))
+    return masks
 
 
 def read_answers(
@@ -220,8 +252,8 @@ def read_answers(
     Raises:
         Refused: no answer is readable and there are more than `colluding` of them, so the clients are not the cause.
     """
-    found: dict[str, tuple[UnmaskAnswer, str] | None] = {}
-    unreadable: list[Refused] = []
+    answers: dict[str, tuple[UnmaskAnswer, str] | None] = {}
+    refusals: list[Refused] = []
     limit = _answer_limit(settings)
     for client in asked:
         key = keys.UnmaskAnswer(cohort.federation, client, cohort.round)
@@ -231,16 +263,17 @@ def read_answers(
         except NotFound:
             continue
         except (InvalidDocument, ObjectTooLarge):
-            found[client] = None
+            answers[client] = None
         except Refused as error:
-            unreadable.append(error)
-            found[client] = None
+            refusals.append(error)
+            answers[client] = None
         else:
-            is_for_it = keys.UnmaskAnswer(answer.federation, answer.client, answer.round) == key
-            found[client] = (answer, sha256(data)) if is_for_it else None
-    if len(unreadable) == len(found) and len(found) > secure_aggregation(settings).colluding:
-        raise unreadable[0]
-    return found
+            matches_key = keys.UnmaskAnswer(answer.federation, answer.client, answer.round) == key
+            answers[client] = (answer, sha256(data)) if matches_key else None
+
+    if len(refusals) == len(answers) and len(answers) > secure_aggregation(settings).colluding:
+        raise refusals[0]
+    return answers
 
 
 def open_unmasking(
@@ -250,7 +283,7 @@ def open_unmasking(
 
     Args:
         cache: caches the model's digest.
-        by_digest: as for `open_member`.
+        by_digest: whether to hash each update even if its version cannot be forged.
     """
     files = request_together(store, partial(open_member, store, by_digest=by_digest), cohort.members)
     model_sha256 = cache.digest(open_model(store, settings.name, cohort.round))
@@ -268,7 +301,7 @@ def _has_enough_answers(
     """Return whether at least t answers exist. The search stops once too many are missing."""
 
     def download(key: str) -> None:
-        """Raise NotFound for a missing answer. The step keeps an existing one for `read_answers`, which judges it."""
+        """Raise NotFound for a missing answer. An existing one stays in the step's cache for `read_answers`."""
         with suppress(Refused, ObjectTooLarge):
             store.read(key, limit=_answer_limit(settings))
 
@@ -276,7 +309,7 @@ def _has_enough_answers(
     for client in asked:
         key = str(keys.UnmaskAnswer(cohort.federation, client, cohort.round))
         try:
-            cache.find(store.url, key, "", partial(download, key))
+            cache.find(store.url, key, _ANY_VERSION, partial(download, key))
         except NotFound:
             missing += 1
         if missing > len(asked) - threshold(settings):
@@ -287,17 +320,18 @@ def _has_enough_answers(
 def _exists_cached(store: Store, cache: ReadCache, key: str) -> bool:
     """Return whether an object exists. A positive result is cached."""
     with suppress(NotFound):
-        cache.find(store.url, key, "", lambda: store.stat(key).version)
+        cache.find(store.url, key, _ANY_VERSION, lambda: store.stat(key).version)
         return True
     return False
 
 
 def _send_ticket(inbox: Store, ticket: UnmaskTicket, cache: ReadCache) -> None:
+    """Create a ticket, unless the cache shows that this instance has already sent it."""
     key = str(keys.UnmaskTicket(ticket.federation, ticket.round))
-    cache.find(inbox.url, key, "", lambda: put(inbox, key, ticket.to_bytes()))
+    cache.find(inbox.url, key, _ANY_VERSION, lambda: put(inbox, key, ticket.to_bytes()))
 
 
-def _outcome(
+def _make_outcome(
     cohort: Cohort,
     before: Outcome | None,
     event_id: str,
@@ -305,6 +339,7 @@ def _outcome(
     void_because: NoSum | None,
     secrets: Mapping[str, Shares] | None = None,
 ) -> Outcome:
+    """Return an outcome that carries over the faults of the previous outcome, `before`."""
     return Outcome(
         federation=cohort.federation,
         round=cohort.round,

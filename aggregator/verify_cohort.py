@@ -19,25 +19,31 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store, exists
 from fedbucket.protocol.weights.file import digest
 
-_SAME_NORM = 1e-9  # relative tolerance, because machines sum in different orders
+_NORM_TOLERANCE = 1e-9  # relative tolerance, because machines sum in different orders
 
 
 def find_discrepancies(store: Store, settings: FederationSettings, cohort: Cohort) -> Iterator[str]:
     """Yield each way in which a cohort contradicts the settings, the receipts or the updates."""
     key = str(keys.Cohort(settings.name, cohort.round))
     asked = participants(store, settings, cohort.round)
-    named = {*(member.client for member in cohort.members), *cohort.rejected, *cohort.withdrawn, *cohort.absent}
-    others = named - set(asked)
-    if others:
-        yield f"{key} names clients that the round did not ask: {', '.join(sorted(others))}"
+    members = [member.client for member in cohort.members]
+    unasked = {*members, *cohort.rejected, *cohort.withdrawn, *cohort.absent} - set(asked)
+    if unasked:
+        yield f"{key} names clients that the round did not ask: {', '.join(sorted(unasked))}"
         return
-    answered = [client for client in asked if client not in cohort.absent]
-    places = {client: str(keys.Receipt(settings.name, cohort.round, client)) for client in answered}
-    receipts = {client: found for client, place in places.items() if (found := find(store, place, Receipt)) is not None}
+
+    receipts = {}
+    for client in asked:
+        if client in cohort.absent:
+            continue
+        receipt = find(store, str(keys.Receipt(settings.name, cohort.round, client)), Receipt)
+        if receipt is not None:
+            receipts[client] = receipt
+
     updates = {client: receipt.update for client, receipt in receipts.items()}
-    strangers = [member.client for member in cohort.members if updates.get(member.client) != member]
-    if strangers:
-        yield f"{key} lists updates that differ from the receipts, for {', '.join(strangers)}"
+    mismatched = [member.client for member in cohort.members if updates.get(member.client) != member]
+    if mismatched:
+        yield f"{key} lists updates that differ from the receipts, for {', '.join(mismatched)}"
     elif cohort.stopped and not is_stopped(store, settings.name):
         yield f"{key} was discarded for a stop request, but {keys.Stop(settings.name)} does not exist"
     elif _recompute_cohort(settings, cohort, asked, receipts) != cohort:
@@ -50,7 +56,7 @@ def _recompute_cohort(
     settings: FederationSettings, cohort: Cohort, asked: list[str], receipts: dict[str, Receipt]
 ) -> Cohort | None:
     if cohort.stopped:
-        return discard(settings, cohort.round, asked, receipts, cohort.frozen_by, bool(cohort.abandoned))
+        return discard(settings, cohort.round, asked, receipts, cohort.frozen_by, abandoned=bool(cohort.abandoned))
     return close(settings, cohort.round, asked, receipts, settings.longest_wait, cohort.frozen_by)
 
 
@@ -61,22 +67,25 @@ def find_ending_discrepancy(store: Store, settings: FederationSettings) -> str |
     """
     key = str(keys.Finished(settings.name))
     finished = find(store, key, Finished)
-    there = (keys.parse(info.key) for info in store.list(keys.rounds(settings.name)))
-    last = max((getattr(key, "round", 0) for key in there), default=0)
+    round_keys = (keys.parse(info.key) for info in store.list(keys.rounds(settings.name)))
+    last_round = max((getattr(key, "round", 0) for key in round_keys), default=0)
     newest = newest_model(store, settings.name) or 0  # read last, because the run may still be advancing
-    if last > newest:
-        return f"round {last} has started, but there is no model {last}: models are missing"
+    if last_round > newest:
+        return f"round {last_round} has started, but there is no model {last_round}: models are missing"
     if finished is None:
         return None
     if finished.round != newest:
         return f"{key} names model {finished.round} as the last, the newest is {newest}"
+
     model = open_model(store, settings.name, newest)
     if final_reason(model) is None:
         return f"{key} exists, but model {newest} is not marked as the last"
     expected = dict(make_finished(model, settings, newest, digest(model)))
-    others = [f"{name} = {value}, expected {expected[name]}" for name, value in finished if value != expected[name]]
-    if others:
-        return f"{key} does not match the settings and the last model: {'; '.join(others)}"
+    differences = [
+        f"{name} = {value}, expected {expected[name]}" for name, value in finished if value != expected[name]
+    ]
+    if differences:
+        return f"{key} does not match the settings and the last model: {'; '.join(differences)}"
     return None
 
 
@@ -86,18 +95,17 @@ def _find_wrong_receipts(
     """Validate the updates again, and yield a message for each receipt that differs from the result."""
     model = open_model(store, settings.name, cohort.round)
     record = read_pruned(store, settings.name, cohort.round)
-    removed = {each.key for each in record.removed} if record else set()
-    withdrawals = [client for client, receipt in receipts.items() if receipt.outcome == "withdrawn"]
+    removed = {update.key for update in record.removed} if record else set()
+    departed = []
     if settings.study:
+        withdrawals = [client for client, receipt in receipts.items() if receipt.outcome == "withdrawn"]
         departed = list_departed(store, settings.name, cohort.round, withdrawals)
-    else:
-        departed = []
+
     for client, receipt in receipts.items():
         if client in departed:
             continue
-        update, withdrawal = (
-            keys.Answer(settings.name, client, cohort.round, withdrawn) for withdrawn in (False, True)
-        )
+        update = keys.Answer(settings.name, client, cohort.round)
+        withdrawal = keys.Answer(settings.name, client, cohort.round, withdrawn=True)
         # Ignore any object that was put in the place of a pruned update.
         answers = [key for key in (update, withdrawal) if str(key) not in removed and exists(store, str(key))]
         if not answers or (receipt.outcome == "withdrawn" and withdrawal not in answers):
@@ -105,31 +113,31 @@ def _find_wrong_receipts(
             if receipt.update is None and str(update) not in removed:
                 yield f"{client} has no answer in the bucket, but has a receipt with the outcome {receipt.outcome}"
             continue
-        examined = [
-            validate_answer(store, settings, settings.declared(client), key, model, disputed(model)) for key in answers
-        ]
-        if not any(_receipts_agree(receipt, each) for each in examined):
+
+        entry = settings.declared(client)
+        new_receipts = [validate_answer(store, settings, entry, key, model, disputed(model)) for key in answers]
+        if not any(_receipts_agree(receipt, new_receipt) for new_receipt in new_receipts):
             recorded = _describe_receipt(receipt)
-            again = _describe_receipt(examined[0])
-            yield f"{answers[0]} does not match its receipt: {recorded}; validated again, it is {again}"
+            recomputed = _describe_receipt(new_receipts[0])
+            yield f"{answers[0]} does not match its receipt: {recorded}; validated again, it is {recomputed}"
 
 
-def _receipts_agree(one: Receipt, other: Receipt) -> bool:
+def _receipts_agree(receipt: Receipt, other: Receipt) -> bool:
     """Return whether two receipts agree, ignoring the store's version and rounding in the norm."""
-    if one.update is None or other.update is None:
-        return (one.outcome, one.code) == (other.outcome, other.code)
-    norm = one.update.norm
+    if receipt.update is None or other.update is None:
+        return (receipt.outcome, receipt.code) == (other.outcome, other.code)
+    norm = receipt.update.norm
     other_norm = other.update.norm
     if norm is None or other_norm is None:
         same_norm = norm == other_norm
     else:
-        same_norm = isclose(norm, other_norm, rel_tol=_SAME_NORM)
-    aligned = other.update.model_copy(update={"version": one.update.version, "norm": norm})
-    return same_norm and one.update == aligned
+        same_norm = isclose(norm, other_norm, rel_tol=_NORM_TOLERANCE)
+    aligned = other.update.model_copy(update={"version": receipt.update.version, "norm": norm})
+    return same_norm and receipt.update == aligned
 
 
 def _describe_receipt(receipt: Receipt) -> str:
     if receipt.update is None:
         return f"{receipt.outcome}, {receipt.code}"
-    found = receipt.update
-    return f"{receipt.outcome} with SHA-256 {found.sha256}, {found.num_examples} examples and the norm {found.norm}"
+    update = receipt.update
+    return f"{receipt.outcome} with SHA-256 {update.sha256}, {update.num_examples} examples and the norm {update.norm}"

@@ -8,10 +8,11 @@ from fedbucket.aggregator.unmasking import (
     open_unmasking,
     outcome_without_quorum,
     read_answers,
+    select_accepted,
     unmask_deadline,
 )
 from fedbucket.protocol import keys
-from fedbucket.protocol.records import Cohort, Outcome, UnmaskAnswer
+from fedbucket.protocol.records import Cohort, Outcome
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 
@@ -27,36 +28,36 @@ def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort:
     """
     outcome = read_outcome(store, settings.name, cohort.round)
     key = keys.Outcome(settings.name, cohort.round)
-    before = read_last_outcome(store, settings, cohort.round)
+    previous_outcome = read_last_outcome(store, settings, cohort.round)
     if not cohort.members:
-        sound = outcome_without_quorum(settings, cohort, before, outcome.frozen_by) == outcome
-        if sound:
+        if outcome == outcome_without_quorum(settings, cohort, previous_outcome, outcome.frozen_by):
             return None
         return f"{key} is not the expected outcome of a round without a quorum"
+
     unmasking = open_unmasking(store, settings, cohort, ReadCache(), by_digest=True)
     if not outcome.void and not unmasking.are_secrets(outcome.secrets):
         return f"{key} holds mask secrets that do not match the commitments of the cohort's members"
-    answers = read_answers(store, settings, cohort, clients_to_ask(settings, before))
-    accepted = {client: given for client, given in answers.items() if given is not None and unmasking.accepts(given[0])}
-    named = {
-        client: accepted[client] for client, sha256 in outcome.answers.items() if _has_digest(accepted, client, sha256)
-    }
-    gone = sorted(outcome.answers.keys() - named.keys())
-    if gone:
+
+    answers = read_answers(store, settings, cohort, clients_to_ask(settings, previous_outcome))
+    accepted = select_accepted(unmasking, answers)
+    digests = {client: sha256 for client, (_, sha256) in accepted.items()}
+    missing = sorted(client for client, sha256 in outcome.answers.items() if digests.get(client) != sha256)
+    if missing:
         return (
-            f"the answers of {', '.join(gone)} are missing, differ from the record in {key}, or are not valid for its "
-            "cohort"
+            f"the answers of {', '.join(missing)} are missing, differ from the record in {key}, or are not valid for "
+            "its cohort"
         )
-    if compute_outcome(unmasking, before, named, outcome.frozen_by) != outcome:
+    listed_answers = {client: accepted[client] for client in outcome.answers}
+    if compute_outcome(unmasking, previous_outcome, listed_answers, outcome.frozen_by) != outcome:
         return f"{key} differs from the outcome recomputed from the answers that it lists"
-    earlier = {client: given for client, given in accepted.items() if _was_in_time(store, settings, client, outcome)}
-    if outcome.void_because == "answers" and not compute_outcome(unmasking, before, named | earlier, "").void:
-        return f"{key} omits answers that were available, from {', '.join(sorted(earlier.keys() - named.keys()))}"
+
+    timely_answers = {client: accepted[client] for client in accepted if _was_in_time(store, settings, client, outcome)}
+    if outcome.void_because == "answers":
+        possible_outcome = compute_outcome(unmasking, previous_outcome, listed_answers | timely_answers, event_id="")
+        if not possible_outcome.void:
+            omitted = sorted(timely_answers.keys() - listed_answers.keys())
+            return f"{key} omits answers that were available, from {', '.join(omitted)}"
     return None
-
-
-def _has_digest(answers: dict[str, tuple[UnmaskAnswer, str]], client: str, sha256: str) -> bool:
-    return client in answers and answers[client][1] == sha256
 
 
 def _was_in_time(store: Store, settings: FederationSettings, client: str, outcome: Outcome) -> bool:
@@ -67,7 +68,7 @@ def _was_in_time(store: Store, settings: FederationSettings, client: str, outcom
     """
     name = outcome.federation
     round_ = outcome.round
-    decisions = keys.Cohort(name, round_), keys.Outcome(name, round_)
-    frozen, decided = (store.stat(str(key)).created for key in decisions)
-    given = store.stat(str(keys.UnmaskAnswer(name, client, round_))).created
-    return given < min(decided, frozen + unmask_deadline(store, settings))
+    frozen_at = store.stat(str(keys.Cohort(name, round_))).created
+    decided_at = store.stat(str(keys.Outcome(name, round_))).created
+    answered_at = store.stat(str(keys.UnmaskAnswer(name, client, round_))).created
+    return answered_at < min(decided_at, frozen_at + unmask_deadline(store, settings))

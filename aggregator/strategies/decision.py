@@ -77,8 +77,9 @@ def decide(inputs: Inputs) -> Decision:
     A void round has no members, and keeps its model.
     """
     if not inputs.members:
-        return Decision(None)
+        return Decision(rule=None)
     strategy = inputs.settings.strategy
     # Settings validation restricts the name to a closed list.
-    module = import_module(f"{__package__}.{strategy.name.replace('-', '_')}")
+    module_name = strategy.name.replace("-", "_")
+    module = import_module(f"{__package__}.{module_name}")
     return cast(StrategyModule, module).decide(strategy, inputs)

@@ -16,7 +16,7 @@ def decide(strategy: FedAdaptive, inputs: Inputs) -> Decision:
 def optimizer(strategy: FedAdaptive, model: WeightFile, before: WeightFile | None) -> Optimizer:
     """Return the optimizer of a round, whose state is m and v."""
 
-    def second(v: Values, square: Values) -> Values:
-        return strategy.beta_2 * v + (1 - strategy.beta_2) * square
+    def update_second_moment(v: Values, squared_delta: Values) -> Values:
+        return strategy.beta_2 * v + (1 - strategy.beta_2) * squared_delta
 
-    return adaptive(strategy, second, model, before)
+    return adaptive(strategy, update_second_moment, model, before)

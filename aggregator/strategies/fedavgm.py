@@ -21,7 +21,8 @@ def optimizer(strategy: FedAvgM, model: WeightFile, before: WeightFile | None) -
     """Return the optimizer of a round, whose state is m."""
 
     def advance(moments: Moments, delta: Values) -> tuple[Moments, Values]:
-        after = strategy.momentum * moments[:, 0] + delta
-        return after[:, None], after
+        velocity = strategy.momentum * moments[:, 0] + delta
+        return velocity[:, None], velocity
 
-    return Optimizer(strategy.learning_rate, (0.0,), advance, model, before)
+    initial_moments = (0.0,)
+    return Optimizer(strategy.learning_rate, initial_moments, advance, model, before)

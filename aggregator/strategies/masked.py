@@ -21,41 +21,47 @@ _STRIPE_ELEMENTS = 2**19
 
 def unmasked_mean(inputs: Inputs) -> Rule:
     """Return the weighted mean of a cohort with masked updates, as a rule."""
-    starts = {}
-    start = 0
+    offsets = {}  # of each tensor in the flat array of masked words
+    num_elements = 0
     for tensor in in_order(inputs.model):
         if tensor.floating:
-            starts[tensor.name], start = start, start + tensor.count
+            offsets[tensor.name] = num_elements
+            num_elements += tensor.count
+
     examples = [member.record.num_examples for member in inputs.members]
-    weight = sum(weight_of(inputs.settings, each) for each in examples)
-    mean = partial(_mean, inputs, fixed_point_of(inputs.settings), weight, starts)
-    return Rule(mean, _STRIPE_ELEMENTS, reach=largest_sum(inputs.settings, examples, start) / weight)
+    total_weight = sum(weight_of(inputs.settings, num_examples) for num_examples in examples)
+    mean = partial(_unmask_stripe, inputs, fixed_point_of(inputs.settings), total_weight, offsets)
+    reach = largest_sum(inputs.settings, examples, num_elements) / total_weight
+    return Rule(mean, _STRIPE_ELEMENTS, reach=reach)
 
 
-def _mean(
+def _unmask_stripe(
     inputs: Inputs,
-    numbers: FixedPoint,
-    weight: int,
-    starts: Mapping[str, int],
+    fixed_point: FixedPoint,
+    total_weight: int,
+    offsets: Mapping[str, int],
     pieces: Sequence[Piece],
     work: Workspace,
 ) -> Values:
-    first = starts[pieces[0].name] + pieces[0].start
+    offset = offsets[pieces[0].name] + pieces[0].start
     count = sum(piece.count for piece in pieces)
-    total = np.zeros(count, numbers.unsigned)
+    total = np.zeros(count, fixed_point.unsigned)
     for file in inputs.files:
-        for words in file.read([Piece("masked", first, count)], work.incoming):
+        for words in file.read([Piece("masked", offset, count)], work.incoming):
             total += words
     for mask in inputs.masks or ():
-        add_mask(total, mask.kind, mask.secret, first, -mask.sign)
-    moved = work.values[:count]
-    np.multiply(total.view(numbers.signed), numbers.step / weight, out=moved)
-    work.shift_square = work.square(moved)
+        add_mask(total, mask.kind, mask.secret, offset, -mask.sign)
+
+    new_values = work.values[:count]
+    np.multiply(total.view(fixed_point.signed), fixed_point.step / total_weight, out=new_values)
+    work.shift_square = work.square(new_values)
     start = 0
-    for old in inputs.model.read(pieces, work.incoming):
-        moved[start : start + len(old)] += old
-        start += len(old)
+    for old_values in inputs.model.read(pieces, work.incoming):
+        new_values[start : start + len(old_values)] += old_values
+        start += len(old_values)
+
     # Without DP, no norm bound reveals an update that corrupts the sum. Clip, because an infinite weight would make all
     # further training impossible.
-    largest = layout.LARGEST[inputs.model.layout.tensors[pieces[0].name].dtype]  # all pieces of a stripe have one dtype
-    return np.clip(moved, -largest, largest, out=moved)
+    dtype = inputs.model.layout.tensors[pieces[0].name].dtype  # all pieces of a stripe have one dtype
+    largest = layout.LARGEST[dtype]
+    return np.clip(new_values, -largest, largest, out=new_values)

@@ -24,7 +24,7 @@ _STEP_SHARE = 2  # an optimizer step holds more arrays than a mean, so its strip
 
 def mean_of(members: Sequence[Weighted]) -> Rule:
     """Return the weighted mean of `members`, sorted by client, as a rule."""
-    return Rule(partial(_mean, members), STRIPE_ELEMENTS)
+    return Rule(partial(_average_stripe, members), STRIPE_ELEMENTS)
 
 
 def weighted_mean(inputs: Inputs, weights: str) -> Rule:
@@ -33,16 +33,17 @@ def weighted_mean(inputs: Inputs, weights: str) -> Rule:
         from fedbucket.aggregator.strategies.masked import unmasked_mean  # lazily: needs the extra "secure"
 
         return unmasked_mean(inputs)
-    files = inputs.files
-    records = [member.record for member in inputs.members]
     if weights == "examples":
-        return mean_of(list(zip(files, [record.num_examples for record in records], strict=True)))
-    uniform = mean_of([(file, 1) for file in files])
+        return mean_of([(member.file, member.record.num_examples) for member in inputs.members])
+    uniform_mean = mean_of([(file, 1) for file in inputs.files])
     if weights == "uniform":
-        return uniform
-    moved = write_data(inputs.model, uniform, discard, inputs.workers).moved
-    elements = sum(tensor.count for tensor in inputs.model.layout.floating)
-    return mean_of(list(zip(files, by_precision(inputs.settings, records, moved, elements), strict=True)))
+        return uniform_mean
+
+    uniform_change = write_data(inputs.model, uniform_mean, discard, inputs.workers)
+    records = [member.record for member in inputs.members]
+    num_elements = sum(tensor.count for tensor in inputs.model.layout.floating)
+    precision_weights = by_precision(inputs.settings, records, uniform_change.moved, num_elements)
+    return mean_of(list(zip(inputs.files, precision_weights, strict=True)))
 
 
 def stepped_mean(inputs: Inputs, weights: str, optimizer: Optimizer) -> Decision:
@@ -52,23 +53,24 @@ def stepped_mean(inputs: Inputs, weights: str, optimizer: Optimizer) -> Decision
     return Decision(rule, optimizer=optimizer)
 
 
-def _mean(members: Sequence[Weighted], pieces: Sequence[Piece], work: Workspace) -> Values:
-    total = work.values[: sum(piece.count for piece in pieces)]
-    for place, (member, weight) in enumerate(members):
+def _average_stripe(members: Sequence[Weighted], pieces: Sequence[Piece], work: Workspace) -> Values:
+    num_elements = sum(piece.count for piece in pieces)
+    total = work.values[:num_elements]
+    total[:] = 0.0
+    for update, weight in members:
         start = 0
-        for values in member.read(pieces, work.incoming):
-            _accumulate(values, weight, total[start : start + len(values)], None if place == 0 else work.block)
+        for values in update.read(pieces, work.incoming):
+            _accumulate(values, weight, total[start : start + len(values)], work.block)
             start += len(values)
     total /= sum(weight for _, weight in members)
     return total
 
 
-def _accumulate(values: NDArray[Any], weight: int, total: Values, scratch: Values | None) -> None:
-    """Add `weight`·`values` to `total`, using `scratch` for the products. If it is None, initialise `total`."""
+def _accumulate(values: NDArray[Any], weight: int, total: Values, scratch: Values) -> None:
+    """Add `weight`·`values` to `total`, using `scratch` for the products."""
     for begin in range(0, len(values), BLOCK):
         block = values[begin : begin + BLOCK]
-        part = total[begin : begin + len(block)]
-        weighted = part if scratch is None else scratch[: len(block)]
-        weighted[:] = block  # widen, then multiply: NumPy is slower at doing both in one call
-        weighted *= weight
-        part += 0.0 if scratch is None else weighted  # adding +0 turns −0 into +0, as in a sum that starts at 0
+        products = scratch[: len(block)]
+        products[:] = block  # widen, then multiply: NumPy is slower at doing both in one call
+        products *= weight
+        total[begin : begin + len(block)] += products

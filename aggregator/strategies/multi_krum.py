@@ -4,7 +4,7 @@ with Adversaries: Byzantine Tolerant Gradient Descent", NeurIPS 2017, sections 3
 Of n updates, f may be Byzantine. Each is scored by the sum of its squared distances to its n − f − 2 nearest
 neighbours, and the m with the lowest scores are averaged. Every machine must choose the same m, but the matrix product
 that makes the scores fast sums in a machine-dependent order. The differences from the global model are therefore
-rounded to integers of at most `_LARGEST`, and multiplied in blocks so short that every sum stays below 2⁵³. Float64
+rounded to integers of at most 2¹⁸, and multiplied in blocks so short that every sum stays below 2⁵³. Float64
 represents these sums exactly, so the order does not matter.
 """
 
@@ -25,11 +25,11 @@ from fedbucket.protocol.settings import MultiKrum
 from fedbucket.protocol.weights.file import Piece, WeightFile, read_all, stripes
 
 _BITS = 18  # magnitude bits of a rounded difference
-_LARGEST = float(2**_BITS)
-_LONGEST = 2**16  # elements per dot product: each term is at most 2³⁶, and their sum at most 2⁵²
+_LARGEST_DIFFERENCE = float(2**_BITS)
+_MAX_DOT_LENGTH = 2**16  # elements per dot product: each term is at most 2³⁶, and their sum at most 2⁵²
 _BLOCK = 2**19  # values per matrix product, over all updates: 4 MiB of float64
 _HEADROOM_BITS = 2  # above the cohort's median norm, which bounds each honest element; larger ones are clipped
-_EXPONENTS = 500  # bound on the scale's exponent, so that its products with any reasonable weight fit float64
+_MAX_EXPONENT = 500  # bound on the scale's exponent, so that its products with any reasonable weight fit float64
 
 ExactMatrix = NDArray[np.object_]  # Python integers, which do not overflow
 
@@ -39,11 +39,14 @@ def decide(strategy: MultiKrum, inputs: Inputs) -> Decision:
     members = inputs.members
     select = strategy.select or len(members) - strategy.byzantine
     norms = [member.record.unmasked_norm for member in members]
-    places = nearest(inputs.model, inputs.files, norms, strategy.byzantine, select, inputs.workers)
-    chosen = [members[place] for place in places]
+    indices = nearest(inputs.model, inputs.files, norms, strategy.byzantine, select, inputs.workers)
+    chosen = [members[index] for index in indices]
     left_out = tuple(member.record.client for member in members if member not in chosen)
-    weights = [member.record.num_examples if strategy.weights == "examples" else 1 for member in chosen]
-    return Decision(mean_of(list(zip([member.file for member in chosen], weights, strict=True))), left_out)
+    if strategy.weights == "examples":
+        weighted_updates = [(member.file, member.record.num_examples) for member in chosen]
+    else:
+        weighted_updates = [(member.file, 1) for member in chosen]
+    return Decision(mean_of(weighted_updates), left_out)
 
 
 def nearest(
@@ -66,14 +69,23 @@ def nearest(
     """
     _, median_exponent = frexp(median_low(norms))
     exponent = _BITS - _HEADROOM_BITS - median_exponent
-    scale = 2.0 ** max(-_EXPONENTS, min(exponent, _EXPONENTS))
-    products = _products(model, members, scale, workers)
-    squares = np.diagonal(products)
-    distances = squares[:, None] + squares[None, :] - 2 * products
-    others = len(members) - byzantine - 2
-    scores = [sum(sorted(row[:place] + row[place + 1 :])[:others]) for place, row in enumerate(distances.tolist())]
-    beyond = [norm if norm * scale > _LARGEST else 0.0 for norm in norms]
-    ranking = sorted(range(len(members)), key=lambda place: (beyond[place], scores[place], place))
+    scale = 2.0 ** max(-_MAX_EXPONENT, min(exponent, _MAX_EXPONENT))
+    gram = _products(model, members, scale, workers)
+    squared_norms = np.diagonal(gram)
+    squared_distances = squared_norms[:, None] + squared_norms[None, :] - 2 * gram
+
+    num_neighbours = len(members) - byzantine - 2
+    scores = []
+    for index, row in enumerate(squared_distances.tolist()):
+        distances_to_others = sorted(row[:index] + row[index + 1 :])
+        scores.append(sum(distances_to_others[:num_neighbours]))
+
+    def rank(index: int) -> tuple[float, int, int]:
+        may_be_clipped = norms[index] * scale > _LARGEST_DIFFERENCE
+        penalty = norms[index] if may_be_clipped else 0.0
+        return penalty, scores[index], index
+
+    ranking = sorted(range(len(members)), key=rank)
     return sorted(ranking[:select])
 
 
@@ -94,22 +106,22 @@ def _stripe_products(
     model: WeightFile, members: Sequence[WeightFile], scale: float, pieces: Sequence[Piece]
 ) -> NDArray[np.int64]:
     rows = gather(members, pieces)
-    old = read_all(model, pieces)
+    model_values = read_all(model, pieces)
     total = np.zeros((len(members), len(members)), np.int64)
-    width = max(1, min(_LONGEST, _BLOCK // len(members)))
-    scratch = np.empty((len(members), min(width, len(old))))
-    for begin in range(0, len(old), width):
+    width = max(1, min(_MAX_DOT_LENGTH, _BLOCK // len(members)))
+    scratch = np.empty((len(members), min(width, len(model_values))))
+    for begin in range(0, len(model_values), width):
         part = slice(begin, begin + width)
-        rounded = _rounded(rows[:, part], old[part], scale, scratch)
+        rounded = _round_differences(rows[:, part], model_values[part], scale, scratch)
         total += (rounded @ rounded.T).astype(np.int64)
     return total
 
 
-def _rounded(rows: NDArray[Any], old: Values, scale: float, scratch: Values) -> Values:
-    differences: Values = scratch[:, : len(old)]
+def _round_differences(rows: NDArray[Any], model_values: Values, scale: float, scratch: Values) -> Values:
+    differences: Values = scratch[:, : len(model_values)]
     differences[:] = rows
     with np.errstate(over="ignore"):  # an infinity is clipped like any other large value
-        differences -= old
+        differences -= model_values
         differences *= scale
-    np.clip(differences, -_LARGEST, _LARGEST, out=differences)
+    np.clip(differences, -_LARGEST_DIFFERENCE, _LARGEST_DIFFERENCE, out=differences)
     return np.rint(differences, out=differences)

@@ -21,7 +21,7 @@ from fedbucket.protocol.settings import FederationSettings
 
 _sum = partial(reduce, add)  # unlike `sum`, the same in every Python version; a Byzantine total may be infinite
 _MAX_WEIGHT = 2**20  # the largest weight: the mean takes integers (docs/specification/decisions/0003), and none is 0
-_LARGEST = 1e300  # cap on τ²: Byzantine float64 norms may sum to infinity, which would make all weights 0
+_MAX_HETEROGENEITY = 1e300  # Byzantine float64 norms may sum to infinity, which would make all weights 0
 
 
 def weights(settings: FederationSettings, members: Sequence[StoredUpdate], moved: float, elements: int) -> list[int]:
@@ -31,16 +31,21 @@ def weights(settings: FederationSettings, members: Sequence[StoredUpdate], moved
         moved: ‖ū‖₂, the distance of the members' plain mean from the global model.
         elements: d, the total size of all floating-point tensors.
     """
-    noise = [noise_sd(settings, member.num_examples) ** 2 for member in members]
-    sizes = [1 / member.num_examples for member in members]
+    noise_variances = [noise_sd(settings, member.num_examples) ** 2 for member in members]
+    inverse_sizes = [1 / member.num_examples for member in members]
     count = len(members)
-    spread = max(0.0, _sum(member.unmasked_norm**2 for member in members) - count * moved**2)
+
+    sum_of_squares = _sum(member.unmasked_norm**2 for member in members)
+    spread = max(0.0, sum_of_squares - count * moved**2)  # Σ_k ‖u_k − ū‖²
+    total_variance = 0.0
     if count > 1:
-        seen = spread / (max(1, elements) * (1 - 1 / count))
-    else:
-        seen = 0.0
-    estimate = max(0.0, (seen - _sum(noise)) / _sum(sizes))
+        total_variance = spread / (max(1, elements) * (1 - 1 / count))
+    estimate = max(0.0, (total_variance - _sum(noise_variances)) / _sum(inverse_sizes))
+    estimate = min(estimate, _MAX_HETEROGENEITY)
     # Six digits hide the differences between machines' sums, and exceed the accuracy of the estimate.
-    heterogeneity = float(f"{min(estimate, _LARGEST):.6g}")
-    precisions = [1 / (heterogeneity * size + square) for size, square in zip(sizes, noise, strict=True)]
+    heterogeneity = float(f"{estimate:.6g}")
+
+    precisions = []
+    for inverse_size, noise_variance in zip(inverse_sizes, noise_variances, strict=True):
+        precisions.append(1 / (heterogeneity * inverse_size + noise_variance))
     return [max(1, round(_MAX_WEIGHT * precision / max(precisions))) for precision in precisions]

@@ -38,8 +38,13 @@ def stripe_elements(members: int) -> int:
 
 def gather(members: Sequence[WeightFile], pieces: Sequence[Piece]) -> Matrix:
     """Return the elements of `pieces`, one row per update, in float32, or in float64 if any update is."""
-    dtypes = {member.layout.tensors[piece.name].dtype for member in members for piece in pieces}
-    rows = np.empty((len(members), sum(piece.count for piece in pieces)), "f8" if "F64" in dtypes else "f4")
+    dtype = "f4"
+    for member in members:
+        if any(member.layout.tensors[piece.name].dtype == "F64" for piece in pieces):
+            dtype = "f8"
+    num_elements = sum(piece.count for piece in pieces)
+
+    rows = np.empty((len(members), num_elements), dtype)
     for row, member in zip(rows, members, strict=True):
         start = 0
         for values in member.read(pieces):
@@ -49,33 +54,34 @@ def gather(members: Sequence[WeightFile], pieces: Sequence[Piece]) -> Matrix:
 
 
 def _sorted_rule(members: Sequence[WeightFile], reduce: Callable[[Matrix], Values]) -> Rule:
-    return Rule(partial(_sorted, members, reduce), stripe_elements(len(members)))
+    return Rule(partial(_sort_and_reduce, members, reduce), stripe_elements(len(members)))
 
 
-def _sorted(
+def _sort_and_reduce(
     members: Sequence[WeightFile], reduce: Callable[[Matrix], Values], pieces: Sequence[Piece], work: Workspace
 ) -> Values:
     rows = gather(members, pieces)
-    found = work.values[: rows.shape[1]]
-    width = _BLOCK // len(members) | 1  # odd: a power-of-two stride would cause cache conflicts
+    aggregate = work.values[: rows.shape[1]]
+    width = (_BLOCK // len(members)) | 1  # made odd, because a power-of-two stride would cause cache conflicts
     for begin in range(0, rows.shape[1], width):
         block = rows[:, begin : begin + width].copy()
         block.sort(axis=0)
-        found[begin : begin + width] = reduce(block)
-    found += 0.0  # turns −0 into +0: they sort as equal, so their order must not affect the result
-    return found
+        aggregate[begin : begin + width] = reduce(block)
+    aggregate += 0.0  # turns −0 into +0: they sort as equal, so their order must not affect the result
+    return aggregate
 
 
 def _median(block: Matrix) -> Values:
-    low, high = (block[place].astype(np.float64) for place in ((len(block) - 1) // 2, len(block) // 2))
+    low = block[(len(block) - 1) // 2].astype(np.float64)
+    high = block[len(block) // 2].astype(np.float64)
     middle: Values = low / 2 + high / 2  # halve first: the sum could overflow
     return middle
 
 
 def _trimmed_mean(block: Matrix, byzantine: int) -> Values:
-    kept = block[byzantine : len(block) - byzantine].astype(np.float64)
+    middle_rows = block[byzantine : len(block) - byzantine].astype(np.float64)
     total = np.zeros(block.shape[1])
-    for row in kept:  # the order of NumPy's sum depends on the block's width
+    for row in middle_rows:  # the order of NumPy's sum depends on the block's width
         total += row
-    total /= len(kept)
+    total /= len(middle_rows)
     return total

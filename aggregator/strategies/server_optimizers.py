@@ -48,38 +48,43 @@ class Optimizer:
 
     def header(self, metadata: Mapping[str, str]) -> bytes:
         """Return the header of the state file, with the tensors in the model's order."""
-        shapes = {
-            tensor.name: (_kept_dtype(tensor.dtype), (*tensor.shape, self._moments))
-            for tensor in in_order(self.model)
-            if tensor.floating
-        }
+        shapes = {}
+        for tensor in in_order(self.model):
+            if tensor.floating:
+                shapes[tensor.name] = (_state_dtype(tensor.dtype), (*tensor.shape, self._num_moments))
         return layout.encode_header(shapes, metadata, list(shapes))
 
     def step(self, pieces: Sequence[Piece], old: Values, mean: Values) -> tuple[Values, bytes]:
         """Return the new values of `pieces`, and the bytes of the state after the step."""
         with np.errstate(over="ignore"):
-            moments, direction = self.advance(self._read(pieces), mean - old)
+            moments, direction = self.advance(self._read_moments(pieces), mean - old)
             new = old + self.learning_rate * direction
         if self._buffers:  # momentum would take a batch norm's variance below 0
-            is_buffer = np.repeat([piece.name in self._buffers for piece in pieces], [piece.count for piece in pieces])
-            new[is_buffer], moments[is_buffer] = mean[is_buffer], self.first
-        dtype = self.model.layout.tensors[pieces[0].name].dtype  # all pieces of a stripe have one dtype
-        kept = _kept_dtype(dtype)
-        return _finite(new, dtype), layout.encode(kept, _finite(moments, kept).ravel()).tobytes()
+            piece_is_buffer = [piece.name in self._buffers for piece in pieces]
+            is_buffer = np.repeat(piece_is_buffer, [piece.count for piece in pieces])
+            new[is_buffer] = mean[is_buffer]
+            moments[is_buffer] = self.first
 
-    def _read(self, pieces: Sequence[Piece]) -> Moments:
+        dtype = self.model.layout.tensors[pieces[0].name].dtype  # all pieces of a stripe have one dtype
+        new = _clip_to_dtype(new, dtype)
+        state_dtype = _state_dtype(dtype)
+        moments = _clip_to_dtype(moments, state_dtype)
+        return new, layout.encode(state_dtype, moments.ravel()).tobytes()
+
+    def _read_moments(self, pieces: Sequence[Piece]) -> Moments:
         if self.before is None:
-            return np.tile(self.first, (sum(piece.count for piece in pieces), 1))
-        each = self._moments
-        wide = [Piece(piece.name, piece.start * each, piece.count * each) for piece in pieces]
-        return read_all(self.before, wide).reshape(-1, each)
+            num_elements = sum(piece.count for piece in pieces)
+            return np.tile(self.first, (num_elements, 1))
+        width = self._num_moments
+        state_pieces = [Piece(piece.name, piece.start * width, piece.count * width) for piece in pieces]
+        return read_all(self.before, state_pieces).reshape(-1, width)
 
     @cached_property
     def _buffers(self) -> frozenset[str]:
         return read_buffers(self.model)
 
     @property
-    def _moments(self) -> int:
+    def _num_moments(self) -> int:
         return len(self.first)
 
 
@@ -96,18 +101,22 @@ def adaptive(
     """
 
     def advance(moments: Moments, delta: Values) -> tuple[Moments, Values]:
-        after = np.empty_like(moments)
-        after[:, 0] = strategy.beta_1 * moments[:, 0] + (1 - strategy.beta_1) * delta
-        after[:, 1] = second(moments[:, 1], delta * delta)
-        return after, after[:, 0] / (np.sqrt(after[:, 1]) + strategy.tau)
+        new_moments = np.empty_like(moments)
+        m, v = moments.T
+        new_m, new_v = new_moments.T  # views, which fill `new_moments`
+        new_m[:] = strategy.beta_1 * m + (1 - strategy.beta_1) * delta
+        new_v[:] = second(v, delta * delta)
+        direction = new_m / (np.sqrt(new_v) + strategy.tau)
+        return new_moments, direction
 
-    return Optimizer(strategy.learning_rate, (0.0, strategy.tau * strategy.tau), advance, model, before)
+    initial_moments = (0.0, strategy.tau * strategy.tau)
+    return Optimizer(strategy.learning_rate, initial_moments, advance, model, before)
 
 
-def _finite(values: NDArray[np.float64], dtype: str) -> NDArray[np.float64]:
+def _clip_to_dtype(values: NDArray[np.float64], dtype: str) -> NDArray[np.float64]:
     # A step may leave the dtype's range, and an infinite weight would make all further training impossible.
     return np.clip(values, -layout.LARGEST[dtype], layout.LARGEST[dtype], out=values)
 
 
-def _kept_dtype(dtype: str) -> str:
+def _state_dtype(dtype: str) -> str:
     return "F64" if dtype == "F64" else "F32"

@@ -24,7 +24,7 @@ from fedbucket.protocol.errors import SumTooLong
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import Piece, WeightFile, read_all, stripes
 
-_KEPT_ELEMENTS = 2**20  # elements of integer tensors that are copied at a time: at most 8 MiB
+_COPY_ELEMENTS = 2**20  # elements of integer tensors that are copied at a time: at most 8 MiB
 
 BLOCK = 2**16  # elements processed at a time: 512 KiB of float64, which fit the L2 cache
 
@@ -75,7 +75,7 @@ class Workspace:
         total = 0.0
         for begin in range(0, len(values), BLOCK):
             part = values[begin : begin + BLOCK]
-            total += _square(part, self.block[: len(part)])
+            total += _sum_of_squares(part, self.block[: len(part)])
         return total
 
 
@@ -105,6 +105,8 @@ class Change:
 
 @dataclass(frozen=True)
 class _Stripe:
+    """A stripe's bytes for the model and the optimizer state, and its contributions to three squared L2 norms."""
+
     data: bytes | memoryview
     state: bytes = b""
     moved_square: float = 0.0
@@ -130,7 +132,7 @@ def write_data(model: WeightFile, rule: Rule | None, out: Out, workers: int = 1,
         SumTooLong: the aggregate exceeded the rule's reach, which is known only at the end.
     """
     moved_square = old_square = shift_square = 0.0
-    for stripe in run_in_order(_jobs(model, rule, workers), workers):
+    for stripe in run_in_order(_stripe_jobs(model, rule, workers), workers):
         out(stripe.data)
         state_out(stripe.state)
         moved_square += stripe.moved_square
@@ -157,18 +159,18 @@ def _shapes(model: WeightFile) -> dict[str, tuple[str, tuple[int, ...]]]:
     return {tensor.name: (tensor.dtype, tensor.shape) for tensor in model.layout.tensors.values()}
 
 
-def _jobs(model: WeightFile, rule: Rule | None, workers: int) -> Iterator[Callable[[], _Stripe]]:
+def _stripe_jobs(model: WeightFile, rule: Rule | None, workers: int) -> Iterator[Callable[[], _Stripe]]:
+    """Yield one job per stripe, in the order in which the stripes are written."""
+    workspaces = []
     if rule is not None:
-        idle = [Workspace(rule.elements) for _ in range(workers)]
-    else:
-        idle = []
+        workspaces = [Workspace(rule.elements) for _ in range(workers)]
     for (dtype, floating), group in groupby(in_order(model), key=lambda tensor: (tensor.dtype, tensor.floating)):
         if floating and rule is not None:
             for pieces in stripes(list(group), rule.elements):
-                yield partial(_make, model, rule, pieces, dtype, idle)
+                yield partial(_compute_stripe, model, rule, pieces, dtype, workspaces)
         else:
-            for pieces in stripes(list(group), _KEPT_ELEMENTS):
-                yield partial(_keep, model, pieces)
+            for pieces in stripes(list(group), _COPY_ELEMENTS):
+                yield partial(_copy_stripe, model, pieces)
 
 
 def run_in_order(jobs: Iterator[Callable[[], _T]], workers: int, caller_works: bool = False) -> Iterator[_T]:
@@ -177,12 +179,14 @@ def run_in_order(jobs: Iterator[Callable[[], _T]], workers: int, caller_works: b
     Args:
         caller_works: whether the caller spends as long on a result as its job did, and so counts as one of the workers.
     """
-    first = list(islice(jobs, 2))
-    jobs = chain(first, jobs)
-    if workers == 1 or len(first) < 2:  # starting a thread takes longer than reading a small model
+    first_two = list(islice(jobs, 2))
+    jobs = chain(first_two, jobs)
+    if workers == 1 or len(first_two) < 2:  # starting a thread takes longer than reading a small model
         yield from (job() for job in jobs)
         return
-    with ThreadPoolExecutor(workers - caller_works) as pool:
+
+    num_threads = workers - 1 if caller_works else workers
+    with ThreadPoolExecutor(num_threads) as pool:
         pending: deque[Future[_T]] = deque()
         for job in jobs:
             pending.append(pool.submit(job))
@@ -192,44 +196,53 @@ def run_in_order(jobs: Iterator[Callable[[], _T]], workers: int, caller_works: b
             yield pending.popleft().result()
 
 
-def _make(model: WeightFile, rule: Rule, pieces: list[Piece], dtype: str, idle: list[Workspace]) -> _Stripe:
-    work, state = idle.pop(), b""  # there is one for each worker
+def _compute_stripe(
+    model: WeightFile, rule: Rule, pieces: list[Piece], dtype: str, workspaces: list[Workspace]
+) -> _Stripe:
+    work = workspaces.pop()  # there is one for each worker
     try:
-        new = rule.combine(pieces, work)
-        before: Iterable[NDArray[Any]] = model.read(pieces, work.incoming)  # a lazy iterator
-        if rule.step is not None:
-            before = [old_values := read_all(model, pieces)]
-            new, state = rule.step(pieces, old_values, new)
-        data = layout.encode(dtype, new)
-        moved, old = _change(before, dtype, data, work)
-        return _Stripe(data.data.cast("B"), state, moved, old, work.shift_square)
+        new_values = rule.combine(pieces, work)
+        old_runs: Iterable[NDArray[Any]]
+        if rule.step is None:
+            old_runs = model.read(pieces, work.incoming)
+            state = b""
+        else:
+            old_values = read_all(model, pieces)
+            old_runs = [old_values]
+            new_values, state = rule.step(pieces, old_values, new_values)
+
+        data = layout.encode(dtype, new_values)
+        moved_square, old_square = _measure_change(old_runs, dtype, data, work)
+        return _Stripe(data.data.cast("B"), state, moved_square, old_square, work.shift_square)
     finally:
-        idle.append(work)
+        workspaces.append(work)
 
 
-def _keep(model: WeightFile, pieces: list[Piece]) -> _Stripe:
+def _copy_stripe(model: WeightFile, pieces: list[Piece]) -> _Stripe:
     return _Stripe(b"".join(data for _, data in model.read_raw(pieces)))
 
 
-def _change(olds: Iterable[NDArray[Any]], dtype: str, data: NDArray[Any], work: Workspace) -> tuple[float, float]:
+def _measure_change(
+    old_runs: Iterable[NDArray[Any]], dtype: str, data: NDArray[Any], work: Workspace
+) -> tuple[float, float]:
     """Return ‖new − old‖² and ‖old‖², where `data` holds the new elements as they are written."""
-    moved = old = 0.0
+    moved_square = old_square = 0.0
     start = 0
-    for values in olds:
+    for values in old_runs:
         for begin in range(0, len(values), BLOCK):
             block = values[begin : begin + BLOCK]
-            before = work.block[: len(block)]
+            old_block = work.block[: len(block)]
             difference = work.other_block[: len(block)]
-            before[:] = block
+            old_block[:] = block
             difference[:] = layout.decode(dtype, data[start : start + len(block)].data)
-            difference -= before
-            moved += _square(difference, difference)
-            old += _square(before, before)
+            difference -= old_block
+            moved_square += _sum_of_squares(difference, difference)
+            old_square += _sum_of_squares(old_block, old_block)
             start += len(block)
-    return moved, old
+    return moved_square, old_square
 
 
-def _square(values: Values, scratch: Values) -> float:
+def _sum_of_squares(values: Values, scratch: Values) -> float:
     """Return the sum of squares of `values`. The squares are written to `scratch`, which may be `values`."""
     with np.errstate(over="ignore"):
         return float(np.sum(np.multiply(values, values, out=scratch)))

@@ -11,12 +11,11 @@ from flask import Request
 
 from fedbucket.protocol.errors import TrainingPaused
 from fedbucket.protocol.triggers import dispatch, logs
-from fedbucket.protocol.triggers.events import from_gcs, parse_json
+from fedbucket.protocol.triggers.events import ObjectCreated, from_gcs, parse_json
 from fedbucket.protocol.triggers.steps import Steps
 
-_MAX_PAUSED_DELIVERIES = (
-    50  # deliveries for which a pause is retried; after 100, the event is dead-lettered, which raises an alert
-)
+# Paused training is redelivered this many times. After 100 deliveries, the event is dead-lettered and raises an alert.
+_MAX_PAUSED_DELIVERIES = 50
 
 logs.log_as_json()
 os.environ.setdefault("HF_HOME", str(Path(gettempdir()) / "huggingface"))  # the only folder that is surely writable
@@ -40,10 +39,17 @@ def side() -> dispatch.Side:
 @functions_framework.http
 def on_object(request: Request) -> tuple[str, int]:
     """Handle a new object. If training pauses, have the event redelivered, or finally leave it to the timer."""
+
+    def read_event() -> list[ObjectCreated]:
+        return from_gcs(dict(request.headers), parse_json(request.get_data()))
+
     try:
-        dispatch.on_object("gs", lambda: from_gcs(dict(request.headers), parse_json(request.get_data())), steps, side)
+        dispatch.on_object("gs", read_event, steps, side)
     except TrainingPaused:
-        return "paused", 503 if request.get_json().get("deliveryAttempt", 1) < _MAX_PAUSED_DELIVERIES else 200
+        delivery = request.get_json().get("deliveryAttempt", 1)
+        if delivery < _MAX_PAUSED_DELIVERIES:
+            return "paused", 503  # Pub/Sub delivers the event again
+        return "paused", 200
     return "done", 200
 
 

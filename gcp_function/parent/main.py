@@ -8,7 +8,7 @@ import functions_framework
 from flask import Request
 
 from fedbucket.protocol.triggers import dispatch, logs
-from fedbucket.protocol.triggers.events import from_gcs, parse_json
+from fedbucket.protocol.triggers.events import ObjectCreated, from_gcs, parse_json
 from fedbucket.protocol.triggers.steps import Steps
 
 logs.log_as_json()
@@ -32,7 +32,11 @@ def side() -> dispatch.Side:
 @functions_framework.http
 def on_object(request: Request) -> str:
     """Run the step that a new object triggers."""
-    dispatch.on_object("gs", lambda: from_gcs(dict(request.headers), parse_json(request.get_data())), steps, side)
+
+    def read_event() -> list[ObjectCreated]:
+        return from_gcs(dict(request.headers), parse_json(request.get_data()))
+
+    dispatch.on_object("gs", read_event, steps, side)
     return "done"
 
 
