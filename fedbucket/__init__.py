@@ -55,9 +55,11 @@ __all__ = [
     "open",
     "run",
 ]
-_ESTIMATORS = ("FederatedClassifier", "FederatedRegressor")  # not in __all__: `import *` must need no extra
+# These are not in `__all__`, because `import *` must work without any extra.
+_NEED_SKLEARN = ("FederatedClassifier", "FederatedRegressor", "SiteScorer")
 _LAZY = {
-    **{name: f"fedbucket.ui.notebook.estimators:{name}" for name in _ESTIMATORS},
+    "FederatedClassifier": "fedbucket.ui.notebook.estimators:FederatedClassifier",
+    "FederatedRegressor": "fedbucket.ui.notebook.estimators:FederatedRegressor",
     "SiteScorer": "fedbucket.ui.notebook.scorers:SiteScorer",
     "new": "fedbucket.ui.notebook.creation:new",
     "new_from_model": "fedbucket.ui.notebook.script_study:new_from_model",
@@ -84,7 +86,8 @@ def __getattr__(name: str) -> Any:
         return get_released_attribute(__name__, name)
     from fedbucket.extras import own_errors
 
-    with own_errors("sklearn" if name in (*_ESTIMATORS, "SiteScorer") else None):
+    extra = "sklearn" if name in _NEED_SKLEARN else None
+    with own_errors(extra):
         return resolve_name(_LAZY[name])
 
 
@@ -109,15 +112,15 @@ def run(
 
     Args:
         federation: a federation.toml, or its folder.
-        tasks: functions in place of the task files that the clients name, such as `{"model": Net, "data": read}`; the
-            names are those of a task file. They run in this process, client after client, so that functions of a
-            notebook will do. Task files run in processes of their own, in parallel.
+        tasks: functions to use instead of the clients' task files, such as `{"model": Net, "data": read}`. They have
+            the same names as in a task file. They run in this process, one client at a time, so they may be defined
+            in a notebook. Task files run in parallel processes.
         out: the run's folder; runs/NAME if None.
         changes: settings in place of the file's, by path: `{"train.learning_rate": 0.1}`.
         init: a safetensors file to start from, in place of the task's initial weights.
-        baselines: whether other models are trained to compare with.
-        simulate: keep the buckets in memory. Only the results stay.
-        quiet: say nothing but warnings.
+        baselines: also train local-only and pooled models, for comparison.
+        simulate: keep the buckets in memory, and write only the results.
+        quiet: print only warnings.
 
     Returns:
         The run. A warning says if it ended otherwise than intended, or a client took no part in the model.
@@ -138,10 +141,12 @@ def run(
     path = Path(federation)
     if not path.exists():
         raise SettingsError(str(path), [f"is not in {Path.cwd()}: `fedbucket new NAME` writes a federation's folder"])
-    path = path / "federation.toml" if path.is_dir() else path
+    if path.is_dir():
+        path = path / "federation.toml"
     with own_errors():
-        written = read_folder(path, changes)
-        require_extra((written.kind if tasks is None else kind_of(written.settings, tasks)).run_extra)
+        study = read_folder(path, changes)
+        kind = study.kind if tasks is None else kind_of(study.settings, tasks)
+        require_extra(kind.run_extra)
         from fedbucket.local.run import run_federation
 
         folder, _ = run_federation(
@@ -154,9 +159,9 @@ def run(
             changes=changes,
             tasks=tasks,
         )
-    found = Run(str(folder.path), tasks=tasks)
-    warn_of_ending(found)
-    return found
+    finished_run = Run(str(folder.path), tasks=tasks)
+    warn_of_ending(finished_run)
+    return finished_run
 
 
 def connect(client: str | Path = "client.toml", study: str | None = None, *, quiet: bool = False) -> "Connection":
@@ -164,7 +169,7 @@ def connect(client: str | Path = "client.toml", study: str | None = None, *, qui
 
     Args:
         client: the organisation's client.toml.
-        study: which one, if the client has agreed to several that have not ended.
+        study: the study's name, if the client has agreed to several that have not ended.
         quiet: print only warnings, and no progress, on standard error.
 
     Raises:
@@ -179,17 +184,21 @@ def connect(client: str | Path = "client.toml", study: str | None = None, *, qui
     from fedbucket.deployment.connect.connection import Connection
     from fedbucket.extras import own_errors
 
+    def show_progress(line: str) -> None:
+        if not quiet:
+            print(line, file=sys.stderr)
+
     with own_errors():
-        return Connection(Path(client), study, lambda line: None if quiet else print(line, file=sys.stderr))
+        return Connection(Path(client), study, show_progress)
 
 
 def open(run: str | Path, federation: str | None = None) -> "Run":  # noqa: A001 - always called as fedbucket.open
-    """Return what a run has recorded, whether it has finished or not.
+    """Open the records of a finished or unfinished run.
 
     Args:
         run: its folder, its name under runs/, a client.toml, or the URL of a parent bucket (gs://, az://, s3://,
             file://).
-        federation: which one, where a bucket holds several.
+        federation: the federation's name, if the bucket holds several.
 
     Raises:
         FedbucketError: there is no such run or federation.
@@ -205,14 +214,15 @@ def open(run: str | Path, federation: str | None = None) -> "Run":  # noqa: A001
 def load(path: str | Path, task: "Source | None" = None) -> Any:
     """Return the model in a model file.
 
-    A table model that is fitted from sums, and any other one without `task`, is a `TableModel`, whose `predict` and
-    `predict_proba` take a data frame. A NumPy task gives what its `load_model` returns, or the arrays by name.
-    Otherwise it is the task's torch module, in evaluation mode.
-
     Args:
         path: a model file, such as runs/demo/model.safetensors.
-        task: the task's Python file, or its functions as `run` takes them; or, where clients take the built-in task
-            "table", the settings that the run had: its summary.json, federation.toml or federation.json.
+        task: the task's Python file, or its functions as `run` takes them. For the built-in task "table", pass the
+            run's summary.json, federation.toml or federation.json.
+
+    Returns:
+        Without `task`, or for a model that is fitted from sums, a `TableModel`, which predicts from data frames.
+        For a PyTorch task, its module in evaluation mode.
+        For a NumPy task, the result of its `load_model`, or else the arrays by name.
 
     Raises:
         TaskError: the task is needed or fails, or its model has other tensors than the file.

@@ -71,7 +71,10 @@ def require_extra(extra: str) -> None:
 def _find_extra(error: ModuleNotFoundError) -> str | None:
     """Return the first extra that installs the missing module; None if none does."""
     library = str(error.name).partition(".")[0]
-    return next((extra for extra, libraries in _LIBRARIES.items() if library in libraries), None)
+    for extra, libraries in _LIBRARIES.items():
+        if library in libraries:
+            return extra
+    return None
 
 
 def _describe_missing(library: str, extra: str) -> str:

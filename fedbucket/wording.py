@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Protocol
 
 _NOT_FINITE = "not finite"
+_MAX_ID_LENGTH = 63
 SPACE = "\N{NO-BREAK SPACE}"
 DASH = "\N{EM DASH}"
 WITHOUT_NOISE = {
@@ -54,7 +55,8 @@ def metric(name: str, value: float) -> str:
         return percent(value)
     if name == "calibration_error":
         value = round(value, 12)  # a difference of shares, so anything smaller is rounding error
-    return significant(value, 3 if abs(value) >= 0.01 else 1).replace("-", "\N{MINUS SIGN}")
+    digits = 3 if abs(value) >= 0.01 else 1
+    return significant(value, digits).replace("-", "\N{MINUS SIGN}")
 
 
 def points(difference: float) -> str:
@@ -69,24 +71,28 @@ def gained(metric_name: str, gain: Difference) -> str:
     if not any(values):
         return "0"
     if metric_name == "accuracy":
-        shown = [points(value) for value in values]
+        texts = [points(value) for value in values]
     else:  # two significant digits of the largest number, and as many decimals for the others
-        decimals = max(0, 1 - math.floor(math.log10(max(map(abs, values)) or 1)))
+        largest = max(abs(value) for value in values)
+        decimals = max(0, 1 - math.floor(math.log10(largest or 1)))
         if gain.low is not None and gain.high is not None and gain.low < gain.high:
             while round(gain.low, decimals) == round(gain.high, decimals):  # the ends must differ
                 decimals += 1
-        shown = [f"{value:+.{decimals}f}".replace("-", "\N{MINUS SIGN}") for value in values]
-    if len(shown) == 1:
-        return shown[0]
-    return f"{shown[0]} ({shown[1].lstrip('+')} to {shown[2].lstrip('+')})"
+        texts = [f"{value:+.{decimals}f}".replace("-", "\N{MINUS SIGN}") for value in values]
+    if len(texts) == 1:
+        return texts[0]
+    estimate, low, high = texts
+    return f"{estimate} ({low.lstrip('+')} to {high.lstrip('+')})"
 
 
 def better_or_worse(metric_name: str, gain: Difference) -> str:
     """Return a gain with its direction in words: better by 6.6 (2.1 to 11.0), or worse by 1.9 (−0.1 to 3.9)."""
     if gain.gain >= 0:
         return f"better by {gained(metric_name, gain).lstrip('+')}"
-    low, high = (None if end is None else -end for end in (gain.high, gain.low))
-    return f"worse by {gained(metric_name, SimpleNamespace(gain=-gain.gain, low=low, high=high)).lstrip('+')}"
+    low = None if gain.high is None else -gain.high
+    high = None if gain.low is None else -gain.low
+    loss = SimpleNamespace(gain=-gain.gain, low=low, high=high)
+    return f"worse by {gained(metric_name, loss).lstrip('+')}"
 
 
 def model_label(model: str, constant: str = "constant") -> str:
@@ -134,7 +140,8 @@ def change(share: float | None) -> str:
 def size(amount: float) -> str:
     """Format bytes in decimal units: 26240 → 26.2 kB."""
     amount, unit = _scale_bytes(amount)
-    return f"{round(amount) if unit == 'B' else significant(amount)}{SPACE}{unit}"
+    number = round(amount) if unit == "B" else significant(amount)
+    return f"{number}{SPACE}{unit}"
 
 
 def _scale_bytes(amount: float) -> tuple[float, str]:
@@ -150,7 +157,8 @@ def duration(seconds: float | None) -> str:
     if seconds is None:
         return DASH
     if seconds < 99.5:
-        return f"{significant(seconds, 2 if seconds < 9.95 else 3)}{SPACE}s"
+        digits = 2 if seconds < 9.95 else 3
+        return f"{significant(seconds, digits)}{SPACE}s"
     minutes, rest = divmod(round(seconds), 60)
     if minutes < 60:
         if rest:
@@ -169,9 +177,9 @@ def count(amount: int, singular: str, plural: str | None = None) -> str:
 
 def all_of(amount: int, singular: str) -> str:
     """Refer to a whole group: 1, 2, 3 → the client, both clients, all three clients."""
+    if amount == 1:
+        return f"the {singular}"
     if amount < 3:
-        if amount == 1:
-            return f"the {singular}"
         return f"both {singular}s"
     return f"all {count(amount, singular)}"
 
@@ -203,7 +211,10 @@ def ranges(numbers: Sequence[int]) -> str:
             runs[-1].append(value)
         else:
             runs.append([value])
-    return some([f"{run[0]}–{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs], most=8)
+    texts = []
+    for run in runs:
+        texts.append(f"{run[0]}–{run[-1]}" if len(run) > 1 else str(run[0]))
+    return some(texts, most=8)
 
 
 def full_stop(text: str) -> str:
@@ -218,11 +229,13 @@ def brief(name: str, longest: int = LONGEST) -> str:
     if len(name) <= longest:
         return name
     head = longest // 2 - 1
-    return f"{name[:head]}…{name[head + 1 - longest :]}"
+    tail = longest - head - 1
+    return f"{name[:head]}…{name[-tail:]}"
 
 
 def make_id(name: str) -> str:
     """Return a name as an id, such as "sao-paulo"; empty if it has no Latin letter and no digit."""
     decomposed = unicodedata.normalize("NFKD", name.lower())
-    letters = "".join(each for each in decomposed if not unicodedata.combining(each))
-    return re.sub(r"[^a-z0-9]+", "-", letters).strip("-")[:63].strip("-")
+    letters = "".join(character for character in decomposed if not unicodedata.combining(character))
+    hyphenated = re.sub(r"[^a-z0-9]+", "-", letters).strip("-")
+    return hyphenated[:_MAX_ID_LENGTH].strip("-")

@@ -7,13 +7,15 @@ from datetime import date
 
 from markupsafe import Markup
 
-from fedbucket.learners.results.exhibits import Axis
-from fedbucket.reports.figures.svg import SMALLEST, Scale, limited, tag, text, ticks
+from fedbucket.learners.results.exhibits import Axis, Mark
+from fedbucket.reports.figures.svg import SMALLEST, Scale, crowding_class, limited, room_around, tag, text, ticks
 from fedbucket.wording import SPACE
 
-_MARGIN = 0.04  # of the data's span, on each side
+_MARGIN = 0.04  # the share of the data's span that is added on each side
 _MOST_TICKS = 6
-_RATIO_LIMITS = (0.01, 100.0)  # intervals beyond these are cut off
+_SMALLEST_RATIO = 0.01  # a logarithmic axis cuts off intervals beyond these two
+_LARGEST_RATIO = 100.0
+# Sets of ticks for a logarithmic axis, from the narrowest to the widest.
 _RATIO_TICKS = (
     (0.5, 0.6, 0.7, 0.8, 0.9, 1.0, 1.1, 1.2, 1.4, 1.6, 2.0),
     (0.2, 0.3, 0.5, 0.7, 1.0, 1.5, 2.0, 3.0, 5.0),
@@ -60,11 +62,13 @@ class FittedAxis:
     def write(self, value: float) -> str:
         """Return a value as the axis labels it."""
         if self.axis.scale == "date":
-            return _day(value)
+            return _to_date(value).isoformat()
         if self.axis.scale == "percent":
             return f"{100 * limited(value):.4g}{SPACE}%"
-        unit, suffix = next((each for each in _SUFFIXES if 1e15 > abs(value) >= max(each[0], 1e4)), (1.0, ""))
-        return f"{value / unit:.6g}{suffix}".replace("-", "\N{MINUS SIGN}", value < 0)
+        label = _abbreviate(value)
+        if value < 0:
+            return label.replace("-", "\N{MINUS SIGN}", 1)  # an exponent keeps its hyphen
+        return label
 
     def draw_below(self, height: float) -> list[Markup]:
         """Return the vertical grid lines, the reference line, and the labels below a plot."""
@@ -72,7 +76,7 @@ class FittedAxis:
         labelled = self.list_ticks()
         for index, (value, label) in enumerate(labelled):
             x = self.across(value)
-            crowded = " crowded" if index % 2 and len(labelled) > 4 else ""  # hidden on a phone
+            crowded = crowding_class(index, len(labelled))
             parts.append(tag("line", x1=x, x2=x, y1=0, y2=height, class_="grid"))
             parts.append(text(label, x=x, y=height + 18, class_=f"tick middle{crowded}"))
         if self.axis.reference is not None:
@@ -97,44 +101,77 @@ class FittedAxis:
 
 def fit_axis(axis: Axis, values: Iterable[float | None]) -> FittedAxis:
     """Return an axis with its own limits, or else with ends that show all finite values and its reference."""
-    given = axis.limits or (*values, axis.reference)
-    known = [limited(value) for value in given if value is not None and math.isfinite(value)]
+    candidates = axis.limits or (*values, axis.reference)
+    finite = [limited(value) for value in candidates if value is not None and math.isfinite(value)]
     if axis.scale == "log":
-        logs = [math.log(min(max(value, _RATIO_LIMITS[0]), _RATIO_LIMITS[1])) for value in known] or [0.0]
-        margin = _MARGIN * (max(logs) - min(logs)) or 0.1
-        return FittedAxis(axis, math.exp(min(logs) - margin), math.exp(max(logs) + margin))
-    low = min(known, default=0.0)
-    high = max(known, default=1.0)
-    if high - low <= max(10 * SMALLEST, 1e-9 * abs(high)):
-        margin = 0.1 * abs(high) if abs(high) > 1000 * SMALLEST else 1.0
+        return _fit_log_axis(axis, finite)
+
+    low = min(finite, default=0.0)
+    high = max(finite, default=1.0)
+    is_one_value = high - low <= max(10 * SMALLEST, 1e-9 * abs(high))
+    if is_one_value:
+        margin = room_around(high)
         return FittedAxis(axis, low - margin, high + margin)
     margin = 0.0 if axis.limits else _MARGIN * (high - low)
-    starts_at_zero = low == 0 == axis.reference
-    return FittedAxis(axis, low if starts_at_zero else low - margin, high + margin)
+    starts_at_zero = low == 0 and axis.reference == 0
+    if not starts_at_zero:
+        low -= margin
+    return FittedAxis(axis, low, high + margin)
 
 
-def _ratio_ticks(low: float, high: float) -> tuple[float, ...]:
+def fit_axis_to_marks(axis: Axis, marks: Iterable[Mark | None]) -> FittedAxis:
+    """Return an axis that shows these marks with their intervals."""
+    values: list[float | None] = []
+    for mark in marks:
+        if mark is not None:
+            values += [mark.value, mark.low, mark.high]
+    return fit_axis(axis, values)
+
+
+def _fit_log_axis(axis: Axis, values: list[float]) -> FittedAxis:
+    ratios = [min(max(value, _SMALLEST_RATIO), _LARGEST_RATIO) for value in values]
+    log_low = math.log(min(ratios, default=1.0))
+    log_high = math.log(max(ratios, default=1.0))
+    margin = _MARGIN * (log_high - log_low)
+    if margin == 0:
+        margin = 0.1
+    return FittedAxis(axis, math.exp(log_low - margin), math.exp(log_high + margin))
+
+
+def _abbreviate(value: float) -> str:
+    """Return a number of five to fifteen digits with a suffix, such as 25k, and any other as it is."""
+    if 1e4 <= abs(value) < 1e15:
+        for unit, suffix in _SUFFIXES:
+            if abs(value) >= unit:
+                return f"{value / unit:.6g}{suffix}"
+    return f"{value:.6g}"
+
+
+def _ratio_ticks(low: float, high: float) -> list[float]:
+    """Return the narrowest set of ratios that covers the axis, or linear ticks if it has too few on the axis."""
     for candidates in _RATIO_TICKS:
-        inside = tuple(value for value in candidates if low <= value <= high)
+        inside = [value for value in candidates if low <= value <= high]
         is_covered = candidates[0] / 1.5 <= low and high <= 1.5 * candidates[-1]
         if is_covered and len(inside) <= _MOST_TICKS:
             if len(inside) > 2:
                 return inside
             break
-    return tuple(value for value in ticks(low, high, 5) if value > 0)
+    return [value for value in ticks(low, high, 5) if value > 0]
 
 
 def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
-    first, last = (int(_day(end)[:4]) for end in (low, high))
-    if last > first + 1:
-        years = [int(year) for year in ticks(first + 1, last, 5) if year == int(year)]
-    else:
-        years = []
+    """Return the starts of round years or, on a short axis, two dates."""
+    first_year = _to_date(low).year + 1
+    last_year = _to_date(high).year
+    years = []
+    if last_year > first_year:
+        years = [int(year) for year in ticks(first_year, last_year, 5) if year == int(year)]
     if len(years) > 1:
         return [(float(date(year, 1, 1).toordinal()), str(year)) for year in years]
     inset = (high - low) / 6  # whole dates are too wide for the ends
-    return [(value, _day(value)) for value in (low + inset, high - inset)]
+    return [(value, _to_date(value).isoformat()) for value in (low + inset, high - inset)]
 
 
-def _day(ordinal: float) -> str:
-    return date.fromordinal(round(min(max(ordinal, 1), date.max.toordinal()))).isoformat()
+def _to_date(ordinal: float) -> date:
+    valid_ordinal = min(max(ordinal, 1), date.max.toordinal())
+    return date.fromordinal(round(valid_ordinal))

@@ -19,6 +19,7 @@ from fedbucket.reports.figures.svg import (
     gutter,
     level_axis,
     limited,
+    room_around,
     round_axis,
     rounded,
     spread,
@@ -30,6 +31,7 @@ from fedbucket.wording import brief, metric, model_label, short
 
 Scores = Sequence[tuple[int, float | None]]  # pairs of a round and its model's metric
 RUN_COLOURS = 6  # the number of curve colours that compared.html defines
+_LABEL_GAP = 16  # px between the labels at the curves' ends
 
 
 def readable(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
@@ -37,12 +39,12 @@ def readable(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
 
     A `welcome` value is covered only if it is near them, since an outlying first round would flatten the rest.
     """
-    known = [limited(value) for value in needed if isfinite(value)] or [0.0]
-    low = min(known)
-    high = max(known)
+    finite = [limited(value) for value in needed if isfinite(value)]
+    low = min(finite, default=0.0)
+    high = max(finite, default=0.0)
     room = high - low
     if _is_one_value(low, high):
-        room = 0.1 * abs(high) if abs(high) > 1000 * SMALLEST else 1.0
+        room = room_around(high)
     near = [value for value in welcome if low - room <= value <= high + room]
     low = min([low, *near])
     high = max([high, *near])
@@ -51,7 +53,8 @@ def readable(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
         high = high + room / 2
     for _ in range(2):  # twice, since a longer axis can have a larger step
         marks = ticks(low, high, 6)
-        step = float(f"{marks[1] - marks[0] if len(marks) > 1 else high - low:.3g}")
+        spacing = marks[1] - marks[0] if len(marks) > 1 else high - low
+        step = float(f"{spacing:.3g}")
         low = rounded(step * floor(low / step + 1e-9))
         high = rounded(step * ceil(high / step - 1e-9))
     return Scale(low, high)
@@ -64,7 +67,18 @@ def _is_one_value(low: float, high: float) -> bool:
 
 def _drop_unscored(scored: Scores) -> Scores:
     """Return the scores with None for those that are not finite."""
-    return [(at, value if value is not None and isfinite(value) else None) for at, value in scored]
+    cleaned = []
+    for round_, value in scored:
+        is_finite = value is not None and isfinite(value)
+        cleaned.append((round_, value if is_finite else None))
+    return cleaned
+
+
+def _split_in_half(scored: Scores) -> tuple[list[float], list[float]]:
+    """Return the values of the earlier and of the later rounds. An axis must show the later ones."""
+    values = [value for _, value in scored if value is not None]
+    middle = len(values) // 2
+    return values[:middle], values[middle:]
 
 
 def curve_chart(result: Result, scored: Scores, void: Sequence[int], constant: str, height: int) -> Chart:
@@ -77,30 +91,34 @@ def curve_chart(result: Result, scored: Scores, void: Sequence[int], constant: s
         constant: the name of the constant baseline.
     """
     scored = _drop_unscored(scored)
-    known = [value for _, value in scored if value is not None]
-    drawn = _choose_baselines(result)
-    others = {model: result.values[model] for model in drawn if model in result.values}
-    late = known[len(known) // 2 :]
-    early = known[: len(known) // 2]
-    levels = readable([*late, *others.values()], [*early, *result.values.values()])
-    across = Scale(scored[0][0], scored[-1][0])
-    parts = _void_bands(void, across, height)
-    parts += level_axis(levels, height, _written(result.metric, levels))
-    parts += round_axis(across, height, scored[0][0], scored[-1][0])
+    early, late = _split_in_half(scored)
+    baselines = {model: result.values[model] for model in _choose_baselines(result) if model in result.values}
+    y_scale = readable(needed=[*late, *baselines.values()], welcome=[*early, *result.values.values()])
+    first_round, _ = scored[0]
+    last_round, _ = scored[-1]
+    x_scale = Scale(first_round, last_round)
+
+    parts = _draw_void_bands(void, x_scale, height)
+    parts += level_axis(y_scale, height, _choose_tick_format(result.metric, y_scale))
+    parts += round_axis(x_scale, height, first_round, last_round)
     for model, value in result.values.items():
-        if model in (*drawn, "constant") and levels.low <= value <= levels.high:
-            y = levels.down(value, height)
+        if model in (*baselines, "constant") and y_scale.low <= value <= y_scale.high:
+            y = y_scale.down(value, height)
             parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_=f"reference {_style(model)}"))
-    parts.append(tag("svg", *_curve(result.metric, scored, across, levels, height), class_="clip", height=height))
-    parts += _intervals(result, levels, height)
-    parts += _ends(result.metric, ({"federated": known[-1]} if known else {}) | others, levels, height)
+    curve = _draw_curve(result.metric, scored, x_scale, y_scale, height)
+    parts.append(tag("svg", *curve, class_="clip", height=height))
+    parts += _draw_intervals(result, y_scale, height)
+
+    final_values = {"federated": late[-1]} if late else {}
+    parts += _draw_end_labels(result.metric, final_values | baselines, y_scale, height)
     values = {model_label(model, constant): value for model, value in result.values.items()}
     description = ", ".join(f"{model} {metric(result.metric, value)}" for model, value in values.items())
     return Chart(canvas(f"{result.metric} by round", f"{description}.", height + 30, parts), left=48, right=132)
 
 
 def _choose_baselines(result: Result) -> tuple[str, str]:
-    return "pooled", BEST_ALONE if BEST_ALONE in result.values else "alone"
+    local = BEST_ALONE if BEST_ALONE in result.values else "alone"
+    return "pooled", local
 
 
 def _style(model: str) -> str:
@@ -110,17 +128,25 @@ def _style(model: str) -> str:
 def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
     """Draw a metric of several runs by round. Each curve has its own colour, and its name at its end."""
     runs = {run: _drop_unscored(scored) for run, scored in runs.items()}
-    known = {run: [value for _, value in scored if value is not None] for run, scored in runs.items()}
-    late = [value for values in known.values() for value in values[len(values) // 2 :]]
-    final = {run: values[-1] if values else nan for run, values in known.items()}
-    levels = readable(late, [value for values in known.values() for value in values[: len(values) // 2]])
-    first, last = (end(at for scored in runs.values() for at, _ in scored) for end in (min, max))
-    across = Scale(first, last)
-    parts = [*level_axis(levels, height, _written(name, levels)), *round_axis(across, height, first, last)]
-    places = spread([levels.down(value, height) for value in final.values()], 16)
-    for index, ((run, scored), y) in enumerate(zip(runs.items(), places, strict=True)):
+    all_early = []
+    all_late = []
+    final = {}
+    for run, scored in runs.items():
+        early, late = _split_in_half(scored)
+        all_early += early
+        all_late += late
+        final[run] = late[-1] if late else nan
+    y_scale = readable(needed=all_late, welcome=all_early)
+    rounds = [round_ for scored in runs.values() for round_, _ in scored]
+    x_scale = Scale(min(rounds), max(rounds))
+
+    parts = level_axis(y_scale, height, _choose_tick_format(name, y_scale))
+    parts += round_axis(x_scale, height, min(rounds), max(rounds))
+    label_heights = spread([y_scale.down(value, height) for value in final.values()], _LABEL_GAP)
+    for index, ((run, scored), y) in enumerate(zip(runs.items(), label_heights, strict=True)):
         colour = f"run-{index % RUN_COLOURS}"
-        parts.append(tag("svg", *_curve(name, scored, across, levels, height), class_=f"clip {colour}", height=height))
+        curve = _draw_curve(name, scored, x_scale, y_scale, height)
+        parts.append(tag("svg", *curve, class_=f"clip {colour}", height=height))
         value = tag("tspan", metric(name, final[run]), class_="strong")
         label = f"label federated {colour}"
         parts.append(text(value, f" {brief(run)}", x="100%", dx=8, y=round(y + 4, 1), class_=label))
@@ -129,40 +155,42 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
     return Chart(canvas(f"{name} by round", f"{description}.", height + 30, parts), left=48, right=right)
 
 
-def _written(name: str, scale: Scale) -> Write:
+def _choose_tick_format(name: str, scale: Scale) -> Write:
     digits = 0 if scale.high - scale.low > 0.05 else 1
     if name == "accuracy":
         return lambda share: f"{100 * share:.{digits}f} %"
     return short
 
 
-def _void_bands(void: Sequence[int], across: Scale, height: int) -> list[Markup]:
-    width = 100 / max(1.0, across.high - across.low)
+def _draw_void_bands(void: Sequence[int], x_scale: Scale, height: int) -> list[Markup]:
+    width = 100 / max(1.0, x_scale.high - x_scale.low)
     bands = []
-    for at in void:
-        start = max(0.0, 100 * across.share(at) - width / 2)
-        stop = min(100.0, 100 * across.share(at) + width / 2)
-        hover = tag("title", f"round {at}: void")
+    for round_ in void:
+        start = max(0.0, 100 * x_scale.share(round_) - width / 2)
+        stop = min(100.0, 100 * x_scale.share(round_) + width / 2)
+        hover = tag("title", f"round {round_}: void")
         box = {"x": f"{start:.2f}%", "width": f"{stop - start:.2f}%", "y": 0, "height": height}
         bands.append(tag("rect", hover, class_="void", **box))
     return bands
 
 
-def _curve(name: str, scored: Scores, across: Scale, levels: Scale, height: int) -> list[Markup]:
+def _draw_curve(name: str, scored: Scores, x_scale: Scale, y_scale: Scale, height: int) -> list[Markup]:
     """Return the lines between consecutive scores, and a dot with a tooltip for each."""
     parts = []
-    for (at, value), (then, following) in pairwise(scored):
-        if value is not None and following is not None:
-            ys = {"y1": levels.down(value, height), "y2": levels.down(following, height)}
-            parts.append(tag("line", x1=across.across(at), x2=across.across(then), class_="curve", **ys))
-    for at, value in scored:
+    for (round_, value), (next_round, next_value) in pairwise(scored):
+        if value is not None and next_value is not None:
+            ys = {"y1": y_scale.down(value, height), "y2": y_scale.down(next_value, height)}
+            parts.append(tag("line", x1=x_scale.across(round_), x2=x_scale.across(next_round), class_="curve", **ys))
+    for round_, value in scored:
         if value is not None:
-            hover = tag("title", f"round {at}: {metric(name, value)}")
-            parts.append(tag("circle", hover, cx=across.across(at), cy=levels.down(value, height), r=2.5, class_="dot"))
+            hover = tag("title", f"round {round_}: {metric(name, value)}")
+            parts.append(
+                tag("circle", hover, cx=x_scale.across(round_), cy=y_scale.down(value, height), r=2.5, class_="dot")
+            )
     return parts
 
 
-def _intervals(result: Result, levels: Scale, height: int) -> list[Markup]:
+def _draw_intervals(result: Result, y_scale: Scale, height: int) -> list[Markup]:
     """Return the interval of each baseline's difference from the federated model, as bars beside the plot."""
     sign = 1 if is_error(result.metric) else -1
     bars = []
@@ -170,7 +198,8 @@ def _intervals(result: Result, levels: Scale, height: int) -> list[Markup]:
         gain = result.gains.get(model)
         if gain is not None and gain.low is not None and gain.high is not None:
             ends = [result.values["federated"] + sign * end for end in (gain.low, gain.high)]
-            top, bottom = (min(height, max(0, levels.down(end, height))) for end in (max(ends), min(ends)))
+            top = min(height, max(0, y_scale.down(max(ends), height)))
+            bottom = min(height, max(0, y_scale.down(min(ends), height)))
             move = f"translate({6 + 6 * place} 0)"
             bars.append(
                 tag("line", x1="100%", x2="100%", y1=top, y2=bottom, transform=move, class_=f"interval {_style(model)}")
@@ -178,17 +207,12 @@ def _intervals(result: Result, levels: Scale, height: int) -> list[Markup]:
     return bars
 
 
-def _ends(name: str, ends: Mapping[str, float], levels: Scale, height: int) -> list[Markup]:
+def _draw_end_labels(name: str, ends: Mapping[str, float], y_scale: Scale, height: int) -> list[Markup]:
     """Return the labels at the lines' ends, moved apart."""
-    rows = spread([levels.down(value, height) for value in ends.values()], 16)
-    return [
-        text(
-            tag("tspan", metric(name, value), class_="strong"),
-            f" {model_label(model)}",
-            x="100%",
-            dx=20,
-            y=round(y + 4, 1),
-            class_=f"label {_style(model)}",
-        )
-        for (model, value), y in zip(ends.items(), rows, strict=True)
-    ]
+    label_heights = spread([y_scale.down(value, height) for value in ends.values()], _LABEL_GAP)
+    labels = []
+    for (model, value), y in zip(ends.items(), label_heights, strict=True):
+        figure = tag("tspan", metric(name, value), class_="strong")
+        style = f"label {_style(model)}"
+        labels.append(text(figure, f" {model_label(model)}", x="100%", dx=20, y=round(y + 4, 1), class_=style))
+    return labels

@@ -6,12 +6,13 @@ from functools import cached_property
 from markupsafe import Markup
 
 from fedbucket.learners.results.exhibits import Row, Table
-from fedbucket.reports.figures.axes import FittedAxis, fit_axis
+from fedbucket.reports.figures.axes import FittedAxis, fit_axis_to_marks
 from fedbucket.reports.figures.plots import draw_mark
 from fedbucket.reports.figures.svg import LETTER, Chart, canvas, gutter, tag, text
 from fedbucket.wording import brief
 
-_ROW, _INDENT = 24, 14  # px
+_ROW_HEIGHT = 24  # px
+_INDENT = 14  # px
 _LONGEST_LABEL = 70  # characters
 
 
@@ -25,16 +26,19 @@ class Forest:
     def axis(self) -> FittedAxis:
         """The axis that all rows share."""
         assert self.table.axis is not None, "a forest plot has an axis"
-        marks = [row.mark for row in self.table.rows if row.mark is not None]
-        return fit_axis(self.table.axis, (value for mark in marks for value in (mark.value, mark.low, mark.high)))
+        return fit_axis_to_marks(self.table.axis, (row.mark for row in self.table.rows))
 
     def draw_head(self) -> Markup:
         """Return the axis's labels, for the head of the plot's column."""
+        is_narrow = len(self.table.head) > 4
+        ticks = self.axis.list_ticks(3 if is_narrow else 5)
+        # A phone hides every other label, but not that of the reference line.
+        values = [value for value, _ in ticks]
+        reference = self.axis.axis.reference
+        reference_index = values.index(reference) if reference in values else 0
         labels = []
-        labelled = self.axis.list_ticks(3 if len(self.table.head) > 4 else 5)
-        kept = next((index for index, (value, _) in enumerate(labelled) if value == self.axis.axis.reference), 0)
-        for index, (value, label) in enumerate(labelled):
-            crowded = " crowded" if (index - kept) % 2 else ""
+        for index, (value, label) in enumerate(ticks):
+            crowded = " crowded" if (index - reference_index) % 2 else ""
             labels.append(text(label, x=self.axis.across(value), y="75%", class_=f"tick middle{crowded}"))
         return tag("svg", *labels, aria_hidden="true")
 
@@ -51,18 +55,21 @@ class Forest:
     def draw_whole(self) -> Chart:
         """Return the plot between its labels and its plotted column of numbers."""
         table = self.table
-        heading = Row(table.head[0], tuple(each.replace("\n", " ") for each in table.head[1:]), is_strong=True)
-        labels = [brief(row.label, _LONGEST_LABEL) for row in (heading, *table.rows)]
-        numbers = [row.cells[table.plotted] if row.cells else "" for row in (heading, *table.rows)]
+        headings = tuple(heading.replace("\n", " ") for heading in table.head[1:])
+        rows = [Row(table.head[0], headings, is_strong=True), *table.rows]
+        labels = [brief(row.label, _LONGEST_LABEL) for row in rows]
+        numbers = [row.cells[table.plotted] if row.cells else "" for row in rows]
         left = gutter(labels) + _INDENT
         right = round(max(map(len, numbers)) * LETTER) + 24
-        height = _ROW * len(table.rows)
+        height = _ROW_HEIGHT * len(table.rows)
         parts = self.axis.draw_below(height)
-        for place, (row, label, number) in enumerate(zip((heading, *table.rows), labels, numbers, strict=True)):
-            y = _ROW * (place - 0.5)
+        for index, (row, label, number) in enumerate(zip(rows, labels, numbers, strict=True)):
+            y = _ROW_HEIGHT * (index - 0.5)  # the heading lies above the plot
             style = "name strong" if row.is_strong else "name"
-            parts.append(text(label, x=_INDENT * row.is_indented - left, y=y + 4, class_=style))
+            indent = _INDENT if row.is_indented else 0
+            parts.append(text(label, x=indent - left, y=y + 4, class_=style))
             parts.append(text(number, x="100%", dx=right, y=y + 4, class_=f"{style} end"))
             if row.mark is not None:
                 parts += draw_mark(row.mark, self.axis, y)
-        return Chart(canvas(table.caption, "A forest plot with its numbers.", height + 46, parts), left, right, _ROW)
+        drawing = canvas(table.caption, "A forest plot with its numbers.", height + 46, parts)
+        return Chart(drawing, left=left, right=right, top=_ROW_HEIGHT)

@@ -7,7 +7,9 @@ from fedbucket.learners.results.rounding import format_significant
 from fedbucket.reports.figures.svg import LETTER, Chart, canvas, gutter, tag, text
 from fedbucket.wording import brief
 
-_HEIGHT, _LOWEST_ROW, _HIGHEST_ROW = 160, 16, 40  # px
+_HEIGHT = 160  # px, if the rows' limits allow it
+_MIN_ROW_HEIGHT = 16  # px
+_MAX_ROW_HEIGHT = 40  # px
 _LONGEST_LABEL = 16  # characters
 _NARROWEST = 230  # px: the plot's width on a phone
 _LINE = 14  # px, between staggered labels
@@ -15,51 +17,59 @@ _LINE = 14  # px, between staggered labels
 
 def draw_heat_map(plot: HeatMap) -> Chart:
     """Return the cells, with the first row at the bottom, and a key to their colours."""
-    row_height = min(max(_HEIGHT // len(plot.rows), _LOWEST_ROW), _HIGHEST_ROW)
+    row_height = min(max(_HEIGHT // len(plot.rows), _MIN_ROW_HEIGHT), _MAX_ROW_HEIGHT)
     height = row_height * len(plot.rows)
     width = 100 / len(plot.columns)
     labels = [brief(row, _LONGEST_LABEL) for row in plot.rows]
     left = gutter(labels)
     parts = []
     cells = []
-    for place, (row, label, values) in enumerate(zip(plot.rows, labels, plot.values, strict=True)):
-        y = height - row_height * (place + 1)
+    for row_index, (row, label, values) in enumerate(zip(plot.rows, labels, plot.values, strict=True)):
+        y = height - row_height * (row_index + 1)
         parts.append(text(label, x=-8, y=y + row_height / 2 + 4, class_="tick end"))
         for index, (column, value) in enumerate(zip(plot.columns, values, strict=True)):
-            cells.append((value, f"{row}, {column}: {_write(value)}"))
+            tooltip = f"{row}, {column}: {_format_signed(value)}"
+            cells.append((value, tooltip))
             box = {"x": f"{index * width:.2f}%", "y": y, "width": f"{width:.2f}%", "height": row_height}
-            parts.append(_draw_cell(value / plot.limit, tag("title", cells[-1][1]), **box))
-    ticks, lines = _label_columns(plot, height + 16)
+            parts.append(_draw_cell(value / plot.limit, tag("title", tooltip), **box))
+
+    column_labels, lines = _label_columns(plot, height + 16)
     below = height + 20 + _LINE * lines
-    parts += [*ticks, text(plot.y_label, x=8 - left, y=-8, class_="name")]
-    parts += [text(plot.x_label, x="50%", y=below, class_="name middle"), *_draw_key(plot.limit, below + 10)]
-    description = f"Highest at {max(cells)[1]}. Lowest at {min(cells)[1]}."
+    parts += column_labels
+    parts.append(text(plot.y_label, x=8 - left, y=-8, class_="name"))
+    parts.append(text(plot.x_label, x="50%", y=below, class_="name middle"))
+    parts += _draw_key(plot.limit, below + 10)
+    _, highest = max(cells)
+    _, lowest = min(cells)
+    description = f"Highest at {highest}. Lowest at {lowest}."
     return Chart(canvas(plot.title, description, below + 26, parts), left=left, right=28, top=24)
 
 
 def _draw_cell(share: float, *inside: Markup, **box: object) -> Markup:
-    colour = f"point series-{int(share > 0)}"
+    """Return a rectangle whose colour shows the sign of `share`, and whose opacity shows its size."""
+    colour = "point series-1" if share > 0 else "point series-0"
     return tag("rect", *inside, class_=colour, fill_opacity=f"{min(abs(share), 1):.2f}", **box)
 
 
 def _label_columns(plot: HeatMap, top: int) -> tuple[list[Markup], int]:
     """Return the labels, staggered over as many lines as keep them apart, and the number of those lines."""
     labels = [brief(column, _LONGEST_LABEL) for column in plot.columns]
-    lines = 1 + int(max(map(len, labels)) * LETTER * len(labels) / _NARROWEST)
-    ticks = [
-        text(
-            label, x=f"{100 * (index + 0.5) / len(labels):.2f}%", y=top + _LINE * (index % lines), class_="tick middle"
-        )
-        for index, label in enumerate(labels)
-    ]
+    needed_width = max(map(len, labels)) * LETTER * len(labels)
+    lines = 1 + int(needed_width / _NARROWEST)
+    ticks = []
+    for index, label in enumerate(labels):
+        centre = 100 * (index + 0.5) / len(labels)
+        y = top + _LINE * (index % lines)
+        ticks.append(text(label, x=f"{centre:.2f}%", y=y, class_="tick middle"))
     return ticks, lines
 
 
 def _draw_key(limit: float, y: int) -> list[Markup]:
     steps = [_draw_cell(step / 4, x=f"{48 + 4 * step}%", y=y, width="4%", height=10) for step in range(-4, 5)]
-    low = text(_write(-limit), x="30%", y=y + 9, class_="tick end")
-    return [low, *steps, text(_write(limit), x="70%", y=y + 9, class_="tick")]
+    low = text(_format_signed(-limit), x="30%", y=y + 9, class_="tick end")
+    return [low, *steps, text(_format_signed(limit), x="70%", y=y + 9, class_="tick")]
 
 
-def _write(value: float) -> str:
-    return ("+" if value > 0 else "") + format_significant(value, 2)
+def _format_signed(value: float) -> str:
+    sign = "+" if value > 0 else ""
+    return sign + format_significant(value, 2)

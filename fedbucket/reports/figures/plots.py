@@ -5,15 +5,17 @@ from collections.abc import Sequence
 from markupsafe import Markup
 
 from fedbucket.learners.results.exhibits import DotPlot, Figure, HeatMap, LinePlot, Mark, Plot, RoundsPlot, Series
-from fedbucket.reports.figures.axes import FittedAxis, fit_axis
+from fedbucket.reports.figures.axes import FittedAxis, fit_axis, fit_axis_to_marks
 from fedbucket.reports.figures.charts import curve_chart
 from fedbucket.reports.figures.heat_maps import draw_heat_map
-from fedbucket.reports.figures.svg import Chart, canvas, gutter, tag, text
+from fedbucket.reports.figures.svg import Chart, canvas, crowding_class, gutter, tag, text
 from fedbucket.wording import brief
 
 COLOURS = 6  # the classes series-0 to series-5 of report.css
-_LINE = 18  # px, of a line of text
-_LONGEST_LABEL, _LONGEST_LEGEND = 24, 40  # characters
+_LINE_HEIGHT = 18  # px
+_SERIES_GAP = 7  # px between the marks in one row of a dot plot
+_LONGEST_LABEL = 24  # characters
+_LONGEST_LEGEND = 40  # characters
 
 
 def draw_figure(figure: Figure) -> list[tuple[str, Chart]]:
@@ -23,7 +25,7 @@ def draw_figure(figure: Figure) -> list[tuple[str, Chart]]:
 
 
 def draw_plot(plot: Plot, height: int) -> Chart:
-    """Return a plot. That of a `DotPlot` is as high as its rows need."""
+    """Draw a plot of this height in pixels. A dot plot or a heat map is as high as its rows need."""
     if isinstance(plot, HeatMap):
         return draw_heat_map(plot)
     if isinstance(plot, RoundsPlot):
@@ -51,7 +53,11 @@ def draw_mark(mark: Mark, axis: FittedAxis, y: float | str, series: int = 0) -> 
 def _draw_lines(plot: LinePlot, height: int) -> Chart:
     points = [point for series in plot.series for point in series.points]
     x = fit_axis(plot.x, (point.x for point in points))
-    y = fit_axis(plot.y, (value for point in points for value in (point.y, point.low, point.high)))
+    y_values: list[float | None] = []
+    for point in points:
+        y_values += [point.y, point.low, point.high]
+    y = fit_axis(plot.y, y_values)
+
     parts = [*y.draw_beside(height), *x.draw_below(height)]
     if plot.has_diagonal:
         parts.append(tag("line", x1="0%", y1=height, x2="100%", y2=0, class_="reference pooled"))
@@ -61,14 +67,19 @@ def _draw_lines(plot: LinePlot, height: int) -> Chart:
         else:
             drawn = _draw_curve(series, x, y, height)
         parts.append(tag("g", tag("title", series.name), *drawn, class_=f"series-{index % COLOURS}"))
+
     left = gutter([label for _, label in y.list_ticks()])
-    legend = _draw_legend([series.name for series in plot.series], has_lines=True, above=_LINE * bool(plot.y.label))
-    top = _LINE * len(legend) + 8
+    label_height = 0
     if plot.y.label:
         parts.append(text(plot.y.label, x=8 - left, y=-12, class_="name"))
-        top += _LINE
+        label_height = _LINE_HEIGHT
+    legend = _draw_legend([series.name for series in plot.series], has_lines=True, above=label_height)
+    top = _LINE_HEIGHT * len(legend) + 8 + label_height
+
     footer = _draw_footer(plot, x, height + 64, left)
-    bottom = 46 + (_LINE + 2 * _LINE * len(plot.footer) if plot.footer else 0)
+    bottom = 46
+    if plot.footer:
+        bottom += _LINE_HEIGHT * (1 + 2 * len(plot.footer))  # a title, and two lines per series
     drawing = canvas(plot.title, _describe_lines(plot, x, y), height + bottom, [*parts, *legend, *footer])
     return Chart(drawing, left=left, right=28, top=top)
 
@@ -80,8 +91,9 @@ def _draw_curve(series: Series, x: FittedAxis, y: FittedAxis, height: int) -> li
     shapes = []
     banded = [point for point in series.points if point.low is not None]
     if banded:
-        outline = [(point.x, point.high) for point in banded] + [(point.x, point.low) for point in reversed(banded)]
-        shapes.append(tag("polygon", points=join(outline), class_="band"))
+        upper_edge = [(point.x, point.high) for point in banded]
+        lower_edge = [(point.x, point.low) for point in reversed(banded)]
+        shapes.append(tag("polygon", points=join(upper_edge + lower_edge), class_="band"))
     shapes.append(tag("polyline", points=join([(point.x, point.y) for point in series.points]), class_="path"))
     box = {"viewBox": f"0 0 100 {height}", "preserveAspectRatio": "none", "width": "100%", "height": height}
     return [tag("svg", *shapes, **box)]
@@ -104,13 +116,16 @@ def _draw_scatter(series: Series, x: FittedAxis, y: FittedAxis, height: int) -> 
 
 def _draw_legend(names: Sequence[str], has_lines: bool, above: int = 0) -> list[Markup]:
     """Return one line per series above the plot; nothing for a single series."""
+    if len(names) < 2:
+        return []
     entries = []
-    for index, name in enumerate(names if len(names) > 1 else ()):
-        y = -above - _LINE * (len(names) - index) + 2
+    for index, name in enumerate(names):
+        y = -above - _LINE_HEIGHT * (len(names) - index) + 2
         if has_lines:
             sample = tag("line", x1=0, x2=24, y1=y, y2=y, class_="path")
         else:
-            sample = tag("circle", cx=18, cy=y, r=4, class_="hollow" if index % 2 else "point")
+            shape = "hollow" if index % 2 else "point"
+            sample = tag("circle", cx=18, cy=y, r=4, class_=shape)
         label = text(brief(name, _LONGEST_LEGEND), x=30, y=y + 4, class_="name")
         entries.append(tag("g", sample, label, class_=f"series-{index % COLOURS}"))
     return entries
@@ -121,11 +136,11 @@ def _draw_footer(plot: LinePlot, x: FittedAxis, top: int, left: int) -> list[Mar
         return []
     parts = [text(plot.footer_title, x=8 - left, y=top, class_="name strong")]
     for index, (name, cells) in enumerate(plot.footer):
-        y = top + _LINE * (2 * index + 1)
+        y = top + _LINE_HEIGHT * (2 * index + 1)
         row = [text(brief(name, _LONGEST_LEGEND), x=8 - left, y=y, class_="key")]
-        for place, (at, cell) in enumerate(cells):
-            crowded = " crowded" if place % 2 and len(cells) > 4 else ""
-            row.append(text(cell, x=x.across(at), y=y + _LINE - 3, class_=f"name middle{crowded}"))
+        for column, (x_value, cell) in enumerate(cells):
+            crowded = crowding_class(column, len(cells))
+            row.append(text(cell, x=x.across(x_value), y=y + _LINE_HEIGHT - 3, class_=f"name middle{crowded}"))
         parts.append(tag("g", *row, class_=f"series-{index % COLOURS}"))
     return parts
 
@@ -134,38 +149,47 @@ def _describe_lines(plot: LinePlot, x: FittedAxis, y: FittedAxis) -> str:
     """Return the first, middle and last point of each series, for a screen reader."""
     described = []
     for series in plot.series:
-        if series.points:
-            places = sorted({0, len(series.points) // 2, len(series.points) - 1})
-        else:
-            places = []
-        points = (f"{y.write(series.points[place].y)} at {x.write(series.points[place].x)}" for place in places)
-        described.append(f"{series.name}: {', '.join(points)}")
+        phrases = []
+        quoted_indices = {0, len(series.points) // 2, len(series.points) - 1}
+        for index, point in enumerate(series.points):
+            if index in quoted_indices:
+                phrases.append(f"{y.write(point.y)} at {x.write(point.x)}")
+        described.append(f"{series.name}: {', '.join(phrases)}")
     return f"{'; '.join(described)}."
 
 
 def _draw_dots(plot: DotPlot) -> Chart:
-    marks = [mark for _, row in plot.rows for mark in row if mark is not None]
-    axis = fit_axis(plot.axis, (value for mark in marks for value in (mark.value, mark.low, mark.high)))
-    row_height = 16 + 7 * len(plot.series)
+    marks = [mark for _, row in plot.rows for mark in row]
+    axis = fit_axis_to_marks(plot.axis, marks)
+    row_height = 16 + _SERIES_GAP * len(plot.series)
     height = row_height * len(plot.rows)
     parts = axis.draw_below(height)
     labels = [brief(label, _LONGEST_LABEL) for label, _ in plot.rows]
-    for place, ((label, row), shown) in enumerate(zip(plot.rows, labels, strict=True)):
-        middle = row_height * (place + 0.5)
-        parts.append(text(tag("title", label), shown, x=-10, y=middle + 4, class_="name end"))
+    for row_index, ((label, row), short_label) in enumerate(zip(plot.rows, labels, strict=True)):
+        middle = row_height * (row_index + 0.5)
+        parts.append(text(tag("title", label), short_label, x=-10, y=middle + 4, class_="name end"))
         for index, mark in enumerate(row):
             if mark is not None:
-                y = middle + 7 * (index - (len(row) - 1) / 2)
+                y = middle + _SERIES_GAP * (index - (len(row) - 1) / 2)
                 if plot.has_bars:
-                    drawn = [_draw_bar(mark, axis, y)]
+                    shapes = [_draw_bar(mark, axis, y)]
                 else:
-                    drawn = draw_mark(mark, axis, y, index)
+                    shapes = draw_mark(mark, axis, y, index)
                 hover = tag("title", f"{label}, {plot.series[index]}: {axis.write(mark.value)}")
-                parts.append(tag("g", hover, *drawn, class_=f"series-{index % COLOURS}"))
+                parts.append(tag("g", hover, *shapes, class_=f"series-{index % COLOURS}"))
     legend = _draw_legend(plot.series, has_lines=False)
-    values = (f"{label}: {', '.join(axis.write(mark.value) for mark in row if mark)}" for label, row in plot.rows)
-    drawing = canvas(plot.title, f"{'; '.join(values)}.", height + (46 if plot.axis.label else 26), [*parts, *legend])
-    return Chart(drawing, left=gutter(labels), right=28, top=_LINE * len(legend) + 8)
+    bottom = 46 if plot.axis.label else 26
+    drawing = canvas(plot.title, _describe_dots(plot, axis), height + bottom, [*parts, *legend])
+    return Chart(drawing, left=gutter(labels), right=28, top=_LINE_HEIGHT * len(legend) + 8)
+
+
+def _describe_dots(plot: DotPlot, axis: FittedAxis) -> str:
+    """Return each row's values, for a screen reader."""
+    phrases = []
+    for label, row in plot.rows:
+        values = [axis.write(mark.value) for mark in row if mark]
+        phrases.append(f"{label}: {', '.join(values)}")
+    return f"{'; '.join(phrases)}."
 
 
 def _draw_bar(mark: Mark, axis: FittedAxis, y: float) -> Markup:

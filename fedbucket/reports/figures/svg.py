@@ -14,9 +14,14 @@ from math import ceil, floor, isnan, log10
 from markupsafe import Markup
 
 LETTER = 7.2  # an upper estimate of a character's width in a 12 px label, in px
-LARGEST, SMALLEST = 1e300, 1e-300  # the magnitudes that an axis resolves; their differences stay finite
-_FAR = 1000  # how far outside an axis a value is placed, in axis lengths
+# The magnitudes that an axis resolves. Differences between them stay finite.
+LARGEST = 1e300
+SMALLEST = 1e-300
+_FAR = 1000  # a value is placed at most this many axis lengths outside its axis
+_SPREAD_PASSES = 20
+
 Write = Callable[[float], str]
+"""A function that formats the value of a tick."""
 
 
 @dataclass(frozen=True)
@@ -42,13 +47,30 @@ class Scale:
         high = limited(self.high)
         if isnan(value) or not high > low:
             return 0.5
-        return min(max((limited(value) - low) / (high - low), -_FAR), _FAR)
+        share = (limited(value) - low) / (high - low)
+        return min(max(share, -_FAR), _FAR)
 
     def across(self, value: float) -> str:
+        """Return a value's horizontal position, as a percentage."""
         return f"{100 * self.share(value):.2f}%"
 
     def down(self, value: float, height: float) -> float:
+        """Return a value's vertical position, in pixels from the top."""
         return round(height * (1 - self.share(value)), 1)
+
+
+def room_around(value: float) -> float:
+    """Return a span for an axis whose data all have this one value: a tenth of it, or 1 near zero."""
+    if abs(value) > 1000 * SMALLEST:
+        return 0.1 * abs(value)
+    return 1.0
+
+
+def crowding_class(index: int, labels: int) -> str:
+    """Return the CSS class, after a space, that hides every other one of many labels on a phone."""
+    if labels > 4 and index % 2 == 1:
+        return " crowded"
+    return ""
 
 
 def limited(value: float) -> float:
@@ -60,10 +82,12 @@ def limited(value: float) -> float:
 
 def tag(name: str, *inside: str, **attributes: object) -> Markup:
     """Return an element. `class_` becomes class and `text_anchor` text-anchor; all but Markup is escaped."""
-    written = [
-        Markup(' {}="{}"').format(Markup(key.rstrip("_").replace("_", "-")), value) for key, value in attributes.items()
-    ]
-    return Markup("<{0}{1}>{2}</{0}>").format(Markup(name), Markup("").join(written), Markup("").join(inside))
+    attribute_text = Markup()
+    for keyword, value in attributes.items():
+        attribute = keyword.rstrip("_").replace("_", "-")
+        attribute_text += Markup(' {}="{}"').format(attribute, value)
+    content = Markup().join(inside)
+    return Markup("<{0}{1}>{2}</{0}>").format(name, attribute_text, content)
 
 
 def canvas(label: str, description: str, height: float, parts: Sequence[Markup]) -> Markup:
@@ -97,14 +121,15 @@ def rounded(value: float) -> float:
 
 def gutter(names: Sequence[str], least: int = 40) -> int:
     """Return the width in pixels that the longest label needs."""
-    return max(least, round(max((len(name) for name in names), default=0) * LETTER) + 12)
+    characters = max((len(name) for name in names), default=0)
+    return max(least, round(characters * LETTER) + 12)
 
 
 def spread(positions: Sequence[float], gap: float) -> list[float]:
     """Move label positions apart until neighbours are `gap` apart."""
-    order = sorted(range(len(positions)), key=positions.__getitem__)
+    order = sorted(range(len(positions)), key=lambda index: positions[index])
     placed = list(positions)
-    for _ in range(20):
+    for _ in range(_SPREAD_PASSES):
         for low, high in pairwise(order):
             overlap = gap - (placed[high] - placed[low])
             if overlap > 0:
@@ -114,11 +139,13 @@ def spread(positions: Sequence[float], gap: float) -> list[float]:
 
 
 def round_axis(scale: Scale, height: float, first: int, last: int) -> list[Markup]:
-    """Return the x axis of round numbers."""
-    whole = [value for value in ticks(first, last, 11) if value == int(value)]
+    """Return the x axis that counts the federation's rounds."""
     y = height + 22  # below the lowest label of the y axis
-    named = text("round", x=-12, y=y, class_="tick end")
-    return [named, *(text(f"{at:.0f}", x=scale.across(at), y=y, class_="tick middle") for at in whole)]
+    parts = [text("round", x=-12, y=y, class_="tick end")]
+    for value in ticks(first, last, 11):
+        if value == int(value):
+            parts.append(text(f"{value:.0f}", x=scale.across(value), y=y, class_="tick middle"))
+    return parts
 
 
 def across_axis(scale: Scale, at: Sequence[float], write: Write, bottom: float, top: float = 0) -> list[Markup]:
@@ -126,7 +153,7 @@ def across_axis(scale: Scale, at: Sequence[float], write: Write, bottom: float, 
     parts = []
     for index, value in enumerate(at):
         x = scale.across(value)
-        crowded = " crowded" if index % 2 and len(at) > 4 else ""  # hidden on a phone
+        crowded = crowding_class(index, len(at))
         parts.append(tag("line", x1=x, x2=x, y1=top, y2=bottom, class_="grid"))
         parts.append(text(write(value), x=x, y=bottom + 18, class_=f"tick middle{crowded}"))
     return parts

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from statistics import median_low
 
 from markupsafe import Markup
@@ -12,75 +12,94 @@ from fedbucket.reports.figures.svg import Chart, Scale, across_axis, canvas, gut
 from fedbucket.wording import brief, duration
 
 PARENT_STEPS = ("publish", "record", "aggregate", "evaluate", "sweep")
-THICK, THIN = 18, 6  # row heights in px, with and without a label
+THICK = 18  # px: the height of a row with a label
+THIN = 6  # px: the height of a row without one
+_MAX_LABELLED_ROWS = 30
+_MIN_BAR_PERCENT = 0.2  # so that a very short step stays visible
 MINUTE = 60
 HOUR = 3600
 
 
 def typical(rounds: Sequence[ReportedRound]) -> ReportedRound | None:
     """Return the round of median duration among those with recorded spans, preferring rounds that are not void."""
-    drawn = [each for each in rounds if each.spans and not each.void] or [each for each in rounds if each.spans]
-    if not drawn:
+    timed = [round_ for round_ in rounds if round_.spans]
+    if not timed:
         return None
-    length = {each.number: max(s.end for s in each.spans) - min(s.start for s in each.spans) for each in drawn}
-    middle = median_low(length.values())
-    return next(each for each in drawn if length[each.number] == middle)
+    completed = [round_ for round_ in timed if not round_.void]
+    candidates = completed or timed
+    durations = [_measure_duration(round_) for round_ in candidates]
+    return candidates[durations.index(median_low(durations))]
+
+
+def _measure_duration(round_: ReportedRound) -> float:
+    start = min(span.start for span in round_.spans)
+    end = max(span.end for span in round_.spans)
+    return end - start
 
 
 def slowest(each: ReportedRound) -> str:
     """Return the three slowest clients of a round, with their durations."""
-    took: dict[str, float] = {}
+    seconds: dict[str, float] = {}
     for span in each.spans:
         if span.client is not None and span.step not in PARENT_STEPS:
-            took[span.client] = took.get(span.client, 0.0) + span.end - span.start
-    longest = sorted(took, key=took.__getitem__, reverse=True)[:3]
-    return ", ".join(f"{client} {duration(took[client])}" for client in longest)
+            seconds[span.client] = seconds.get(span.client, 0.0) + span.end - span.start
+    longest = sorted(seconds, key=lambda client: seconds[client], reverse=True)[:3]
+    return ", ".join(f"{client} {duration(seconds[client])}" for client in longest)
 
 
 def timeline_chart(each: ReportedRound, clients: Sequence[str]) -> Chart:
     """Draw the round's spans to scale. With more than 30 rows, the clients get thin rows without labels."""
-    rows = _rows(each.spans, clients)
+    rows = _group_into_rows(each.spans, clients)
     start = min(span.start for span in each.spans)
-    end = max(span.end for span in each.spans)
-    scale = Scale(0, end - start)
+    total_seconds = _measure_duration(each)
+    scale = Scale(0, total_seconds)
     parts: list[Markup] = []
     y = 0
     for (is_parent, name), spans in rows.items():
-        height = THICK if is_parent or len(rows) <= 30 else THIN
-        if height == THICK:
+        height = THIN
+        if is_parent or len(rows) <= _MAX_LABELLED_ROWS:
+            height = THICK
             parts.append(text(brief(name), x=-10, y=y + height / 2 + 4, class_="name end"))
+        style = "parents" if is_parent else "clients"
         for span in spans:
-            width = f"{max(0.2, 100 * (span.end - span.start) / (scale.high or 1)):.2f}%"
-            box = {"x": scale.across(span.start - start), "width": width, "y": y + height / 6, "height": height * 2 / 3}
-            parts.append(tag("rect", class_="parents" if is_parent else "clients", **box))
+            percent = 100 * (span.end - span.start) / (total_seconds or 1)
+            width = f"{max(_MIN_BAR_PERCENT, percent):.2f}%"
+            x = scale.across(span.start - start)
+            parts.append(tag("rect", class_=style, x=x, width=width, y=y + height / 6, height=height * 2 / 3))
         y += height
-    grid = across_axis(scale, _time_ticks(scale.high), _time_label(scale.high), bottom=y)
-    description = f"Round {each.number}, of median length, took {duration(scale.high)}."
-    return Chart(
-        canvas("Timeline of one round", description, y + 26, [*grid, *parts]),
-        gutter([brief(name) for _, name in rows]),
-        16,
-    )
+
+    grid = _draw_time_axis(scale, bottom=y)
+    description = f"Round {each.number}, of median length, took {duration(total_seconds)}."
+    drawing = canvas("Timeline of one round", description, y + 26, [*grid, *parts])
+    return Chart(drawing, left=gutter([brief(name) for _, name in rows]), right=16)
 
 
-def _rows(spans: Sequence[Span], clients: Sequence[str]) -> dict[tuple[bool, str], list[Span]]:
-    """Group the spans into rows: the clients in roster order, then the parent's steps."""
-    rows: dict[tuple[bool, str], list[Span]] = {}
+def _group_into_rows(spans: Sequence[Span], clients: Sequence[str]) -> dict[tuple[bool, str], list[Span]]:
+    """Group the spans by (whether the row is the parent's, its name): first the clients, then the parent's steps."""
+    rows: dict[tuple[bool, str], list[Span]] = {(False, client): [] for client in clients}
+    rows |= {(True, step): [] for step in PARENT_STEPS}
     for span in spans:
         is_parent = span.client is None or span.step in PARENT_STEPS
-        rows.setdefault((is_parent, span.step if is_parent else str(span.client)), []).append(span)
-    order = [*((False, client) for client in clients), *((True, step) for step in PARENT_STEPS)]
-    return dict(sorted(rows.items(), key=lambda row: order.index(row[0]) if row[0] in order else len(order)))
+        name = span.step if is_parent else str(span.client)
+        rows.setdefault((is_parent, name), []).append(span)
+    return {row: row_spans for row, row_spans in rows.items() if row_spans}
 
 
-def _time_ticks(span: float) -> list[float]:
-    """Return ticks at round numbers of seconds, minutes or hours, in seconds."""
-    unit = next((unit for unit in (HOUR, MINUTE) if span >= 3 * unit), 1)
-    return [unit * value for value in ticks(0, span / unit, 6, steps=(1, 2, 5) if unit == 1 else (1, 2, 3, 5))]
+def _draw_time_axis(scale: Scale, bottom: int) -> list[Markup]:
+    """Return grid lines at round numbers of seconds, minutes or hours."""
+    unit_seconds, symbol = _choose_time_unit(scale.high)
+    steps = (1, 2, 5) if symbol == "s" else (1, 2, 3, 5)
+    positions = [unit_seconds * value for value in ticks(0, scale.high / unit_seconds, 6, steps)]
+
+    def format_tick(seconds: float) -> str:
+        return f"{seconds / unit_seconds:g} {symbol}" if seconds else "0"
+
+    return across_axis(scale, positions, format_tick, bottom=bottom)
 
 
-def _time_label(span: float) -> Callable[[float], str]:
-    for unit, name in ((HOUR, "h"), (MINUTE, "min")):
-        if span >= 3 * unit:
-            return lambda seconds: f"{seconds / unit:g} {name}" if seconds else "0"
-    return lambda seconds: f"{seconds:g} s" if seconds else "0"
+def _choose_time_unit(seconds: float) -> tuple[int, str]:
+    if seconds >= 3 * HOUR:
+        return HOUR, "h"
+    if seconds >= 3 * MINUTE:
+        return MINUTE, "min"
+    return 1, "s"

@@ -15,19 +15,19 @@ def render(found: Compared) -> str:
         results=results_table(found),
         settings=settings_table(found),
         notes=notes(found),
-        curves=_curves(found),
+        curves=_draw_curves(found),
     )
 
 
-def _curves(found: Compared) -> list[tuple[str, Chart]]:
+def _draw_curves(comparison: Compared) -> list[tuple[str, Chart]]:
     """Return one chart per metric, with a curve for each run that measured it."""
     charts = []
-    for name in found.metrics:
-        scored = {
-            run: [(line.number, each.run.measured(line).get(name)) for line in each.run.rounds]
-            for run, each in found.runs.items()
-            if any(name in each.run.measured(line) for line in each.run.rounds)
-        }
-        if scored:  # only the last model is evaluated on the clients' held-out rows
-            charts.append((label(name), runs_chart(name, scored, 280)))
+    for name in comparison.metrics:
+        curves = {}
+        for run_name, entry in comparison.runs.items():
+            points = [(round_.number, entry.run.measured(round_).get(name)) for round_ in entry.run.rounds]
+            if any(value is not None for _, value in points):
+                curves[run_name] = points
+        if curves:  # a metric on the clients' held-out rows has no curve, because only the last model has it
+            charts.append((label(name), runs_chart(name, curves, height=280)))
     return charts

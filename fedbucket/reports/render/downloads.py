@@ -12,7 +12,7 @@ from fedbucket.learners.results.stored_tables import DataTable
 from fedbucket.learners.results.study import StudyResult
 from fedbucket.protocol.visible import escape_formulas
 
-_WORD = "application/vnd.openxmlformats-officedocument.wordprocessingml.document"
+_WORD_MEDIA_TYPE = "application/vnd.openxmlformats-officedocument.wordprocessingml.document"
 
 
 class Download(NamedTuple):
@@ -37,7 +37,9 @@ def has_word() -> bool:
 def format_csv(table: DataTable) -> str:
     """Return a table as CSV, in which no text runs as a spreadsheet formula."""
     content = io.StringIO()
-    csv.writer(content).writerows(map(escape_formulas, [table.columns, *table.rows]))
+    writer = csv.writer(content)
+    for row in (table.columns, *table.rows):
+        writer.writerow(escape_formulas(row))
     return content.getvalue()
 
 
@@ -45,14 +47,17 @@ def list_downloads(result: StudyResult, name: str, title: str, data: Iterable[Da
     """Yield the Word document if it can be written, each unfolded figure, and the tables in `data` as one zip file.
 
     Args:
-        name, title: the study's, for the names of the files and the heading of the document.
+        name: the study's name, with which each file's name starts.
+        title: the heading of the Word document.
     """
     from fedbucket.reports.render.svg_files import list_files  # imports MarkupSafe, which CSV files do not need
 
     if has_word():
         from fedbucket.reports.render.word import write_document
 
-        yield Download("Tables, figures and methods (Word)", f"{name}.docx", _WORD, write_document(result, title))
+        yield Download(
+            "Tables, figures and methods (Word)", f"{name}.docx", _WORD_MEDIA_TYPE, write_document(result, title)
+        )
     for file_name, _, content in list_files(result, with_details=False):
         stem = file_name.removesuffix(".svg").replace("-", " ").capitalize()
         if stem == "Flow":

@@ -22,6 +22,7 @@ from fedbucket.reports.figures.timeline import slowest, timeline_chart, typical
 from fedbucket.reports.render.downloads import has_word, list_downloads
 from fedbucket.reports.render.html import fill
 
+# Matches "ε = 4" and "δ = 1e-5", or an interval in brackets such as "(95 % CI 0.8 to 1.2)".
 _UNBROKEN = re.compile(r"[εδ] = [^\s;,)]+|\([^()]{0,24}\d to [^()]{1,12}\)")
 
 
@@ -35,7 +36,7 @@ def render(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]], paus
 
 
 def describe_page(recorded: Recorded, pause: int | None = None) -> dict[str, Any]:
-    """Return the values of the template report.html. `pause` is as for `render`."""
+    """Return the values of the template report.html. With `pause`, the page refreshes after that many seconds."""
     run = recorded.run
     result = recorded.result
     downloads = []
@@ -65,7 +66,7 @@ def keep_whole(text: str) -> Markup:
 def _describe_protocol(run: Run, summary: Mapping[str, Any]) -> dict[str, Any]:
     settings = read_settings(summary)
     kind = None if settings is None else kind_of(settings)
-    metrics = metric_order({name for each in run.rounds for name in run.measured(each)})
+    metrics = metric_order({name for round_ in run.rounds for name in run.measured(round_)})
     median_round = typical(run.rounds)
     return {
         "privacy": describe_privacy(run),
@@ -75,7 +76,7 @@ def _describe_protocol(run: Run, summary: Mapping[str, Any]) -> dict[str, Any]:
         "timeline": timeline_chart(median_round, run.clients) if median_round else None,
         "slowest": slowest(median_round) if median_round else "",
         "metric_names": metrics,
-        "lines": [format_round(each, run, metrics) for each in run.rounds],
+        "lines": [format_round(round_, run, metrics) for round_ in run.rounds],
         "facts": list_facts(summary),
         "long_list": LONG_LIST,
         "schedule": kind.describe_rounds() if kind else None,

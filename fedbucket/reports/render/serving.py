@@ -28,20 +28,21 @@ def page_server(look: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer
             if not is_loopback_host(self.headers.get("Host", "")):
                 self.send_error(403)  # DNS rebinding would let another site read the run
             elif self.path == "/live.js":
-                self._answer(200, "javascript", fill("live.js"))
+                self._send_text(200, "javascript", fill("live.js"))
             elif self.path != "/":
                 self.send_error(404)
             else:
-                self._page()
+                self._send_report()
 
-        def _page(self) -> None:
+        def _send_report(self) -> None:
             try:
-                found = look()
-                self._answer(200, "html", render(found.summary, found.rounds, None if found.finished else pause))
+                recorded = look()
+                refresh_seconds = None if recorded.finished else pause
+                self._send_text(200, "html", render(recorded.summary, recorded.rounds, refresh_seconds))
             except FedbucketError as error:  # the bucket may answer the next time
-                self._answer(503, "plain", str(error), Refresh=str(pause))
+                self._send_text(503, "plain", str(error), Refresh=str(pause))
 
-        def _answer(self, status: int, kind: str, text: str, **headers: str) -> None:
+        def _send_text(self, status: int, kind: str, text: str, **headers: str) -> None:
             body = text.encode()
             self.send_response(status)
             headers |= {"Content-Type": f"text/{kind}; charset=utf-8", "Content-Length": str(len(body))}

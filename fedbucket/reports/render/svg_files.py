@@ -4,7 +4,6 @@ A page's charts rely on its style sheet and on percentages. A file has absolute 
 instead, which drawing programs and word processors read alike.
 """
 
-import re
 from collections.abc import Iterator, Sequence
 from textwrap import wrap
 from xml.etree.ElementTree import Element, SubElement, fromstring, tostring
@@ -19,11 +18,14 @@ from fedbucket.reports.figures.plots import draw_figure
 from fedbucket.reports.figures.svg import Chart, canvas, tag, text
 from fedbucket.reports.render.text import plain_text
 
-_MARGIN, _LINE = 16, 18  # px
+_MARGIN = 16  # px
+_LINE_HEIGHT = 18  # px
+_TITLE_LETTER_WIDTH = 7  # px
+_STAGE_HEIGHT = 48  # px, for a box of the flow diagram
 _REASON_LENGTH = 60  # characters in a line of the flow diagram
 _INK = "#1b1f24"
 _SOFT = "#565d66"
-_SERIES = ("#0b57a4", "#ab4a0a", "#1b7340", "#7b3fa0", "#4a5058", "#a02c5a")
+_SERIES_COLOURS = ("#0b57a4", "#ab4a0a", "#1b7340", "#7b3fa0", "#4a5058", "#a02c5a")
 _DASHES = ("none", "7 4", "2 4", "11 4 2 4", "4 4", "14 5")
 # The attributes of each class of report.css. COLOUR and DASHES stand for those of the enclosing series.
 _STYLES = {
@@ -46,28 +48,33 @@ _STYLES = {
     "box": f"fill:none;stroke:{_INK}",
 }
 _BASELINE_LINES = {
-    "pooled": f"stroke:{_SERIES[4]};stroke-width:1.75;stroke-dasharray:7 4",
-    "alone": f"stroke:{_SERIES[1]};stroke-width:1.75;stroke-dasharray:2 3",
+    "pooled": f"stroke:{_SERIES_COLOURS[4]};stroke-width:1.75;stroke-dasharray:7 4",
+    "alone": f"stroke:{_SERIES_COLOURS[1]};stroke-width:1.75;stroke-dasharray:2 3",
     "constant": f"stroke:{_SOFT}",
 }
 
 
 def list_files(result: StudyResult, with_details: bool = True) -> Iterator[tuple[str, str, str]]:
     """Yield the name, the caption and the content of each figure's file, and last those of the flow diagram."""
-    for exhibit in (*result.exhibits, *result.details) if with_details else result.exhibits:
+    exhibits = list(result.exhibits)
+    if with_details:
+        exhibits += result.details
+    for exhibit in exhibits:
         content = draw_exhibit(exhibit)
         if content is not None:
             yield f"{exhibit.name}.svg", exhibit.caption, content
     if result.flow is not None:
-        yield "flow.svg", result.flow.title, _compose(result.flow.title, [("", _draw_flow(result.flow))], 600)
+        diagram = _compose(result.flow.title, [("", _draw_flow(result.flow))], plot_width=600)
+        yield "flow.svg", result.flow.title, diagram
 
 
 def draw_exhibit(exhibit: Exhibit) -> str | None:
     """Return a figure or a forest plot as the text of an SVG file; None for a plain table."""
     if isinstance(exhibit, Figure):
-        return _compose(exhibit.caption, draw_figure(exhibit), 520 if len(exhibit.plots) == 1 else 300)
+        plot_width = 520 if len(exhibit.plots) == 1 else 300
+        return _compose(exhibit.caption, draw_figure(exhibit), plot_width)
     if exhibit.is_forest:
-        return _compose(exhibit.caption, [("", Forest(exhibit).draw_whole())], 300)
+        return _compose(exhibit.caption, [("", Forest(exhibit).draw_whole())], plot_width=300)
     return None
 
 
@@ -80,31 +87,35 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
     left = max(chart.left for _, chart in charts)
     column_width = left + plot_width + max(chart.right for _, chart in charts) + _MARGIN
     top = _MARGIN
+    if len(charts) == 1:  # the caption is its title
+        charts = [("", chart) for _, chart in charts]
     for start in range(0, len(charts), 2):
         row = charts[start : start + 2]
-        titles = [wrap(plain_text(title), column_width // 7) if len(charts) > 1 else [] for title, _ in row]
-        origin = top + _LINE * max(map(len, titles)) + max(chart.top for _, chart in row)
+        titles = [wrap(plain_text(title), column_width // _TITLE_LETTER_WIDTH) for title, _ in row]
+        origin = top + _LINE_HEIGHT * max(map(len, titles)) + max(chart.top for _, chart in row)
         heights = []
         for column, (lines, (_, chart)) in enumerate(zip(titles, row, strict=True)):
             x = _MARGIN + column * column_width
             for number, line in enumerate(lines):
-                SubElement(
-                    root, "text", {"x": str(x), "y": str(top + 12 + _LINE * number), "font-weight": "bold"}
-                ).text = line
+                y = top + 12 + _LINE_HEIGHT * number
+                title_line = SubElement(root, "text", {"x": str(x), "y": str(y), "font-weight": "bold"})
+                title_line.text = line
             drawing = fromstring(plain_text(str(chart.svg)))
             heights.append(int(drawing.attrib["height"]))
             group = SubElement(root, "g", transform=f"translate({x + left} {origin})")
-            group.extend(_resolve(child, plot_width, 0) for child in drawing if child.tag != "title")
+            for child in drawing:
+                if child.tag != "title":
+                    _convert_to_pixels(child, plot_width)
+                    _inline_styles(child, series=0)
+                    group.append(child)
         top = origin + max(heights) + _MARGIN
     width = _MARGIN + column_width * min(len(charts), 2)
     root.attrib |= {"width": str(width), "height": str(top), "viewBox": f"0 0 {width} {top}"}
     return f'<?xml version="1.0" encoding="UTF-8"?>\n{tostring(root, encoding="unicode")}\n'
 
 
-def _resolve(element: Element, width: int, series: int) -> Element:
-    """Return an element with pixels for its percentages, and attributes for its classes."""
-    classes = element.attrib.pop("class", "").split()
-    series = next((int(name[-1]) for name in classes if re.fullmatch(r"series-\d", name)), series)
+def _convert_to_pixels(element: Element, width: int) -> None:
+    """Replace the percentages of the plot's width in an element and its children by pixels."""
     if "viewBox" in element.attrib:  # it stretches its shapes' points from 100 units to the plot's width
         element.tag = "g"
         element.attrib = {}
@@ -115,33 +126,53 @@ def _resolve(element: Element, width: int, series: int) -> Element:
         element.set("width", str(width))
     for name in ("x", "x1", "x2", "cx", "width"):
         if element.get(name, "").endswith("%"):
-            element.set(name, f"{float(element.attrib[name][:-1]) * width / 100:.1f}")
-    styles = _STYLES | _BASELINE_LINES if element.tag == "line" else _STYLES
-    for style in (styles[name] for name in classes if name in styles):
-        style = style.replace("COLOUR", _SERIES[series]).replace("DASHES", _DASHES[series])
-        element.attrib |= dict(declaration.split(":") for declaration in style.split(";"))
+            percent = float(element.attrib[name].removesuffix("%"))
+            element.set(name, f"{percent * width / 100:.1f}")
     for child in element:
-        _resolve(child, width, series)
-    return element
+        _convert_to_pixels(child, width)
+
+
+def _inline_styles(element: Element, series: int) -> None:
+    """Replace the CSS classes of an element and its children by attributes. `series` selects the colour."""
+    classes = element.attrib.pop("class", "").split()
+    for name in classes:
+        if name.startswith("series-"):
+            series = int(name.removeprefix("series-"))
+
+    styles = _STYLES | _BASELINE_LINES if element.tag == "line" else _STYLES
+    for name in classes:
+        if name not in styles:
+            continue
+        style = styles[name].replace("COLOUR", _SERIES_COLOURS[series]).replace("DASHES", _DASHES[series])
+        for declaration in style.split(";"):
+            attribute, value = declaration.split(":")
+            element.set(attribute, value)
+    for child in element:
+        _inline_styles(child, series)
 
 
 def _draw_flow(flow: Flow) -> Chart:
+    """Draw a box for each stage, with an arrow to the next and a side box for the rows that leave."""
     parts: list[Markup] = []
     y = 0
     for number, stage in enumerate(flow.stages, start=1):
-        parts.append(tag("rect", x=0, y=y, width=260, height=48, class_="box"))
-        parts += [text(stage.label, x=12, y=y + 20), text(stage.count, x=12, y=y + 38, class_="strong")]
-        y += 48
+        parts.append(tag("rect", x=0, y=y, width=260, height=_STAGE_HEIGHT, class_="box"))
+        parts.append(text(stage.label, x=12, y=y + 20))
+        parts.append(text(stage.count, x=12, y=y + 38, class_="strong"))
+        y += _STAGE_HEIGHT
         if number == len(flow.stages):
             break
-        reasons = [line for reason, count in stage.leaving for line in wrap(f"{reason}: {count}", _REASON_LENGTH)]
-        gap = _LINE * len(reasons) + 44
+
+        reasons = []
+        for reason, count in stage.leaving:
+            reasons += wrap(f"{reason}: {count}", _REASON_LENGTH)
+        gap = _LINE_HEIGHT * len(reasons) + 44
         parts.append(tag("line", x1=60, x2=60, y1=y, y2=y + gap, class_="box"))
         parts.append(tag("polygon", points=f"55,{y + gap - 8} 65,{y + gap - 8} 60,{y + gap}"))
         if stage.leaving:
             parts.append(tag("line", x1=60, x2=180, y1=y + gap / 2, y2=y + gap / 2, class_="box"))
             parts.append(tag("rect", x=180, y=y + 16, width=400, height=gap - 32, class_="box"))
         for line, reason in enumerate(reasons):
-            parts.append(text(reason, x=192, y=y + 35 + _LINE * line))
+            parts.append(text(reason, x=192, y=y + 35 + _LINE_HEIGHT * line))
         y += gap
     return Chart(canvas(flow.title, "A flow diagram with its counts.", y, parts), left=0, right=0)

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Sequence
+from itertools import zip_longest
 from textwrap import wrap
 from unicodedata import east_asian_width
 
@@ -14,6 +15,7 @@ from fedbucket.wording import count
 COLUMNS = 100
 _NOT_IN_XML = re.compile("[\ud800-\udfff\ufffe\uffff]")
 _NARROWEST_LABEL = 28  # columns
+_GAP = 2  # spaces before each column
 
 
 def plain_text(text: str) -> str:
@@ -29,38 +31,42 @@ def one_line(text: str) -> str:
 def wrap_line(text: str, indent: str = "") -> list[str]:
     """Return text as lines of at most `COLUMNS` columns. Further lines start with `indent`."""
     text = one_line(text)
-    if _width(text) > len(text):
-        columns = COLUMNS * len(text) // max(_width(text), 1)
-    else:
-        columns = COLUMNS
+    columns = COLUMNS
+    if _width(text) > len(text):  # `wrap` counts characters, and some take two columns
+        columns = COLUMNS * len(text) // _width(text)
     return wrap(text, columns, subsequent_indent=indent, break_on_hyphens=False)
 
 
 def list_warnings(result: StudyResult) -> list[str]:
     """Return one line for each notice, and those of its snippet."""
-    return [one_line(line) for notice in result.notices for line in (notice.line, *notice.snippet_lines)]
+    lines = []
+    for notice in result.notices:
+        lines += [notice.line, *notice.snippet_lines]
+    return [one_line(line) for line in lines]
 
 
 def mark_notices(notices: Sequence[Notice]) -> list[str]:
     """Return what an overview puts beside an answer: the number of its warnings, and each note."""
     warnings = len(list_warning_texts(notices))
+    marks = []
     if warnings:
-        marks = [f"see {count(warnings, 'warning')} in the report"]
-    else:
-        marks = []
+        marks.append(f"see {count(warnings, 'warning')} in the report")
     return marks + [notice.sentence.removesuffix(".") for notice in notices if notice.severity == "note"]
 
 
 def describe_answer(result: StudyResult) -> list[str]:
     """Return the answer, its context and its warnings, one line each."""
-    return [*(one_line(str(each)) for each in (result.answer, *result.context) if each), *list_warnings(result)]
+    sentences = [one_line(str(part)) for part in (result.answer, *result.context) if part]
+    return sentences + list_warnings(result)
 
 
 def describe_result(result: StudyResult, with_details: bool = False) -> list[str]:
     """Return the answer with its warnings, the tables with their notes, and the flow of rows."""
     lines = describe_answer(result)
-    for table in (*result.list_tables(with_details), *([result.flow.table] if result.flow else [])):
+    for table in result.list_tables(with_details):
         lines += describe_table(table)
+    if result.flow:
+        lines += describe_table(result.flow.table)
     return lines
 
 
@@ -69,7 +75,10 @@ def describe_table(table: Table) -> list[str]:
 
     The estimates of a forest plot stay beside their rows' other figures.
     """
-    rows = [table.head, *(["  " * row.is_indented + row.label, *row.cells] for row in table.rows)]
+    rows = [list(table.head)]
+    for table_row in table.rows:
+        indent = "  " if table_row.is_indented else ""
+        rows.append([indent + table_row.label, *table_row.cells])
     lines = ["", one_line(table.caption)]
     blocks = [slice(1, None)] if table.is_forest else _divide_columns(rows)
     for number, columns in enumerate(blocks):
@@ -81,12 +90,12 @@ def describe_table(table: Table) -> list[str]:
 
 def _divide_columns(rows: Sequence[Sequence[str]]) -> Iterator[slice]:
     """Yield runs of columns that fit beside the first one, which holds the labels."""
-    widths = [width + 2 for width in _measure_columns([[one_line(cell) for cell in row] for row in rows])]
+    widths = [width + _GAP for width in _measure_columns(_clean_cells(rows))]
     start = 1
-    for place in range(2, len(widths)):
-        if widths[0] + sum(widths[start : place + 1]) > COLUMNS:
-            yield slice(start, place)
-            start = place
+    for index in range(2, len(widths)):
+        if widths[0] + sum(widths[start : index + 1]) > COLUMNS:
+            yield slice(start, index)
+            start = index
     yield slice(start, None)
 
 
@@ -95,35 +104,46 @@ def abridge_table(table: Table, most: int) -> list[str]:
     rows = [row for row in table.rows if row.cells and not (row.mark and row.mark.is_reference)]
     if most < 3 or not rows:
         return []
-    shown = rows if len(rows) < most else rows[: most - 2]
-    cells = [[heading.partition("\n")[0] for heading in table.head], *map(_flatten, shown)]
-    cells = [[one_line(cell) for cell in row] for row in cells]
-    widths = [max(map(_width, column)) + 2 for column in zip(*cells, strict=True)]
-    kept = len(widths)
-    while kept > 2 and min(widths[0], _NARROWEST_LABEL) + sum(widths[1:kept]) > COLUMNS:
-        kept -= 1
-    room = max(COLUMNS - sum(widths[1:kept]), _NARROWEST_LABEL) - 2
-    lines = align([[_shorten(row[0], room), *row[1:kept]] for row in cells])
-    if len(shown) < len(rows):
-        lines.append(f"  and {len(rows) - len(shown)} more in the report")
+    visible_rows = rows
+    if len(rows) >= most:
+        visible_rows = rows[: most - 2]  # the heading and the last remark take a line each
+    headings = [heading.partition("\n")[0] for heading in table.head]
+    cells = _clean_cells([headings, *map(_flatten, visible_rows)])
+
+    # Drop columns from the right until the others fit beside a shortened label.
+    label_width, *value_widths = (width + _GAP for width in _measure_columns(cells))
+    while len(value_widths) > 1 and min(label_width, _NARROWEST_LABEL) + sum(value_widths) > COLUMNS:
+        value_widths.pop()
+    label_room = max(COLUMNS - sum(value_widths), _NARROWEST_LABEL) - _GAP
+
+    abridged = []
+    for label, *values in cells:
+        abridged.append([_shorten(label, label_room), *values[: len(value_widths)]])
+    lines = align(abridged)
+    if len(visible_rows) < len(rows):
+        lines.append(f"  and {len(rows) - len(visible_rows)} more in the report")
     return [_shorten(line, COLUMNS) for line in lines]
 
 
 def align(rows: Sequence[Sequence[str]]) -> list[str]:
     """Return indented lines with the first column aligned left, and the others right. A row may lack cells."""
-    rows = [[one_line(cell) for cell in row] for row in rows]
+    rows = _clean_cells(rows)
     widths = _measure_columns(rows)
     return [f"  {'  '.join(_pad(row, widths))}".rstrip() for row in rows]
 
 
+def _clean_cells(rows: Sequence[Sequence[str]]) -> list[list[str]]:
+    return [list(map(one_line, row)) for row in rows]
+
+
 def _measure_columns(rows: Sequence[Sequence[str]]) -> list[int]:
-    return [max(_width(row[place]) for row in rows if place < len(row)) for place in range(max(map(len, rows)))]
+    return [max(map(_width, column)) for column in zip_longest(*rows, fillvalue="")]
 
 
 def _pad(row: Sequence[str], widths: Sequence[int]) -> Iterator[str]:
-    for place, cell in enumerate(row):
-        padding = " " * (widths[place] - _width(cell))
-        yield padding + cell if place else cell + padding
+    for index, cell in enumerate(row):
+        padding = " " * (widths[index] - _width(cell))
+        yield cell + padding if index == 0 else padding + cell
 
 
 def _flatten(row: Row) -> list[str]:
@@ -131,7 +151,9 @@ def _flatten(row: Row) -> list[str]:
 
 
 def _width(text: str) -> int:
-    return sum(2 if east_asian_width(character) in "WF" else 1 for character in text)
+    """Return the terminal columns that a text takes. Wide and full-width characters take two."""
+    wide_characters = sum(east_asian_width(character) in ("W", "F") for character in text)
+    return len(text) + wide_characters
 
 
 def _shorten(text: str, columns: int) -> str:

@@ -4,6 +4,7 @@ import io
 from collections.abc import Sequence
 from copy import deepcopy
 from importlib.util import find_spec
+from itertools import zip_longest
 
 from docx import Document
 from docx.document import Document as WordDocument
@@ -20,20 +21,26 @@ from fedbucket.learners.results.study import StudyResult
 from fedbucket.reports.render.svg_files import list_files
 from fedbucket.reports.render.text import plain_text
 
-_PAGE = (Cm(21.0), Cm(29.7))  # A4
+_A4_SHORT_SIDE = Cm(21.0)
+_A4_LONG_SIDE = Cm(29.7)
 _MARGIN = Cm(2.2)
 _AROUND_FIGURE = Cm(3.5)  # for its caption and notes
 _CHARACTER = Cm(0.22)  # the width of a bold character in a cell, generously
-_MOST_UPRIGHT = 5  # columns on a portrait page
-_MOST_UNBROKEN = 25  # rows of a table that stays on one page with its notes
-_MOST_COLUMNS = 7  # of values in one table; a wider one is continued in another
+_MAX_PORTRAIT_COLUMNS = 5
+_MAX_UNBROKEN_ROWS = 25  # a table up to this length stays on one page with its notes
+_MAX_VALUE_COLUMNS = 7  # a wider table is continued in another
+# Longer words and lines wrap, and do not widen their column.
+_MAX_WORD_LENGTH = 20
+_MAX_LINE_LENGTH = 36
 
 
 def write_document(result: StudyResult, title: str) -> bytes:
     """Return the document as the content of a .docx file."""
     result = result.as_released()
-    tables = [*result.list_tables(), *([result.flow.table] if result.flow else [])]
-    document = _create_document(title, is_wide=any(len(table.head) > _MOST_UPRIGHT for table in tables))
+    tables = list(result.list_tables())
+    if result.flow:
+        tables.append(result.flow.table)
+    document = _create_document(title, is_wide=any(len(table.head) > _MAX_PORTRAIT_COLUMNS for table in tables))
     document.add_heading(plain_text(title), 1)
     if result.answer is not None:
         paragraph = document.add_paragraph(plain_text(result.answer.before))
@@ -63,7 +70,8 @@ def _create_document(title: str, is_wide: bool) -> WordDocument:
     properties.comments = ""
     (section,) = document.sections
     section.orientation = WD_ORIENT.LANDSCAPE if is_wide else WD_ORIENT.PORTRAIT
-    section.page_width, section.page_height = _PAGE[::-1] if is_wide else _PAGE
+    section.page_width = _A4_LONG_SIDE if is_wide else _A4_SHORT_SIDE
+    section.page_height = _A4_SHORT_SIDE if is_wide else _A4_LONG_SIDE
     section.left_margin = section.right_margin = section.top_margin = section.bottom_margin = _MARGIN
     for name in ("Heading 1", "Heading 2", "Caption"):
         document.styles[name].font.color.rgb = RGBColor(0, 0, 0)
@@ -75,10 +83,12 @@ def _create_document(title: str, is_wide: bool) -> WordDocument:
 
 
 def _add_table(document: WordDocument, table: Table, number: int) -> None:
-    for start in range(0, max(len(table.head) - 1, 1), _MOST_COLUMNS):
-        caption = f"Table {number}. {table.caption}{' (continued)' if start else ''}"
+    for start in range(0, max(len(table.head) - 1, 1), _MAX_VALUE_COLUMNS):
+        caption = f"Table {number}. {table.caption}"
+        if start > 0:
+            caption += " (continued)"
         document.add_paragraph(plain_text(caption), "Caption")
-        _add_grid(document, table, slice(start, start + _MOST_COLUMNS))
+        _add_grid(document, table, slice(start, start + _MAX_VALUE_COLUMNS))
     _add_notes(document, table.notes)
 
 
@@ -89,11 +99,12 @@ def _add_figures(document: WordDocument, result: StudyResult) -> None:
     from fedbucket.reports.render.word_figures import add_picture
 
     (section,) = document.sections
-    room = (section.page_width or 0) - 2 * _MARGIN, (section.page_height or 0) - 2 * _MARGIN - _AROUND_FIGURE
+    max_width = (section.page_width or 0) - 2 * _MARGIN
+    max_height = (section.page_height or 0) - 2 * _MARGIN - _AROUND_FIGURE
     notes = {f"{exhibit.name}.svg": exhibit.notes for exhibit in result.exhibits if isinstance(exhibit, Figure)}
     for number, (name, caption, svg) in enumerate(list_files(result, with_details=False), start=1):
         document.add_paragraph(plain_text(f"Figure {number}. {caption}"), "Caption")
-        add_picture(document, svg, plain_text(caption), room)
+        add_picture(document, svg, plain_text(caption), room=(max_width, max_height))
         document.paragraphs[-1].paragraph_format.keep_with_next = bool(notes.get(name))
         _add_notes(document, notes.get(name, ()))
 
@@ -108,22 +119,23 @@ def _add_notes(document: WordDocument, notes: Sequence[str]) -> None:
 def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
     head = [table.head[0], *table.head[1:][columns]]
     grid = document.add_table(0, len(head), "Table Grid")
-    lines = [head, *([row.label, *row.cells[columns]] for row in table.rows)]
+    lines = [head]
+    lines += [[row.label, *row.cells[columns]] for row in table.rows]
     (section,) = document.sections
     available = (section.page_width or 0) - 2 * _MARGIN
-    texts = ["\n".join(line[place] for line in lines if place < len(line)) for place in range(len(head))]
+    texts = ["\n".join(cells) for cells in zip_longest(*lines, fillvalue="")][: len(head)]
     for column, width in zip(grid.columns, _share_width(texts, available), strict=True):
         column.width = Emu(width)
     grid_element = document.element.xpath("w:body/w:tbl")[-1]
     blank_rows: dict[tuple[int, bool, bool], object] = {}  # copying a row is several times as fast as formatting one
-    for line, row in zip(lines, (None, *table.rows), strict=True):
+    for line, row in zip(lines, (None, *table.rows), strict=True):  # None stands for the heading
         is_bold = row is None or row.is_strong
         is_indented = row is not None and row.is_indented
         form = (len(line), is_bold, is_indented)
         if form in blank_rows:
             grid_element.append(deepcopy(blank_rows[form]))
         else:
-            _add_blank_row(grid, *form, keep_with_next=len(lines) <= _MOST_UNBROKEN)
+            _add_blank_row(grid, *form, keep_with_next=len(lines) <= _MAX_UNBROKEN_ROWS)
             blank_rows[form] = deepcopy(grid_element[-1])
         for run_element, content in zip(grid_element[-1].xpath("w:tc/w:p/w:r"), line, strict=False):
             Run(run_element, grid).text = plain_text(content)
@@ -132,8 +144,8 @@ def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
 def _add_blank_row(grid: Grid, filled: int, is_bold: bool, is_indented: bool, keep_with_next: bool) -> None:
     """Add a row whose first `filled` cells each have one formatted run without text."""
     cells = grid.add_row().cells  # type: ignore[no-untyped-call]
-    for place, cell in enumerate(cells[:filled]):
-        _format_cell(cell.paragraphs[0], is_number=place > 0, is_bold=is_bold)
+    for index, cell in enumerate(cells[:filled]):
+        _format_cell(cell.paragraphs[0], is_number=index > 0, is_bold=is_bold)
         cell.paragraphs[0].paragraph_format.keep_with_next = keep_with_next
     if is_indented:
         cells[0].paragraphs[0].paragraph_format.left_indent = Cm(0.4)
@@ -141,18 +153,24 @@ def _add_blank_row(grid: Grid, filled: int, is_bold: bool, is_indented: bool, ke
 
 def _share_width(columns: Sequence[str], available: int) -> list[int]:
     """Return each column's width, given its text: room for its longest word, and a share of the rest by its lines."""
-    words = [max(map(len, text.split()), default=0) for text in columns]
-    least = [(min(length, 20) + 2) * _CHARACTER for length in words]
-    lines = [min(max(map(len, text.split("\n"))), 36) for text in columns]
-    wanted = [max(line - word, 0) + 1 for line, word in zip(lines, words, strict=True)]
-    spare = available - sum(least)
+    minimums = []
+    shares = []
+    for text in columns:
+        longest_word = max(map(len, text.split()), default=0)
+        longest_line = max(map(len, text.split("\n")))
+        minimums.append((min(longest_word, _MAX_WORD_LENGTH) + 2) * _CHARACTER)
+        excess = min(longest_line, _MAX_LINE_LENGTH) - longest_word
+        shares.append(max(excess, 0) + 1)
+
+    spare = available - sum(minimums)
     if spare < 0:
-        return [available * width // sum(least) for width in least]
-    return [width + spare * share // sum(wanted) for width, share in zip(least, wanted, strict=True)]
+        return [available * width // sum(minimums) for width in minimums]
+    return [width + spare * share // sum(shares) for width, share in zip(minimums, shares, strict=True)]
 
 
 def _format_cell(paragraph: Paragraph, is_number: bool, is_bold: bool) -> None:
     paragraph.alignment = WD_ALIGN_PARAGRAPH.RIGHT if is_number else WD_ALIGN_PARAGRAPH.LEFT
     paragraph.paragraph_format.space_before = paragraph.paragraph_format.space_after = Pt(1.5)
     run = paragraph.add_run()
-    run.bold, run.font.size = is_bold, Pt(9.5)
+    run.bold = is_bold
+    run.font.size = Pt(9.5)

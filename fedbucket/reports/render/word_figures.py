@@ -24,10 +24,16 @@ _SVG_EXTENSION = (
 
 def add_picture(document: WordDocument, svg: str, description: str, room: tuple[int, int]) -> None:
     """Add a drawing at its own size, or shrunk to fit `room`: a width and a height in EMU."""
-    width, height = (int(fromstring(svg).attrib[side]) * _PIXEL for side in ("width", "height"))
-    shown = round(width * min(1, room[0] / width, room[1] / height))
+    attributes = fromstring(svg).attrib
+    width = int(attributes["width"]) * _PIXEL
+    height = int(attributes["height"]) * _PIXEL
+    max_width, max_height = room
+    fitted_width = round(width * min(1, max_width / width, max_height / height))
+    png = _rasterise(svg, round(_PIXELS_PER_POINT * fitted_width / Pt(1)))
     paragraph = document.add_paragraph()
-    paragraph.add_run().add_picture(io.BytesIO(_rasterise(svg, round(_PIXELS_PER_POINT * shown / Pt(1)))), width=shown)
+    paragraph.add_run().add_picture(io.BytesIO(png), width=fitted_width)
+
+    # python-docx cannot add SVG, so the SVG is attached to the picture that was just added.
     package = document.part.package
     part = Part(package.next_partname("/word/media/figure%d.svg"), "image/svg+xml", svg.encode(), package)
     relation = document.part.relate_to(part, RELATIONSHIP_TYPE.IMAGE)
