@@ -21,6 +21,7 @@ from fedbucket.protocol.records import Metrics
 from fedbucket.reports.runs.folder import RunFolder
 
 _POOLED = ""  # the job of the pooled model; no client has an empty id
+_TEST_SET = ""  # the name of the common test set; the other evaluation sets are named after their clients
 
 
 class Comparison(Document):
@@ -41,12 +42,14 @@ class Comparison(Document):
     pooled_boosting: dict[str, Scores] = Field(default_factory=dict)
 
     def list_local(self, client: str, set_name: str) -> dict[str, Scores]:
-        """Return the scores of a client's local models on one set. With too few rows for a choice, it has one."""
+        """Return the scores of a client's local models on one evaluation set, by model."""
         alone = self.alone.get(client, {})
-        own = self.own.get(client)
         models = {"alone": alone}
-        if self.own:
-            models |= {"alone_boosting": own.boosting, BEST_ALONE: own.better} if own else {BEST_ALONE: alone}
+        if client in self.own:
+            models["alone_boosting"] = self.own[client].boosting
+            models[BEST_ALONE] = self.own[client].better
+        elif self.own:  # this client has too few rows to choose between two models
+            models[BEST_ALONE] = alone
         return {model: by_set[set_name] for model, by_set in models.items() if set_name in by_set}
 
 
@@ -67,7 +70,8 @@ def compare(
     """
     if run.comparison.exists():
         stored = Comparison.from_bytes(run.comparison.read_bytes(), str(run.comparison))
-        if baselines is None or stored.alone or not stored.federated:  # otherwise baselines are newly requested
+        lacks_baselines = baselines is not None and stored.federated and not stored.alone
+        if not lacks_baselines:
             return stored
     constant = pool.submit("constant")
     federated = pool.submit("last_model", last)
@@ -76,14 +80,14 @@ def compare(
     if baselines is not None and by_set:
         pooled_boosting = pool.submit("pooled_boosting")
         trained = _train_baselines(pool, roster, show, baselines)
-        own, personalized = _fit_own_models(pool, roster, last, show, baselines)
+        own_models, personalized = _fit_own_models(pool, roster, last, show, baselines)
         comparison = Comparison(
             constant=comparison.constant,
             federated=comparison.federated,
             pooled=trained.pop(_POOLED),
             alone=trained,
             personalized=personalized,
-            own=own,
+            own=own_models,
             pooled_boosting=value_of(pooled_boosting),
         )
     run.comparison.write_bytes(comparison.to_bytes())
@@ -107,20 +111,22 @@ def _train_baselines(
 def _fit_own_models(
     pool: Executor, roster: Sequence[str], last: int, show: Progress, seconds: float
 ) -> tuple[dict[str, OwnScores], dict[str, dict[str, Scores]]]:
+    """Return the scores of each client's further local models, and those of its personalised model."""
     seconds_per_client = seconds / 2 / len(roster)  # as long as a local-only model
     jobs = {client: pool.submit("own_models", client, last, seconds_per_client) for client in roster}
-    own = {}
+    own_models = {}
     personalized = {}
     for number, (client, future) in enumerate(jobs.items(), start=1):
-        own_scores, by_set = value_of(future)
+        own_scores, personalized_scores = value_of(future)
         if own_scores:
-            own[client] = own_scores
-        if by_set:
-            personalized[client] = dict(by_set)
-        if own_scores or by_set:
-            show.step("personalised models" if by_set else "each site's own models", number, len(jobs))
+            own_models[client] = own_scores
+        if personalized_scores:
+            personalized[client] = dict(personalized_scores)
+            show.step("personalised models", number, len(jobs))
+        elif own_scores:
+            show.step("each site's own models", number, len(jobs))
     show.end()
-    return own, personalized
+    return own_models, personalized
 
 
 def in_summary(comparison: Comparison, roster: Sequence[str]) -> dict[str, Any]:
@@ -128,44 +134,60 @@ def in_summary(comparison: Comparison, roster: Sequence[str]) -> dict[str, Any]:
 
     A client without held-out rows is evaluated on the test set.
     """
-    others = {"constant": comparison.constant.get(""), "pooled": comparison.pooled.get("")}
+    federated = comparison.federated.get(_TEST_SET)
+    baselines = {"constant": comparison.constant.get(_TEST_SET), "pooled": comparison.pooled.get(_TEST_SET)}
     if comparison.pooled_boosting:
-        others["pooled_boosting"] = comparison.pooled_boosting.get("")
-    metrics: dict[str, Any] = {model: _get_metrics(scores) for model, scores in others.items()}
-    local = {client: comparison.list_local(client, "") for client in roster}
-    for model in LOCAL_MODELS if comparison.own else ("alone",):
-        by_client = {client: own[model] for client, own in local.items() if model in own}
+        baselines["pooled_boosting"] = comparison.pooled_boosting.get(_TEST_SET)
+    metrics: dict[str, Any] = {"federated": _get_metrics(federated)}
+    for model, scores in baselines.items():
+        metrics[model] = _get_metrics(scores)
+
+    # A local model has metrics for each client, and the gain is over their average.
+    local_scores = {client: comparison.list_local(client, _TEST_SET) for client in roster}
+    local_models = LOCAL_MODELS if comparison.own else ("alone",)
+    for model in local_models:
+        by_client = {client: by_model[model] for client, by_model in local_scores.items() if model in by_model}
         metrics[model] = {client: scores.metrics for client, scores in by_client.items()}
-        others[model] = average(list(by_client.values())) if by_client else None
-    federated = comparison.federated.get("")
-    answers = {scores.answer for scores in comparison.constant.values()}
-    return {
+        baselines[model] = average(list(by_client.values())) if by_client else None
+
+    constant_names = {scores.answer for scores in comparison.constant.values()}
+    client_rows = {client: _summarize_client(comparison, client) for client in roster}
+    fields: dict[str, Any] = {
         "test_examples": federated.rows if federated else None,
-        "constant": answers.pop() if len(answers) == 1 else "constant",
-        "metrics": {"federated": _get_metrics(federated), **metrics},
-        "gains": {name: _dump_gains(federated, scores) for name, scores in others.items() if federated and scores},
-        "by_client": {client: row for client in roster if (row := _summarize_client(comparison, client))},
-    } | _summarize_personalized(comparison)
+        "constant": constant_names.pop() if len(constant_names) == 1 else "constant",
+        "metrics": metrics,
+        "gains": {name: _dump_gains(federated, scores) for name, scores in baselines.items() if federated and scores},
+        "by_client": {client: row for client, row in client_rows.items() if row},
+    }
+    if comparison.personalized:
+        fields["personalized"] = _summarize_personalized(comparison)
+    return fields
 
 
 def _summarize_personalized(comparison: Comparison) -> dict[str, Any]:
-    on_test_set = {client: by_set[""].metrics for client, by_set in comparison.personalized.items() if "" in by_set}
-    if comparison.personalized:
-        return {"personalized": {"privacy": NOT_COVERED, "test_metrics": on_test_set}}
-    return {}
+    test_metrics = {}
+    for client, by_set in comparison.personalized.items():
+        if _TEST_SET in by_set:
+            test_metrics[client] = by_set[_TEST_SET].metrics
+    return {"privacy": NOT_COVERED, "test_metrics": test_metrics}
 
 
 def _summarize_client(comparison: Comparison, client: str) -> dict[str, Any] | None:
     """Return each model's metrics for one client; None if nothing was measured."""
-    set_name = client if client in comparison.federated else ""
+    set_name = client if client in comparison.federated else _TEST_SET
     federated = comparison.federated.get(set_name)
     if federated is None:
         return None
     local = comparison.list_local(client, set_name)
-    models: dict[str, Scores | None] = {"constant": comparison.constant.get(set_name), **local, "federated": federated}
-    models["personalized"] = personalized = comparison.personalized.get(client, {}).get(set_name)
-    models["pooled"] = comparison.pooled.get(set_name)
-    models["pooled_boosting"] = comparison.pooled_boosting.get(set_name)
+    personalized = comparison.personalized.get(client, {}).get(set_name)
+    models: dict[str, Scores | None] = {
+        "constant": comparison.constant.get(set_name),
+        **local,
+        "federated": federated,
+        "personalized": personalized,
+        "pooled": comparison.pooled.get(set_name),
+        "pooled_boosting": comparison.pooled_boosting.get(set_name),
+    }
     metrics = {name: scores.metrics for name, scores in models.items() if scores}
     row: dict[str, Any] = {"rows": federated.rows, "own": set_name == client, "metrics": metrics, "gains": {}}
     for model, field in (("alone", "gains"), (BEST_ALONE, "gains_over_best_alone")):

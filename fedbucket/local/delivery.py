@@ -67,7 +67,8 @@ class Queue(Generic[Item]):
     def post(self, event: Item, now: float) -> None:
         """Enqueue an event, which injected faults may duplicate or delay. Any thread may call this."""
         with self._lock:
-            for copy in range(2 if self._draw_fault("duplicate") else 1):
+            copies = 2 if self._draw_fault("duplicate") else 1
+            for copy in range(copies):
                 if self._chaos and self._draw_fault("delay"):
                     max_delay = self._chaos.max_delay
                 else:
@@ -103,4 +104,8 @@ class Queue(Generic[Item]):
         return self._random.choice(["before", "after"])
 
     def _draw_fault(self, fault: str) -> bool:
-        return self._chaos is not None and self._random.random() < float(getattr(self._chaos, fault))
+        """Return True with the probability that the field `fault` of `Chaos` gives."""
+        if self._chaos is None:
+            return False
+        probability: float = getattr(self._chaos, fault)
+        return self._random.random() < probability

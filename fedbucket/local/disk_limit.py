@@ -8,8 +8,8 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.wording import size
 
-_COPIES = 2  # of an update: the parent's copy, and the client's release
-_IN_MEMORY = 2**28  # the limit of a simulation, in bytes; its updates are discarded when it ends anyway
+_COPIES = 2  # each update is stored twice: in the parent's bucket, and as the client's release
+_SIMULATION_LIMIT = 2**28  # the limit of a simulation, in bytes; its updates are discarded when it ends anyway
 
 
 class DiskLimit:
@@ -24,17 +24,21 @@ class DiskLimit:
         self._run = run
         self._federation = federation
         self._clients = clients
-        self._keep_bytes = keep_bytes if run.is_lasting else min(keep_bytes, _IN_MEMORY)
+        self._keep_bytes = keep_bytes if run.is_lasting else min(keep_bytes, _SIMULATION_LIMIT)
         self._pruned_below = 0  # earlier rounds have nothing left to prune
 
     def estimate_peak_bytes(self, settings: FederationSettings, model_bytes: int) -> int:
         """Return the largest number of bytes that models and updates will occupy in the buckets."""
         models = settings.total_rounds + 1
-        updates = settings.asked * min(settings.total_rounds, self._count_allowed_rounds(model_bytes) + 1)
+        stored_rounds = min(settings.total_rounds, self._count_allowed_rounds(model_bytes) + 1)
+        updates = settings.asked * stored_rounds
         return model_bytes * (models + updates)
 
     def enforce(self, newest: int) -> str | None:
-        """Prune old rounds, once all before model `newest` are in the journal; return a note the first time."""
+        """Prune the updates of old rounds, and return a note for the user the first time.
+
+        All rounds before model `newest` must be in the journal already.
+        """
         model_bytes = self._run.parent.stat(str(keys.Model(self._federation, newest))).size
         allowed = self._count_allowed_rounds(model_bytes)
         if newest - allowed <= self._pruned_below:
@@ -52,7 +56,8 @@ class DiskLimit:
         )
 
     def _count_allowed_rounds(self, model_bytes: int) -> int:
-        return max(1, self._keep_bytes // (_COPIES * model_bytes * len(self._clients)))
+        bytes_per_round = _COPIES * model_bytes * len(self._clients)
+        return max(1, self._keep_bytes // bytes_per_round)
 
     def _prune_below(self, first: int) -> None:
         parent = self._run.parent

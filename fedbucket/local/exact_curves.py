@@ -23,8 +23,11 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
     settings = federation.settings
     if not model.classes or not model.is_fitted:
         return None
-    accesses = (
-        SiteAccess(
+
+    rows_by_site = []
+    outputs = []
+    for name, client in federation.clients.items():
+        access = SiteAccess(
             client,
             federation.client_folder,
             lease_downloads(run, client),
@@ -32,18 +35,20 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
             holdout_key=run.trial_holdout_key(name, settings),
             shares_memory=True,
         )
-        for name, client in federation.clients.items()
-    )
-    sites = map(sum_kind_of(settings).open_site, accesses)
-    by_site = [site.predict_scored(model.at_site(site.id).predictor) for site in sites]
-    rows = join_columns([own for _, own in by_site])
-    outputs = [predicted for predicted, own in by_site if len(own)]
+        site = sum_kind_of(settings).open_site(access)
+        site_outputs, site_rows = site.predict_scored(model.at_site(site.id).predictor)
+        rows_by_site.append(site_rows)
+        if len(site_rows):
+            outputs.append(site_outputs)
     if not outputs:
         return None
+    rows = join_columns(rows_by_site)
+
     # Of two classes, only the second is scored. More classes are pooled, each against the rest.
     first_class = 1 if len(model.classes) == 2 else 0
     predicted = np.concatenate(outputs)[:, first_class:].ravel()
-    is_event = (rows.values[model.table.target][:, None] == np.arange(first_class, len(model.classes))).ravel()
+    scored_classes = np.arange(first_class, len(model.classes))
+    is_event = (rows.values[model.table.target][:, None] == scored_classes).ravel()
     if is_event.all() or not is_event.any():
         return None
     return Evaluation(
@@ -52,15 +57,22 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
 
 
 def _compute_roc(predicted: Floats, is_event: NDArray[np.bool_]) -> tuple[tuple[float, float], ...]:
-    thresholds = np.unique(np.quantile(predicted, np.linspace(0, 1, _THRESHOLDS), method="lower"))[::-1]
+    """Return (false positive rate, true positive rate) at falling thresholds."""
+    quantiles = np.quantile(predicted, np.linspace(0, 1, _THRESHOLDS), method="lower")
     negatives = predicted[~is_event]
     positives = predicted[is_event]
-    return ((0.0, 0.0), *((float(np.mean(negatives >= at)), float(np.mean(positives >= at))) for at in thresholds))
+    points = [(0.0, 0.0)]
+    for threshold in np.unique(quantiles)[::-1]:
+        false_positive_rate = float(np.mean(negatives >= threshold))
+        true_positive_rate = float(np.mean(positives >= threshold))
+        points.append((false_positive_rate, true_positive_rate))
+    return tuple(points)
 
 
 def _compute_calibration(predicted: Floats, is_event: NDArray[np.bool_]) -> tuple[CalibrationBin, ...]:
     bins = int(np.clip(len(predicted) // _ROWS_PER_BIN, 1, _MAX_BINS))
-    groups = np.searchsorted(np.quantile(predicted, np.linspace(0, 1, bins + 1)[1:-1]), predicted)
+    inner_edges = np.quantile(predicted, np.linspace(0, 1, bins + 1)[1:-1])
+    groups = np.searchsorted(inner_edges, predicted)
     return tuple(_summarize_bin(predicted[groups == group], is_event[groups == group]) for group in np.unique(groups))
 
 

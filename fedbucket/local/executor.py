@@ -18,7 +18,8 @@ from fedbucket.protocol.errors import RunStopped
 
 log = logging.getLogger(__name__)
 
-_MODEL_COPIES = 12  # of a model in a worker: its files, weights, gradients and momentum, and sums and noise in float64
+# A worker holds a model's files, weights, gradients and momentum, and sums and noise in float64.
+_MODEL_COPIES = 12
 _OVERHEAD_BYTES = 2**28  # per worker: its share of torch, and the activations of a typical batch
 
 
@@ -101,10 +102,19 @@ def count_fitting_workers(workers: int, model: int, base: int) -> int:
         model: bytes of a global model.
         base: bytes of the weights that the task freezes; a worker holds them for training and for evaluation.
     """
-    fitting = max(1, min(workers, memory_bytes() // (_OVERHEAD_BYTES + _MODEL_COPIES * model + 2 * base)))
+    bytes_per_worker = _OVERHEAD_BYTES + _MODEL_COPIES * model + 2 * base
+    fitting = max(1, min(workers, memory_bytes() // bytes_per_worker))
     if fitting < workers:
         log.warning("there is memory for %d of %d worker processes: the run takes longer", fitting, workers)
     return fitting
+
+
+def count_useful_workers(clients: int, limit: int | None) -> int:
+    """Return one worker per client, but no more than there are cores or than `limit` allows."""
+    workers = min(clients, cores())
+    if limit:
+        workers = min(workers, limit)
+    return max(1, workers)
 
 
 def cores() -> int:

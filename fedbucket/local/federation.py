@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 _PARENT = "parent"  # the name of the parent bucket in events; a client's bucket has its client's id
 _MAX_DEATHS = 20  # consecutive jobs lost to dead workers; one death fails all pending jobs of its pool
 _PARALLEL_TICKETS = 8  # inboxes that are written concurrently: a disk syncs this many files as fast as one
-_MAX_THREADS = 4  # of the parent; a single further thread hashes or writes all their output
+_MAX_THREADS = 4  # for aggregation; a single further thread hashes or writes all their output
 _TIMER_SECONDS = 0.5  # between sweeps while the run is idle
 
 
@@ -78,7 +78,8 @@ class LocalFederation:
         )
         self._disk_limit = DiskLimit(run, self._settings.name, federation.clients, federation.local.keep_bytes)
         self._journal = Journal(run.rounds, run.parent, self._settings, time.time())
-        self._client_jobs: dict[Future[Outcome], Delivery[ObjectCreated] | str] = {}  # a str: a timer's client
+        # Each running job has the event that triggered it or, if a timer did, the client's id.
+        self._client_jobs: dict[Future[Outcome], Delivery[ObjectCreated] | str] = {}
         self._evaluation_jobs: dict[Future[Outcome], int] = {}
         self._answers: defaultdict[int, set[str]] = defaultdict(set)
         self._timer_due = 0.0
@@ -109,32 +110,45 @@ class LocalFederation:
         try:
             newest = newest_model(self._store, settings.name)
             if newest is None:
-                weight_bytes = check_clients(self._pool, settings.roster)
-                if self._has_test:
-                    self._pool.call("check_test_set")
-                model = init or self._pool.call("first_model")
-                noise_level = describe_noise_level(settings, model)
-                if noise_level:
-                    self._progress.note(noise_level)
-                for notice in check_noise(settings, model):
-                    self._progress.note(notice.line)
-                self._run.check_capacity(self._disk_limit.estimate_peak_bytes(settings, len(model)))
-                self._pool.fit(len(model), base=max(0, weight_bytes - len(model)))
-                self._open_ledgers()
-                parent_rounds.start(self._store, settings, model)
+                self._start(init)
             else:
-                put(self._store, str(keys.Settings(settings.name)), settings.to_bytes())
-                if init is not None:
-                    parent_rounds.start(self._store, settings, init)
-                if self._has_test and settings.table is not None:  # it may have been added or replaced since
-                    self._pool.call("check_test_set")
-                self._report_existing_run(newest)
-                self._pool.fit(self._store.stat(str(keys.Model(settings.name, newest))).size)
+                self._resume(init, newest)
         except DifferentContent as error:
             raise RunStopped(
                 f"{self._run.path} holds a run with {describe_differences(self._store, settings)}; "
                 "choose another folder with --out, or remove that one"
             ) from error
+
+    def _start(self, init: bytes | None) -> None:
+        settings = self._settings
+        weight_bytes = check_clients(self._pool, settings.roster)
+        if self._has_test:
+            self._pool.call("check_test_set")
+        model = init or self._pool.call("first_model")
+
+        noise_level = describe_noise_level(settings, model)
+        if noise_level:
+            self._progress.note(noise_level)
+        for notice in check_noise(settings, model):
+            self._progress.note(notice.line)
+
+        self._run.check_capacity(self._disk_limit.estimate_peak_bytes(settings, len(model)))
+        frozen_bytes = max(0, weight_bytes - len(model))
+        self._pool.fit(len(model), base=frozen_bytes)
+        self._open_ledgers()
+        parent_rounds.start(self._store, settings, model)
+
+    def _resume(self, init: bytes | None, newest: int) -> None:
+        """Prepare to continue after model `newest`; raises DifferentContent if the settings or `init` have changed."""
+        settings = self._settings
+        put(self._store, str(keys.Settings(settings.name)), settings.to_bytes())
+        if init is not None:
+            parent_rounds.start(self._store, settings, init)
+        if self._has_test and settings.table is not None:  # the test set may have been added or replaced since
+            self._pool.call("check_test_set")
+        self._report_existing_run(newest)
+        model_bytes = self._store.stat(str(keys.Model(settings.name, newest))).size
+        self._pool.fit(model_bytes)
 
     def _open_ledgers(self) -> None:
         """Open the scratch ledgers. A client's real ledger must exist already: a new one would reset its budget."""
@@ -162,11 +176,12 @@ class LocalFederation:
         if failing == "before":
             self._queue.retry(delivery, time.monotonic())
         elif event.bucket == _PARENT:
-            self._handle(delivery, failing == "after")
+            self._run_parent_step(delivery, fails_afterwards=failing == "after")
         else:
-            self._client_jobs[self._pool.submit("answer", event.bucket, event)] = replace(delivery, failing=failing)
+            job = self._pool.submit("answer", event.bucket, event)
+            self._client_jobs[job] = replace(delivery, failing=failing)
 
-    def _handle(self, delivery: Delivery[ObjectCreated], failing: bool) -> None:
+    def _run_parent_step(self, delivery: Delivery[ObjectCreated], fails_afterwards: bool) -> None:
         started = time.time()
         try:
             parent_rounds.handle(self._parent, delivery.event)
@@ -174,7 +189,7 @@ class LocalFederation:
             self._retry(delivery, str(error))
             return
         self._record_span(delivery.event.key, started, time.time())
-        if failing:
+        if fails_afterwards:
             self._queue.retry(delivery, time.monotonic())
 
     def _record_span(self, key: str, started: float, ended: float) -> None:
@@ -191,7 +206,7 @@ class LocalFederation:
         """Post the event of a new object, and update the progress."""
         match keys.parse(key):
             case keys.UnmaskRequest():
-                self._timer_due = 0.0  # as for a model
+                self._timer_due = 0.0  # clients without an inbox find the request by their timers
             case keys.Model(_, round_):
                 self._timer_due = 0.0  # clients without an inbox find the model by their timers, which are free here
                 if round_ > 0:
@@ -207,7 +222,8 @@ class LocalFederation:
 
     def _on_round_completed(self, round_: int) -> None:
         if self._has_test:
-            self._evaluation_jobs[self._pool.submit("evaluate", round_ + 1)] = round_
+            job = self._pool.submit("evaluate", round_ + 1)
+            self._evaluation_jobs[job] = round_
         else:
             self._close_round(round_, {})
 
@@ -242,9 +258,10 @@ class LocalFederation:
         newest = self._parent.models.find_newest(self._store, self._settings.name) or 0
         asked = set(participants(self._store, self._settings, newest))
         for client in self._settings.roster:
-            if self._is_awaited(client, newest, client in asked):
+            if self._is_awaited(client, newest, takes_part=client in asked):
                 self._repeat_masked_upload(client, newest)
-                self._client_jobs[self._pool.submit("answer", client, None)] = client
+                job = self._pool.submit("answer", client, None)
+                self._client_jobs[job] = client
 
     def _repeat_masked_upload(self, client: str, round_: int) -> None:
         """Upload what a client with a real ledger has released to the same study in another run's folder.
@@ -257,7 +274,8 @@ class LocalFederation:
         state = self._run.state(client)
         release = str(keys.Release(name, round_))
         upload = str(keys.Answer(name, client, round_))
-        is_answered = any(exists(self._store, key) for key in (upload, str(keys.Receipt(name, round_, client))))
+        receipt = str(keys.Receipt(name, round_, client))
+        is_answered = exists(self._store, upload) or exists(self._store, receipt)
         if is_answered or not exists(state, str(keys.Unmasked(name, round_))):
             return
         if exists(self._store, str(keys.UnmaskRequest(name, client, round_))):  # it was absent in this very run
@@ -288,7 +306,8 @@ class LocalFederation:
         if not futures:
             time.sleep(timeout)
             return
-        done, _ = wait(futures, timeout if self._queue.next_due else None, FIRST_COMPLETED)
+        job_timeout = timeout if self._queue.next_due else None
+        done, _ = wait(futures, job_timeout, FIRST_COMPLETED)
         for future in done:
             if future in self._evaluation_jobs:
                 self._on_evaluation_done(future)
@@ -333,7 +352,10 @@ class LocalFederation:
 
     def _record_timer_result(self, party: str, error: str | None) -> None:
         """Leave a failure to the next sweep; raise RunStopped after `MAX_ATTEMPTS` consecutive failures."""
-        self._timer_failures[party] = self._timer_failures[party] + 1 if error else 0
+        if not error:
+            self._timer_failures[party] = 0
+            return
+        self._timer_failures[party] += 1
         if self._timer_failures[party] >= MAX_ATTEMPTS:
             raise RunStopped(f"the timer of {party}: {MAX_ATTEMPTS} attempts failed: {error}")
 

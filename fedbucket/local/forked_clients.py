@@ -110,10 +110,17 @@ def _run_jobs(worker: Worker, run: MemoryRun, jobs: Sequence[tuple[Any, ...]], c
     with ThreadPoolExecutor(1, initializer=worker.learner.kind.set_threads, initargs=(1,)) as thread:
         outcomes = thread.submit(lambda: [worker.attempt("answer", *arguments) for arguments in jobs]).result()
     # A client's release and its update are the same bytes object, which is sent only once.
-    objects = [run.bucket(bucket).read(key, limit=ANY_SIZE) for bucket, key in run.created]
-    distinct = {id(data): data for data in objects}
-    indices = {identity: place for place, identity in enumerate(distinct)}
-    created = [(*where, indices[id(data)]) for where, data in zip(run.created, objects, strict=True)]
-    connection.send((outcomes, created, [len(data) for data in distinct.values()]))
+    contents: list[bytes] = []
+    index_by_identity: dict[int, int] = {}
+    created = []
+    for bucket, key in run.created:
+        data = run.bucket(bucket).read(key, limit=ANY_SIZE)
+        if id(data) not in index_by_identity:
+            index_by_identity[id(data)] = len(contents)
+            contents.append(data)
+        created.append((bucket, key, index_by_identity[id(data)]))
+
+    sizes = [len(data) for data in contents]
+    connection.send((outcomes, created, sizes))
     with open(connection.fileno(), "wb", closefd=False) as file:
-        file.writelines(distinct.values())
+        file.writelines(contents)

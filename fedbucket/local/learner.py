@@ -10,7 +10,7 @@ from typing import Any
 from fedbucket.client.assignment import Learn
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibration
-from fedbucket.learners.kind import Functions
+from fedbucket.learners.kind import Functions, ModelKind
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.scores import Scores, ScoresBySet
 from fedbucket.learners.site import Site, SiteAccess
@@ -27,7 +27,7 @@ from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 
 log = logging.getLogger(__name__)
 
-_KEPT_BYTES = 2**26  # of all clients' examples are cached, so that many small files are not read in every round
+_CACHE_BYTES = 2**26  # for all clients' examples together, so that many small files are not read in every round
 
 
 class LocalSites:
@@ -44,7 +44,12 @@ class LocalSites:
         self._federation = federation
         self._run = run
         self._roster = federation.settings.roster
-        self._kind_of = cache(lambda path: kind_of(federation.settings, path if tasks is None else tasks))
+
+        @cache
+        def find_kind(task_path: Path) -> ModelKind:
+            return kind_of(federation.settings, task_path if tasks is None else tasks)
+
+        self._kind_of = find_kind
         self._site = cache(self._open_site)
         self.kind = self._kind_of(federation.task_path(self._roster[0]))
         if tasks is not None:
@@ -64,12 +69,12 @@ class LocalSites:
 
     def check_test_set(self) -> None:
         """Check before the run starts that the test set, if there is one, can be evaluated."""
-        if self._first.schema is not None:
-            refuse_unfit_test(self._federation, self._run, self._first.schema)
-        if self._test is None:
+        if self._first_site.schema is not None:
+            refuse_unfit_test(self._federation, self._run, self._first_site.schema)
+        if self._test_source is None:
             return
         try:
-            self._first.check_test_set(self._test)
+            self._first_site.check_test_set(self._test_source)
         except TaskError as error:
             raise TaskError(f"{self._federation.path / 'local.toml'}, test: {error}") from error
 
@@ -79,33 +84,43 @@ class LocalSites:
 
     def evaluate(self, round_: int) -> Metrics:
         """Return the metrics of global model `round_` on the test set; empty without a test set."""
-        if self._test is None or (model := self._first.open_model(self._read_model(round_))) is None:
+        if self._test_source is None:
             return {}
-        return self._first.measure(model, self._test)
+        model = self._first_site.open_model(self._read_model(round_))
+        if model is None:
+            return {}
+        return self._first_site.measure(model, self._test_source)
 
     def last_model(self, round_: int) -> ScoresBySet:
         """Return the scores of global model `round_` on the test set and on each client's held-out rows."""
-        return self._score(self._first.open_model(self._read_model(round_)), self._roster)
+        model = self._first_site.open_model(self._read_model(round_))
+        return self._score(model, self._roster)
 
     def constant(self) -> ScoresBySet:
         """Return the scores of the constant prediction: fitted per client, and on all clients for the test set."""
         if not self.kind.holds_out_rows:
             return {}
         others = [self._site(client) for client in self._roster[1:]]
-        return self._collect(self._roster, lambda site, test: site.score_constant(others if test else (), test))
+
+        def score(site: Site[Any], test: str | None) -> Scores | None:
+            pooled_with = others if test else ()
+            return site.score_constant(pooled_with, test)
+
+        return self._score_each_set(self._roster, score)
 
     def baseline(self, clients: list[str], seconds: float) -> ScoresBySet:
         """Return the scores of one model fitted on the data of `clients` to convergence, or for `seconds`."""
         site, *others = map(self._site, clients)
-        return self._score(site.fit_baseline(others, seconds, self._federation.local.baseline_train), clients)
+        model = site.fit_baseline(others, seconds, self._federation.local.baseline_train)
+        return self._score(model, clients)
 
     def pooled_boosting(self) -> ScoresBySet:
         """Return the scores of boosted trees of all clients' rows; empty unless these are tables."""
-        return score_pooled_boosting([self._site(client) for client in self._roster], self._test)
+        return score_pooled_boosting([self._site(client) for client in self._roster], self._test_source)
 
     def own_models(self, client: str, round_: int, seconds: float) -> tuple[OwnScores | None, ScoresBySet]:
         """Return the scores of the client's own table models and of `personalized`, which share their fits."""
-        return score_own_models(self._site(client), self._test), self.personalized(client, round_, seconds)
+        return score_own_models(self._site(client), self._test_source), self.personalized(client, round_, seconds)
 
     def count_training_rows(self) -> int:
         """Return how many rows all clients' sums cover."""
@@ -126,7 +141,7 @@ class LocalSites:
 
     def calibration_notices(self, round_: int) -> list[Notice]:
         """Return a warning of the sites at which global model `round_` is clearly miscalibrated."""
-        model = self._first.open_model(self._read_model(round_))
+        model = self._first_site.open_model(self._read_model(round_))
         if model is None:
             return []
         by_site = {client: self._site(client).check_calibration(model) for client in self._roster}
@@ -134,16 +149,17 @@ class LocalSites:
 
     def sample_notices(self) -> list[Notice]:
         """Return a warning if the baselines and personalised models have seen only a sample of large tables."""
-        first, *others = sites = [self._site(client) for client in self._roster]
+        sites = [self._site(client) for client in self._roster]
         shares = {site.id: site.sampled_share for site in sites}
-        return warn_of_samples(shares | {"the pooled models": first.share_to_pool(others)})
+        shares["the pooled models"] = sites[0].share_to_pool(sites[1:])
+        return warn_of_samples(shares)
 
     def row_dependence(self, client: str) -> Notice | None:
-        """Return how the task of `client` lets one row affect others."""
+        """Return a warning if the client's task lets one row affect others."""
         return self._site(client).find_row_dependence()
 
     def model_notices(self, client: str) -> list[Notice]:
-        """Return how privacy may spoil the model of the task of `client`."""
+        """Return warnings of what in the client's model trains badly under differential privacy."""
         return self._site(client).list_model_notices()
 
     def gradient_norms(self, client: str, round_: int, most: int) -> list[float]:
@@ -157,10 +173,15 @@ class LocalSites:
     def _score(self, model: Any, clients: Sequence[str]) -> ScoresBySet:
         if model is None:
             return {}
-        return self._collect(clients, lambda site, test: site.score(model, test))
+        return self._score_each_set(clients, lambda site, test: site.score(model, test))
 
-    def _collect(self, clients: Sequence[str], score: Callable[[Site[Any], str | None], Scores | None]) -> ScoresBySet:
-        jobs = {} if self._test is None else {"": partial(score, self._first, self._test)}
+    def _score_each_set(
+        self, clients: Sequence[str], score: Callable[[Site[Any], str | None], Scores | None]
+    ) -> ScoresBySet:
+        """Apply `score` to the test set, whose name is "", and to each of these clients' held-out rows."""
+        jobs = {}
+        if self._test_source is not None:
+            jobs[""] = partial(score, self._first_site, self._test_source)
         if self.kind.holds_out_rows:
             jobs |= {client: partial(score, self._site(client), None) for client in clients}
         by_set = {}
@@ -170,7 +191,8 @@ class LocalSites:
                 if scores is not None:
                     by_set[name] = scores
             except TaskError as error:  # such as a metric that is undefined on one client's few rows
-                log.warning("not measured on %s: %s", f"the rows of {name}" if name else "the test set", error)
+                evaluation_set = f"the rows of {name}" if name else "the test set"
+                log.warning("not measured on %s: %s", evaluation_set, error)
         return by_set
 
     def _read_model(self, round_: int) -> bytes:
@@ -178,12 +200,12 @@ class LocalSites:
 
     def _open_site(self, client: str) -> Site[Any]:
         federation = self._federation
-        kept_bytes = _KEPT_BYTES // len(federation.clients)
+        cache_bytes = _CACHE_BYTES // len(federation.clients)
         access = SiteAccess(
             federation.clients[client],
             federation.client_folder,
             lease_downloads(self._run, federation.clients[client]),
-            kept_bytes,
+            cache_bytes,
             clock=time.monotonic,
             state=self._run.state(client),
             holdout_key=self._run.trial_holdout_key(client, federation.settings),
@@ -193,9 +215,9 @@ class LocalSites:
         return site
 
     @property
-    def _first(self) -> Site[Any]:
+    def _first_site(self) -> Site[Any]:
         return self._site(self._roster[0])
 
     @cached_property
-    def _test(self) -> str | None:
+    def _test_source(self) -> str | None:
         return open_test_source(self._federation, self._run)

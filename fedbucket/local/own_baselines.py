@@ -21,15 +21,15 @@ class OwnScores(Document):
 
 def score_own_models(site: Site[Any], test: str | None) -> OwnScores | None:
     """Return the scores on the site's held-out rows and the test set; None without a table of enough rows."""
-    own = site.find_own_models()
-    if own is None:
+    models = site.find_own_models()
+    if models is None:
         return None
-    boosting = _score(site, own.boosting, test)
-    if own.better is own.boosting:
+    boosting = _score(site, models.boosting, test)
+    if models.better is models.boosting:
         better = boosting
     else:
-        better = _score(site, own.better, test)
-    return OwnScores(boosting=boosting, better=better, better_name=own.better_name)
+        better = _score(site, models.better, test)
+    return OwnScores(boosting=boosting, better=better, better_name=models.better_name)
 
 
 def score_pooled_boosting(sites: Sequence[Site[Any]], test: str | None) -> dict[str, Scores]:
@@ -46,10 +46,14 @@ def score_pooled_boosting(sites: Sequence[Site[Any]], test: str | None) -> dict[
         return {}
     by_set = {site.id: site.score_predictor(model) for site, model in zip(sites, models, strict=True)}
     if test is not None:
-        by_set[""] = sites[0].score_predictor(fit_pooled_boosting(table, training, knows_site=False)[0], test)
+        model_without_site = fit_pooled_boosting(table, training, knows_site=False)[0]
+        by_set[""] = sites[0].score_predictor(model_without_site, test)
     return {name: scores for name, scores in by_set.items() if scores is not None}
 
 
 def _score(site: Site[Any], model: Predictor, test: str | None) -> dict[str, Scores]:
-    by_set = {site.id: site.score_predictor(model), "": site.score_predictor(model, test) if test else None}
+    """Return a model's scores on the site's held-out rows and, under the name "", on the test set."""
+    by_set = {site.id: site.score_predictor(model)}
+    if test:
+        by_set[""] = site.score_predictor(model, test)
     return {name: scores for name, scores in by_set.items() if scores is not None}

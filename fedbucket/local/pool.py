@@ -19,7 +19,13 @@ from types import ModuleType, TracebackType
 from typing import Any, cast
 
 from fedbucket.local import workers
-from fedbucket.local.executor import Executor, Outcome, cores, count_fitting_workers, deferring_interrupts
+from fedbucket.local.executor import (
+    Executor,
+    Outcome,
+    count_fitting_workers,
+    count_useful_workers,
+    deferring_interrupts,
+)
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 
 log = logging.getLogger(__name__)
@@ -36,8 +42,9 @@ class _TrackingContext:
         self.processes: list[BaseProcess] = []
 
     def Process(self, *, target: Callable[..., None], **options: Any) -> BaseProcess:  # noqa: N802
-        self.processes.append(self._context.Process(target=partial(workers.serve, target), **options))
-        return self.processes[-1]
+        process: BaseProcess = self._context.Process(target=partial(workers.serve, target), **options)
+        self.processes.append(process)
+        return process
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
@@ -52,8 +59,8 @@ class Pool(Executor):
 
     def __init__(self, federation: FederationFolder, run: RunFolder, most: int | None = None) -> None:
         self._arguments = (federation, run, dict(os.environ))
-        self.size = max(1, min(most or cores(), cores(), len(federation.clients)))
-        self._context = _TrackingContext(_context(federation))
+        self.size = count_useful_workers(len(federation.clients), most)
+        self._context = _TrackingContext(_choose_context(federation))
         self._executor: ProcessPoolExecutor | None = None  # until a job needs one
 
     def prepare(self, meanwhile: Callable[[], None]) -> None:
@@ -78,7 +85,8 @@ class Pool(Executor):
         the memory for a task's activations and data cannot be known in advance.
         """
         with _starting_workers():  # a worker that starts here ignores Ctrl-C: this process decides when it ends
-            self._executor = self._executor or self._create_executor()
+            if self._executor is None:
+                self._executor = self._create_executor()
             try:
                 return self._executor.submit(workers.attempt, method, *arguments)
             except BrokenProcessPool:
@@ -112,7 +120,7 @@ class Pool(Executor):
             return ProcessPoolExecutor(self.size, cast(BaseContext, self._context), workers.initialize, self._arguments)
 
 
-def _context(federation: FederationFolder) -> BaseContext:
+def _choose_context(federation: FederationFolder) -> BaseContext:
     """Return how workers are started: on Linux as forks of one process that has done the imports, else by `spawn`.
 
     The libraries are then imported once and shared by all workers. The fork server has no active thread that could

@@ -13,6 +13,8 @@ from fedbucket.wording import series
 
 log = logging.getLogger(__name__)
 
+_FLOAT32_BYTES = 4
+
 
 def check_clients(pool: Executor, roster: Sequence[str]) -> int:
     """Log each client's notes, and return the size of all weights, frozen ones too, in bytes of float32.
@@ -22,32 +24,35 @@ def check_clients(pool: Executor, roster: Sequence[str]) -> int:
     """
     jobs = {client: pool.submit("check", client) for client in roster}
     models: dict[str, PreflightResult] = {}
-    failed: dict[str, list[str]] = {}
-    noted: dict[str, list[str]] = {}
+    clients_by_error: dict[str, list[str]] = {}
+    clients_by_note: dict[str, list[str]] = {}
     for client, job in jobs.items():
         try:
             models[client] = value_of(job)
         except RunStopped as error:
-            failed.setdefault(str(error), []).append(client)
+            clients_by_error.setdefault(str(error), []).append(client)
             continue
         for note in models[client].notes:
-            noted.setdefault(note, []).append(client)
-    for note, clients in noted.items():
+            clients_by_note.setdefault(note, []).append(client)
+    for note, clients in clients_by_note.items():
         log.warning("%s: %s", series(clients), note)
-    mistakes = [f"{series(clients)}: {error}" for error, clients in failed.items()] or _compare_models(models)
+    mistakes = [f"{series(clients)}: {error}" for error, clients in clients_by_error.items()]
+    if not mistakes:
+        mistakes = _compare_models(models)
     if mistakes:
         raise RunStopped("\n".join([*mistakes, "The run did not start. Fix the errors above and rerun."]))
-    return 4 * sum(map(prod, models[roster[0]].shapes.values()))
+    weights = sum(prod(shape) for shape in models[roster[0]].shapes.values())
+    return _FLOAT32_BYTES * weights
 
 
 def refuse_differing_copies(tasks: Mapping[str, Path]) -> None:
     """Raise RunStopped if clients have the same main module, and different versions of another of the task's files."""
     copies = {path: read_task_files(path) for path in set(tasks.values()) if is_task(path)}
-    first_with: dict[bytes, str] = {}
+    first_client_by_code: dict[bytes, str] = {}
     for client, path in tasks.items():
         if path not in copies:
             continue
-        first = first_with.setdefault(copies[path].code, client)
+        first = first_client_by_code.setdefault(copies[path].code, client)
         actual = copies[path].others
         expected = copies[tasks[first]].others
         names = sorted(name for name in actual.keys() & expected.keys() if actual[name] != expected[name])
@@ -60,9 +65,11 @@ def refuse_differing_copies(tasks: Mapping[str, Path]) -> None:
 
 def _compare_models(models: Mapping[str, PreflightResult]) -> list[str]:
     """Describe each client whose model differs from that of the first client, whose task builds global model 0."""
-    (first, (_, expected, expected_frozen)), *others = models.items()
+    first, *others = models
+    _, expected, expected_frozen = models[first]
     problems = []
-    for client, (_, shapes, frozen) in others:
+    for client in others:
+        _, shapes, frozen = models[client]
         names = [name for name in sorted({*expected, *shapes}) if expected.get(name) != shapes.get(name)]
         if names:
             details = ", ".join(

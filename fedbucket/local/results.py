@@ -1,6 +1,5 @@
 """Writes the results of a finished run: summary.json, model.safetensors and report.html."""
 
-import json
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -8,7 +7,6 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
-from fedbucket._version import __version__
 from fedbucket.aggregator.inspection import outcome
 from fedbucket.client import consent
 from fedbucket.client.device import unshown
@@ -19,7 +17,6 @@ from fedbucket.client.ledger.without_dp import describe_without_dp, list_without
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.learners.built_in import BUILT_IN, task_file
-from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.local.comparison import NOTHING, Comparison, compare, in_summary
 from fedbucket.local.exact_curves import measure_curves
 from fedbucket.local.executor import Executor
@@ -30,14 +27,22 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.notices import Notice, without_repeats
 from fedbucket.protocol.records import Best, Finished
-from fedbucket.protocol.settings import FederationSettings
-from fedbucket.protocol.stores import ANY_SIZE
+from fedbucket.protocol.settings import Budget, FederationSettings
+from fedbucket.protocol.stores import ANY_SIZE, Store
 from fedbucket.protocol.task_files import is_task, read_task_files
 from fedbucket.protocol.weights import layout
-from fedbucket.reports.content.lines import day, privacy_of
+from fedbucket.reports.content.lines import day, measure_extent
+from fedbucket.reports.content.run_summary import (
+    BestModel,
+    LedgerTotals,
+    RunSummary,
+    read_run_summary,
+    start_run_summary,
+    write_run_summary,
+)
 from fedbucket.reports.render import page
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
-from fedbucket.reports.runs.journal import is_measurable, read_rounds
+from fedbucket.reports.runs.journal import is_measurable, list_spans, read_rounds
 from fedbucket.reports.runs.site_notices import list_site_notices
 
 log = logging.getLogger(__name__)
@@ -45,7 +50,7 @@ log = logging.getLogger(__name__)
 Announce = Callable[[RunFolder, dict[str, Any]], None]
 """Called with a finished run and its summary, before the report is rendered."""
 
-_BASELINES = 60  # seconds that the baselines may take, or as long as the run if that is longer
+_MIN_BASELINE_SECONDS = 60  # the baselines may train for this long, or for as long as the run took
 
 
 def write_results(
@@ -69,45 +74,49 @@ def write_results(
     settings = federation.settings
     finished = _read_finished(run, settings)
     lines = read_rounds(run.rounds)
-    took = _measure_seconds(lines)
-    ending = replace(outcome(run.parent, settings, finished.round, finished.reason), measurable=is_measurable(lines))
+    run_seconds = _measure_seconds(lines)
+    ending = outcome(run.parent, settings, finished.round, finished.reason)
+    ending = replace(ending, measurable=is_measurable(lines))
     run.model.write_bytes(run.parent.read(finished.model, limit=ANY_SIZE))
-    compared = NOTHING  # an untrained model is not scored
+
+    comparison = NOTHING  # an untrained model is not scored
     if ending.learned:
-        has_baselines = federation.local.baselines and federation.kind.holds_out_rows
-        seconds = max(_BASELINES, took) * pool.size if has_baselines else None
-        compared = compare(run, pool, settings.roster, finished.round, seconds, progress)
-    summary = ending.in_json | _build_summary(federation, run, finished, compared, took)
-    summary |= federation.kind.read_results(run.parent, finished.round) | dict(more or {})
-    if summary.get("by_client") or settings.guarantee is None:  # exact figures are in the summary anyway
-        summary |= count_local_rows(federation, run, finished.round)
-    if summary.get("by_client") and summary.get("evaluation"):
-        held_out = sum(scores.rows for client, scores in compared.federated.items() if client)
-        summary["exact_rows"] = pool.call("count_training_rows") + held_out
+        baseline_seconds = None
+        if federation.local.baselines and federation.kind.holds_out_rows:
+            baseline_seconds = max(_MIN_BASELINE_SECONDS, run_seconds) * pool.size
+        comparison = compare(run, pool, settings.roster, finished.round, baseline_seconds, progress)
+
+    summary = _describe_run(federation, run, finished, run_seconds)
+    summary.update(ending.in_json)
+    _add_comparison(summary, comparison, settings.roster)
+    summary.update(federation.kind.read_results(run.parent, finished.round))
+    summary.update(more or {})
+    if summary.by_client or settings.guarantee is None:  # exact figures are in the summary anyway
+        summary.update(count_local_rows(federation, run, finished.round))
     if ending.learned and not settings.uses_sums:
-        summary |= measure_gradients(pool, settings, finished.round) | {"near_constant": is_near_constant(summary)}
-    site_notices = list_site_notices(settings, federation.local.rows_without_site, federation.local.sites_per_person)
-    own_notices = (*federation.notices, *site_notices, *_check_tasks(federation, pool))
-    if compared.alone and settings.uses_sums:
-        own_notices += tuple(pool.call("sample_notices"))
-    if own_notices:
-        summary |= store_notices([*own_notices, *read_notices(summary)])
-    if ending.learned and "evaluation" in summary:
-        summary |= store_notices([*read_notices(summary), *pool.call("calibration_notices", finished.round)])
-    summary |= save_best_model(run, settings.name)
-    if summary.get("evaluation", {}).get("withheld") and (curves := measure_curves(federation, run)):
-        summary["exact_curves"] = curves.model_dump(mode="json")
-    run.summary.write_text(json.dumps(summary, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+        summary.update(measure_gradients(pool, settings, finished.round))
+        summary.near_constant = is_near_constant(summary.to_dict())
+    _add_exact_evaluation(summary, federation, run, pool, comparison)
+    _add_local_notices(summary, federation, pool, comparison)
+    if ending.learned and summary.evaluation is not None:
+        summary.add_notices(last=pool.call("calibration_notices", finished.round))
+    summary.update(save_best_model(run, settings.name))
+    write_run_summary(run.summary, summary)
+
+    content = summary.to_dict()
     if announce is not None:
-        announce(run, summary)
-    if not report:
-        return summary
+        announce(run, content)
+    if report:
+        _try_to_write_report(run)
+    return content
+
+
+def _try_to_write_report(run: RunFolder) -> None:
     try:
         write_report(run)
     except Exception as error:  # noqa: BLE001 - a fault in a chart must not cost a finished run its results
         run.report.unlink(missing_ok=True)
         log.warning("warning: %s was not written (%r). The results are in %s", run.report, error, run.summary)
-    return summary
 
 
 def save_best_model(run: RunFolder, federation: str) -> dict[str, Any]:
@@ -116,26 +125,67 @@ def save_best_model(run: RunFolder, federation: str) -> dict[str, Any]:
     if best is None:
         return {}
     run.best_model.write_bytes(run.parent.read(best.model, limit=ANY_SIZE))
-    return {"best": best.model_dump(include={"round", "metric", "value"}) | {"file": run.best_model.name}}
+    entry = BestModel(round=best.round, metric=best.metric, value=best.value, file=run.best_model.name)
+    return {"best": entry.to_dict()}
 
 
 def write_report(run: RunFolder) -> None:
     """Render report.html from summary.json and rounds.jsonl."""
-    summary = json.loads(run.summary.read_text(encoding="utf-8"))
-    run.report.write_text(page.render(summary, read_rounds(run.rounds)), encoding="utf-8")
+    summary = read_run_summary(run.summary)
+    html = page.render(summary.to_dict(), read_rounds(run.rounds))
+    run.report.write_text(html, encoding="utf-8")
+
+
+def _add_exact_evaluation(
+    summary: RunSummary, federation: FederationFolder, run: RunFolder, pool: Executor, comparison: Comparison
+) -> None:
+    """Add a table model's exact number of rows, and exact curves if its noised ones were withheld."""
+    if not summary.evaluation:
+        return
+    if summary.by_client:
+        held_out = sum(scores.rows for client, scores in comparison.federated.items() if client)
+        summary.exact_rows = pool.call("count_training_rows") + held_out
+    if summary.evaluation.get("withheld"):
+        curves = measure_curves(federation, run)
+        if curves is not None:
+            summary.exact_curves = curves.model_dump(mode="json")
+
+
+def _add_local_notices(
+    summary: RunSummary, federation: FederationFolder, pool: Executor, comparison: Comparison
+) -> None:
+    """Add the notices that only a local run can find, because it has every client's rows and task."""
+    local = federation.local
+    notices = list(federation.notices)
+    notices += list_site_notices(federation.settings, local.rows_without_site, local.sites_per_person)
+    notices += _check_tasks(federation, pool)
+    if comparison.alone and federation.settings.uses_sums:
+        notices += pool.call("sample_notices")
+    if notices:
+        summary.add_notices(first=notices)
 
 
 def _check_tasks(federation: FederationFolder, pool: Executor) -> tuple[Notice, ...]:
-    """Return the notices of custom tasks that void an example's ε or spoil the model, from their largest clients."""
+    """Return warnings of custom tasks that void ε or spoil the model. Each task is checked at its largest client."""
     settings = federation.settings
     if settings.uses_sums or settings.guarantee is None or settings.is_external:
         return ()
     by_size = sorted(settings.roster, key=lambda client: settings.declared(client).examples)
-    by_task = {consent.agreed(federation.clients[client], settings.name).task: client for client in by_size}
-    clients = [client for task, client in by_task.items() if task not in BUILT_IN]
-    found = [pool.call("row_dependence", client) for client in clients if settings.guarantee.unit == "example"]
-    found += [notice for client in clients for notice in pool.call("model_notices", client)]
-    return without_repeats(filter(None, found))
+    largest_client = {}
+    for client in by_size:
+        task = consent.agreed(federation.clients[client], settings.name).task
+        if task not in BUILT_IN:
+            largest_client[task] = client
+
+    notices = []
+    if settings.guarantee.unit == "example":
+        for client in largest_client.values():
+            dependence = pool.call("row_dependence", client)
+            if dependence is not None:
+                notices.append(dependence)
+    for client in largest_client.values():
+        notices += pool.call("model_notices", client)
+    return without_repeats(notices)
 
 
 def _read_finished(run: RunFolder, settings: FederationSettings) -> Finished:
@@ -143,65 +193,57 @@ def _read_finished(run: RunFolder, settings: FederationSettings) -> Finished:
     return Finished.from_bytes(run.parent.read(key), key)
 
 
-def _build_summary(
-    federation: FederationFolder, run: RunFolder, finished: Finished, compared: Comparison, seconds: float
-) -> dict[str, Any]:
+def _describe_run(federation: FederationFolder, run: RunFolder, finished: Finished, seconds: float) -> RunSummary:
+    """Return a summary with the run's settings, times, ledgers and task, but without its results."""
     settings = federation.settings
-    scores = in_summary(compared, settings.roster)
-    accuracy, pooled = ((scores["metrics"][of] or {}).get("accuracy") for of in ("federated", "pooled"))
-    alone = {
-        client: metrics["accuracy"] for client, metrics in scores["metrics"]["alone"].items() if "accuracy" in metrics
-    }
-    mean_alone = fmean(alone.values()) if alone else None
-    return {
-        "name": settings.name,
-        "version": __version__,
-        "date": day(run.parent.stat(str(keys.Finished(settings.name))).created),
-        "rounds": finished.round,
-        "planned_rounds": settings.total_rounds,
-        "clients": settings.roster,
-        "federated_accuracy": accuracy,
-        "alone_accuracy": mean_alone,
-        "alone": alone,
-        "pooled_accuracy": pooled,
-        "ratio": accuracy / mean_alone if accuracy is not None and mean_alone else None,
-        **scores,
-        "privacy": privacy_of(settings) | read_ledgers(federation, run),
-        "metrics_shared": settings.metrics.share,
-        "declared_examples": {entry.id: entry.examples for entry in settings.client},
-        "seconds": seconds,
-        "settings_sha256": settings.sha256,
-        "model_sha256": finished.sha256,
-        "finished": {"reason": finished.reason, "round": finished.round},
-        "data_split": federation.local.split,
-        "seed": settings.train.seed,
-        **_locate_task(federation, run),
-        "settings": settings.model_dump(mode="json"),
-    }
+    summary = start_run_summary(settings, finished.round, finished)
+    summary.date = day(run.parent.stat(str(keys.Finished(settings.name))).created)
+    summary.seconds = seconds
+    summary.data_split = federation.local.split
+    summary.privacy.update(read_ledgers(federation, run))
+    _add_task(summary, federation, run)
+    return summary
 
 
-def _locate_task(federation: FederationFolder, run: RunFolder) -> dict[str, str | None]:
-    """Return where the task is, from the run's folder, and its digest. `fedbucket.load` takes it.
+def _add_comparison(summary: RunSummary, comparison: Comparison, roster: Sequence[str]) -> None:
+    """Add every model's scores, and repeat the accuracies in their own fields."""
+    summary.update(in_summary(comparison, roster))
+    federated_metrics = summary.metrics["federated"] or {}
+    pooled_metrics = summary.metrics["pooled"] or {}
+    local_metrics = summary.metrics["alone"]
+    summary.federated_accuracy = federated_metrics.get("accuracy")
+    summary.pooled_accuracy = pooled_metrics.get("accuracy")
+    summary.alone = {client: metrics["accuracy"] for client, metrics in local_metrics.items() if "accuracy" in metrics}
+    summary.alone_accuracy = fmean(summary.alone.values()) if summary.alone else None
+    summary.ratio = None
+    if summary.federated_accuracy is not None and summary.alone_accuracy:
+        summary.ratio = summary.federated_accuracy / summary.alone_accuracy
+
+
+def _add_task(summary: RunSummary, federation: FederationFolder, run: RunFolder) -> None:
+    """Add the task's digest, and the path from the run's folder at which `fedbucket.load` finds the task.
 
     For a built-in task it is summary.json, because federation.toml may change and lacks what `--set` changed. A task
     that was given as functions may have no file.
     """
-    agreement = consent.agreed(federation.clients[federation.settings.roster[0]], federation.settings.name)
+    first_client = federation.clients[federation.settings.roster[0]]
+    agreement = consent.agreed(first_client, federation.settings.name)
     path = task_file(federation.client_folder, agreement.task)
     if agreement.task in BUILT_IN:
-        where = run.summary.name
+        summary.task = run.summary.name
     else:
-        where = os.path.relpath(path, run.path)
-    digest = read_task_files(path).sha256 if is_task(path) else None
-    return {"task": f"{where}/" if path.is_dir() else where, "task_sha256": digest}
+        summary.task = os.path.relpath(path, run.path)
+    if path.is_dir():
+        summary.task += "/"
+    summary.task_sha256 = read_task_files(path).sha256 if is_task(path) else None
 
 
 def _measure_seconds(rounds: Sequence[Mapping[str, Any]]) -> float:
     """Return the time from the first step to the end of the last. Rounds overlap, so their times do not add up."""
-    spans = [span for line in rounds for span in line["spans"]]
-    if spans:
-        return round(max(span[3] for span in spans) - min(span[2] for span in spans), 1)
-    return 0.0
+    spans = list_spans(rounds)
+    if not spans:
+        return 0.0
+    return round(measure_extent(spans), 1)
 
 
 def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]:
@@ -210,24 +252,9 @@ def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]
         return {}
     ledgers = {}
     for client in federation.settings.roster:
-        own = federation.clients[client]
-        if own.budget is not None:
-            state = run.state(client)
-            chain = Ledger(state, own.dataset).chain()
-            events = events_of(chain.charges.values())
-            true_bound = find_true_bound(state, chain, own.budget.delta)
-            caveats = (
-                true_bound,
-                describe_without_dp(list_without_dp(state, own.dataset)),
-                describe_open_metrics(list_open_metrics(state, chain)),
-            )
-            ledgers[client] = {
-                "epsilon_spent": epsilon(events, own.budget.delta),
-                "epsilon_spent_if_masks_fail": epsilon_without_masks(events, own.budget.delta),
-                "epsilon_budget": own.budget.epsilon,
-                "delta": own.budget.delta,
-                "caveats": [str(caveat) for caveat in caveats if caveat],
-            }
+        settings = federation.clients[client]
+        if settings.budget is not None:
+            ledgers[client] = _read_totals(run.state(client), settings.dataset, settings.budget).to_dict()
     dimension = layout.count_floating(layout.load(run.model.read_bytes()))
     devices = {client: unshown(federation.clients[client].device) for client in federation.settings.roster}
     return {
@@ -236,3 +263,20 @@ def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]
         "noise": describe_noise(federation.settings, dimension),
         "unshown_devices": {client: device for client, device in devices.items() if device},
     }
+
+
+def _read_totals(state: Store, dataset: str, budget: Budget) -> LedgerTotals:
+    chain = Ledger(state, dataset).chain()
+    events = events_of(chain.charges.values())
+    caveats = (
+        find_true_bound(state, chain, budget.delta),
+        describe_without_dp(list_without_dp(state, dataset)),
+        describe_open_metrics(list_open_metrics(state, chain)),
+    )
+    return LedgerTotals(
+        epsilon_spent=epsilon(events, budget.delta),
+        epsilon_spent_if_masks_fail=epsilon_without_masks(events, budget.delta),
+        epsilon_budget=budget.epsilon,
+        delta=budget.delta,
+        caveats=[str(caveat) for caveat in caveats if caveat],
+    )

@@ -1,4 +1,4 @@
-"""The flow of rows of a local run whose clients send trained weights, and so no counts."""
+"""Count the used and excluded rows of a local run whose clients send trained weights, which carry no counts."""
 
 from collections import Counter
 from typing import Any
@@ -20,11 +20,11 @@ def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) 
     if settings.table is None or settings.uses_sums or tasks != {"table"}:
         return {}
     for client in federation.clients.values():
-        split = read_split(
-            client_source(federation.client_folder, client, lease_downloads(run, client)), settings.table
-        )
+        source = client_source(federation.client_folder, client, lease_downloads(run, client))
+        split = read_split(source, settings.table)
         used = min(len(split.training), settings.declared(client.id).examples)
         counts.update(split.left_out._asdict())
         counts.update(undeclared=len(split.training) - used, used=used, held_out=len(split.held_out))
-    exact = {fate: around(count, 0.0) for fate, count in counts.items()}
-    return describe_flow(settings, exact, read_absences(run.parent, settings, (), round_), is_local=True)
+    exact_counts = {category: around(count, 0.0) for category, count in counts.items()}
+    absences = read_absences(run.parent, settings, (), round_)
+    return describe_flow(settings, exact_counts, absences, is_local=True)

@@ -98,26 +98,20 @@ def run_federation(
         folder.kind.load_task()  # raises, and names the commands that run such a federation
     if tasks is None:
         refuse_differing_copies({client: folder.task_path(client) for client in settings.roster})
-    path = (out or Path("runs") / _name_run_folder(settings.name, changes or {})).resolve()
-    named_state = _require_named_state(folder) if charge_ledgers and not simulate else ()
-    if simulate:
-        run = MemoryRun(path)
-    else:
-        run = RunFolder(path, named_state=named_state)
+
+    if out is None:
+        out = Path("runs") / _name_run_folder(settings.name, changes or {})
+    run = _choose_run_folder(folder, out.resolve(), simulate=simulate, charge_ledgers=charge_ledgers)
     has_started = bool(read_rounds(run.rounds))
     _require_usable_folder(run, has_started)
-    run.path.mkdir(parents=True, exist_ok=True)
-    run.private.mkdir(exist_ok=True)
-    run.private.chmod(0o700)  # also for a run that an earlier version started
+    run.create()
+
     progress = Progress(show, settings.total_rounds)
-    for notice in folder.notices:
-        progress.note(notice.line)
     with _sharing_accountant_cache(run):
-        _print_launch_notes(settings, progress, has_started, charge_ledgers)
-    is_variant = path != Path("runs", settings.name).resolve()
-    if settings.guarantee is not None and is_variant and not has_started and not charge_ledgers:
-        progress.note("this run has its own privacy ledgers: the ε of all runs on the same data adds up")
-    queue: Queue[ObjectCreated] = Queue(Chaos(chaos) if chaos is not None else None)
+        _print_launch_notes(folder, run, progress, has_started=has_started, is_charged=charge_ledgers)
+
+    faults = None if chaos is None else Chaos(chaos)
+    queue: Queue[ObjectCreated] = Queue(faults)
     with (
         lock_run(run),
         _sharing_accountant_cache(run),
@@ -128,11 +122,26 @@ def run_federation(
             pool.prepare(partial(_precompute_epsilons, settings, folder.clients))
         initial_model = pool.call("first_model", init.resolve()) if init else None
         LocalFederation(folder, run, pool, queue, progress).run(initial_model)
-        more = _NO_TASK_FILE if tasks is not None else None
-        summary = write_results(folder, run, pool, progress, more, announce, report)
-        for state in map(run.state, settings.roster):  # last, because the baselines use the embeddings
-            remove_files(state, list_working_files(state, settings.name).get(settings.name, []))
+
+        extra_fields = _NO_TASK_FILE if tasks is not None else None
+        summary = write_results(folder, run, pool, progress, extra_fields, announce, report=report)
+        _remove_working_files(run, settings)  # last, because the baselines use the embeddings
         return run, summary
+
+
+def _choose_run_folder(folder: FederationFolder, path: Path, *, simulate: bool, charge_ledgers: bool) -> RunFolder:
+    if simulate:
+        return MemoryRun(path)
+    if charge_ledgers:
+        return RunFolder(path, named_state=_require_named_state(folder))
+    return RunFolder(path)
+
+
+def _remove_working_files(run: RunFolder, settings: FederationSettings) -> None:
+    for client in settings.roster:
+        state = run.state(client)
+        files_by_study = list_working_files(state, settings.name)
+        remove_files(state, files_by_study.get(settings.name, []))
 
 
 @contextmanager
@@ -156,7 +165,12 @@ def _deleting_blocks(folder: FederationFolder, run: RunFolder) -> Iterator[None]
                 blocks.delete(study)
 
 
-def _print_launch_notes(settings: FederationSettings, progress: Progress, has_started: bool, is_charged: bool) -> None:
+def _print_launch_notes(
+    folder: FederationFolder, run: RunFolder, progress: Progress, *, has_started: bool, is_charged: bool
+) -> None:
+    settings = folder.settings
+    for notice in folder.notices:
+        progress.note(notice.line)
     learned = describe_learned_columns(settings)
     if learned:
         progress.note(learned)
@@ -165,6 +179,10 @@ def _print_launch_notes(settings: FederationSettings, progress: Progress, has_st
             log.warning("%s", notice.line)
         elif not has_started:
             progress.note(notice.line)
+
+    is_variant = run.path != Path("runs", settings.name).resolve()
+    if settings.guarantee is not None and is_variant and not has_started and not is_charged:
+        progress.note("this run has its own privacy ledgers: the ε of all runs on the same data adds up")
 
 
 def _require_named_state(folder: FederationFolder) -> tuple[ClientSettings, ...]:
@@ -181,7 +199,8 @@ def composed_guarantee(settings: FederationSettings, runs: int) -> tuple[float, 
         return None
     mechanisms = (mechanism_of(settings, settings.roster[0], round_) for round_ in range(settings.total_rounds))
     on_training_rows = [mechanism for mechanism in mechanisms if mechanism and not mechanism.held_out]
-    events = [event for mechanism in on_training_rows for event in mechanism.events] * runs
+    events_of_one_run = [event for mechanism in on_training_rows for event in mechanism.events]
+    events = events_of_one_run * runs
     total = epsilon(events, guarantee.delta)
     unmasked = epsilon_without_masks(events, guarantee.delta)
     return total, f"ε = {total:.4g} ({guarantee.in_words}){if_masks_fail(unmasked, guarantee.in_words)}"
@@ -203,9 +222,13 @@ def _require_usable_folder(run: RunFolder, has_started: bool) -> None:
 
 def _precompute_epsilons(settings: FederationSettings, clients: Mapping[str, ClientSettings]) -> None:
     """Cache the ε after each round in `run.accounting`, while another process imports torch."""
-    if settings.uses_sums or (mechanism := mechanism_of(settings, settings.roster[0])) is None:
+    if settings.uses_sums:
         return
-    deltas = {mechanism.privacy.delta, *(client.budget.delta for client in clients.values() if client.budget)}
+    mechanism = mechanism_of(settings, settings.roster[0])
+    if mechanism is None:
+        return
+    deltas = {client.budget.delta for client in clients.values() if client.budget}
+    deltas.add(mechanism.privacy.delta)
     end = time.monotonic() + _PRECOMPUTE_SECONDS
     for rounds, delta in product(range(1, settings.rounds + 1), deltas):
         if time.monotonic() >= end:
@@ -225,7 +248,8 @@ def _create_executor(
 
 def _name_run_folder(federation: str, changes: Mapping[str, Any]) -> str:
     """Return a folder name that is unique to these changes of the federation's settings."""
-    name = "-".join([federation, *(f"{name}={value}" for name, value in changes.items())])
+    assignments = [f"{setting}={value}" for setting, value in changes.items()]
+    name = "-".join([federation, *assignments])
     if len(name) > _MAX_NAME_LENGTH:
         name = f"{name[:_MAX_NAME_LENGTH]}-{sha256(name.encode())[:16]}"
     return re.sub(r"[^\w.=-]", "_", name)

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any
 
 from fedbucket.learners.kind import Functions
-from fedbucket.local.executor import Executor, Outcome, cores, count_fitting_workers
+from fedbucket.local.executor import Executor, Outcome, cores, count_fitting_workers, count_useful_workers
 from fedbucket.local.forked_clients import Fork, Job, can_fork, forking
 from fedbucket.local.learner import LocalSites
 from fedbucket.local.simulation import MemoryRun
@@ -17,8 +17,8 @@ from fedbucket.local.workers import Worker
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 
 _EVALUATIONS = ("evaluate", "last_model")
-_MAX_THREADS = 4  # of an evaluation; a container may see far more cores than it gets
-_MIN_FORK_SECONDS = 0.3  # of work in a batch, from which a fork repays its page faults and its lost caches
+_MAX_THREADS = 4  # for an evaluation; a container may see far more cores than it gets
+_MIN_FORK_SECONDS = 0.3  # a shorter batch of work does not repay a fork's page faults and lost caches
 _FIRST_SUM_SECONDS = 0.02  # assumed for a client of a table study, until a batch has been measured
 
 
@@ -35,8 +35,10 @@ class Simulator(Executor):
     def __init__(
         self, federation: FederationFolder, run: RunFolder, most: int | None = None, tasks: Functions | None = None
     ) -> None:
-        self._shared = run if isinstance(run, MemoryRun) and tasks is None and can_fork(federation) else None
-        self._processes = max(1, min(most or cores(), cores(), len(federation.clients)))
+        self._forkable_run: MemoryRun | None = None
+        if isinstance(run, MemoryRun) and tasks is None and can_fork(federation):
+            self._forkable_run = run
+        self._processes = count_useful_workers(len(federation.clients), most)
         self._learner = LocalSites(federation, run, tasks)
         self._worker = Worker(federation, run, self._learner)
         self._jobs: list[Job] = []
@@ -52,30 +54,31 @@ class Simulator(Executor):
         gc.freeze()  # otherwise each collection would scan all imports and all clients' settings
 
     def fit(self, model: int, base: int = 0) -> None:
-        if self._shared is not None:
+        if self._forkable_run is not None:
             self._processes = count_fitting_workers(self._processes, model, base)
 
     def submit(self, method: str, *arguments: Any) -> Future[Outcome]:
         future: Future[Outcome] = Future()
-        if self._shared is not None and method == "answer":
+        if self._forkable_run is not None and method == "answer":
             self._jobs.append((future, arguments))
-        elif self._shared is not None and method in _EVALUATIONS:
+        elif self._forkable_run is not None and method in _EVALUATIONS:
             future.set_result(self._evaluate(method, *arguments))
         else:
             future.set_result(self._worker.attempt(method, *arguments))
         return future
 
     def work(self) -> None:
-        if self._shared is None or not self._jobs:
+        if self._forkable_run is None or not self._jobs:
             return
         jobs = self._jobs
         self._jobs = []
-        self._shared.created.clear()
+        self._forkable_run.created.clear()
         own_jobs, *other_jobs = self._divide(jobs)
         forks: list[Fork] = []
         try:
             with forking():
-                forks.extend(Fork(self._worker, self._shared, part) for part in other_jobs)
+                for part in other_jobs:
+                    forks.append(Fork(self._worker, self._forkable_run, part))
             self._answer(own_jobs)
             for fork in forks:
                 fork.collect()
@@ -99,9 +102,9 @@ class Simulator(Executor):
         parts = [part for part in _split_by_client(jobs, self._processes) if part]
         # The parts take turns in this process. A client that always ran in a fork would parse its whole ledger in
         # every round.
-        own = self._forked_batches % len(parts)
+        turn = self._forked_batches % len(parts)
         self._forked_batches += 1
-        return parts[own:] + parts[:own]
+        return parts[turn:] + parts[:turn]
 
     def _answer(self, jobs: Sequence[Job]) -> None:
         started = _user_seconds()
@@ -133,6 +136,9 @@ def _split_by_client(jobs: Sequence[Job], parts: int) -> list[list[Job]]:
     part_of: dict[str, int] = {}
     batches: list[list[Job]] = [[] for _ in range(parts)]
     for job in jobs:
-        _, (client, *_) = job
-        batches[part_of.setdefault(client, len(part_of) % parts)].append(job)
+        _, arguments = job
+        client = arguments[0]
+        if client not in part_of:
+            part_of[client] = len(part_of) % parts
+        batches[part_of[client]].append(job)
     return batches

@@ -1,12 +1,10 @@
 """A statistics study on this machine, charged to the ledgers of the federation that it describes."""
 
-import json
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TextIO
 
 from fedbucket.aggregator.next_model import read_summary
-from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.learners.statistics.estimates import Counting, agreed, count_error, counting
 from fedbucket.learners.statistics.published import read_statistics
 from fedbucket.learners.sums.forecast import Forecast
@@ -29,6 +27,7 @@ from fedbucket.protocol.stores import ANY_SIZE, Store
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.content.bucket import read_bucket
 from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.content.run_summary import parse_run_summary, write_run_summary
 from fedbucket.reports.render.page import render
 from fedbucket.reports.runs.export import write_data
 from fedbucket.reports.runs.folder import FederationFolder, LocalSettings, RunFolder, read_folder
@@ -60,7 +59,7 @@ class Counted(NamedTuple):
 
     Attributes:
         state: the final model, with the noised counts of the rows of `clients` and of nobody else.
-        clients: whose budget sufficed for the round, and who answered it.
+        clients: the clients that could afford the round, and answered it.
     """
 
     state: State
@@ -73,16 +72,16 @@ def count(folder: FederationFolder, home: Path, settings: FederationSettings, sh
     Args:
         home: the folder of the federation's run: what is counted here is charged to its scratch ledgers,
             unless a client names its own `state`.
-        settings: of the round that counts.
+        settings: the settings of the statistics study.
     """
-    clients = {name: _agreeing(own, folder.settings.name, settings) for name, own in folder.clients.items()}
-    counted = FederationFolder(folder.path, settings, clients, LocalSettings(baselines=False))
-    run = RunFolder(home / settings.name, home, tuple(own for own in clients.values() if own.state is not None))
-    run.path.mkdir(parents=True, exist_ok=True)
-    run.private.mkdir(exist_ok=True)
-    run.private.chmod(0o700)
-    with lock_run(RunFolder(home)), lock_run(run), Pool(counted, run, most=1) as pool:
-        LocalFederation(counted, run, pool, Queue(None), Progress(show, settings.total_rounds)).run(None)
+    clients = {name: _agree_to_count(client, folder.settings.name, settings) for name, client in folder.clients.items()}
+    study = FederationFolder(folder.path, settings, clients, LocalSettings(baselines=False))
+    with_real_ledger = tuple(client for client in clients.values() if client.state is not None)
+    run = RunFolder(home / settings.name, home, named_state=with_real_ledger)
+    run.create()
+    with lock_run(RunFolder(home)), lock_run(run), Pool(study, run, most=1) as pool:
+        progress = Progress(show, settings.total_rounds)
+        LocalFederation(study, run, pool, Queue(chaos=None), progress).run(init=None)
     return read_counts(run.parent, settings)
 
 
@@ -97,14 +96,16 @@ def read_counts(parent: Store, settings: FederationSettings) -> Counted:
         else:
             why = "too few clients answered"
         raise RunStopped(f"{settings.name}: nothing was counted: {why}")
-    return Counted(layout.load(parent.read(str(keys.Model(settings.name, last)), limit=ANY_SIZE)), summary.averaged)
+    model = parent.read(str(keys.Model(settings.name, last)), limit=ANY_SIZE)
+    return Counted(layout.load(model), summary.averaged)
 
 
-def _agreeing(own: ClientSettings, federation: str, settings: FederationSettings) -> ClientSettings:
-    """Return a client that agrees to the round as it does to its federation: one person has written both."""
+def _agree_to_count(client: ClientSettings, federation: str, settings: FederationSettings) -> ClientSettings:
+    """Transfer a client's agreement on a federation to its statistics study. Locally, one person writes both."""
     change = {"federation": settings.name, "task": "statistics", "settings_sha256": settings.sha256}
-    agreements = [each.model_copy(update=change) for each in own.agreement if each.federation == federation]
-    return own.model_copy(update={"agreement": tuple(agreements)})
+    agreements = [agreement for agreement in client.agreement if agreement.federation == federation]
+    transferred = tuple(agreement.model_copy(update=change) for agreement in agreements)
+    return client.model_copy(update={"agreement": transferred})
 
 
 def describe(
@@ -121,35 +122,57 @@ def describe(
 
     Args:
         out: the folder of the federation's run; runs/NAME if None.
-        baseline, per_site, only_counts: as in `counting`.
+        baseline: the groups and columns of a baseline table, if one is wanted.
+        per_site: also release each site's own figures.
+        only_counts: count only the eligible rows, and describe no column.
     """
     folder = read_folder(federation)
     baseline = _match_groups(baseline, folder.settings)
     home = (out or Path("runs") / folder.settings.name).resolve()
-    study = counting(folder.settings, epsilon, baseline, method=1)
-    has_started = study.guarantee is not None and (home / study.settings.name).exists()  # then it keeps its method
-    if per_site or only_counts or not has_started:
-        plan = partial(counting, folder.settings, epsilon, baseline, per_site=per_site, only_counts=only_counts)
-        study = plan(separates_missing=False)
-        if not (home / study.settings.name).exists():
-            study = plan()
+    study = _plan_study(folder.settings, epsilon, baseline, home, per_site=per_site, only_counts=only_counts)
     counted = count(folder, home, study.settings, show)
     table = study.table if only_counts else agreed(study, counted.state)
-    scratch = [name for name, own in folder.clients.items() if own.state is None and study.guarantee]
+    scratch = [name for name, client in folder.clients.items() if client.state is None and study.guarantee]
     run = RunFolder(home / study.settings.name)
-    result = _result(run.parent, study, table)
-    result |= {"federation": f"{folder.settings.name}-counts", "scratch_ledgers": scratch}
-    recorded = _record_local_run(run, study, result, folder.local)
+    content = _build_content(run.parent, study, table)
+    content |= {"federation": f"{folder.settings.name}-counts", "scratch_ledgers": scratch}
+    recorded = _record_local_run(run, study, content, folder.local)
     page = _write_result(recorded, home)
     if table != study.table:
         federation.write_text(replaced(federation.read_text(encoding="utf-8"), table), encoding="utf-8")
-    return Statistics(result, recorded, page, run.path)
+    return Statistics(content, recorded, page, run.path)
+
+
+def _plan_study(
+    settings: FederationSettings,
+    epsilon: float,
+    baseline: Baseline | None,
+    home: Path,
+    *,
+    per_site: bool,
+    only_counts: bool,
+) -> Counting:
+    """Return the statistics study to run. One that has started in `home` with an earlier method keeps that method."""
+
+    def has_started(study: Counting) -> bool:
+        return (home / study.settings.name).exists()
+
+    first_method = counting(settings, epsilon, baseline, method=1)
+    suits_first_method = first_method.guarantee is not None and not per_site and not only_counts
+    if suits_first_method and has_started(first_method):
+        return first_method
+    plan = partial(counting, settings, epsilon, baseline, per_site=per_site, only_counts=only_counts)
+    earlier_method = plan(separates_missing=False)
+    if has_started(earlier_method):
+        return earlier_method
+    return plan()
 
 
 def forecast(federation: Path, epsilon: float, baseline: Baseline | None, per_site: bool) -> Forecast:
     """Return the margins that `describe` would give. No rows are read, and nothing is charged."""
     settings = read_folder(federation).settings
-    return forecast_study(counting(settings, epsilon, _match_groups(baseline, settings), per_site=per_site).settings)
+    study = counting(settings, epsilon, _match_groups(baseline, settings), per_site=per_site)
+    return forecast_study(study.settings)
 
 
 def _match_groups(baseline: Baseline | None, settings: FederationSettings) -> Baseline | None:
@@ -167,29 +190,33 @@ def describe_published(parent: Store, federation: str, out: Path) -> Statistics:
     if finished is None or finished.round < settings.total_rounds:
         state = "ended before it counted" if finished else "has not finished"
         raise RunStopped(f"{federation} {state}: see `fedbucket status`")
-    read_counts(parent, settings)
+    read_counts(parent, settings)  # raises if nothing was counted
     study = Counting(settings, settings.table, settings.guarantee, count_error(settings))
-    result = _result(parent, study, settings.table) | {"scratch_ledgers": []}
+    content = _build_content(parent, study, settings.table) | {"scratch_ledgers": []}
     recorded = Recorded(*read_bucket(parent, federation), {})
-    return Statistics(result, recorded, _write_result(recorded, out), None)
+    return Statistics(content, recorded, _write_result(recorded, out), None)
 
 
 def _record_local_run(run: RunFolder, study: Counting, content: dict[str, Any], local: LocalSettings) -> Recorded:
     """Write the study's summary.json, with the federation's labels and order of columns, and return it."""
-    summary, _ = read_bucket(run.parent, study.settings.name)
-    if "statistics" in summary:
-        summary["statistics"] = content
-    summary["privacy"]["ledgers"] = "scratch" if content["scratch_ledgers"] else "named"
-    table = summary["settings"]["table"]
+    from_bucket, _ = read_bucket(run.parent, study.settings.name)
+    summary = parse_run_summary(from_bucket)
+    summary.name = content["federation"]
+    summary.source = None
+    if summary.statistics is not None:
+        summary.statistics = content
+    summary.privacy.ledgers = "scratch" if content["scratch_ledgers"] else "named"
+
+    table = summary.settings["table"]
     table |= study.table.model_dump(mode="json", include={"noun"})
     for name, column in study.table.columns.items():
         table["columns"][name] |= column.model_dump(mode="json", include={"label"})
-    summary |= {"name": content["federation"], "source": None}
+
     notices = list(list_site_notices(study.settings, local.rows_without_site, local.sites_per_person))
     if notices:
-        summary |= store_notices([*notices, *read_notices(summary)])
-    run.summary.write_text(json.dumps(summary, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
-    return Recorded(summary, read_rounds(run.rounds), {})
+        summary.add_notices(first=notices)
+    write_run_summary(run.summary, summary)
+    return Recorded(summary.to_dict(), read_rounds(run.rounds), {})
 
 
 def _write_result(recorded: Recorded, out: Path) -> Path:
@@ -201,36 +228,43 @@ def _write_result(recorded: Recorded, out: Path) -> Path:
     return page
 
 
-def _result(parent: Store, study: Counting, table: Table) -> dict[str, Any]:
-    """Return the result. It holds no range or level that came from data without noise."""
-    found = _read_found(parent, study)
+def _build_content(parent: Store, study: Counting, table: Table) -> dict[str, Any]:
+    """Return the JSON content of the result. It holds no range or level that came from data without noise."""
+    figures = _read_figures(parent, study)
+    columns = {}
+    for name, column in figures["columns"].items():
+        hidden = {"range", "levels", "missing"} if name in table.learned else None
+        columns[name] = column | table.columns[name].model_dump(mode="json", exclude=hidden)
+
     guarantee = study.guarantee
-    shown = table.model_copy(update={"learned": ()})
-    hidden = {name: {"range", "levels", "missing"} if name in table.learned else None for name in table.columns}
-    return found | {
+    public_table = table.model_copy(update={"learned": ()})
+    statement = privacy_statement(study.settings.model_copy(update={"table": public_table}))
+    return figures | {
         "epsilon": guarantee.epsilon if guarantee else None,
         "privacy": guarantee.in_words if guarantee else None,
         "epsilon_if_masks_fail": epsilon_if_masks_fail(study.settings),
-        "statement": str(privacy_statement(study.settings.model_copy(update={"table": shown}))),
+        "statement": str(statement),
         "error": study.error,
         "replaced": [name for name in study.table.learned if name not in table.learned],
-        "learned": list(table.learned) if guarantee and found["columns"] else [],
-        "columns": {
-            name: column | table.columns[name].model_dump(mode="json", exclude=hidden[name])
-            for name, column in found["columns"].items()
-        },
+        "learned": list(table.learned) if guarantee and columns else [],
+        "columns": columns,
     }
 
 
-def _read_found(parent: Store, study: Counting) -> dict[str, Any]:
+def _read_figures(parent: Store, study: Counting) -> dict[str, Any]:
     kind = sum_kind_of(study.settings)
     last = study.settings.total_rounds
     if kind.table.model == "counts":
         clients = read_counts(parent, study.settings).clients
         criteria = describe_criteria(study.table.include)
         absent = [client for client in study.settings.roster if client not in clients]
-        own = {"federation": study.settings.name, "clients": list(clients), "not_counted": absent, "columns": {}}
-        return kind.read_results(parent, last) | own | {"inclusion_criteria": criteria or None}
-    found = read_statistics(parent, kind, last, study.table)
-    assert found is not None, "`read_counts` has found the counts"
-    return found
+        return kind.read_results(parent, last) | {
+            "federation": study.settings.name,
+            "clients": list(clients),
+            "not_counted": absent,
+            "columns": {},
+            "inclusion_criteria": criteria or None,
+        }
+    figures = read_statistics(parent, kind, last, study.table)
+    assert figures is not None, "`read_counts` has found the counts"
+    return figures

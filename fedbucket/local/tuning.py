@@ -12,12 +12,13 @@ from fedbucket.learners.results.scores import is_error
 from fedbucket.local.executor import Executor, value_of
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.protocol.settings import FederationSettings
+from fedbucket.reports.content.run_summary import GradientNorms, NormQuantiles, parse_run_summary
 
 log = logging.getLogger(__name__)
 
 NOT_PRIVATE = "not private: computed from the training rows without noise"
 
-_EXAMPLES = 96  # of all clients together, at each of two models
+_EXAMPLES = 96  # gradients per model, from all measured clients together
 _MAX_CLIENTS = 8
 _MIN_GAIN = 0.05  # the smallest gain that counts, as a share of the constant's score or error
 
@@ -30,22 +31,25 @@ def measure_gradients(pool: Executor, settings: FederationSettings, last_round: 
     if guarantee.mechanism != "dp-sgd" and settings.train.local_epochs > 1:  # several convex steps clip the inputs
         return {}
     clip_norm: float = getattr(guarantee, "clip_norm", math.inf)
-    clients = settings.roster[:: math.ceil(len(settings.roster) / _MAX_CLIENTS)]
+    stride = math.ceil(len(settings.roster) / _MAX_CLIENTS)
+    clients = settings.roster[::stride]
     by_model = {}
     for name, round_ in (("first", 0), ("last", last_round)):
         jobs = [pool.submit("gradient_norms", client, round_, _EXAMPLES // len(clients)) for client in clients]
         try:
-            norms = np.array([norm for job in jobs for norm in value_of(job) if math.isfinite(norm)])
+            norms = np.concatenate([value_of(job) for job in jobs])
         except RunStopped as error:  # the run's own results stand without it
             log.warning("gradient norms were not measured: %s", error)
             return {}
+        norms = norms[np.isfinite(norms)]
         if len(norms):
             low, median, high = np.quantile(norms, [0.1, 0.5, 0.9]).tolist()
             clipped = float(np.mean(norms > clip_norm))
-            by_model[name] = {"examples": len(norms), "p10": low, "median": median, "p90": high, "clipped": clipped}
-    if by_model:
-        return {"gradients": {"privacy": NOT_PRIVATE, "clip_norm": clip_norm, "models": by_model}}
-    return {}
+            by_model[name] = NormQuantiles(examples=len(norms), p10=low, median=median, p90=high, clipped=clipped)
+    if not by_model:
+        return {}
+    gradients = GradientNorms(privacy=NOT_PRIVATE, clip_norm=clip_norm, models=by_model)
+    return {"gradients": gradients.to_dict()}
 
 
 def is_near_constant(summary: Mapping[str, Any]) -> bool:
@@ -53,19 +57,29 @@ def is_near_constant(summary: Mapping[str, Any]) -> bool:
 
     The test set decides or, without one, the clients' held-out rows. Without either, the answer is False.
     """
-    metric_sets = [summary["metrics"]]
-    if not summary["metrics"].get("federated"):
-        metric_sets = [client["metrics"] for client in summary["by_client"].values()]
-    pairs = [(metrics["federated"], metrics["constant"]) for metrics in metric_sets if metrics.get("constant")]
-    names = {name for federated, constant in pairs for name in federated.keys() & constant.keys()}
-    gains = summary["gains"].get("constant", {})
-    for name in names:
-        values = [(model[name], constant[name]) for model, constant in pairs if name in model and name in constant]
-        federated, constant = map(fmean, zip(*values, strict=True))
+    fields = parse_run_summary(summary)
+    metric_sets = [fields.metrics]
+    if not fields.metrics.get("federated"):
+        metric_sets = [client["metrics"] for client in fields.by_client.values()]
+
+    federated_values: dict[str, list[float]] = {}
+    constant_values: dict[str, list[float]] = {}
+    for metrics in metric_sets:
+        if not metrics.get("constant"):
+            continue
+        for name in metrics["federated"].keys() & metrics["constant"].keys():
+            federated_values.setdefault(name, []).append(metrics["federated"][name])
+            constant_values.setdefault(name, []).append(metrics["constant"][name])
+    if not federated_values:
+        return False
+
+    gains = fields.gains.get("constant", {})
+    for name in federated_values:
         lowest_gain = gains.get(name, {}).get("low")
-        if _is_better(name, federated, constant) and (lowest_gain is None or lowest_gain > 0):
+        is_significant = lowest_gain is None or lowest_gain > 0
+        if is_significant and _is_better(name, fmean(federated_values[name]), fmean(constant_values[name])):
             return False
-    return bool(names)
+    return True
 
 
 def _is_better(metric: str, model: float, constant: float) -> bool:

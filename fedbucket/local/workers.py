@@ -47,7 +47,7 @@ class Worker:
         self._run = run
         self._created: list[str] = []
         self._contents = ContentCache()  # one for all clients, so that its memory does not grow with their number
-        self._clients = {name: self._client(client) for name, client in federation.clients.items()}
+        self._clients = {name: self._build_client(client) for name, client in federation.clients.items()}
 
     def attempt(self, method: str, *arguments: Any) -> Outcome:
         """Call `answer` or a method of the learner, and return its result or its error."""
@@ -57,9 +57,14 @@ class Worker:
         def outcome(value: Any = None, error: str | None = None, permanent: bool = False) -> Outcome:
             return Outcome(self._created, started, time.time(), value, error, permanent)
 
-        prefix = f"{arguments[0]}: " if method == "answer" else ""
+        if method == "answer":
+            function = self.answer
+            prefix = f"{arguments[0]}: "  # the client's id
+        else:
+            function = getattr(self.learner, method)
+            prefix = ""
         try:
-            return outcome(getattr(self if method == "answer" else self.learner, method)(*arguments))
+            return outcome(function(*arguments))
         except _PERMANENT as error:
             return outcome(error=f"{prefix}{error}", permanent=True)
         except FedbucketError as error:
@@ -67,8 +72,9 @@ class Worker:
         except MemoryError:
             return outcome(error=prefix + OUT_OF_MEMORY, permanent=True)
         except ExceptionGroup as group:
-            causes = [error for error in group.exceptions if isinstance(error, _PERMANENT)]
-            return outcome(error=prefix + "; ".join(map(str, causes or group.exceptions)), permanent=bool(causes))
+            permanent_errors = [error for error in group.exceptions if isinstance(error, _PERMANENT)]
+            message = "; ".join(str(error) for error in permanent_errors or group.exceptions)
+            return outcome(error=prefix + message, permanent=bool(permanent_errors))
 
     def answer(self, client: str, event: ObjectCreated | None) -> None:
         """Let a client handle an event in its bucket, or its timer."""
@@ -77,7 +83,7 @@ class Worker:
         else:
             rounds.handle(self._clients[client], event)
 
-    def _client(self, settings: ClientSettings) -> Client:
+    def _build_client(self, settings: ClientSettings) -> Client:
         return Client(
             settings=settings,
             open_parent=lambda _: NotifyingStore(self._run.parent, lambda key: self._created.append(key)),

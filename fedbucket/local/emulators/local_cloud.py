@@ -29,6 +29,7 @@ from fedbucket.protocol.stores import ANY_SIZE, open_store
 from fedbucket.protocol.stores.urls import EMULATED_BUCKET
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.reports.content.bucket import read_bucket
+from fedbucket.reports.content.run_summary import parse_run_summary, write_run_summary
 from fedbucket.reports.runs.folder import FederationFolder
 
 _POLL = 0.2  # seconds between two reads of the logs while nothing is created
@@ -121,15 +122,18 @@ class LocalCloud:
             with Pool(federation, run) as pool:
                 results.write_rounds(federation, run, pool, self._started)
                 return write_results(federation, run, pool, Progress(None, 0), emulated)
-        summary, lines = read_bucket(open_store(self.parent_bucket), federation.settings.name)  # the copy has no times
-        final = keys.Model(federation.settings.name, summary["rounds"])
+        content, lines = read_bucket(open_store(self.parent_bucket), federation.settings.name)  # the copy has no times
+        summary = parse_run_summary(content)
+        assert summary.rounds is not None
+        final = keys.Model(federation.settings.name, summary.rounds)
         run.model.write_bytes(run.parent.read(str(final), limit=ANY_SIZE))
-        summary |= save_best_model(run, federation.settings.name)
-        summary |= emulated | {"privacy": summary["privacy"] | read_ledgers(federation, run)}
+        summary.update(save_best_model(run, federation.settings.name))
+        summary.update(emulated)
+        summary.privacy.update(read_ledgers(federation, run))
         run.rounds.write_text("".join(json.dumps(line) + "\n" for line in lines), encoding="utf-8")
-        run.summary.write_text(json.dumps(summary, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+        write_run_summary(run.summary, summary)
         write_report(run)
-        return summary
+        return summary.to_dict()
 
     def _write_user_files(self) -> None:
         """Write the environment and, for users' scripts, each client's settings with a scratch ledger."""

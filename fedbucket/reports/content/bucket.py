@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from fedbucket._version import __version__
 from fedbucket.aggregator.inspection import Status, outcome
 from fedbucket.aggregator.next_model import read_pruned, read_summary
 from fedbucket.aggregator.public_view import LIMITED, can_read_rounds, public_outcome, readable_clients
@@ -25,8 +24,9 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import ObjectInfo, Store, exists
 from fedbucket.protocol.weights.file import open_weights
 from fedbucket.reports.content.decisions import list_exceptions
-from fedbucket.reports.content.lines import Span, day, moved, privacy_of, round_line
+from fedbucket.reports.content.lines import Span, day, moved, round_line
 from fedbucket.reports.content.masks import unmasking
+from fedbucket.reports.content.run_summary import PARENT_BUCKET, RunSummary, start_run_summary
 
 _Objects = Mapping[keys.Key, ObjectInfo]
 
@@ -34,158 +34,190 @@ _Objects = Mapping[keys.Key, ObjectInfo]
 def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Return the content of summary.json and rounds.jsonl, as far as the bucket records it. Raises NotFound."""
     settings = read_settings(store, federation)
-    study = study_status(store, settings) if settings.study else None
-    newest = study.round if study else newest_model(store, federation)
+    study = None
+    newest: int | None
+    if settings.study:
+        study = study_status(store, settings)
+        newest = study.round
+    else:
+        newest = newest_model(store, federation)
     if newest is None:
         raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
-    limited = study.limited if study else not can_read_rounds(store, federation)
-    if limited:
-        prefix = keys.public(federation)
+
+    if study is None:
+        is_limited = not can_read_rounds(store, federation)
     else:
-        prefix = keys.everything(federation)
-    parsed = ((keys.parse(info.key), info) for info in store.list(prefix))
-    objects = {key: info for key, info in parsed if key is not None and getattr(key, "federation", None) == federation}
-    rounds = [] if limited else [_line(store, settings, round_, objects) for round_ in range(newest)]
-    summary = _summary(store, settings, newest, objects, limited, study)
-    return summary | read_assessment(store, settings, newest), rounds
+        is_limited = study.limited
+    objects = _list_objects(store, federation, only_public=is_limited)
+    rounds = []
+    if not is_limited:
+        rounds = [_read_round(store, settings, round_, objects) for round_ in range(newest)]
+
+    finished = None
+    if keys.Finished(federation) in objects and (study is None or study.finished):
+        key = str(keys.Finished(federation))
+        finished = Finished.from_bytes(store.read(key), key)
+
+    summary = start_run_summary(settings, newest, finished)
+    summary.source = PARENT_BUCKET
+    if is_limited:
+        summary.limited = LIMITED
+    _add_times(summary, federation, newest, objects, is_copy=bool(study and study.copied))
+    summary.privacy.noise = _describe_model_noise(store, settings, newest, objects)
+    if study is not None:
+        _add_study_status(summary, settings, study)
+    elif finished is not None:
+        _add_outcome(summary, store, settings, finished)
+    summary.privacy.unshown_devices = _list_unverified_devices(store, settings, objects)
+    summary.update(read_assessment(store, settings, newest))
+    return summary.to_dict(), rounds
 
 
 def read_assessment(store: Store, settings: FederationSettings, round_: int) -> dict[str, Any]:
     """Return the results that global model `round_` records. Only models that are fitted from sums are read."""
-    if settings.study and not (round_ and exists(store, str(keys.Model(settings.name, round_)))):
-        return {}
+    if settings.study:
+        has_trained_model = round_ > 0 and exists(store, str(keys.Model(settings.name, round_)))
+        if not has_trained_model:
+            return {}
     return kind_of(settings).read_results(store, round_)
 
 
-def _summary(
-    store: Store, settings: FederationSettings, newest: int, objects: _Objects, limited: bool, study: Status | None
-) -> dict[str, Any]:
-    has_model = keys.Model(settings.name, newest) in objects
-    dated = objects[keys.Model(settings.name, newest) if has_model else keys.Settings(settings.name)].created
-    is_timed = has_model and not (study and study.copied)  # copies have the time of the copying
-    seconds = None
-    if is_timed:
-        seconds = dated - objects[keys.Model(settings.name, 0)].created
-    finished = None
-    if keys.Finished(settings.name) in objects and (study is None or study.finished):
-        key = str(keys.Finished(settings.name))
-        finished = Finished.from_bytes(store.read(key), key)
-    tensors = None
-    if has_model:
-        tensors = open_model(store, settings.name, newest).layout.floating
-    if tensors is None:
-        noise = None
-    else:
-        noise = describe_noise(settings, sum(tensor.count for tensor in tensors))
-    ending: dict[str, Any] = {"limited": LIMITED} if limited else {}
-    if study is not None:
-        ending |= _study_fields(settings, study)
-    elif finished and limited:
+def _list_objects(store: Store, federation: str, *, only_public: bool) -> _Objects:
+    list_prefix = keys.public if only_public else keys.everything
+    objects = {}
+    for info in store.list(list_prefix(federation)):
+        key = keys.parse(info.key)
+        if key is not None and getattr(key, "federation", None) == federation:
+            objects[key] = info
+    return objects
+
+
+def _add_times(summary: RunSummary, federation: str, newest: int, objects: _Objects, *, is_copy: bool) -> None:
+    """Set the run's date and, if the objects' creation times show it, its duration."""
+    summary.seconds = None
+    newest_object = objects.get(keys.Model(federation, newest))
+    if newest_object is None:
+        summary.date = day(objects[keys.Settings(federation)].created)
+        return
+    summary.date = day(newest_object.created)
+    if is_copy:  # copies have the time of the copying
+        return
+    seconds = newest_object.created - objects[keys.Model(federation, 0)].created
+    if seconds >= 0:
+        summary.seconds = round(seconds, 1)
+
+
+def _describe_model_noise(store: Store, settings: FederationSettings, newest: int, objects: _Objects) -> str | None:
+    if keys.Model(settings.name, newest) not in objects:
+        return None
+    tensors = open_model(store, settings.name, newest).layout.floating
+    return describe_noise(settings, sum(tensor.count for tensor in tensors))
+
+
+def _add_outcome(summary: RunSummary, store: Store, settings: FederationSettings, finished: Finished) -> None:
+    if summary.limited:
         readable = readable_clients(store, settings)
-        ending |= public_outcome(store, settings, finished.round, finished.reason, readable).in_json
-    elif finished:
-        ending |= outcome(store, settings, finished.round, finished.reason).in_json
-    return ending | {
-        "source": "parent bucket",
-        "name": settings.name,
-        "date": day(dated),
-        "version": __version__,
-        "rounds": newest,
-        "planned_rounds": settings.total_rounds,
-        "clients": settings.roster,
-        "privacy": privacy_of(settings)
-        | {"noise": noise, "unshown_devices": _list_unverified_devices(store, settings, objects)},
-        "seconds": round(seconds, 1) if seconds is not None and seconds >= 0 else None,
-        "metrics_shared": settings.metrics.share,
-        "declared_examples": {entry.id: entry.examples for entry in settings.client},
-        "settings_sha256": settings.sha256,
-        "model_sha256": finished.sha256 if finished else None,
-        "finished": {"reason": finished.reason, "round": finished.round} if finished else None,
-        "seed": settings.train.seed,
-        "settings": settings.model_dump(mode="json"),
-    }
+        ending = public_outcome(store, settings, finished.round, finished.reason, readable)
+    else:
+        ending = outcome(store, settings, finished.round, finished.reason)
+    summary.update(ending.in_json)
 
 
-def _study_fields(settings: FederationSettings, study: Status) -> dict[str, Any]:
-    return (
-        (study.outcome.in_json if study.outcome else {})
-        | ({"limited": COPIED} if study.copied else {})
-        | {
-            "purpose": settings.study.purpose if settings.study else None,
-            "waiting": study.waiting,
-            "decisions": [asdict(standing) for standing in study.decisions],
-            "not_taking_part": list_exceptions(study.decisions, study.missing),
-        }
-    )
+def _add_study_status(summary: RunSummary, settings: FederationSettings, study: Status) -> None:
+    if study.outcome:
+        summary.update(study.outcome.in_json)
+    if study.copied:
+        summary.limited = COPIED
+    summary.purpose = settings.study.purpose if settings.study else None
+    summary.waiting = study.waiting
+    summary.decisions = [asdict(standing) for standing in study.decisions]
+    summary.not_taking_part = list_exceptions(study.decisions, study.missing)
 
 
 def _list_unverified_devices(store: Store, settings: FederationSettings, objects: _Objects) -> dict[str, str]:
     """Return the device of each client whose newest update reports that per-example clipping is unverified on it."""
-    devices = {}
     if settings.guarantee is None or settings.guarantee.unit != "example":
         return {}
+    all_updates = [key for key in objects if isinstance(key, keys.Answer) and not key.withdrawn]
+    devices = {}
     for client in settings.roster:
-        updates = [
-            key for key in objects if isinstance(key, keys.Answer) and key.client == client and not key.withdrawn
-        ]
-        if updates and (device := _device(store, str(max(updates, key=lambda key: key.round)))):
+        updates = [key for key in all_updates if key.client == client]
+        if not updates:
+            continue
+        newest_update = max(updates, key=lambda key: key.round)
+        device = _read_unverified_device(store, str(newest_update))
+        if device:
             devices[client] = device
     return devices
 
 
-def _device(store: Store, update: str) -> str | None:
+def _read_unverified_device(store: Store, update: str) -> str | None:
     try:
-        statement = json.loads(open_weights(store, update).layout.metadata.get("privacy", "{}"))
+        metadata = open_weights(store, update).layout.metadata
+        statement = json.loads(metadata.get("privacy", "{}"))
     except (InvalidTensorFile, Refused, ValueError):  # a rejected or unreadable update, which its round reports
         return None
-    device = None
-    if isinstance(statement, dict):
-        device = statement.get("unshown_device")
+    if not isinstance(statement, dict):
+        return None
+    device = statement.get("unshown_device")
     return device if isinstance(device, str) else None
 
 
-def _line(store: Store, settings: FederationSettings, round_: int, objects: _Objects) -> dict[str, Any]:
+def _read_round(store: Store, settings: FederationSettings, round_: int, objects: _Objects) -> dict[str, Any]:
     summary = read_summary(store, settings.name, round_)
     if summary is None:
         raise NotFound(
             f"{keys.Summary(settings.name, round_)} in {store.url}: is missing, although model {round_ + 1} exists"
         )
-    bytes_moved = moved(objects[keys.Model(settings.name, round_)].size, _sizes(store, settings, round_, objects))
+    model_size = objects[keys.Model(settings.name, round_)].size
+    bytes_moved = moved(model_size, _list_update_sizes(store, settings, round_, objects))
 
     def created(key: keys.Key) -> float | None:
         return objects[key].created if key in objects else None
 
     unmasked = unmasking(store, settings, summary, created)
-    return round_line(summary, {}, bytes_moved, _spans(summary, objects), unmasked)
+    return round_line(summary, {}, bytes_moved, _list_spans(summary, objects), unmasked)
 
 
-def _sizes(store: Store, settings: FederationSettings, round_: int, objects: _Objects) -> list[int]:
+def _list_update_sizes(store: Store, settings: FederationSettings, round_: int, objects: _Objects) -> list[int]:
     """Return the size in bytes of each update of a round, including pruned ones."""
-    pruned = None
+    pruned_sizes = {}
     if keys.Pruned(settings.name, round_) in objects:
         pruned = read_pruned(store, settings.name, round_)
-    sizes = {each.key: each.size for each in pruned.removed} if pruned else {}
-    updates = [keys.Answer(settings.name, client, round_) for client in settings.roster]
-    sizes |= {str(update): objects[update].size for update in updates if update in objects}
-    return [sizes[str(update)] for update in updates if str(update) in sizes]
+        if pruned is not None:
+            pruned_sizes = {removed.key: removed.size for removed in pruned.removed}
+
+    sizes = []
+    for client in settings.roster:
+        update = keys.Answer(settings.name, client, round_)
+        if update in objects:
+            sizes.append(objects[update].size)
+        elif str(update) in pruned_sizes:
+            sizes.append(pruned_sizes[str(update)])
+    return sizes
 
 
-def _spans(summary: Summary, objects: _Objects) -> list[Span]:
+def _list_spans(summary: Summary, objects: _Objects) -> list[Span]:
     """Return the round's spans, in seconds since model 0 was created."""
     name = summary.federation
     round_ = summary.round
     started = objects[keys.Model(name, 0)].created
 
-    def first(*candidates: keys.Key) -> float:
-        return next(round(objects[key].created - started, 4) for key in candidates if key in objects)
+    def time_of(*candidates: keys.Key) -> float:
+        """Return the creation time of the first candidate that exists."""
+        existing = [key for key in candidates if key in objects]
+        return round(objects[existing[0]].created - started, 4)
 
     next_model = keys.Model(name, round_ + 1)
-    opened = first(keys.Model(name, round_))
-    frozen = keys.Cohort(name, round_)
-    spans: list[Span] = [("aggregate", None, first(frozen, next_model), first(next_model))]
+    opened = time_of(keys.Model(name, round_))
+    frozen = time_of(keys.Cohort(name, round_), next_model)
+    spans: list[Span] = [("aggregate", None, frozen, time_of(next_model))]
     for client in (*summary.averaged, *summary.left_out, *summary.rejected, *summary.withdrawn):
+        update = keys.Answer(name, client, round_)
+        skip = keys.Answer(name, client, round_, withdrawn=True)
         receipt = keys.Receipt(name, round_, client)
-        answers = [keys.Answer(name, client, round_, withdrawn) for withdrawn in (False, True)]
-        answered = first(*answers, receipt, next_model)
-        spans += [("answer", client, opened, answered), ("record", client, answered, first(receipt, next_model))]
-    return [span for span in spans if span[3] >= span[2]]  # a time in whole seconds can precede an earlier, finer one
+        answered = time_of(update, skip, receipt, next_model)
+        spans.append(("answer", client, opened, answered))
+        spans.append(("record", client, answered, time_of(receipt, next_model)))
+    # A store that rounds some times to whole seconds can make a step seem to end before it starts.
+    return [(step, client, start, end) for step, client, start, end in spans if end >= start]

@@ -9,7 +9,7 @@ from fedbucket.wording import count, sentence
 
 def ending(run: Run) -> str:
     """Return how the run ended, or how far it has come, as a clause."""
-    done = len(run.rounds) or run.hidden_rounds
+    done = run.closed_rounds
     planned = run.planned_rounds
     if planned and planned != done:
         rounds = f"{done} of {planned} rounds"
@@ -24,13 +24,15 @@ def ending(run: Run) -> str:
             return f"Not finished: {rounds} so far"
         return "Not finished: no round has closed yet"
     if run.finished == "rounds":
-        return f"Finished: {'its one round is' if done == 1 else f'all {done} rounds are'} done"
+        if done == 1:
+            return "Finished: its one round is done"
+        return f"Finished: all {done} rounds are done"
     return f"Stopped after {rounds}: {endings.REASONS.get(run.finished, run.finished)}"
 
 
 def never_started(run: Run) -> bool:
     """Return whether a study ended before its first round."""
-    return not (run.rounds or run.hidden_rounds) and run.finished in {"declined", "unapproved", "stopped"}
+    return run.closed_rounds == 0 and run.finished in {"declined", "unapproved", "stopped"}
 
 
 def has_failed(run: Run) -> bool:

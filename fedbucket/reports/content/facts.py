@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from fedbucket.learners.results.comparison import LOCAL_MODELS, ClientResult, Result, client_result, mean_of, results_of
 from fedbucket.learners.results.lenient import mapping, names, number, numbers, text
+from fedbucket.reports.content.run_summary import StatedPrivacy, parse_run_summary
 
 
 @dataclass(frozen=True)
@@ -71,7 +73,7 @@ class Run:
 
     Attributes:
         warning: which clients were never averaged, and why.
-        results: by metric, on the common test set; accuracy comes first.
+        results: the results on the common test set, by metric. Accuracy comes first.
         constant: the name of the constant baseline: majority class or mean.
         task: the task's path, relative to the page's folder.
         bucket_only: whether the run was read from the parent bucket, which has no test set, baseline or ledger.
@@ -106,18 +108,23 @@ class Run:
     not_taking_part: tuple[str, ...] = ()
 
     @property
+    def closed_rounds(self) -> int:
+        """The number of closed rounds, whether or not their records are visible."""
+        return len(self.rounds) or self.hidden_rounds
+
+    @property
     def void_rounds(self) -> list[int]:
-        return [each.number for each in self.rounds if each.void]
+        return [round_.number for round_ in self.rounds if round_.void]
 
     @property
     def trained(self) -> bool:
         """Whether any round averaged an update. If not, the last model is the untrained initial one."""
-        return any(each.cohort for each in self.rounds)
+        return any(round_.cohort for round_ in self.rounds)
 
     @property
     def tested(self) -> bool:
         """Whether any model was evaluated on a common test set."""
-        return bool(self.results) or any(each.metrics for each in self.rounds)
+        return bool(self.results) or any(round_.metrics for round_ in self.rounds)
 
     def measured(self, each: ReportedRound) -> Mapping[str, float]:
         """Return a round's metrics on the test set or, where there is none, as clients shared them."""
@@ -125,50 +132,65 @@ class Run:
             return each.metrics
         return each.shared_mean
 
+    @cached_property
+    def stated_privacy(self) -> StatedPrivacy:
+        """`privacy` with typed fields."""
+        return StatedPrivacy.model_validate(self.privacy)
+
     @property
     def private(self) -> bool:
-        return self.privacy.get("mechanism") not in {None, "none"}
+        """Whether the run used differential privacy."""
+        return self.stated_privacy.mechanism not in {None, "none"}
 
 
 def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run:
     """Parse a summary and its rounds. A null, missing or non-finite value becomes None or empty."""
-    lines = tuple(_round(index, line) for index, line in enumerate(rounds))
-    tested = number(summary.get("test_examples"))
-    planned = number(summary.get("planned_rounds", summary.get("rounds")))
-    metrics = mapping(summary.get("metrics"))
-    means = {model: mean_of(mapping(metrics.get(model))) for model in LOCAL_MODELS}
-    clients = mapping(summary.get("by_client"))
+    fields = parse_run_summary(summary)
+    parsed_rounds = tuple(_parse_round(index, line) for index, line in enumerate(rounds))
+
+    test_metrics = dict(fields.metrics)
+    for model in LOCAL_MODELS:  # these are stored by client
+        test_metrics[model] = mean_of(mapping(fields.metrics.get(model)))
+    by_client = [client_result(client, mapping(entry)) for client, entry in fields.by_client.items()]
+
+    planned_rounds = fields.planned_rounds
+    if planned_rounds is None:
+        planned_rounds = fields.rounds
+    hidden_rounds = 0
+    if fields.limited:
+        hidden_rounds = fields.rounds or 0
+
     return Run(
-        name=str(summary.get("name") or "unnamed"),
-        date=text(summary.get("date")),
-        version=text(summary.get("version")),
-        planned_rounds=None if planned is None else int(planned),
-        clients=_clients(summary, lines),
-        rounds=lines,
-        results=results_of({**metrics, **means}, mapping(summary.get("gains"))),
-        by_client=tuple(client_result(str(client), mapping(fields)) for client, fields in clients.items()),
-        constant=str(summary.get("constant") or "constant"),
-        test_examples=int(tested) if tested else None,
-        privacy=mapping(summary.get("privacy")),
-        seconds=number(summary.get("seconds")),
-        warning=text(summary.get("warning")),
-        is_unfitted=summary.get("fitted") is False,
-        finished=text(mapping(summary.get("finished")).get("reason")),
-        data_split=text(summary.get("data_split")),
-        task=text(summary.get("task")),
-        bucket_only=summary.get("source") == "parent bucket",
-        shares_metrics_openly=summary.get("metrics_shared") == "open",
-        hidden_rounds=int(number(summary.get("rounds")) or 0) if summary.get("limited") else 0,
-        purpose=text(summary.get("purpose")),
-        waiting=bool(summary.get("waiting")),
-        not_taking_part=names(summary.get("not_taking_part")),
+        name=fields.name or "unnamed",
+        date=text(fields.date),
+        version=text(fields.version),
+        planned_rounds=planned_rounds,
+        clients=tuple(fields.clients) or _list_clients(parsed_rounds),
+        rounds=parsed_rounds,
+        results=results_of(test_metrics, fields.gains),
+        by_client=tuple(by_client),
+        constant=fields.constant or "constant",
+        test_examples=fields.test_examples or None,
+        privacy=fields.privacy.to_dict(),
+        seconds=fields.seconds,
+        warning=text(fields.warning),
+        is_unfitted=fields.fitted is False,
+        finished=fields.finished.reason if fields.finished else None,
+        data_split=text(fields.data_split),
+        task=text(fields.task),
+        bucket_only=fields.is_from_bucket,
+        shares_metrics_openly=fields.metrics_shared == "open",
+        hidden_rounds=hidden_rounds,
+        purpose=text(fields.purpose),
+        waiting=bool(fields.waiting),
+        not_taking_part=tuple(fields.not_taking_part),
     )
 
 
-def _round(index: int, line: Mapping[str, Any]) -> ReportedRound:
-    at = number(line.get("round"))
+def _parse_round(index: int, line: Mapping[str, Any]) -> ReportedRound:
+    stored_number = number(line.get("round"))
     return ReportedRound(
-        number=index if at is None else int(at),
+        number=index if stored_number is None else int(stored_number),
         void=bool(line.get("void")),
         cohort=names(line.get("cohort")),
         absent=names(line.get("absent")),
@@ -180,14 +202,14 @@ def _round(index: int, line: Mapping[str, Any]) -> ReportedRound:
         shared_metrics={str(client): mapping(shared) for client, shared in mapping(line.get("shared_metrics")).items()},
         shared_mean=numbers(line.get("shared_mean")),
         norms=numbers(line.get("norms")),
-        unmasking=_unmasking(line.get("unmasking")),
+        unmasking=_parse_unmasking(line.get("unmasking")),
         bytes=numbers(line.get("bytes")),
         seconds=number(mapping(line.get("seconds")).get("total")),
-        spans=tuple(_spans(line.get("spans") or ())),
+        spans=tuple(_parse_spans(line.get("spans") or ())),
     )
 
 
-def _unmasking(value: object) -> Unmasking | None:
+def _parse_unmasking(value: object) -> Unmasking | None:
     fields = mapping(value)
     if not fields:
         return None
@@ -201,14 +223,17 @@ def _unmasking(value: object) -> Unmasking | None:
     )
 
 
-def _spans(spans: Iterable[Sequence[Any]]) -> Iterable[Span]:
-    for step, client, start, end in spans:
-        begin = number(start)
-        finish = number(end)
-        if begin is not None and finish is not None and finish >= begin:
-            yield Span(str(step), None if client is None else str(client), begin, finish)
+def _parse_spans(spans: Iterable[Sequence[Any]]) -> Iterable[Span]:
+    for step, client, stored_start, stored_end in spans:
+        start = number(stored_start)
+        end = number(stored_end)
+        if start is not None and end is not None and end >= start:
+            client_id = None if client is None else str(client)
+            yield Span(str(step), client_id, start, end)
 
 
-def _clients(summary: Mapping[str, Any], rounds: Sequence[ReportedRound]) -> tuple[str, ...]:
-    named = names(summary.get("clients"))
-    return named or tuple(sorted({client for each in rounds for client in (*each.cohort, *each.absent)}))
+def _list_clients(rounds: Sequence[ReportedRound]) -> tuple[str, ...]:
+    clients: set[str] = set()
+    for round_ in rounds:
+        clients.update(round_.cohort, round_.absent)
+    return tuple(sorted(clients))

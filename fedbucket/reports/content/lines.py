@@ -21,9 +21,11 @@ def round_line(
     spans: Sequence[Span],
     unmasking: dict[str, Any] | None,
 ) -> dict[str, Any]:
-    """Return a round's line of rounds.jsonl. `unmasking` comes from `report.masks`."""
-    spans = sorted(spans, key=lambda span: span[2])
-    finite = {name: value if isfinite(value) else None for name, value in metrics.items()}  # JSON has no NaN
+    """Return a round's line of rounds.jsonl. The argument `unmasking` comes from `masks.unmasking`."""
+    spans = sorted(spans, key=lambda span: span[2])  # by start
+    finite: dict[str, float | None] = {}
+    for name, value in metrics.items():
+        finite[name] = value if isfinite(value) else None  # JSON has no NaN
     return {
         "round": summary.round,
         "void": summary.void_rounds > 0,
@@ -40,7 +42,7 @@ def round_line(
         "relative_change": summary.relative_change,
         "unmasking": unmasking,
         "bytes": bytes_moved,
-        "seconds": _seconds(spans),
+        "seconds": _sum_seconds(spans),
         "spans": spans,
     }
 
@@ -49,17 +51,17 @@ def privacy_of(settings: FederationSettings) -> dict[str, Any]:
     """Return the `privacy` field of summary.json. With secure aggregation, `epsilon` is that of the masked sum."""
     secure = settings.secure_aggregation
     statement = privacy_statement(settings)
-    criteria = ""
-    if settings.table:
+    privacy = settings.privacy.model_dump(mode="json")
+    privacy["statement"] = str(statement)
+    privacy["outside"] = dict(statement.outside)
+    if settings.table is not None:
         criteria = describe_criteria(settings.table.include)
-    return settings.privacy.model_dump(mode="json") | {
-        "statement": str(statement),
-        "outside": dict(statement.outside),
-        **({"inclusion_criteria": criteria} if criteria else {}),
-        "epsilon_if_masks_fail": epsilon_if_masks_fail(settings),
-        "secure_aggregation": secure.model_dump(mode="json") if secure else None,
-        "sample": settings.round.sample,
-    }
+        if criteria:
+            privacy["inclusion_criteria"] = criteria
+    privacy["epsilon_if_masks_fail"] = epsilon_if_masks_fail(settings)
+    privacy["secure_aggregation"] = secure.model_dump(mode="json") if secure else None
+    privacy["sample"] = settings.round.sample
+    return privacy
 
 
 def moved(model: int, updates: Sequence[int]) -> dict[str, int]:
@@ -72,11 +74,18 @@ def day(time: float) -> str:
     return datetime.fromtimestamp(time, UTC).date().isoformat()
 
 
-def _seconds(spans: list[Span]) -> dict[str, float]:
+def measure_extent(spans: Sequence[Span]) -> float:
+    """Return the seconds from the start of the first span to the end of the last."""
+    first_start = min(start for _, _, start, _ in spans)
+    last_end = max(end for _, _, _, end in spans)
+    return last_end - first_start
+
+
+def _sum_seconds(spans: list[Span]) -> dict[str, float]:
     """Return seconds of work by step, and the time from the first step to the end of the last."""
     seconds: dict[str, float] = {}
     for step, _, start, end in spans:
         seconds[step] = round(seconds.get(step, 0.0) + end - start, 4)
     if spans:
-        seconds["total"] = round(max(span[3] for span in spans) - min(span[2] for span in spans), 4)
+        seconds["total"] = round(measure_extent(spans), 4)
     return seconds

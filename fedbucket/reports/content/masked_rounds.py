@@ -31,42 +31,56 @@ class MaskedRound:
 
 def masked_rounds(run: Run) -> list[MaskedRound]:
     """Return one row per masked round. Clients are named unless all took part."""
-    return [
-        MaskedRound(
-            number=each.number,
-            void=each.void,
-            masked=_name_clients(each.cohort, run.clients),
+    rows = []
+    for round_ in run.rounds:
+        unmasking = round_.unmasking
+        if unmasking is None:
+            continue
+        row = MaskedRound(
+            number=round_.number,
+            void=round_.void,
+            masked=_name_clients(round_.cohort, run.clients),
             unmasked=_name_clients(unmasking.counted, run.clients),
             after=duration(_time_last_share(unmasking)),
             faults="; ".join(_list_faults(unmasking)),
         )
-        for each in run.rounds
-        if (unmasking := each.unmasking) is not None
-    ]
+        rows.append(row)
+    return rows
 
 
 def figures(run: Run) -> list[tuple[str, str]]:
     """Return the medians over completed rounds, as pairs of label and value."""
-    completed = [(each, each.unmasking) for each in run.rounds if each.unmasking and not each.void]
-    times = [last for _, unmasking in completed if (last := _time_last_share(unmasking)) is not None]
-    faulty = sum(bool(_list_faults(each.unmasking)) for each in run.rounds if each.unmasking)
+    update_counts = []
+    unmasker_counts = []
+    unmasking_seconds = []
+    faulty_rounds = 0
+    for round_ in run.rounds:
+        if round_.unmasking is None:
+            continue
+        if _list_faults(round_.unmasking):
+            faulty_rounds += 1
+        if round_.void:
+            continue
+        update_counts.append(len(round_.cohort))
+        unmasker_counts.append(len(round_.unmasking.counted))
+        seconds = _time_last_share(round_.unmasking)
+        if seconds is not None:
+            unmasking_seconds.append(seconds)
+
     rows = []
-    if completed:
-        rows.append(("updates masked", _format_median([each.cohort for each, _ in completed], run)))
-        rows.append(
-            ("clients that unmasked the sum", _format_median([unmasking.counted for _, unmasking in completed], run))
-        )
-    if times:
-        rows.append(("time to unmask", duration(median(times))))
-    return [*rows, ("rounds with a fault", str(faulty or "none"))]
-
-
-def _format_median(clients: Sequence[Sequence[str]], run: Run) -> str:
-    return f"{median(map(len, clients)):g} of {len(run.clients)}"
+    if update_counts:
+        rows.append(("updates masked", f"{median(update_counts):g} of {len(run.clients)}"))
+        rows.append(("clients that unmasked the sum", f"{median(unmasker_counts):g} of {len(run.clients)}"))
+    if unmasking_seconds:
+        rows.append(("time to unmask", duration(median(unmasking_seconds))))
+    rows.append(("rounds with a fault", str(faulty_rounds or "none")))
+    return rows
 
 
 def _time_last_share(unmasking: Unmasking) -> float | None:
-    return max((unmasking.seconds[client] for client in unmasking.counted if client in unmasking.seconds), default=None)
+    """Return the seconds until the last answer that was used; None if no time was recorded."""
+    seconds = [unmasking.seconds[client] for client in unmasking.counted if client in unmasking.seconds]
+    return max(seconds, default=None)
 
 
 def _name_clients(clients: Sequence[str], roster: Sequence[str]) -> str:
@@ -81,10 +95,11 @@ def _name_clients(clients: Sequence[str], roster: Sequence[str]) -> str:
 
 
 def _list_faults(unmasking: Unmasking) -> list[str]:
+    faults = []
     if unmasking.void_because:
-        faults = [f"void: {VOID_REASONS.get(unmasking.void_because, unmasking.void_because)}"]
-    else:
-        faults = []
+        reason = VOID_REASONS.get(unmasking.void_because, unmasking.void_because)
+        faults.append(f"void: {reason}")
     faults += [f"{' and '.join(pair)} dispute a share" for pair in unmasking.disputes]
     faults += [f"{client} dealt inconsistent shares" for client in unmasking.faulty]
-    return [*faults, *(f"{client} gave shares that it was not dealt" for client in unmasking.refused)]
+    faults += [f"{client} gave shares that it was not dealt" for client in unmasking.refused]
+    return faults

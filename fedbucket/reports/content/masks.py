@@ -18,30 +18,42 @@ Created = Callable[[keys.Key], float | None]
 def unmasking(store: Store, settings: FederationSettings, summary: Summary, created: Created) -> dict[str, Any] | None:
     """Return who helped to remove the masks of a round, when, and what went wrong; None without secure aggregation.
 
-    `seconds` is each client's time from the frozen cohort to its answer. `counted` lists the clients whose answers
-    were used, and `refused` those that sent shares which were not dealt to them. `disputes`, as (dealer, complainant),
-    and `faulty` dealers are those that are new in this round.
+    Returns:
+        counted: the clients whose answers were used.
+        seconds: each client's time from the frozen cohort to its answer.
+        void_because: why the round is void, or None.
+        refused: the clients that sent shares which were not dealt to them.
+        disputes: this round's new pairs of a dealer and a client that reports an invalid share from it.
+        faulty: the clients that were first found in this round to have dealt inconsistent shares.
     """
     if settings.secure_aggregation is None:
         return None
     name = settings.name
     round_ = summary.round
     outcome = read_outcome(store, name, round_)
-    before = read_last_outcome(store, settings, round_)
-    frozen = created(keys.Cohort(name, round_)) or 0.0
-    answers = {client: created(keys.UnmaskAnswer(name, client, round_)) for client in settings.roster}
-    seconds = {client: round(max(0.0, at - frozen), 3) for client, at in answers.items() if at is not None}
+    previous = read_last_outcome(store, settings, round_)
+    known_disputes = previous.disputes if previous else ()
+    known_faulty = previous.faulty if previous else ()
+
+    frozen_at = created(keys.Cohort(name, round_)) or 0.0
+    seconds = {}
+    for client in settings.roster:
+        answered_at = created(keys.UnmaskAnswer(name, client, round_))
+        if answered_at is not None:
+            seconds[client] = round(max(0.0, answered_at - frozen_at), 3)
     return {
         "counted": sorted(outcome.answers),
         "seconds": seconds,
         "void_because": summary.void_because,
-        "refused": _refused(store, settings, outcome, seconds),
-        "disputes": [list(pair) for pair in outcome.disputes if before is None or pair not in before.disputes],
-        "faulty": [client for client in outcome.faulty if before is None or client not in before.faulty],
+        "refused": _list_refused(store, settings, outcome, seconds),
+        "disputes": [list(pair) for pair in outcome.disputes if pair not in known_disputes],
+        "faulty": [client for client in outcome.faulty if client not in known_faulty],
     }
 
 
-def _refused(store: Store, settings: FederationSettings, outcome: Outcome, answered: Mapping[str, float]) -> list[str]:
+def _list_refused(
+    store: Store, settings: FederationSettings, outcome: Outcome, answered: Mapping[str, float]
+) -> list[str]:
     """Return the clients whose answers are invalid. A valid answer that came too late is not a fault."""
     unused = [client for client in answered if client not in outcome.answers]
     if not unused:
@@ -54,5 +66,12 @@ def _refused(store: Store, settings: FederationSettings, outcome: Outcome, answe
         checker = open_unmasking(store, settings, cohort, ReadCache())
     except CohortUnreadable:  # the round was pruned, so its answers cannot be checked
         return []
-    given = read_answers(store, settings, cohort, unused)
-    return [client for client, answer in given.items() if answer is None or not checker.accepts(answer[0])]
+    refused = []
+    for client, stored in read_answers(store, settings, cohort, unused).items():
+        if stored is None:  # the answer cannot be parsed
+            refused.append(client)
+            continue
+        answer, _ = stored
+        if not checker.accepts(answer):
+            refused.append(client)
+    return refused

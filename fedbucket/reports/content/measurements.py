@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from fedbucket.learners.results.lenient import mapping, numbers
+from fedbucket.learners.results.lenient import numbers
 from fedbucket.learners.results.stored_tables import DataTable
 from fedbucket.reports.content.facts import ReportedRound, Run
 from fedbucket.reports.content.recorded import Recorded
@@ -57,64 +57,74 @@ class Account(NamedTuple):
 def measurements(run: Run) -> Iterator[Measurement]:
     """Yield the metrics of every round in order, then the last model's metrics at each client."""
     ended = 0.0
-    for each in run.rounds:
-        ended = max([ended, *(span.end for span in each.spans)])
-        for name, client, value in _of_round(each):
-            yield Measurement(each.number, name, client, value, ended)
-    for evaluation in (each for each in run.by_client if each.own):
+    for round_ in run.rounds:
+        for span in round_.spans:
+            ended = max(ended, span.end)
+        for name, client, value in _list_round_values(round_):
+            yield Measurement(round_.number, name, client, value, ended)
+
+    for evaluation in run.by_client:
+        if not evaluation.own:  # this client was evaluated on the common test set
+            continue
         for name, result in evaluation.results.items():
-            yield Measurement(
-                len(run.rounds), f"held-back/{name}", evaluation.client, result.values["federated"], ended
-            )
+            value = result.values["federated"]
+            yield Measurement(len(run.rounds), f"held-back/{name}", evaluation.client, value, ended)
 
 
-def _of_round(each: ReportedRound) -> Iterator[tuple[str, str | None, float]]:
-    yield from ((f"test/{name}", None, value) for name, value in each.metrics.items())
-    yield from ((f"shared/{name}", None, value) for name, value in each.shared_mean.items())
-    for client, shared in each.shared_metrics.items():
-        yield from ((f"shared/{name}", client, value) for name, value in numbers(shared).items())
-    yield from (("update_norm", client, value) for client, value in each.norms.items())
-    yield "clients_averaged", None, float(len(each.cohort))
-    if each.relative_change is not None:
-        yield "relative_change", None, each.relative_change
+def _list_round_values(round_: ReportedRound) -> Iterator[tuple[str, str | None, float]]:
+    """Yield the name, client and value of each of a round's measurements."""
+    for name, value in round_.metrics.items():
+        yield f"test/{name}", None, value
+    for name, value in round_.shared_mean.items():
+        yield f"shared/{name}", None, value
+    for client, shared in round_.shared_metrics.items():
+        for name, value in numbers(shared).items():
+            yield f"shared/{name}", client, value
+    for client, norm in round_.norms.items():
+        yield "update_norm", client, norm
+    yield "clients_averaged", None, float(len(round_.cohort))
+    if round_.relative_change is not None:
+        yield "relative_change", None, round_.relative_change
 
 
 def accounts(found: Recorded) -> list[Account]:
     """Return the clients' privacy costs. Empty without a guarantee, and for a run that was read from a bucket."""
-    privacy = mapping(found.summary.get("privacy"))
-    return [
-        Account(
-            client,
-            each["epsilon_spent"],
-            each["epsilon_budget"],
-            privacy.get("unit", ""),
-            privacy.get("adjacency", ""),
-            each["delta"],
-            each.get("epsilon_spent_if_masks_fail"),
-        )
-        for client, each in (privacy.get("by_client") or {}).items()
-    ]
+    privacy = found.fields.privacy
+    rows = []
+    for client, totals in privacy.by_client.items():
+        figures = totals.model_dump(include=set(Account._fields))
+        rows.append(Account(client=client, unit=privacy.unit or "", adjacency=privacy.adjacency or "", **figures))
+    return rows
 
 
 def written(parameters: Mapping[str, Any]) -> dict[str, str]:
     """Return the settings as strings. Values that are not strings become JSON."""
-    return {
-        name: value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-        for name, value in parameters.items()
-    }
+    texts = {}
+    for name, value in parameters.items():
+        if isinstance(value, str):
+            texts[name] = value
+        else:
+            texts[name] = json.dumps(value, ensure_ascii=False)
+    return texts
 
 
 def identity(found: Recorded) -> dict[str, str]:
     """Return the run's version, date, digests and privacy statement."""
-    names = ("version", "date", "settings_sha256", "model_sha256")
-    facts = {name: found.summary.get(name) for name in names} | {"privacy": found.summary["privacy"].get("statement")}
+    summary = found.fields
+    facts = {
+        "version": summary.version,
+        "date": summary.date,
+        "settings_sha256": summary.settings_sha256,
+        "model_sha256": summary.model_sha256,
+        "privacy": summary.privacy.statement,
+    }
     return {f"fedbucket.{name}": str(value) for name, value in facts.items() if value}
 
 
 def list_data(recorded: Recorded) -> Iterator[DataTable]:
     """Yield the content of every CSV file of a run: its settings, metrics and ledgers, and its result's own tables."""
     yield DataTable("parameters", ("name", "value"), list(written(recorded.parameters).items()))
-    rows = [(each.round, each.name, each.client, each.value) for each in measurements(recorded.run)]
+    rows = [(point.round, point.name, point.client, point.value) for point in measurements(recorded.run)]
     yield DataTable("metrics", ("round", "metric", "client", "value"), rows)
     yield DataTable("privacy", Account._fields, accounts(recorded))
     yield from recorded.result.data

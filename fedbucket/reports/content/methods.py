@@ -4,13 +4,17 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fedbucket.learners.results.flow import can_occur, measure_loss, read_counts
+from fedbucket.learners.results.intervals import Estimate
+from fedbucket.learners.results.lenient import mapping
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import format_percent
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.content.ending import ending
 from fedbucket.reports.content.facts import Run
+from fedbucket.reports.content.run_summary import parse_run_summary
+from fedbucket.reports.content.site_comparison import describe_split
 from fedbucket.tables.checks.exclusions import MANY
-from fedbucket.wording import count, sentence, series, short
+from fedbucket.wording import count, series, short
 
 _EXCLUSIONS = {
     "malformed": "that were malformed",
@@ -19,48 +23,68 @@ _EXCLUSIONS = {
     "incomplete": "with a missing, unlisted or invalid input",
     "undeclared": "beyond a site's declared number",
 }
-_MOST_SITES = 12  # that are named
+_MAX_NAMED_SITES = 12
 
 
 def describe_population(run: Run, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:
-    """Yield whose rows were included, which were excluded, and how values were clipped."""
-    clients = _list_contributors(run, summary)
-    sites = count(len(clients), "site") + (f" ({series(clients)})" if len(clients) <= _MOST_SITES else "")
+    """Yield the sentences on which sites' rows were included, and which rows were excluded."""
+    row_flow = parse_run_summary(summary).row_flow or {}
+    clients = _list_contributors(run, row_flow)
+    sites = count(len(clients), "site")
+    if len(clients) <= _MAX_NAMED_SITES:
+        sites += f" ({series(clients)})"
     if settings is None or settings.table is None:
         yield f"We used the data of {sites}."
-        if run.data_split:
-            yield f"{sentence(run.data_split).removesuffix('.')}."
+        split = describe_split(run)
+        if split:
+            yield split
         return
+
     names = Names(settings)
     table = settings.table
     criteria = [criterion.describe(names.phrase(name)) for name, criterion in sorted(table.include.items())]
-    yield f"We included the {names.nouns} of {sites}{f' where {series(criteria)}' if criteria else ''}."
+    condition = f" where {series(criteria)}" if criteria else ""
+    yield f"We included the {names.nouns} of {sites}{condition}."
+
     counts = read_counts(summary)
-    if counts is None:
-        excluded = [_EXCLUSIONS["without_outcome"]]
-    else:
-        possible = [fate for fate, each in counts.items() if can_occur(settings, fate, each) and each.ends[1] >= 0.5]
-        excluded = [phrase for fate, phrase in _EXCLUSIONS.items() if fate in possible]
-    if excluded:
-        yield f"We excluded rows {', and rows '.join(excluded)}."
+    exclusions = _list_exclusions(settings, counts)
+    if exclusions:
+        yield f"We excluded rows {', and rows '.join(exclusions)}."
     share = measure_loss(settings, counts or {})
     if share is not None:
-        amount = f"{'about ' if share.error else ''}{format_percent(share.value)}"
-        yield f"That left out {amount} of the included {names.nouns}."
-        if share.ends[0] > MANY and len(clients) > 1 and not table.per_site:
+        qualifier = "about " if share.error else ""
+        yield f"That left out {qualifier}{format_percent(share.value)} of the included {names.nouns}."
+        lowest_share, _ = share.ends
+        if lowest_share > MANY and len(clients) > 1 and not table.per_site:
             yield "The released counts do not show how much each site contributed."
-    empty = (summary.get("row_flow") or {}).get("empty_sites")
-    if empty:
-        yield f"There were no usable {names.nouns} at {series(empty)}."
+    empty_sites = row_flow.get("empty_sites")
+    if empty_sites:
+        yield f"There were no usable {names.nouns} at {series(empty_sites)}."
 
 
-def _list_contributors(run: Run, summary: Mapping[str, Any]) -> list[str]:
+def _list_exclusions(settings: FederationSettings, counts: Mapping[str, Estimate] | None) -> list[str]:
+    """Return a phrase for each reason that may have excluded at least one row."""
+    if counts is None:
+        return [_EXCLUSIONS["without_outcome"]]
+    phrases = []
+    for reason, phrase in _EXCLUSIONS.items():
+        if reason not in counts or not can_occur(settings, reason, counts[reason]):
+            continue
+        _, highest_count = counts[reason].ends
+        if highest_count >= 0.5:  # a noised count that rounds to one row or more
+            phrases.append(phrase)
+    return phrases
+
+
+def _list_contributors(run: Run, row_flow: Mapping[str, Any]) -> list[str]:
     """Return the sites, without those that the released figures show to have missed the fit or to have no rows."""
-    flow = summary.get("row_flow") or {}
-    fits = (flow.get("rounds") or {}).get("fitting")
-    idle = {site for site, missed in (flow.get("missing_sites") or {}).items() if missed.get("fitting", 0) == fits}
-    idle.update(flow.get("empty_sites") or ())
-    return [site for site in run.clients if site not in idle] or list(run.clients)
+    fitting_rounds = mapping(row_flow.get("rounds")).get("fitting")
+    idle = set(row_flow.get("empty_sites") or ())
+    for site, missed_rounds in mapping(row_flow.get("missing_sites")).items():
+        if missed_rounds.get("fitting", 0) == fitting_rounds:
+            idle.add(site)
+    contributors = [site for site in run.clients if site not in idle]
+    return contributors or list(run.clients)
 
 
 def describe_clipping(settings: FederationSettings | None, columns: list[str]) -> Iterator[str]:
@@ -72,18 +96,23 @@ def describe_clipping(settings: FederationSettings | None, columns: list[str]) -
     for name in columns:
         ends = getattr(settings.table.columns[name], "range", None)
         if ends is not None:
-            low, high = (short(end) if isinstance(end, float) else str(end) for end in ends)
+            low, high = map(_format_limit, ends)
             unit = f" {names.unit(name)}" if names.unit(name) else ""
             clipped.append(f"{low} to {high}{unit} ({names.phrase(name)})")
     if clipped:
         yield f"Values were clipped to {series(clipped)}."
 
 
+def _format_limit(limit: object) -> str:
+    return short(limit) if isinstance(limit, float) else str(limit)
+
+
 def describe_protocol(run: Run, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:
     """Yield who was missing, whether the study ended early, and what the sites shared."""
     yield from _describe_missing_sites(run, summary)
     if run.finished not in (None, "rounds"):
-        yield f"The study {ending(run)[0].lower()}{ending(run)[1:]}."
+        clause = ending(run)
+        yield f"The study {clause[0].lower()}{clause[1:]}."
     if settings is not None and settings.uses_sums:
         shared = "sums"
     else:
@@ -91,7 +120,7 @@ def describe_protocol(run: Run, settings: FederationSettings | None, summary: Ma
     if not run.shares_metrics_openly:
         shared = f"only {shared}"
     masked = ""
-    if run.privacy.get("secure_aggregation"):
+    if run.stated_privacy.secure_aggregation:
         masked = ", by secure aggregation"
     if run.bucket_only:
         yield f"Each site kept its records and shared {shared}{masked}."
@@ -105,25 +134,25 @@ def describe_protocol(run: Run, settings: FederationSettings | None, summary: Ma
 
 
 def _describe_missing_sites(run: Run, summary: Mapping[str, Any]) -> Iterator[str]:
-    flow = summary.get("row_flow") or {}
+    flow = parse_run_summary(summary).row_flow or {}
     if flow.get("missing_sites") is not None:
         missed = {site: sum(rounds.values()) for site, rounds in flow["missing_sites"].items()}
         total = sum(flow["rounds"].values())
     elif run.rounds:
-        completed = [each for each in run.rounds if not each.void]
-        absent = {
-            site for each in completed for site in (*each.absent, *each.withdrawn, *each.rejected, *each.left_out)
-        }
-        missed = {site: sum(site not in each.cohort for each in completed) for site in sorted(absent)}
+        completed = [round_ for round_ in run.rounds if not round_.void]
+        ever_missing: set[str] = set()
+        for round_ in completed:
+            ever_missing.update(round_.absent, round_.withdrawn, round_.rejected, round_.left_out)
+        missed = {}
+        for site in sorted(ever_missing):
+            missed[site] = sum(site not in round_.cohort for round_ in completed)
         total = len(completed)
     else:
         if run.hidden_rounds:
             yield "Whether a site was missing from a round is known only to the coordinator."
         return
     if missed:
-        yield (
-            f"Of {count(total, 'completed round')}, "
-            f"{series([f'{site} missed {each}' for site, each in missed.items()])}."
-        )
+        absences = [f"{site} missed {rounds}" for site, rounds in missed.items()]
+        yield f"Of {count(total, 'completed round')}, {series(absences)}."
     if run.not_taking_part:
         yield f"Not every member took part ({'; '.join(run.not_taking_part)})."

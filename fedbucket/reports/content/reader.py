@@ -1,4 +1,8 @@
-"""Reads a summary of any version into a `StudyResult`. No other output parses a summary's results."""
+"""Turn a run's summary into the `StudyResult` that every output renders.
+
+A result has two parts. The findings are what the study's own rounds released. The comparison is what a local run
+measured beside them, on the rows themselves.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -16,13 +20,14 @@ from fedbucket.learners.results.stored_tables import tables_in
 from fedbucket.learners.results.study import Answer, StudyResult
 from fedbucket.protocol.notices import Notice, without_repeats
 from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_of_both_totals
-from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.content import methods
 from fedbucket.reports.content.baselines import present_comparison
 from fedbucket.reports.content.ending import ending
 from fedbucket.reports.content.facts import Run, read
 from fedbucket.reports.content.lines import privacy_of
 from fedbucket.reports.content.round_findings import is_incomplete, rounds_reading
+from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.content.study_notices import add_study_notices
 from fedbucket.wording import count, sentence, some
 
@@ -40,42 +45,53 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
     run = read(summary, rounds)
     settings = read_settings(summary)
     if settings is None:
-        own = StudyResult("Federated model")
+        findings = StudyResult("Federated model")
     else:
-        own = _read_own_findings(settings, summary, not run.is_unfitted)
-    compared = present_comparison(run, summary)
-    if summary.get("evaluation") and own.answer and compared.answer and run.by_client and run.finished:
-        own, compared = _add_exact_figures(run, own, compared)
-    privacy = _qualify_guarantee(state_privacy(run.privacy, settings), own.notices)
+        findings = _read_own_findings(settings, summary, is_fitted=not run.is_unfitted)
+    comparison = present_comparison(run, summary)
+    has_two_answers = findings.answer and comparison.answer
+    if run.finished and run.by_client and has_two_answers and parse_run_summary(summary).evaluation:
+        findings, comparison = _add_exact_figures(run, findings, comparison)
+    privacy = _qualify_guarantee(state_privacy(run.privacy, settings), findings.notices)
     clipped = kind_of(settings).list_clipped_columns() if settings else []
-    notices = [*_list_run_warnings(run, own.flow is not None), *own.notices, *compared.notices, *privacy.notices]
+
+    run_warnings = _list_run_warnings(run, has_flow=findings.flow is not None)
+    notices = (*run_warnings, *findings.notices, *comparison.notices, *privacy.notices)
+    if settings is not None:
+        notices = add_study_notices(settings, notices)
+    context = []
+    if run.finished:
+        context = [*findings.context, *_list_comparison_context(run, findings, comparison)]
+
     result = replace(
-        own,
-        answer=_choose_answer(run, own, compared),
-        context=(*own.context, *_list_further(run, own, compared)) if run.finished else (),
-        notices=add_study_notices(settings, notices) if settings else without_repeats(notices),
-        exhibits=(*own.exhibits, *compared.exhibits),
-        details=(*own.details, *compared.details),
+        findings,
+        answer=_choose_answer(run, findings, comparison),
+        context=tuple(context),
+        notices=without_repeats(notices),
+        exhibits=(*findings.exhibits, *comparison.exhibits),
+        details=(*findings.details, *comparison.details),
         methods=(
             *methods.describe_population(run, settings, summary),
             *methods.describe_clipping(settings, clipped),
-            *own.methods,
-            *compared.methods,
+            *findings.methods,
+            *comparison.methods,
             *methods.describe_protocol(run, settings, summary),
             privacy.sentence,
         ),
         privacy=privacy,
     )
-    if run.finished:
+    if run.finished or not result.exhibits:
         return result
-    return replace(result, notices=(*_list_interim(run, result), *result.notices))
+    interim = Notice("unfinished", f"{ending(run)}.", "These figures will change, and are not for publication.")
+    return replace(result, notices=(interim, *result.notices))
 
 
 def read_settings(summary: Mapping[str, Any]) -> FederationSettings | None:
     """Return the settings that ran; None for a summary of the first release, which lacks them."""
-    if summary.get("settings"):
-        return validate(FederationSettings, summary["settings"], "summary.json")
-    return None
+    fields = parse_run_summary(summary)
+    if not fields.settings:
+        return None
+    return fields.parse_settings()
 
 
 def read_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fitted: bool = True) -> StudyResult:
@@ -94,17 +110,23 @@ def _read_own_findings(settings: FederationSettings, fields: Mapping[str, Any], 
     stored = tables_in(fields)
     if not is_fitted:
         result = replace(result, answer=None, context=(), methods=())
+
+    flow_notes: list[str] = []
+    absences: list[Exhibit] = []
+    for table in stored:
+        if table.name == "row-flow":
+            flow_notes += table.notes
+        elif table.name == "missing-sites":
+            absences += table.present()
+
     row_flow = fields.get("row_flow") or {}
     flow = None
     if row_flow:
-        notes = [note for table in stored if table.name == "row-flow" for note in table.notes]
-        flow = build_flow(settings, read_counts(fields), notes, result.last_stage, row_flow.get("columns"))
-    absences = [exhibit for table in stored if table.name == "missing-sites" for exhibit in table.present()]
+        flow = build_flow(settings, read_counts(fields), flow_notes, result.last_stage, row_flow.get("columns"))
+    notices = [*read_notices(fields), *_list_flow_notices(row_flow), *warn_of_loss(settings, fields), *result.notices]
     result = replace(
         result,
-        notices=without_repeats(
-            [*read_notices(fields), *_list_flow_notices(row_flow), *warn_of_loss(settings, fields), *result.notices]
-        ),
+        notices=without_repeats(notices),
         details=(*result.details, *absences),
         data=(*result.data, *(table.data for table in stored)),
         flow=flow,
@@ -117,11 +139,12 @@ def _list_flow_notices(row_flow: Mapping[str, Any]) -> Iterator[Notice]:
         yield Notice("missing-sites", row_flow["warning"])
     if row_flow.get("rows_changed"):
         yield CHANGED_ROWS
-    yield from (Notice("rows-left-out", text) for text in names(row_flow.get("site_warnings")))
+    for text in names(row_flow.get("site_warnings")):
+        yield Notice("rows-left-out", text)
 
 
 def _qualify_guarantee(privacy: Privacy, notices: Sequence[Notice]) -> Privacy:
-    """Return a guarantee that says beside its ε if a notice voids it."""
+    """Return the guarantee, marked as not holding if one of the notices voids it."""
     if not privacy.is_private or all(notice.severity != "danger" for notice in notices):
         return privacy
     reason = "because the task does not treat each row by itself"
@@ -132,31 +155,38 @@ def _qualify_guarantee(privacy: Privacy, notices: Sequence[Notice]) -> Privacy:
     )
 
 
-def _add_exact_figures(run: Run, own: StudyResult, compared: StudyResult) -> tuple[StudyResult, StudyResult]:
+def _add_exact_figures(run: Run, findings: StudyResult, comparison: StudyResult) -> tuple[StudyResult, StudyResult]:
     """Return both parts of a table model's local run. Its exact figures lead if the study has released none."""
-    if run.private and compared.answer is not None:
-        after = f"{compared.answer.after.removesuffix('.')} (exact figures, not covered by ε)."
-        compared = replace(compared, answer=compared.answer._replace(after=after))
-    if not own.estimates.keys() & {"auc", "r2"}:
-        own = replace(own, answer=None, released_answer=own.answer)
-    return own, compared
+    if run.private and comparison.answer is not None:
+        after = f"{comparison.answer.after.removesuffix('.')} (exact figures, not covered by ε)."
+        comparison = replace(comparison, answer=comparison.answer._replace(after=after))
+    if not findings.estimates.keys() & {"auc", "r2"}:
+        findings = replace(findings, answer=None, released_answer=findings.answer)
+    return findings, comparison
 
 
-def _choose_answer(run: Run, own: StudyResult, compared: StudyResult) -> Answer | None:
+def _choose_answer(run: Run, findings: StudyResult, comparison: StudyResult) -> Answer | None:
     if not run.finished or run.is_unfitted or (run.rounds and not run.trained):
         return None
-    rounds = len(run.rounds) or run.hidden_rounds
-    if own.answer or compared.answer or own.exhibits or not rounds or run.warning:
-        return own.answer or compared.answer
+    answer = findings.answer or comparison.answer
+    if answer:
+        return answer
+    rounds = run.closed_rounds
+    if findings.exhibits or rounds == 0 or run.warning:
+        return None
     return Answer(f"A model was trained for {count(rounds, 'round')}, but ", "its quality was not measured", ".")
 
 
-def _list_further(run: Run, own: StudyResult, compared: StudyResult) -> Iterator[str]:
-    if run.trained and not run.is_unfitted and not (own.exhibits or own.answer or compared.answer):
-        yield "The parent’s bucket holds no test set." if run.bucket_only else "The run had no common test set."
-    if own.answer and compared.answer:
-        yield str(compared.answer)
-    yield from compared.context
+def _list_comparison_context(run: Run, findings: StudyResult, comparison: StudyResult) -> Iterator[str]:
+    was_measured = findings.exhibits or findings.answer or comparison.answer
+    if run.trained and not run.is_unfitted and not was_measured:
+        if run.bucket_only:
+            yield "The parent’s bucket holds no test set."
+        else:
+            yield "The run had no common test set."
+    if findings.answer and comparison.answer:
+        yield str(comparison.answer)
+    yield from comparison.context
 
 
 def _list_run_warnings(run: Run, has_flow: bool) -> Iterator[Notice]:
@@ -166,19 +196,14 @@ def _list_run_warnings(run: Run, has_flow: bool) -> Iterator[Notice]:
         yield Notice("missing-sites", rounds_reading(run))
     if run.not_taking_part:
         yield Notice("missing-sites", f"{sentence('; '.join(run.not_taking_part))}.")
-    if run.privacy.get("mechanism") not in (None, "none") and run.shares_metrics_openly:
+    if run.private and run.shares_metrics_openly:
         yield Notice(
             "open-metrics", 'Clients also shared metrics without noise, outside the guarantee: metrics.share = "open".'
         )
 
 
-def _list_interim(run: Run, result: StudyResult) -> Iterator[Notice]:
-    if result.exhibits:
-        yield Notice("unfinished", f"{ending(run)}.", "These figures will change, and are not for publication.")
-
-
 def state_privacy(stated: Mapping[str, Any], settings: FederationSettings | None) -> Privacy:
-    """Return the guarantee in the field `privacy` of a summary, with what the settings take away from it."""
+    """Return the guarantee in a summary's field `privacy`, with the exceptions that follow from the settings."""
     units = {"client": "site"}
     if settings is not None and settings.table is not None:
         units |= {"example": "row", "person": Names(settings).noun}
@@ -206,25 +231,34 @@ def _mark_small_counts(result: StudyResult) -> StudyResult:
     flow: Flow | None = result.flow
     if flow is not None and _has_small_count(flow.table):
         flow = replace(flow, notes=(*flow.notes, _SMALL_COUNTS))
-    exhibits, details = tuple(map(annotate, result.exhibits)), tuple(map(annotate, result.details))
-    is_marked = (exhibits, flow) != (result.exhibits, result.flow)
-    warning = (
-        f"Counts from 1 to {LARGEST_UNSAFE}, marked with {UNSAFE}, can identify someone and are unsafe to publish."
-    )
-    if is_marked:
-        notices = (*result.notices, Notice("small-counts", warning))
-    else:
-        notices = result.notices
+    exhibits = tuple(annotate(exhibit) for exhibit in result.exhibits)
+    details = tuple(annotate(exhibit) for exhibit in result.details)
+
+    notices = result.notices
+    was_annotated = exhibits != result.exhibits or flow != result.flow
+    if was_annotated:
+        warning = (
+            f"Counts from 1 to {LARGEST_UNSAFE}, marked with {UNSAFE}, can identify someone and are unsafe to publish."
+        )
+        notices = (*notices, Notice("small-counts", warning))
     return replace(result, exhibits=exhibits, details=details, flow=flow, notices=notices)
 
 
 def _has_small_count(exhibit: Exhibit) -> bool:
+    return any(UNSAFE in cell for cell in _list_cells(exhibit))
+
+
+def _list_cells(exhibit: Exhibit) -> Iterator[str]:
+    """Yield every text of an exhibit that may hold a count."""
     if isinstance(exhibit, Table):
-        cells = [
-            *(heading.partition("\n")[2] for heading in exhibit.head),
-            *(c for row in exhibit.rows for c in row.cells),
-        ]
-    else:
-        footers = [row for plot in exhibit.plots if isinstance(plot, LinePlot) for row in plot.footer]
-        cells = [cell for _, row in footers for _, cell in row]
-    return any(UNSAFE in cell for cell in cells)
+        for heading in exhibit.head:
+            _, _, group_size = heading.partition("\n")
+            yield group_size
+        for row in exhibit.rows:
+            yield from row.cells
+        return
+    for plot in exhibit.plots:
+        if isinstance(plot, LinePlot):
+            for _, footer_cells in plot.footer:
+                for _, cell in footer_cells:
+                    yield cell

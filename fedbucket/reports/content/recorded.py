@@ -12,6 +12,7 @@ from fedbucket.learners.results.study import StudyResult
 from fedbucket.protocol.settings import by_path
 from fedbucket.reports.content.facts import Run, read
 from fedbucket.reports.content.reader import read_result
+from fedbucket.reports.content.run_summary import RunSummary, parse_run_summary
 
 
 @dataclass(frozen=True)
@@ -20,8 +21,8 @@ class Recorded:
 
     Attributes:
         summary, rounds: the content of summary.json and the lines of rounds.jsonl, or their equivalent from a bucket.
-        scores: of the last model ("federated") and of the constant baseline ("constant"), where measured:
-            on the common test set or, without one, on all clients' held-out rows.
+        scores: the scores of the last model ("federated") and of the constant baseline ("constant"), if measured.
+            They are from the common test set or, without one, from all clients' held-out rows.
     """
 
     summary: Mapping[str, Any]
@@ -29,13 +30,18 @@ class Recorded:
     scores: Mapping[str, Scores]
 
     @property
+    def fields(self) -> RunSummary:
+        """The summary with typed fields."""
+        return parse_run_summary(self.summary)
+
+    @property
     def finished(self) -> bool:
-        return self.summary.get("finished") is not None
+        return self.fields.finished is not None
 
     @property
     def parameters(self) -> dict[str, Any]:
         """The federation's settings by their paths, such as train.learning_rate."""
-        return by_path(self.summary.get("settings") or {})
+        return by_path(self.fields.settings)
 
     @cached_property
     def run(self) -> Run:
@@ -75,11 +81,11 @@ def spent(privacy: Mapping[str, Any]) -> Spent | None:
     if privacy.get("epsilon") is None:
         return None
     unit = f"one {privacy['unit']}, {privacy['adjacency']}"
-    accounts = [(each["epsilon_spent"], each["delta"]) for each in (privacy.get("by_client") or {}).values()]
-    epsilon, delta = max(accounts, default=(privacy["epsilon"], privacy["delta"]))
-    unmasked = [each.get("epsilon_spent_if_masks_fail") for each in (privacy.get("by_client") or {}).values()]
-    if accounts:
-        largest = max(filter(None, unmasked), default=None)
-    else:
-        largest = privacy.get("epsilon_if_masks_fail")
-    return Spent(epsilon, unit, delta, not accounts, largest)
+    ledgers = list((privacy.get("by_client") or {}).values())
+    if not ledgers:
+        fallback = privacy.get("epsilon_if_masks_fail")
+        return Spent(privacy["epsilon"], unit, privacy["delta"], agreed=True, epsilon_if_masks_fail=fallback)
+
+    epsilon, delta = max((ledger["epsilon_spent"], ledger["delta"]) for ledger in ledgers)
+    fallback = max(ledger.get("epsilon_spent_if_masks_fail") or 0.0 for ledger in ledgers)
+    return Spent(epsilon, unit, delta, agreed=False, epsilon_if_masks_fail=fallback or None)

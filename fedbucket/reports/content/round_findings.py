@@ -11,55 +11,70 @@ from fedbucket.wording import all_of, count, duration, ranges, series, size, som
 
 def rounds_reading(run: Run) -> str:
     """Return how many rounds had every client, and what was missing from the others."""
-    rounds = run.rounds
-    everybody = len(run.clients)
-    full = sum(1 for each in rounds if everybody and len(each.cohort) == everybody)
-    void = run.void_rounds
-    if void:
-        parts = [f"{count(len(void), 'void round')} ({ranges(void)})"]
-    else:
-        parts = []
-    parts += [count(amount, word) for amount, word in incidents(rounds) if amount]
-    left_out = sum(len(each.left_out) for each in rounds)
+    clients = len(run.clients)
+    complete_rounds = sum(1 for round_ in run.rounds if clients and len(round_.cohort) == clients)
+    subject = "Every round"
+    if complete_rounds < len(run.rounds):
+        subject = f"{complete_rounds or 'None'} of {count(len(run.rounds), 'round')}"
+    updates = "updates" if clients > 1 else "update"
+    text = f"{subject} averaged the {updates} of {all_of(clients, 'client')}"
+
+    gaps = _list_gaps(run)
+    if gaps:
+        text += f"; {series(gaps)}"
+    averaged = {client for round_ in run.rounds for client in round_.cohort}
+    never_averaged = [client for client in run.clients if client not in averaged]
+    if never_averaged:
+        text += f". Never averaged: {some(never_averaged)}"
+    return f"{text}."
+
+
+def _list_gaps(run: Run) -> list[str]:
+    """Return a phrase for each way in which rounds or updates were lost, such as "2 absences"."""
+    gaps = []
+    if run.void_rounds:
+        gaps.append(f"{count(len(run.void_rounds), 'void round')} ({ranges(run.void_rounds)})")
+    gaps += [count(amount, incident) for amount, incident in incidents(run.rounds) if amount]
+    left_out = sum(len(round_.left_out) for round_ in run.rounds)
     if left_out:
-        parts.append(count(left_out, "update left out", "updates left out"))
-    if full < len(rounds):
-        which = f"{full or 'None'} of {count(len(rounds), 'round')}"
-    else:
-        which = "Every round"
-    begin = f"{which} averaged the update{'s' if everybody > 1 else ''} of {all_of(everybody, 'client')}"
-    averaged = {client for each in rounds for client in each.cohort}
-    never = [client for client in run.clients if client not in averaged]
-    told = begin + (f"; {series(parts)}." if parts else ".")
-    if never:
-        return f"{told} Never averaged: {some(never)}."
-    return told
+        gaps.append(count(left_out, "update left out", "updates left out"))
+    return gaps
 
 
 def is_incomplete(run: Run) -> bool:
     """Return whether any round was void, or lacks the update of a client that it asked."""
-    sampled = run.privacy.get("sample") or len(run.clients)
-    return any(each.void or len(each.cohort) < sampled for each in run.rounds)
+    sampled = run.stated_privacy.sample or len(run.clients)
+    return any(round_.void or len(round_.cohort) < sampled for round_ in run.rounds)
 
 
 def incidents(rounds: Sequence[ReportedRound]) -> list[tuple[int, str]]:
     """Return how often an update was missing, by reason."""
     return [
-        (sum(len(each.absent) for each in rounds), "absence"),
-        (sum(len(each.withdrawn) for each in rounds), "skipped round"),
-        (sum(len(each.rejected) for each in rounds), "rejection"),
+        (sum(len(round_.absent) for round_ in rounds), "absence"),
+        (sum(len(round_.withdrawn) for round_ in rounds), "skipped round"),
+        (sum(len(round_.rejected) for round_ in rounds), "rejection"),
     ]
 
 
 def costs(run: Run) -> list[tuple[str, str]]:
     """Return the run's time and transfer, as (name, value)."""
-    timed = [each.seconds for each in run.rounds if each.seconds is not None]
-    totals = [sum(each.bytes.values()) for each in run.rounds if each.bytes]
-    answers = [(each, len(each.cohort) + len(each.left_out) + len(each.rejected)) for each in run.rounds if each.bytes]
-    shares = [sum(each.bytes.values()) / amount for each, amount in answers if amount]
-    return [
-        ("total", duration(run.seconds)),
-        *([("median round", duration(median(timed)))] if timed else []),
-        *([("transferred", size(sum(totals)))] if totals else []),
-        *([("per client and round", size(median(shares)))] if shares else []),
-    ]
+    round_seconds = [round_.seconds for round_ in run.rounds if round_.seconds is not None]
+    round_bytes = []
+    bytes_per_client = []
+    for round_ in run.rounds:
+        if not round_.bytes:
+            continue
+        transferred = sum(round_.bytes.values())
+        round_bytes.append(transferred)
+        uploads = len(round_.cohort) + len(round_.left_out) + len(round_.rejected)
+        if uploads:
+            bytes_per_client.append(transferred / uploads)
+
+    rows = [("total", duration(run.seconds))]
+    if round_seconds:
+        rows.append(("median round", duration(median(round_seconds))))
+    if round_bytes:
+        rows.append(("transferred", size(sum(round_bytes))))
+    if bytes_per_client:
+        rows.append(("per client and round", size(median(bytes_per_client))))
+    return rows

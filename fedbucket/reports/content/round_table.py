@@ -7,8 +7,9 @@ from typing import Any
 from fedbucket import wording
 from fedbucket.learners.results.lenient import numbers
 from fedbucket.reports.content.facts import ReportedRound, Run
+from fedbucket.reports.content.run_summary import parse_run_summary
 
-LONG_LIST = 12  # clients or ledgers, beyond which a list is shortened or folded
+LONG_LIST = 12  # a list of more clients or ledgers is shortened or folded
 
 
 @dataclass(frozen=True)
@@ -26,19 +27,21 @@ class Line:
 
 
 def format_round(each: ReportedRound, run: Run, metrics: Sequence[str]) -> Line:
-    """Return the row of one round, with these metrics."""
-    missing = [("absent", wording.some(each.absent)), ("skipped", wording.some(each.withdrawn))]
-    missing.append(("left out", wording.some(each.left_out)))
-    reasons = [f"{client} ({reason.replace('_', ' ')})" for client, reason in sorted(each.rejected.items())]
+    """Return the row of the round `each`, with a cell for each of these metrics."""
+    rejections = [f"{client} ({reason.replace('_', ' ')})" for client, reason in sorted(each.rejected.items())]
+    missing = {"absent": each.absent, "skipped": each.withdrawn, "left out": each.left_out, "rejected": rejections}
+    transferred = wording.DASH
+    if each.bytes:
+        transferred = wording.size(sum(each.bytes.values()))
     measured = run.measured(each)
     return Line(
         round=each,
         averaged=f"{len(each.cohort)}/{len(run.clients)}",
-        missing=[(why, who) for why, who in (*missing, ("rejected", wording.some(reasons))) if who],
+        missing=[(reason, wording.some(clients)) for reason, clients in missing.items() if clients],
         metrics={name: wording.metric(name, measured[name]) for name in metrics if name in measured},
         change=wording.change(each.relative_change),
         norms=_format_range(list(each.norms.values())),
-        moved=wording.size(sum(each.bytes.values())) if each.bytes else wording.DASH,
+        moved=transferred,
         seconds=wording.duration(each.seconds),
     )
 
@@ -47,18 +50,19 @@ def _format_range(values: Sequence[float]) -> str:
     """Return the smallest and the largest value."""
     if not values:
         return wording.DASH
-    low, high = (wording.significant(value, 2) for value in (min(values), max(values)))
+    low = wording.significant(min(values), 2)
+    high = wording.significant(max(values), 2)
     return low if low == high else f"{low}–{high}"
 
 
 def list_facts(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return what identifies the run, as (name, value)."""
-    seed, settings, model = (summary.get(key) for key in ("seed", "settings_sha256", "model_sha256"))
-    declared = numbers(summary.get("declared_examples"))
-    claims = wording.some([f"{client} {examples:.0f}" for client, examples in sorted(declared.items())], most=LONG_LIST)
+    """Return the facts that identify the run, as (name, value)."""
+    fields = parse_run_summary(summary)
+    declared = numbers(fields.declared_examples)
+    claims = [f"{client} {examples:.0f}" for client, examples in sorted(declared.items())]
     return [
-        ("Declared examples (claims)", claims or wording.DASH),
-        ("Settings, SHA-256", str(settings or wording.DASH)),
-        ("Model, SHA-256", str(model or wording.DASH)),
-        ("Training seed", wording.DASH if seed is None else str(seed)),
+        ("Declared examples (claims)", wording.some(claims, most=LONG_LIST) or wording.DASH),
+        ("Settings, SHA-256", fields.settings_sha256 or wording.DASH),
+        ("Model, SHA-256", fields.model_sha256 or wording.DASH),
+        ("Training seed", wording.DASH if fields.seed is None else str(fields.seed)),
     ]

@@ -1,4 +1,4 @@
-"""The notices that follow from a study's settings. Whoever proposes, reviews or reads it sees the same ones."""
+"""The notices that follow from a study's settings. Its author, its reviewers and its readers see the same ones."""
 
 from collections.abc import Iterator, Sequence
 
@@ -21,43 +21,46 @@ def list_study_notices(
     total: TotalEpsilon | None = None,
     weights: int | None = None,
 ) -> tuple[Notice, ...]:
-    """Return what a study's settings say about its protection, and what they forecast about its answer.
+    """Return the notices on a study's protection, and the forecasts about the quality of its answer.
 
     Args:
         event_rate: the expected share of rows with the outcome, instead of the one that a forecast assumes.
         total: what one member's ledger will charge; None for the cost at the study's own δ.
         weights: how many weights a task trains; None if that is unknown.
     """
+    forecasts: Sequence[Notice]
     if weights:
         forecasts = list_noise_warnings(settings, weights)
     else:
         forecasts = forecast_study(settings, event_rate).notices
-    return without_repeats([*_list_terms(settings, total), *forecasts])
+    return without_repeats([*_list_protection_notices(settings, total), *forecasts])
 
 
 def add_study_notices(settings: FederationSettings, found: Sequence[Notice]) -> tuple[Notice, ...]:
-    """Return a result's notices, and those of the study's terms that it does not state in its own words.
+    """Return a result's notices (`found`), and those on the study's protection that the result lacks.
 
-    Forecasts are not added, because the result shows what came of them.
+    Forecasts are not added, because the result replaces them.
     """
-    stated = {notice.code for notice in found} | FOLDED_IN_RESULTS.keys()
-    return without_repeats([*found, *(notice for notice in _list_terms(settings) if notice.code not in stated)])
+    stated_codes = {notice.code for notice in found} | FOLDED_IN_RESULTS.keys()
+    missing = [notice for notice in _list_protection_notices(settings) if notice.code not in stated_codes]
+    return without_repeats([*found, *missing])
 
 
 def list_launch_notices(settings: FederationSettings, with_terms: bool) -> list[Notice]:
-    """Return what a local run prints before it starts.
+    """Return the notices that a local run prints before it starts.
 
     Args:
-        with_terms: whether a person must see the terms before the result repeats them.
+        with_terms: also include the notices on the study's protection, which otherwise come only with the result.
     """
     if with_terms:
         notices = list_study_notices(settings)
     else:
         notices = forecast_study(settings).notices
-    return [*list_setting_notices(settings), *(notice for notice in notices if notice.severity != "danger")]
+    warnings = [notice for notice in notices if notice.severity != "danger"]
+    return [*list_setting_notices(settings), *warnings]
 
 
-def _list_terms(settings: FederationSettings, total: TotalEpsilon | None = None) -> list[Notice]:
+def _list_protection_notices(settings: FederationSettings, total: TotalEpsilon | None = None) -> list[Notice]:
     notices = list(kind_of(settings).describe().notices)
     total = total or state_total_epsilon(settings)
     if total is not None:
@@ -74,8 +77,9 @@ def _list_terms(settings: FederationSettings, total: TotalEpsilon | None = None)
 
 
 def list_setting_notices(settings: FederationSettings) -> list[Notice]:
-    """Return what the author of new settings should change in them."""
-    return [*warn_of_superseded(settings), *(Notice("unused-settings", text) for text in unused_settings(settings))]
+    """Return the warnings of superseded methods, and of settings that have no effect."""
+    unused = [Notice("unused-settings", text) for text in unused_settings(settings)]
+    return [*warn_of_superseded(settings), *unused]
 
 
 def _list_weaknesses(settings: FederationSettings, total: TotalEpsilon) -> Iterator[Notice]:

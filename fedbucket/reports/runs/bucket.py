@@ -84,7 +84,8 @@ def _try_reflink(source: Path, out: BinaryIO, data: bytes) -> bool:
         is_same = Path(out.name).read_bytes() == data
     except OSError:  # most file systems have no reflinks
         is_same = False
-    if not is_same and out.seek(0, os.SEEK_END):  # not for an empty file: ext4 would then flush it when it is closed
+    cloned_bytes = out.seek(0, os.SEEK_END)
+    if cloned_bytes and not is_same:  # truncating an empty file would make ext4 flush it when it is closed
         out.truncate(0)
     out.seek(0, os.SEEK_END)
     return is_same

@@ -16,11 +16,14 @@ from fedbucket.protocol.stores import PrunableStore, Store, exists, open_store
 
 def is_client_file(place: str) -> bool:
     """Return whether `place` is the path of a client.toml."""
-    return "://" not in place and place.endswith(".toml") and Path(place).is_file() and "id" in read_toml(Path(place))
+    if "://" in place or not place.endswith(".toml"):
+        return False
+    path = Path(place)
+    return path.is_file() and "id" in read_toml(path)
 
 
 def open_studies(client: ClientSettings, membership: Membership) -> PrunableStore:
-    """Return where a person reads a consortium's studies: the parent bucket or, if relayed, the function's copies."""
+    """Return the store with a consortium's studies: the parent bucket, or a relayed member's copies of them."""
     if not membership.relayed:
         return open_store(membership.parent, client.identity)
     if client.state is None:
@@ -34,13 +37,13 @@ def list_own_studies(client: ClientSettings, with_newer: bool = False) -> list[s
     Args:
         with_newer: whether to include those that need a later version, whose settings cannot be read.
     """
-    stores = [(open_studies(client, membership), membership.name) for membership in client.consortium]
-    return [
-        name
-        for store, consortium in stores
-        for name in list_studies(store, consortium)
-        if _is_on_roster(store, name, client.id, with_newer)
-    ]
+    studies = []
+    for membership in client.consortium:
+        store = open_studies(client, membership)
+        for name in list_studies(store, membership.name):
+            if _is_on_roster(store, name, client.id, with_newer):
+                studies.append(name)
+    return studies
 
 
 def _is_on_roster(store: Store, study: str, client: str, with_newer: bool) -> bool:
@@ -50,28 +53,36 @@ def _is_on_roster(store: Store, study: str, client: str, with_newer: bool) -> bo
         return with_newer and error.concerns(client)
 
 
+def matches_name(federation: str, wanted: str | None) -> bool:
+    """Return whether `wanted` is the full name, or a study's name without its consortium. None matches all."""
+    _, _, short_name = federation.partition(".")
+    return wanted is None or wanted in (federation, short_name)
+
+
 def select_federation(names: Sequence[str], wanted: str | None, source: str, how: str = "with --study") -> str:
     """Return the one name that matches `wanted`, which may be a study's short name; raises SettingsError.
 
     Args:
         how: how the user selects one, for the error message.
     """
-    exact = [name for name in names if name == wanted]
-    matches = exact or [name for name in names if wanted in (None, name.partition(".")[2])]
+    matches = [name for name in names if name == wanted]
+    if not matches:
+        matches = [name for name in names if matches_name(name, wanted)]
     if len(matches) == 1:
         return matches[0]
     if matches:
         raise SettingsError(source, [f"name one federation {how}; it has {', '.join(matches)}"])
-    raise SettingsError(
-        source, [f"expected {wanted or 'a federation or a study'}; it has {', '.join(names) or 'none'}"]
-    )
+    expected = wanted or "a federation or a study"
+    available = ", ".join(names) or "none"
+    raise SettingsError(source, [f"expected {expected}; it has {available}"])
 
 
 def find_federation(client: ClientSettings, wanted: str | None, source: str) -> str:
     """Return the full name of an agreed federation or of a study; `wanted` may be None if there is only one."""
     if wanted and client.agreement_on(wanted):
         return wanted
-    names = [agreement.federation for agreement in client.agreement] + list_own_studies(client, with_newer=bool(wanted))
+    names = [agreement.federation for agreement in client.agreement]
+    names += list_own_studies(client, with_newer=bool(wanted))
     return select_federation(names, wanted, source)
 
 
@@ -82,17 +93,19 @@ def open_federation(client: ClientSettings, name: str, source: str) -> PrunableS
         ConsentRefused: the published settings are not those that the client pinned, or was first shown.
     """
     membership = client.membership_of(keys.consortium_of(name))
+    agreement = client.agreement_on(name)
     if membership is not None:
         store = open_studies(client, membership)
         pinned = None if membership.relayed else _copied_digest(client, name)
-    elif (agreement := client.agreement_on(name)) is not None and agreement.parent is not None:
+    elif agreement is not None and agreement.parent is not None:
         store = open_store(agreement.parent, client.identity)
         pinned = agreement.settings_sha256
     else:
         raise SettingsError(source, [f"agreement on {name}: has no `parent`; for a local run, name the run: {name}"])
     if not exists(store, str(keys.Settings(name))):
         raise NotFound(f"{name} has not started in {store.url}")
-    if pinned not in {None, read_settings(store, name).sha256}:
+    published = read_settings(store, name).sha256
+    if pinned is not None and pinned != published:
         how = "was first shown" if membership else "pins in settings_sha256"
         raise ConsentRefused(f"{name} in {store.url} does not have the settings that {source} {how}")
     return store

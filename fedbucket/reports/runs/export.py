@@ -16,8 +16,10 @@ from fedbucket.reports.content.reader import read_settings
 from fedbucket.reports.content.recorded import Recorded
 from fedbucket.reports.render.downloads import format_csv
 
-_MOST_PARAMETERS, _MOST_METRICS = 100, 1000  # that MLflow takes in one request
-_ROUNDS = "fedbucket.rounds"  # the tag that says how many rounds a run in MLflow has
+# MLflow's limits for one request.
+_MAX_PARAMETERS = 100
+_MAX_METRICS = 1000
+_ROUNDS_TAG = "fedbucket.rounds"  # the number of rounds that were exported to MLflow
 
 
 def to_csv(recorded: Recorded, folder: Path) -> None:
@@ -32,7 +34,7 @@ def write_data(tables: Iterable[DataTable], folder: Path) -> None:
 
 
 def to_docx(recorded: Recorded, folder: Path) -> Path:
-    """Write the answer, the tables and the methods as a Word document, and return its path. `folder` may be that."""
+    """Write the result as a Word document, and return its path. `folder` may also be the path of a .docx file."""
     from fedbucket.reports.render.word import write_document  # imports python-docx
 
     if folder.suffix == ".docx":
@@ -57,27 +59,29 @@ def to_svg(recorded: Recorded, folder: Path) -> list[Path]:
 
 
 def to_json(recorded: Recorded, folder: Path) -> None:
-    """Write run.json, which holds the same as the tables."""
+    """Write run.json, with the same content as the CSV files."""
     settings = read_settings(recorded.summary)
     fields = kind_of(settings).result_fields if settings else ()
     content = {
         "identity": identity(recorded),
         "parameters": recorded.parameters,
         "metrics": [
-            {"round": each.round, "metric": each.name, "client": each.client, "value": each.value}
-            for each in measurements(recorded.run)
+            {"round": point.round, "metric": point.name, "client": point.client, "value": point.value}
+            for point in measurements(recorded.run)
         ],
-        "privacy": [each._asdict() for each in accounts(recorded)],
-        **{field: recorded.summary[field] for field in fields if field in recorded.summary},
+        "privacy": [account._asdict() for account in accounts(recorded)],
     }
+    for field in fields:
+        if field in recorded.summary:
+            content[field] = recorded.summary[field]
     (folder / "run.json").write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
 def to_tensorboard(recorded: Recorded, folder: Path) -> None:
     """Write one event file, with the parameters for the tab HPARAMS.
 
-    The same run gives the same bytes, and new rounds are appended, so an open TensorBoard keeps reading. Only the
-    day and the differences between times are right. Values are float32, as this format has them.
+    The same run gives the same bytes, and new rounds are appended, so an open TensorBoard keeps reading. The run
+    appears to start at midnight of its day. The format stores values as float32.
     """
     from tensorboard.compat.proto.event_pb2 import Event
     from tensorboard.compat.proto.summary_pb2 import Summary
@@ -85,32 +89,42 @@ def to_tensorboard(recorded: Recorded, folder: Path) -> None:
     from tensorboard.summary.writer.record_writer import RecordWriter
 
     started = _read_day(recorded)
-    parameters = {
-        name: value if isinstance(value, int | float) else str(value)
-        for name, value in _list_set_parameters(recorded).items()
-    }
+    parameters = _list_hyperparameters(recorded)
     events = [Event(wall_time=started, file_version="brain.Event:2")]
     events.append(Event(wall_time=started, summary=hparams_pb(parameters, recorded.run.name, started)))
-    scalars = [(each.path, each.round, each.value, each.ended) for each in measurements(recorded.run)]
-    last = (len(recorded.rounds), scalars[-1][-1]) if scalars else (0, 0.0)
-    scalars += [(each.path, last[0], each.epsilon_spent, last[1]) for each in accounts(recorded)]
-    for tag, step, value, ended in scalars:
+
+    def add_scalar(tag: str, value: float, step: int, seconds: float) -> None:
         summary = Summary(value=[Summary.Value(tag=tag, simple_value=value)])
-        events.append(Event(wall_time=started + ended, step=step, summary=summary))
+        events.append(Event(wall_time=started + seconds, step=step, summary=summary))
+
+    ended = 0.0
+    for point in measurements(recorded.run):
+        add_scalar(point.path, point.value, point.round, point.ended)
+        ended = point.ended
+    for account in accounts(recorded):
+        add_scalar(account.path, account.epsilon_spent, len(recorded.rounds), ended)
+
     with (folder / "events.out.tfevents.0.fedbucket").open("wb") as file:
         writer = RecordWriter(file)
         for event in events:
             writer.write(event.SerializeToString())
 
 
-def _list_set_parameters(recorded: Recorded) -> dict[str, Any]:
-    """Return the parameters that have a value."""
-    return {name: value for name, value in recorded.parameters.items() if value is not None}
+def _list_hyperparameters(recorded: Recorded) -> dict[str, float | str]:
+    """Return the settings that have a value, as the numbers and strings that TensorBoard accepts."""
+    parameters: dict[str, float | str] = {}
+    for name, value in recorded.parameters.items():
+        if isinstance(value, int | float):
+            parameters[name] = value
+        elif value is not None:
+            parameters[name] = str(value)
+    return parameters
 
 
 def _read_day(recorded: Recorded) -> float:
     """Return the run's day in seconds since 1970."""
-    return datetime.fromisoformat(recorded.summary["date"]).replace(tzinfo=UTC).timestamp()
+    midnight = datetime.fromisoformat(str(recorded.fields.date))
+    return midnight.replace(tzinfo=UTC).timestamp()
 
 
 def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
@@ -119,7 +133,7 @@ def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
     A run that was exported before the federation had finished gets its new rounds. A complete one is left unchanged.
 
     Args:
-        folder: whose files become the run's artefacts.
+        folder: the folder with the files that become the run's artefacts.
         server: MLflow's tracking URI; None for the one that MLflow is set to.
 
     Raises:
@@ -130,64 +144,67 @@ def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
     from mlflow import MlflowClient, get_tracking_uri
     from mlflow.exceptions import MlflowException
 
-    where = server or get_tracking_uri()
+    tracking_uri = server or get_tracking_uri()
     try:
-        client = MlflowClient(where)
+        client = MlflowClient(tracking_uri)
         run = _open_run(client, recorded)
         if run.info.status == "RUNNING":
             ended = _log_rounds(client, run, recorded)
             client.log_artifacts(run.info.run_id, str(folder))
             if recorded.finished:
-                client.set_terminated(
-                    run.info.run_id, "FAILED" if recorded.run.finished == "void" else "FINISHED", ended
-                )
+                status = "FAILED" if recorded.run.finished == "void" else "FINISHED"
+                client.set_terminated(run.info.run_id, status, ended)
     except MlflowException as error:
         reason = str(error).strip().splitlines()[0]
-        raise RunStopped(f"MLflow at {where}: {reason}; name a server with --out or MLFLOW_TRACKING_URI") from error
-    return f"{where}: experiment {recorded.run.name}, run {run.info.run_id}"
+        raise RunStopped(
+            f"MLflow at {tracking_uri}: {reason}; name a server with --out or MLFLOW_TRACKING_URI"
+        ) from error
+    return f"{tracking_uri}: experiment {recorded.run.name}, run {run.info.run_id}"
 
 
 def _open_run(client: Any, recorded: Recorded) -> Any:
-    """Return the run with this last model, or that of these settings which is still running in MLflow, or a new one."""
+    """Return MLflow's run with the same model, a running one with the same settings, or a new one."""
     name = recorded.run.name
-    settings = recorded.summary["settings_sha256"]
+    settings_digest = recorded.fields.settings_sha256
     experiment = client.get_experiment_by_name(name)
     if experiment:
-        number = experiment.experiment_id
+        experiment_id = experiment.experiment_id
     else:
-        number = client.create_experiment(name)
-    known = [f"tags.`fedbucket.settings_sha256` = '{settings}' and attributes.status = 'RUNNING'"]
-    model = recorded.summary.get("model_sha256")
-    if model:
-        known.insert(0, f"tags.`fedbucket.model_sha256` = '{model}'")
-    for same in known:
-        there = client.search_runs([number], same, max_results=1)
-        if there:
-            return there[0]
-    tags = {"fedbucket.settings_sha256": settings, _ROUNDS: "0"}
-    return client.create_run(number, start_time=round(1000 * _read_day(recorded)), run_name=name, tags=tags)
+        experiment_id = client.create_experiment(name)
+    filters = [f"tags.`fedbucket.settings_sha256` = '{settings_digest}' and attributes.status = 'RUNNING'"]
+    model_digest = recorded.fields.model_sha256
+    if model_digest:
+        filters.insert(0, f"tags.`fedbucket.model_sha256` = '{model_digest}'")
+    for filter_ in filters:
+        matches = client.search_runs([experiment_id], filter_, max_results=1)
+        if matches:
+            return matches[0]
+    tags = {"fedbucket.settings_sha256": settings_digest, _ROUNDS_TAG: "0"}
+    return client.create_run(experiment_id, start_time=round(1000 * _read_day(recorded)), run_name=name, tags=tags)
 
 
 def _log_rounds(client: Any, run: Any, recorded: Recorded) -> int:
-    """Log the parameters, the metrics of those rounds that the run lacks, and the ledgers; return the last time."""
+    """Log the parameters, the new rounds' metrics and the ledgers. Return the end time, in milliseconds since 1970."""
     from mlflow.entities import Metric, Param, RunTag
 
     started = _read_day(recorded)
-    lacking = int(run.data.tags[_ROUNDS])
-    metrics = [
-        Metric(each.path, each.value, round(1000 * (started + each.ended)), each.round)
-        for each in measurements(recorded.run)
-        if each.round >= lacking
-    ]
-    end: int = metrics[-1].timestamp if metrics else round(1000 * started)
-    metrics += [Metric(each.path, each.epsilon_spent, end, len(recorded.rounds)) for each in accounts(recorded)]
-    for start in range(0, len(metrics), _MOST_METRICS):
-        client.log_batch(run.info.run_id, metrics=metrics[start : start + _MOST_METRICS])
-    parameters = [Param(*each) for each in written(recorded.parameters).items()]
-    for start in range(0, len(parameters), _MOST_PARAMETERS):
-        client.log_batch(run.info.run_id, params=parameters[start : start + _MOST_PARAMETERS])
-    tags = identity(recorded) | {_ROUNDS: str(len(recorded.rounds))}
-    client.log_batch(run.info.run_id, tags=[RunTag(*each) for each in tags.items()])
+    first_new_round = int(run.data.tags[_ROUNDS_TAG])
+    end = round(1000 * started)
+    metrics = []
+    for point in measurements(recorded.run):
+        if point.round >= first_new_round:
+            end = round(1000 * (started + point.ended))
+            metrics.append(Metric(point.path, point.value, end, point.round))
+    for account in accounts(recorded):
+        metrics.append(Metric(account.path, account.epsilon_spent, end, len(recorded.rounds)))
+
+    for start in range(0, len(metrics), _MAX_METRICS):
+        client.log_batch(run.info.run_id, metrics=metrics[start : start + _MAX_METRICS])
+    parameters = [Param(name, value) for name, value in written(recorded.parameters).items()]
+    for start in range(0, len(parameters), _MAX_PARAMETERS):
+        client.log_batch(run.info.run_id, params=parameters[start : start + _MAX_PARAMETERS])
+    tags = identity(recorded) | {_ROUNDS_TAG: str(len(recorded.rounds))}
+    client.log_batch(run.info.run_id, tags=[RunTag(name, value) for name, value in tags.items()])
     return end
 
 

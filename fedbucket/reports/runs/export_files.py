@@ -32,7 +32,7 @@ def export_publication(found: Recorded, form: str, out: Path) -> list[Path]:
 
 
 def export_by_suffix(found: Recorded, run: str, federation: str | None, out: Path) -> None:
-    """Write the file that `Run.export` describes."""
+    """Export a run in the format that the suffix of `out` names. Without a suffix, write CSV and SVG into a folder."""
     if out.suffix == ".docx":
         export_publication(found, "docx", out)
     elif not out.suffix:
@@ -46,32 +46,32 @@ def export_by_suffix(found: Recorded, run: str, federation: str | None, out: Pat
             draft.write_bytes(content)
 
 
-def _format_file(found: Recorded, run: str, federation: str | None, suffix: str) -> bytes:
+def _format_file(records: Recorded, run: str, federation: str | None, suffix: str) -> bytes:
     if suffix == ".safetensors":
         return model_file(run, federation)
     if suffix == ".html":
         from fedbucket.reports.render.page import render  # imports Jinja
 
-        return render(found.summary, found.rounds).encode()
+        return render(records.summary, records.rounds).encode()
     if suffix == ".onnx":
         from fedbucket.learners.prediction.onnx_export import to_onnx  # imports onnx
 
         model = find_table_model(run, federation)
-        model.require_fitted(found.run.name)
+        model.require_fitted(records.run.name)
         return to_onnx(model, None)
     raise RequestError("path", f"expected .docx, .html, .safetensors, .onnx, or a folder for CSV and SVG, got {suffix}")
 
 
 def find_recorded_task(run: str, federation: str | None) -> Path | None:
     """Return the task module of a local run; None if it has recorded none."""
-    task = str(recorded(run, federation).summary.get("task"))
-    if task.endswith((".py", "/")):
-        return run_path(run) / task
+    summary = recorded(run, federation).fields
+    if summary.has_custom_task:
+        return run_path(run) / str(summary.task)
     return None
 
 
 def export_adapter(weights: bytes, task_path: Path, folder: Path) -> list[str]:
-    """Write the PEFT adapter in a model file, and return what its user must know."""
+    """Export the LoRA weights of a model file as a PEFT adapter in `folder`, and return remarks for its user."""
     from fedbucket.learners.neural.peft.peft_base import BASE_FOLDER, names_own_base  # these import torch
     from fedbucket.learners.neural.peft.peft_export import save_adapter
     from fedbucket.learners.neural.peft.peft_models import OTHER_WEIGHTS
@@ -83,10 +83,12 @@ def export_adapter(weights: bytes, task_path: Path, folder: Path) -> list[str]:
     module = task.model(0)
     load_into(module, weights)
     owner = header.metadata.get(PERSONALIZED)
-    remarks = [] if owner is None else [f"privacy: {NOT_COVERED}"]
-    others = save_adapter(task, module, folder, owner, exchanged=header.tensors)
-    if others:
-        remarks.append(f"{len(others)} trained tensors are no part of the adapter: they are in {OTHER_WEIGHTS}")
+    remarks = []
+    if owner is not None:
+        remarks.append(f"privacy: {NOT_COVERED}")
+    other_tensors = save_adapter(task, module, folder, owner, exchanged=header.tensors)
+    if other_tensors:
+        remarks.append(f"{len(other_tensors)} trained tensors are no part of the adapter: they are in {OTHER_WEIGHTS}")
     if names_own_base(folder):
         remarks.append(f"no published model equals the task's base: load the adapter on {folder / BASE_FOLDER}")
     return remarks

@@ -66,7 +66,7 @@ class LocalSettings(Document):
 
 @dataclass(frozen=True)
 class FederationFolder:
-    """The settings in a federation's folder. `notices` say what gave way to changes of them."""
+    """The settings in a federation's folder. `notices` name the settings that were dropped to allow an override."""
 
     path: Path
     settings: FederationSettings
@@ -156,6 +156,12 @@ class RunFolder:
         # "parent" is a legal client id: the prefix keeps its bucket apart.
         return RunBucket(self.path / "buckets" / f"inbox-{client}")
 
+    def create(self) -> None:
+        """Create the run's folder if it is missing, and make the private state readable only by its owner."""
+        self.path.mkdir(parents=True, exist_ok=True)
+        self.private.mkdir(exist_ok=True)
+        self.private.chmod(0o700)  # also for a run that an earlier version started
+
     def check_capacity(self, size: int) -> None:
         """Check that the buckets can hold `size` bytes. On disk this does nothing: a full disk loses no data."""
 
@@ -194,14 +200,12 @@ def read_folder(federation: Path, changes: Mapping[str, Any] | None = None) -> F
     roster = set(settings.roster)
     clients = {client.id: _pin_settings(client, settings) for client in files.values() if client.id in roster}
     _require_consent(folder / _CLIENTS, settings, clients)
-    local = folder / "local.toml"
-    return FederationFolder(
-        folder,
-        settings,
-        clients,
-        read_settings_file(LocalSettings, local) if local.exists() else LocalSettings(),
-        notices,
-    )
+
+    local_path = folder / "local.toml"
+    local = LocalSettings()
+    if local_path.exists():
+        local = read_settings_file(LocalSettings, local_path)
+    return FederationFolder(folder, settings, clients, local, notices)
 
 
 def find_client_files(federation: Path, settings: FederationSettings) -> dict[str, Path]:

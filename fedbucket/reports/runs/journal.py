@@ -41,7 +41,7 @@ class Journal:
         lines = read_rounds(self.path)[:completed]  # after a power failure, the log may be ahead of the bucket
         self.path.write_text("".join(json.dumps(line) + "\n" for line in lines))  # drops a truncated last line
         self._next = len(lines)
-        self.offset = max((span[3] for line in lines for span in line["spans"]), default=0.0)
+        self.offset = max((end for _, _, _, end in list_spans(lines)), default=0.0)
 
     @property
     def next_round(self) -> int:
@@ -51,7 +51,8 @@ class Journal:
     def span(self, round_: int, step: str, client: str | None, started: float, ended: float) -> None:
         """Record that a step of a round ran from `started` to `ended`, in seconds since 1970."""
         shift = self.offset - self.began
-        self._spans.setdefault(round_, []).append((step, client, round(started + shift, 4), round(ended + shift, 4)))
+        span = (step, client, round(started + shift, 4), round(ended + shift, 4))
+        self._spans.setdefault(round_, []).append(span)
 
     def close(self, round_: int, metrics: Metrics) -> None:
         """Write the round's line as soon as all earlier lines are written.
@@ -62,7 +63,8 @@ class Journal:
         self._pending[round_] = metrics
         with self.path.open("a") as file:
             while self._next in self._pending:
-                file.write(json.dumps(self._build_line(self._next, self._pending.pop(self._next))) + "\n")
+                line = self._build_line(self._next, self._pending.pop(self._next))
+                file.write(json.dumps(line) + "\n")
                 self._next += 1
 
     def _build_line(self, round_: int, metrics: Metrics) -> dict[str, Any]:
@@ -79,20 +81,26 @@ class Journal:
 
     def _count_bytes(self, round_: int, summary: Summary) -> dict[str, int]:
         name = self.settings.name
-        model = self.store.stat(str(keys.Model(name, round_))).size
+        model_size = self.store.stat(str(keys.Model(name, round_))).size
         without_update = {*summary.absent, *summary.withdrawn}
-        updates = [client for client in self.settings.roster if client not in without_update]
+        uploaders = [client for client in self.settings.roster if client not in without_update]
         sizes = []
-        for client in updates:
+        for client in uploaders:
             with suppress(NotFound):  # removed by hand
                 sizes.append(self.store.stat(str(keys.Answer(name, client, round_))).size)
-        return moved(model, sizes)
+        return moved(model_size, sizes)
+
+
+def list_spans(rounds: Sequence[Mapping[str, Any]]) -> list[Span]:
+    """Return the timed steps in all lines of rounds.jsonl."""
+    return [span for line in rounds for span in line["spans"]]
 
 
 def is_measurable(rounds: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the last line of rounds.jsonl has a finite metric, or no metrics at all."""
-    last = rounds[-1]["metrics"].values() if rounds else ()
-    return not last or any(value is not None for value in last)
+    if not rounds or not rounds[-1]["metrics"]:
+        return True
+    return any(value is not None for value in rounds[-1]["metrics"].values())
 
 
 def read_rounds(path: Path) -> list[dict[str, Any]]:

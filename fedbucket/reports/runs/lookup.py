@@ -1,6 +1,5 @@
 """Resolve a run's name, folder, URL or client.toml to its bucket, records and models."""
 
-import json
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -15,38 +14,48 @@ from fedbucket.protocol.public import list_federations, newest_model, read_setti
 from fedbucket.protocol.stores import ANY_SIZE, PrunableStore, Store, exists, open_store
 from fedbucket.reports.content.bucket import read_bucket
 from fedbucket.reports.content.recorded import Recorded
-from fedbucket.reports.runs.client_buckets import client_bucket, is_client_file
+from fedbucket.reports.content.run_summary import read_run_file, read_run_summary
+from fedbucket.reports.runs.client_buckets import client_bucket, is_client_file, matches_name
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.journal import read_rounds
 
 
 def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> Path:
-    """Return the folder of a run, given that or its name under runs/; raises SettingsError.
+    """Return the folder of a run, given its path or its name under runs/; raises SettingsError.
 
     Args:
         holding: the folder must contain one of these. A simulated run has no buckets.
     """
-    for path in (Path(run), Path("runs") / run):
+    candidates = (Path(run), Path("runs") / run)
+    for path in candidates:
         if any((path / part).exists() for part in holding):
             return path.resolve()
         if (path / "environment.sh").is_file() and not (path / "buckets").exists():
             remedy = f"while it runs, source {path / 'environment.sh'}, and give the bucket's URL or a client's file"
             raise SettingsError(run, [f"`fedbucket emulate` saves this run only when it ends: {remedy}"])
-    studies = sorted(path.parent for home in (Path(run), Path("runs") / run) for path in home.glob("*/summary.json"))
-    if len(studies) == 1:  # `fedbucket statistics` keeps each of its studies in a folder of the federation's
+
+    # `fedbucket statistics` keeps each of its studies in a subfolder of the federation's run.
+    studies = []
+    for path in candidates:
+        studies += [summary.parent for summary in path.glob("*/summary.json")]
+    studies.sort()
+    if len(studies) == 1:
         return run_path(str(studies[0]), holding)
     if studies:
         raise SettingsError(run, [f"expected one run: name one of those in it, {', '.join(map(str, studies))}"])
-    existing = sorted(
-        {path.parent.name for name in ("buckets", "summary.json") for path in Path("runs").glob(f"*/{name}")}
-    )
+    raise SettingsError(run, [_describe_existing_runs()])
+
+
+def _describe_existing_runs() -> str:
+    markers = [*Path("runs").glob("*/buckets"), *Path("runs").glob("*/summary.json")]
+    existing = sorted({marker.parent.name for marker in markers})
     expected = "expected a run's folder, or the name of one under runs/"
     if existing:
         hint = f"found {', '.join(existing)}"
     else:
         hint = f"found none in {Path('runs').resolve()}"
     buckets = "for a bucket give its URL or your client.toml, for a bucket in a folder file:///…"
-    raise SettingsError(run, [f"{expected}: {hint}; {buckets}"])
+    return f"{expected}: {hint}; {buckets}"
 
 
 def is_bucket(run: str) -> bool:
@@ -69,18 +78,7 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
     """
     if is_client_file(run):
         return client_bucket(run, federation)
-    if "://" not in run and not (run_path(run) / "buckets").is_dir():
-        raise SettingsError(
-            run,
-            [
-                "has no buckets: it was simulated, or they were removed; `fedbucket report`, `compare` and `export` "
-                "read it"
-            ],
-        )
-    if "://" in run:
-        store = open_store(run)
-    else:
-        store = RunFolder(run_path(run)).parent
+    store = _open_parent(run)
     if federation and _has_federation(store, federation):
         return store, federation  # without listing the bucket, which a client may not be permitted to do
     try:
@@ -92,13 +90,23 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
             advice = "name the federation with --study"
         advice += " (a study goes by CONSORTIUM.STUDY)"
         raise AccessDenied(f"{error}\nThe bucket cannot be listed with these credentials: {advice}") from error
-    matches = [name for name in folders if federation in (None, name, name.partition(".")[2])]
+    matches = [name for name in folders if matches_name(name, federation)]
     if len(matches) > 1:
         raise SettingsError(run, [f"holds the federations {', '.join(matches)}: name one with --study"])
     if not matches:
-        found = ", ".join(folders) or "none. `fedbucket start` publishes one"
-        raise SettingsError(run, [f"expected {federation or 'a federation'} in its parent bucket, found {found}"])
+        available = ", ".join(folders) or "none. `fedbucket start` publishes one"
+        raise SettingsError(run, [f"expected {federation or 'a federation'} in its parent bucket, found {available}"])
     return store, matches[0]
+
+
+def _open_parent(run: str) -> PrunableStore:
+    if "://" in run:
+        return open_store(run)
+    path = run_path(run)
+    if not (path / "buckets").is_dir():
+        problem = "has no buckets: it was simulated, or they were removed"
+        raise SettingsError(run, [f"{problem}; `fedbucket report`, `compare` and `export` read it"])
+    return RunFolder(path).parent
 
 
 def _has_federation(store: Store, name: str) -> bool:
@@ -118,27 +126,21 @@ def recorded(run: str, federation: str | None = None) -> Recorded:
     """
     folder = run_folder(run)
     if folder is None or not folder.summary.exists():
-        summary, rounds = read_bucket(*parent_bucket(run, federation))
-        logged = read_rounds(folder.rounds) if folder else []  # may lag by a round or two, but has the metrics
-        return Recorded(summary, logged or rounds, {})
-    summary = _read_json(folder.summary)
-    if not summary.keys() & {"settings", "settings_sha256"}:
-        raise RunStopped(f"{folder.summary}: is not a valid run summary; `fedbucket run` recreates it")
-    if "settings" not in summary:  # written by an earlier version
-        summary["settings"] = read_settings(*parent_bucket(run, federation)).model_dump(mode="json")
+        content, rounds = read_bucket(*parent_bucket(run, federation))
+        if folder is not None:  # the journal may lag by a round or two, but it has the metrics
+            rounds = read_rounds(folder.rounds) or rounds
+        return Recorded(content, rounds, {})
+
+    summary = read_run_summary(folder.summary)
+    if not summary.settings:
+        if summary.settings_sha256 is None:
+            raise RunStopped(f"{folder.summary}: is not a valid run summary; `fedbucket run` recreates it")
+        store, name = parent_bucket(run, federation)  # the first release recorded only the digest
+        summary.settings = read_settings(store, name).model_dump(mode="json")
+    scores = {}
     if folder.comparison.exists():
-        compared = _read_json(folder.comparison)
-    else:
-        compared = {}
-    return Recorded(summary, read_rounds(folder.rounds), _combine_scores(compared))
-
-
-def _read_json(path: Path) -> dict[str, Any]:
-    try:
-        content: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
-    except ValueError as error:
-        raise RunStopped(f"{path}: expected JSON: {error}; `fedbucket run` recreates it") from error
-    return content
+        scores = _combine_scores(read_run_file(folder.comparison))
+    return Recorded(summary.to_dict(), read_rounds(folder.rounds), scores)
 
 
 def _combine_scores(compared: Mapping[str, Any]) -> dict[str, Scores]:
@@ -147,7 +149,8 @@ def _combine_scores(compared: Mapping[str, Any]) -> dict[str, Scores]:
     for model in ("federated", "constant"):
         by_set = compared.get(model, {})
         if by_set:
-            entries = [by_set[""]] if "" in by_set else by_set.values()
+            test_set = by_set.get("")  # the other sets are named after their clients
+            entries = by_set.values() if test_set is None else [test_set]
             scores[model] = together([_parse_scores(entry) for entry in entries])
     return scores
 
@@ -162,8 +165,10 @@ def model_file(run: str, federation: str | None = None, round_: int | None = Non
     Args:
         round_: the number of the model; None for the newest.
     """
-    if round_ is None and not is_bucket(run) and (model := RunFolder(run_path(run)).model).exists():
-        return model.read_bytes()
+    if round_ is None and not is_bucket(run):
+        final_model = RunFolder(run_path(run)).model
+        if final_model.exists():
+            return final_model.read_bytes()
     store, name = parent_bucket(run, federation)
     number = require_newest_model(store, name) if round_ is None else round_
     return store.read(str(keys.Model(name, number)), limit=ANY_SIZE)
@@ -195,4 +200,5 @@ def find_fitted_model(source: str) -> FittedModel:
 
 
 def _list_clients(run: str) -> list[str]:
-    return sorted(entry["id"] for entry in recorded(run).summary["settings"]["client"])
+    roster = recorded(run).fields.settings["client"]
+    return sorted(entry["id"] for entry in roster)

@@ -10,10 +10,19 @@ from fedbucket.learners.results.stored_notices import store_notices
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.content.recorded import Recorded
 
-_TERMS = {"name", "version", "date", "clients", "settings", "settings_sha256", "privacy", "metrics_shared"}
-_COURSE = {"rounds", "planned_rounds", "finished", "fitted", "warning", "exit_status", "never_averaged", "model_sha256"}
+_SETTINGS_FIELDS = {"name", "version", "date", "clients", "settings", "settings_sha256", "privacy", "metrics_shared"}
+_OUTCOME_FIELDS = {
+    "rounds",
+    "planned_rounds",
+    "finished",
+    "fitted",
+    "warning",
+    "exit_status",
+    "never_averaged",
+    "model_sha256",
+}
 _NOISED_COUNTS = {"row_flow", "tables"}
-_OF_ROUND = {"round", "void", "cohort", "left_out", "absent", "withdrawn", "rejected"}
+_ROUND_FIELDS = {"round", "void", "cohort", "left_out", "absent", "withdrawn", "rejected"}
 
 
 def select_released(recorded: Recorded, model_fields: Collection[str], notices: Sequence[Notice]) -> Recorded:
@@ -22,8 +31,8 @@ def select_released(recorded: Recorded, model_fields: Collection[str], notices: 
     Args:
         model_fields: the fields of the summary that were read from the released model.
     """
-    summary = _select(recorded.summary, {*_TERMS, *_COURSE, *_NOISED_COUNTS, *model_fields})
-    rounds = [_select(line, _OF_ROUND) for line in recorded.rounds]
+    summary = _select(recorded.summary, {*_SETTINGS_FIELDS, *_OUTCOME_FIELDS, *_NOISED_COUNTS, *model_fields})
+    rounds = [_select(line, _ROUND_FIELDS) for line in recorded.rounds]
     return Recorded(summary | store_notices(notices), rounds, scores={})
 
 

@@ -6,10 +6,10 @@ from functools import cached_property
 
 from fedbucket.extras import own_errors
 from fedbucket.learners.results.exhibits import Table
-from fedbucket.learners.results.stored_tables import ESTIMATE_COLUMNS, DataTable, tabulate_estimates
-from fedbucket.reports.content.baselines import average_sites
+from fedbucket.learners.results.stored_tables import DataTable, tabulate_estimates
 from fedbucket.reports.content.ending import explain_no_answer
 from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.content.site_comparison import average_sites
 from fedbucket.reports.render.text import describe_answer, describe_table, one_line
 from fedbucket.reports.runs.released import select_released
 from fedbucket.reports.runs.site_notices import remove_exact_count
@@ -22,7 +22,7 @@ class Result:
 
     Attributes:
         answer: one sentence; None if there is no result, or none yet.
-        notices: all that qualifies the answer.
+        notices: the warnings and notes that qualify the answer.
         methods: the paragraph for a paper.
         privacy: the guarantee, and whether the run only rehearsed it.
 
@@ -56,14 +56,22 @@ class Result:
         Example:
             run.result.tables["survival"].frame()
         """
-        plotted = [_tabulate_marks(table) for table in self._found.list_tables(with_details=True) if table.is_forest]
-        taken = {table.name for table in self._found.data}  # these may be on another scale, such as log odds
-        plotted = [table._replace(name=f"{table.name}-plot") if table.name in taken else table for table in plotted]
+        data_names = {table.name for table in self._found.data}
+        plotted = []
+        for exhibit in self._found.list_tables(with_details=True):
+            if not exhibit.is_forest:
+                continue
+            marks = _tabulate_marks(exhibit)
+            if marks.name in data_names:  # keep both, because the data may be on another scale, such as log odds
+                marks = marks._replace(name=f"{marks.name}-plot")
+            plotted.append(marks)
         tables = [self.estimates, *plotted, *self._found.data, *_tabulate_comparison(self._recorded)]
         return {table.name: table for table in tables}
 
     def __repr__(self) -> str:
-        lines = [] if self.answer else [explain_no_answer(self._recorded.run)]
+        lines = []
+        if not self.answer:
+            lines.append(explain_no_answer(self._recorded.run))
         lines += describe_answer(self._found)
         main_table = next(self._found.list_tables(), None)
         if main_table is not None:
@@ -78,10 +86,10 @@ class Result:
 
 
 def remove_exact_figures(result: Result, model_fields: Collection[str]) -> Result:
-    """Return a private result with only its notices and released figures, and any other as it is.
+    """Return a private result with only its notices and released figures. A result without privacy is unchanged.
 
     Args:
-        model_fields: as for `select_released`.
+        model_fields: the fields of the summary that were read from the released model.
     """
     if not result._recorded.run.private:
         return result
@@ -98,42 +106,50 @@ def _describe_privacy(recorded: Recorded) -> str:
     assert privacy is not None, "a run's result states its privacy"
     if run.bucket_only:
         return f"{privacy.brief}."
-    if run.privacy.get("ledgers") == "named":
-        uncharged = ""
-    else:
-        uncharged = ", and no real budget is charged"
-    return f"{privacy.brief}. {_REHEARSAL}{uncharged}."
+    if run.stated_privacy.ledgers == "named":
+        return f"{privacy.brief}. {_REHEARSAL}."
+    return f"{privacy.brief}. {_REHEARSAL}, and no real budget is charged."
 
 
 def _tabulate_marks(table: Table) -> DataTable:
     """Return the numbers of a forest plot, on the scale that it shows, with the caption that says what they are."""
+    measure = table.head[table.plotted + 1]
     rows = []
     heading = ""
     for row in table.rows:
         if not row.cells:
             heading = row.label
             continue
-        term = row.full_label or (f"{heading}, {row.label}" if row.is_indented else row.label)
-        rows.append((term, row.mark.value, row.mark.low, row.mark.high) if row.mark else (term, None, None, None))
-    about = (table.caption, table.head[table.plotted + 1])
-    return DataTable(table.name, (*ESTIMATE_COLUMNS[:4], "caption", "measure"), [(*row, *about) for row in rows])
+        term = row.label
+        if row.full_label:
+            term = row.full_label
+        elif row.is_indented:
+            term = f"{heading}, {row.label}"
+        figures: tuple[float | None, ...] = (None, None, None)
+        if row.mark:
+            figures = (row.mark.value, row.mark.low, row.mark.high)
+        rows.append((term, *figures, table.caption, measure))
+    return DataTable(table.name, ("term", "estimate", "low", "high", "caption", "measure"), rows)
 
 
 def _tabulate_comparison(recorded: Recorded) -> Iterator[DataTable]:
-    """Yield what each model reaches on each site's held-out rows, on a common test set, and on average."""
-    rows = []
+    """Yield each model's metrics on a common test set and at each site, and then their means over the sites."""
     run = recorded.run
-    sites = [(each.client, each.rows, each.results) for each in run.by_client]
+    sites = [(client.client, client.rows, client.results) for client in run.by_client]
+    rows = []
     for site, size, results in [("(test set)", run.test_examples, run.results), *sites]:
         for metric, result in results.items():
-            gains = {model: (each.gain, each.low, each.high) for model, each in result.gains.items()}
+            gains = {model: (gain.gain, gain.low, gain.high) for model, gain in result.gains.items()}
             for model, value in result.values.items():
-                rows.append((site, metric, model, value, size, *gains.get(model, (None, None, None))))
+                gain_cells = gains.get(model, (None, None, None))
+                rows.append((site, metric, model, value, size, *gain_cells))
     if rows:
-        yield DataTable(
-            "comparison", ("site", "metric", "model", "value", "rows", "gain", "gain_low", "gain_high"), rows
-        )
-    metrics = dict.fromkeys(metric for each in run.by_client for metric in each.results)
+        columns = ("site", "metric", "model", "value", "rows", "gain", "gain_low", "gain_high")
+        yield DataTable("comparison", columns, rows)
+
+    metrics = dict.fromkeys(metric for client in run.by_client for metric in client.results)
+    means = []
+    for metric in metrics:
+        means += [(metric, model, mean) for model, mean in average_sites(run, metric).items()]
     if metrics:
-        means = [(metric, *each) for metric in metrics for each in average_sites(run, metric).items()]
         yield DataTable("means", ("metric", "model", "value"), means)

@@ -20,6 +20,7 @@ from fedbucket.protocol.task_files import is_task, read_task_files
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.content.facts import ReportedRound
 from fedbucket.reports.content.measurements import Account, Measurement, accounts, measurements
+from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.runs.export_files import export_by_suffix
 from fedbucket.reports.runs.loading import Source, load_model
 from fedbucket.reports.runs.lookup import model_file, parent_bucket, recorded, run_path
@@ -36,7 +37,7 @@ class Run:
         reword: adapts the text of its notices.
 
     Attributes:
-        place: as given.
+        place: the argument `place`, unchanged.
         summary: the content of summary.json or, for a bucket, the part of it that the bucket records.
 
     Example:
@@ -61,7 +62,7 @@ class Run:
         self.summary = self._recorded.summary
 
     def __repr__(self) -> str:
-        return f"<fedbucket.Run {self.summary['name']!r}: {self.ending}>"
+        return f"<fedbucket.Run {self._recorded.fields.name!r}: {self.ending}>"
 
     def _repr_html_(self) -> str:
         return self.result._repr_html_()
@@ -96,19 +97,19 @@ class Run:
     @property
     def ending(self) -> str:
         """A description of how it ended, or of how far it has come."""
-        finished = self.summary["finished"]
-        if self.summary.get("waiting"):
+        summary = self._recorded.fields
+        if summary.waiting:
             return "waiting for approvals"
-        if finished:
-            return ending(finished["round"], finished["reason"])
-        return f"{len(self.rounds) or self.summary['rounds']} rounds so far"
+        if summary.finished and summary.finished.reason:
+            return ending(summary.finished.round, summary.finished.reason)
+        return f"{len(self.rounds) or summary.rounds} rounds so far"
 
     @cached_property
     def rounds(self) -> Rows[ReportedRound]:
         """Every closed round: the clients that were averaged or absent, and the metrics of the resulting model.
 
         Example:
-            clients_per_round = [len(each.cohort) for each in run.rounds]
+            clients_per_round = [len(round.cohort) for round in run.rounds]
         """
         return Rows(self._recorded.run.rounds)
 
@@ -171,22 +172,28 @@ class Run:
             predictions = run.model().predict(frame)
         """
         source: Source | Table | None = task or self._tasks
-        if source is None and self.summary["settings"].get("trainer"):
-            raise TaskError(f"{self.place} was trained by the clients' own code: load weights() into your model")
-        if source is None and "task" not in self.summary and (table := self.summary["settings"].get("table")):
-            source = validate(Table, table, self.place)
         if source is None:
-            task_path = self.summary.get("task")
-            if task_path is None:
-                raise TaskError(f"{self.place}: does not record its task: pass its file, or its functions, as `task`")
-            source = path = run_path(self.place) / str(task_path)
-            if self._has_changed(path):
-                warnings.warn(f"{source} has changed since {self.place} was run: model() may differ", stacklevel=2)
+            source = self._find_recorded_task()
         with own_errors():
             return load_model(model_file(self.place, self._federation), self.place, source)
 
+    def _find_recorded_task(self) -> Path | Table:
+        """Return the path of the run's task or, for a table model in a bucket, its schema."""
+        summary = self._recorded.fields
+        if summary.settings.get("trainer"):
+            raise TaskError(f"{self.place} was trained by the clients' own code: load weights() into your model")
+        table = summary.settings.get("table")
+        if table and "task" not in summary.model_fields_set:
+            return validate(Table, table, self.place)
+        if summary.task is None:  # it was given as functions, or the run was read from a bucket
+            raise TaskError(f"{self.place}: does not record its task: pass its file, or its functions, as `task`")
+        path = run_path(self.place) / summary.task
+        if self._has_changed(path):
+            warnings.warn(f"{path} has changed since {self.place} was run: model() may differ", stacklevel=3)
+        return path
+
     def _has_changed(self, task: Path) -> bool:
-        digest = self.summary.get("task_sha256")
+        digest = self._recorded.fields.task_sha256
         if digest is None or not is_task(task):
             return False
         files = read_task_files(task)
@@ -194,19 +201,21 @@ class Run:
 
     def _read_receipts(self) -> Iterator[Receipt]:
         store, name = parent_bucket(self.place, self._federation)
-        for each in self.rounds:
-            for info in store.list(keys.receipts(name, each.number)):
+        for round_ in self.rounds:
+            for info in store.list(keys.receipts(name, round_.number)):
                 yield Receipt.from_bytes(store.read(info.key), info.key)
 
 
 def require_learning(run: Run) -> None:
     """Raise RunStopped if a finished run has averaged nothing."""
-    if run.summary["exit_status"] != AS_INTENDED and not any(each.cohort for each in run.rounds):
-        raise RunStopped(run.summary["warning"] or run.ending)
+    summary = parse_run_summary(run.summary)
+    if summary.exit_status != AS_INTENDED and not any(round_.cohort for round_ in run.rounds):
+        raise RunStopped(summary.warning or run.ending)
 
 
 def warn_of_ending(run: Run) -> None:
     """Warn if a finished run did not end as intended; raises RunStopped if nothing was learned."""
     require_learning(run)
-    if run.summary["exit_status"] != AS_INTENDED:
-        warnings.warn(run.summary["warning"] or run.ending, stacklevel=3)
+    summary = parse_run_summary(run.summary)
+    if summary.exit_status != AS_INTENDED:
+        warnings.warn(summary.warning or run.ending, stacklevel=3)

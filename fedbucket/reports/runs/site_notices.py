@@ -1,4 +1,4 @@
-"""What follows for a local study from how its rows were divided among sites."""
+"""Warnings about how the rows of a local study were divided among its sites."""
 
 import math
 from collections.abc import Iterable, Iterator
@@ -57,7 +57,8 @@ def combine_epsilon(epsilon: float, delta: float, sites: int, is_masked: bool) -
 
     Separate uploads compose, so μ grows with √sites. A masked total has one noise for all, so μ grows with sites.
     """
-    return gaussian_epsilon(gaussian_mu(epsilon, delta) * (sites if is_masked else math.sqrt(sites)), delta)
+    growth = sites if is_masked else math.sqrt(sites)
+    return gaussian_epsilon(gaussian_mu(epsilon, delta) * growth, delta)
 
 
 def _describe_combined_cost(settings: FederationSettings, sites: int) -> str:
@@ -66,7 +67,7 @@ def _describe_combined_cost(settings: FederationSettings, sites: int) -> str:
         return "Intervals can then be too narrow."
     if settings.privacy.mechanism == "dp-sgd" or settings.samples_rounds:
         return "The stated ε does not hold for them."
-    combined = combine_epsilon(total.epsilon, total.delta, sites, settings.secure_aggregation is not None)
+    combined = combine_epsilon(total.epsilon, total.delta, sites, is_masked=settings.secure_aggregation is not None)
     if settings.protects_persons:
         unit = "person"
     else:

@@ -16,12 +16,13 @@ from fedbucket.protocol.model_file import PERSONALIZED, TableModelFile, read_mod
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.public import FINAL, read_settings
-from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client, read_federation, validate
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client, read_federation
 from fedbucket.protocol.settings.reading import read_toml
 from fedbucket.protocol.stores import ANY_SIZE, Store
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import WeightFile, open_weights, weights_differ
+from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.runs.client_buckets import find_federation, open_federation
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.lookup import parent_bucket, require_newest_model, run_path
@@ -88,7 +89,7 @@ def read_bucket_model(store: Store, federation: str, round_: int | None = None) 
     if settings.table is None or (settings.study is not None and settings.study.task_sha256):
         raise TaskError(f"{source} {_CUSTOM_TASK}")
     data = store.read(str(keys.Model(federation, number)), limit=ANY_SIZE)
-    return _build_model(data, source, settings, kind_of(settings).is_fitted(store, number))
+    return _build_model(data, source, settings, has_moved=kind_of(settings).is_fitted(store, number))
 
 
 def _open_file(path: Path) -> WeightFile:
@@ -110,17 +111,20 @@ def read_file_model(path: Path, described: Path | None = None) -> TableModel:
     if described.suffix == ".toml":
         return _build_model(data, str(path), read_federation(described))
     content = json.loads(described.read_text(encoding="utf-8"))
-    if not isinstance(content, dict) or "settings" not in content:
-        first = path.with_name("000000.safetensors")
-        has_moved = not first.is_file() or weights_differ(_open_file(first), _open_file(path))
+    is_run_summary = isinstance(content, dict) and "settings" in content
+    if not is_run_summary:  # a federation.json
+        initial_model = path.with_name("000000.safetensors")
+        has_moved = not initial_model.is_file() or weights_differ(_open_file(initial_model), _open_file(path))
         settings = FederationSettings.from_bytes(described.read_bytes(), str(described))
         return _build_model(data, str(path), settings, has_moved)
-    if str(content.get("task")).endswith((".py", "/")):
+
+    summary = parse_run_summary(content, str(described))
+    if summary.has_custom_task:
         raise TaskError(f"{path} {_CUSTOM_TASK}")
-    if content.get("model_sha256") not in {None, sha256(data)}:
+    if summary.model_sha256 is not None and summary.model_sha256 != sha256(data):
         raise TaskError(f"{path} is not the model that {described} describes: name its federation.toml with --settings")
-    has_moved = set(content.get("never_averaged", ())) != set(content.get("clients", [None]))
-    return _build_model(data, str(path), validate(FederationSettings, content["settings"], str(described)), has_moved)
+    nobody_was_averaged = bool(summary.clients) and set(summary.never_averaged) == set(summary.clients)
+    return _build_model(data, str(path), summary.parse_settings(str(described)), has_moved=not nobody_was_averaged)
 
 
 def _find_settings_beside(model: Path) -> Path:
@@ -138,6 +142,7 @@ def _find_settings_beside(model: Path) -> Path:
 
 
 def _build_model(data: bytes, source: str, settings: FederationSettings | None, has_moved: bool = True) -> TableModel:
+    """Return the table model in a weight file. `has_moved` says whether training has changed the initial weights."""
     metadata = layout.layout_of(data).metadata
     file = read_model_file(data, source)
     if file is None:
@@ -151,7 +156,8 @@ def _build_model(data: bytes, source: str, settings: FederationSettings | None, 
             privacy = str(privacy_statement(settings))
         file = TableModelFile(settings.table, layout.load(data), privacy)
     file = replace(file, has_moved=has_moved and metadata.get("round") != "0")
-    model = replace(kind_named(file.table.model).load(file, source), federation=metadata.get("federation"))
+    model = kind_named(file.table.model).load(file, source)
+    model = replace(model, federation=metadata.get("federation"))
     if FINAL in metadata or "round" not in metadata:
         return model
     unfinished = f"This is model {metadata['round']} of the federation and not its final model."

@@ -27,7 +27,7 @@ class View:
     """A snapshot of a federation.
 
     Attributes:
-        metrics: by closed round, in order: those of the test set or, without one, those that the clients shared.
+        metrics: each closed round's metrics on the test set or, without one, as the clients shared them.
         privacy: a description of what a client that released in every round has spent; None without a guarantee.
         left: the seconds until all rounds are done, at the pace of the closed rounds; None if unknown.
         interrupted: whether it is an unfinished local run whose process has ended.
@@ -62,7 +62,8 @@ def status_of(store: Store, federation: str, run: RunFolder | None) -> Status:
         return with_blockers(store, read_settings(store, federation), current)
     if current.outcome is None:
         return current
-    return replace(current, outcome=replace(current.outcome, measurable=is_measurable(read_rounds(run.rounds))))
+    outcome = replace(current.outcome, measurable=is_measurable(read_rounds(run.rounds)))
+    return replace(current, outcome=outcome)
 
 
 class Watch:
@@ -89,12 +90,9 @@ class Watch:
 
     def _read_metrics(self, newest: int) -> Mapping[int, Metrics]:
         lines = read_rounds(self._run.rounds) if self._run else []
-        tested = {
-            line["round"]: {name: nan if value is None else value for name, value in line["metrics"].items()}
-            for line in lines
-        }
-        if any(tested.values()):
-            return tested
+        test_metrics = {line["round"]: _restore_nan(line["metrics"]) for line in lines}
+        if any(test_metrics.values()):
+            return test_metrics
         for round_ in range(len(self._shared), newest):
             summary = read_summary(self._store, self._federation, round_)
             self._shared[round_] = summary.metrics if summary else {}
@@ -117,6 +115,14 @@ class Watch:
     def _estimate_seconds_left(self, current: Status) -> float | None:
         if current.finished or current.copied or not current.round:
             return None
-        first, newest = (self._store.stat(str(keys.Model(self._federation, at))) for at in (0, current.round))
+        first = self._store.stat(str(keys.Model(self._federation, 0)))
+        newest = self._store.stat(str(keys.Model(self._federation, current.round)))
         seconds_per_round = (newest.created - first.created) / current.round
-        return max(0.0, seconds_per_round - current.age) + seconds_per_round * (current.rounds - current.round - 1)
+        rest_of_open_round = max(0.0, seconds_per_round - current.age)
+        later_rounds = current.rounds - current.round - 1
+        return rest_of_open_round + seconds_per_round * later_rounds
+
+
+def _restore_nan(metrics: Mapping[str, float | None]) -> Metrics:
+    """Return a journal's metrics with NaN where JSON has stored null."""
+    return {name: nan if value is None else value for name, value in metrics.items()}

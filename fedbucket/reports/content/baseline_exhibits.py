@@ -1,0 +1,255 @@
+"""The tables and plots that compare a local run's model with its baselines."""
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS, MODEL_ORDER, Result, metric_order
+from fedbucket.learners.results.exhibits import CI, Axis, Figure, Mark, RoundsPlot, Row, Table
+from fedbucket.learners.results.gains import PERSONALIZED_NOTE, gains_of, who_loses, worst_first
+from fedbucket.learners.results.rounding import NOT_GIVEN
+from fedbucket.reports.content.facts import Run
+from fedbucket.reports.content.run_summary import GradientNorms
+from fedbucket.reports.content.site_comparison import (
+    BASELINE_TRAINING,
+    OWN_ROWS,
+    average_sites,
+    describe_split,
+    describe_test_set,
+    has_boosting,
+    list_site_metrics,
+)
+from fedbucket.wording import SPACE, count, gained, label, metric, model_label, sentence
+
+# The models that each table shows, in order.
+_SITE_MODELS = ("constant", "alone", "federated", "personalized", "pooled")
+_SITE_MODELS_WITH_BOOSTING = (BEST_ALONE, "federated", "personalized", "pooled_boosting")
+_BASELINES_WITH_BOOSTING = ("constant", "alone", "alone_boosting", "pooled", "pooled_boosting")
+_MEAN_MODELS_WITH_BOOSTING = ("federated", "personalized", BEST_ALONE, *reversed(_BASELINES_WITH_BOOSTING))
+
+_BOOSTING = (
+    "Local-only and pooled models are of the federated model's kind; additive ones have no interactions. "
+    "Boosting is gradient-boosted trees. The better local model is a site's additive model or its boosting, "
+    "chosen by cross-validation on its training rows."
+)
+_OUTSIDE_EPSILON = "The figures in this table have no noise, and are outside the privacy guarantee."
+_POINTS = "Differences in accuracy are in percentage points."
+
+
+def tabulate_means(run: Run, name: str) -> Table:
+    """Return every model's value of one metric, on average over the sites and on the test set."""
+    results = {sentence(OWN_ROWS): Result(name, average_sites(run, name), {})}
+    if name in run.results:
+        results[f"A common set of {describe_test_set(run)}"] = run.results[name]
+
+    notes = ["Means over the sites are weighted by their held-out rows."]
+    split = describe_split(run)
+    if split:
+        notes.append(split)
+
+    rows = []
+    if has_boosting(run):  # too many models for one line, so each gets a row
+        head = ("Model", *results)
+        for model in _list_models(results.values(), _MEAN_MODELS_WITH_BOOSTING):
+            cells = tuple(_format_value(result, model) for result in results.values())
+            rows.append(Row(sentence(model_label(model, "constant prediction")), cells))
+        notes.append(_BOOSTING)
+    else:
+        models = _list_models(results.values(), MODEL_ORDER[:-1])
+        head = (_metric_heading(name), *_model_headings(run, models))
+        for evaluation_set, result in results.items():
+            rows.append(Row(evaluation_set, _format_values(result, models)))
+
+    if run.private:
+        notes.append(_OUTSIDE_EPSILON)
+    return Table("means", f"Mean {label(name)} of each model", head, tuple(rows), tuple(notes))
+
+
+def list_test_tables(run: Run) -> Iterator[Table]:
+    """Yield every model's metrics on the common test set, and then the federated model's gains."""
+    if not run.results:
+        return
+    models = _list_models(run.results.values(), MODEL_ORDER)
+    headings = dict(zip(models, _model_headings(run, models), strict=True))
+    for model in headings.keys() & LOCAL_MODELS:
+        headings[model] += " (mean)"
+    rows = tuple(Row(label(name), _format_values(result, models)) for name, result in run.results.items())
+
+    notes = []
+    if "alone" in models:
+        notes.append(BASELINE_TRAINING)
+    if BEST_ALONE in models:
+        notes.append(_BOOSTING)
+        if run.private:
+            notes.append(_OUTSIDE_EPSILON)
+    caption = f"Performance on {describe_test_set(run)}"
+    yield Table("test-set", caption, ("Measure", *headings.values()), rows, tuple(notes))
+    yield from _tabulate_test_gains(run, headings)
+
+
+def _tabulate_test_gains(run: Run, headings: Mapping[str, str]) -> Iterator[Table]:
+    with_gain = {model for result in run.results.values() for model in result.gains}
+    baselines = [model for model in headings if model in with_gain]
+    if BEST_ALONE in baselines:
+        baselines = [model for model in baselines if model not in ("alone", "alone_boosting")]
+    if not baselines:
+        return
+
+    rows = []
+    for name, result in run.results.items():
+        cells = []
+        for baseline in baselines:
+            gain = result.gains.get(baseline)
+            cells.append(NOT_GIVEN if gain is None else gained(name, gain))
+        rows.append(Row(label(name), tuple(cells)))
+
+    notes = ["A positive gain favours the federated model."]
+    if "accuracy" in run.results:
+        notes.append(_POINTS)
+    columns = [f"Over {headings[baseline].lower()}" for baseline in baselines]
+    yield Table("gains", f"Gain of the federated model ({CI})", ("Measure", *columns), tuple(rows), tuple(notes))
+
+
+def tabulate_sites(run: Run, name: str) -> Table:
+    """Return one metric at each site, with a forest plot of the federated model's gain."""
+    clients = [client for client in worst_first(run.by_client, name) if name in client.results]
+    order = _SITE_MODELS_WITH_BOOSTING if has_boosting(run) else _SITE_MODELS
+    baseline = "better local" if has_boosting(run) else "local-only"
+    models = _list_models((client.results[name] for client in clients), order)
+    gains = gains_of(clients, name)
+    scale = 100 if name == "accuracy" else 1  # percentage points
+
+    rows = []
+    for client in clients:
+        cells = [f"{client.rows:,}", *_format_values(client.results[name], models)]
+        mark = None
+        gain = gains.get(client.client)
+        if gain is not None:
+            low = None if gain.low is None else scale * gain.low
+            high = None if gain.high is None else scale * gain.high
+            mark = Mark(scale * gain.gain, low, high)
+            cells.append(gained(name, gain))
+        elif gains:
+            cells.append(NOT_GIVEN)
+        rows.append(Row(client.client, tuple(cells), mark))
+
+    head = ["Site", "Rows", *_model_headings(run, models)]
+    if gains:
+        head.append(f"Federated gain over {baseline} ({CI})")
+    notes = tuple(_list_site_notes(run, name, models, has_gains=bool(gains)))
+    axis = Axis(f"Gain over {baseline}", reference=0.0)
+    metric_index = list_site_metrics(run).index(name)
+    table_name = "gain-by-site"
+    if metric_index > 0:
+        table_name += f"-{metric_index + 1}"
+    caption = f"{_metric_heading(name)} at each site"
+    last_cell = len(head) - 2  # the first heading belongs to the rows' labels
+    return Table(table_name, caption, tuple(head), tuple(rows), notes, axis, plotted=last_cell)
+
+
+def _list_site_notes(run: Run, name: str, models: list[str], *, has_gains: bool) -> Iterator[str]:
+    losses = who_loses(run.by_client, name)
+    if losses:
+        yield losses
+    if all(client.own for client in run.by_client if name in client.results):
+        yield "Measured on each site's own held-out rows."
+    else:
+        yield "Measured on each site's own held-out rows, or else on the test set."
+    if has_gains:
+        yield "A positive gain favours the federated model, and the smallest comes first."
+        if name == "accuracy":
+            yield _POINTS
+    if "personalized" in models:
+        yield PERSONALIZED_NOTE.replace("`", "")
+    if run.private:
+        yield _OUTSIDE_EPSILON
+
+
+def tabulate_baselines(run: Run) -> Table:
+    """Return the leading metric of every baseline at each site, with the local model that was chosen."""
+    name = list_site_metrics(run)[0]
+    rows = []
+    for client in run.by_client:
+        if name in client.results:
+            values = _format_values(client.results[name], _BASELINES_WITH_BOOSTING)
+            choice = client.best_alone_model or "too few rows to choose"
+            rows.append(Row(client.client, (*values, choice)))
+    head = ("Site", *_model_headings(run, [*_BASELINES_WITH_BOOSTING, BEST_ALONE]))
+    notes = [_BOOSTING]
+    if run.private:
+        notes.append(_OUTSIDE_EPSILON)
+    caption = f"{_metric_heading(name)} of the baselines at each site"
+    return Table("baselines-by-site", caption, head, tuple(rows), tuple(notes))
+
+
+def plot_rounds(run: Run) -> list[Figure]:
+    """Return one figure with each metric by round; no figure if nothing was measured."""
+    names = metric_order({name for round_ in run.rounds for name in run.measured(round_)})
+    if not names:
+        return []
+    plots = tuple(_plot_metric(run, name) for name in names)
+    subject = _metric_heading(names[0]) if len(names) == 1 else "Performance"
+    caption = f"{subject} by round"
+
+    notes = ["Measured on the common test set."]
+    if not run.tested:
+        caption += ", as clients shared it"
+        notes = ["Measured by the clients on their own rows. The mean is weighted by their declared examples."]
+    elif any(_has_interval(result) for result in run.results.values()):
+        notes.append(
+            f"Bars at the right are 95{SPACE}% confidence intervals of each baseline's difference from the federated "
+            "model. The difference is statistically significant if the curve ends outside the bar."
+        )
+    if run.void_rounds:
+        notes.append("Void rounds are shaded.")
+    return [Figure("by-round", caption, plots, tuple(notes))]
+
+
+def _has_interval(result: Result) -> bool:
+    return any(gain.low is not None for gain in result.gains.values())
+
+
+def _plot_metric(run: Run, name: str) -> RoundsPlot:
+    points = [(round_.number, run.measured(round_).get(name)) for round_ in run.rounds]
+    result = run.results.get(name)
+    if result is None:
+        values = [value for _, value in points if value is not None]
+        result = Result(name, {"federated": values[-1]}, {})
+    title = label(name)
+    if "constant" in result.values:
+        title += f" ({run.constant}: {metric(name, result.values['constant'])})"
+    return RoundsPlot(title, result, points, run.void_rounds, run.constant)
+
+
+def tabulate_gradients(gradients: GradientNorms) -> Table:
+    rows = []
+    for model, norms in gradients.models.items():
+        cells = (f"{norms.p10:.3g}", f"{norms.median:.3g}", f"{norms.p90:.3g}", f"{100 * norms.clipped:.0f}{SPACE}%")
+        rows.append(Row(f"{model} model, {count(norms.examples, 'example')}", cells))
+    head = ("Model", f"10{SPACE}%", "Median", f"90{SPACE}%", f"Clipped at {gradients.clip_norm:g}")
+    note = f"These norms are {gradients.privacy}."
+    return Table("gradients", "Gradient norm of an example", head, tuple(rows), (note,))
+
+
+def _list_models(results: Iterable[Result], order: tuple[str, ...]) -> list[str]:
+    """Return those models in `order` that have a value in any of the results."""
+    measured = {model for result in results for model in result.values}
+    return [model for model in order if model in measured]
+
+
+def _format_value(result: Result, model: str) -> str:
+    if model not in result.values:
+        return NOT_GIVEN
+    return metric(result.metric, result.values[model])
+
+
+def _format_values(result: Result, models: Iterable[str]) -> tuple[str, ...]:
+    return tuple(_format_value(result, model) for model in models)
+
+
+def _model_headings(run: Run, models: Iterable[str]) -> list[str]:
+    return [sentence(model_label(model, run.constant)) for model in models]
+
+
+def _metric_heading(name: str) -> str:
+    if name == "r2":
+        return label(name)
+    return sentence(label(name))

@@ -1,0 +1,48 @@
+"""What the text and the tables of a comparison with baselines both need to know about the sites."""
+
+from statistics import fmean
+
+from fedbucket.learners.results.comparison import MODEL_ORDER, metric_order
+from fedbucket.reports.content.facts import Run
+from fedbucket.wording import sentence
+
+OWN_ROWS = "the sites' own held-out rows"
+BASELINE_TRAINING = (
+    "Local-only models are trained on one site's data, and the pooled model on all data, both to convergence "
+    "and without noise."
+)
+
+
+def average_sites(run: Run, name: str) -> dict[str, float]:
+    """Return each model's mean of the metric `name` over the sites, weighted by their rows."""
+    clients = [client for client in run.by_client if name in client.results]
+    values_by_site = [client.results[name].values for client in clients]
+    weights = [max(client.rows, 1) for client in clients]
+    means = {}
+    for model in MODEL_ORDER:
+        if all(model in values for values in values_by_site):
+            means[model] = fmean([values[model] for values in values_by_site], weights)
+    return means
+
+
+def list_site_metrics(run: Run) -> list[str]:
+    """Return the names of the metrics that were measured at any site, the leading one first."""
+    return metric_order({name for client in run.by_client for name in client.results})
+
+
+def has_boosting(run: Run) -> bool:
+    """Return whether the sites also fitted boosted trees as baselines, as they do for tables."""
+    return any(client.best_alone_model for client in run.by_client)
+
+
+def describe_test_set(run: Run) -> str:
+    if run.test_examples:
+        return f"{run.test_examples:,} test rows"
+    return "the test rows"
+
+
+def describe_split(run: Run) -> str | None:
+    """Return a sentence on how the data was divided among the sites; None if the run does not say."""
+    if run.data_split:
+        return f"{sentence(run.data_split).removesuffix('.')}."
+    return None
