@@ -37,16 +37,23 @@ def begin_attempt(state: Store, federation: str, round_: int) -> None:
 
 def has_failed(state: Store, federation: str, round_: int) -> bool:
     """Return whether the newest attempt at the round ended with an error that a person must fix."""
-    count = sum(1 for _ in state.list(keys.attempts(federation, round_)))
-    try:
-        newest = find(state, str(keys.Attempt(federation, round_, count - 1)), Attempt) if count else None
-    except InvalidDocument:  # a damaged marker still shows, by its age, that an attempt began
+    count = _count_markers(state, federation, round_)
+    if count == 0:
         return False
-    return bool(newest and newest.failed)
+    try:
+        newest = find(state, str(keys.Attempt(federation, round_, count - 1)), Attempt)
+    except InvalidDocument:  # a damaged marker still shows, by its age, that an attempt started
+        return False
+    return newest is not None and newest.failed is True
+
+
+def _count_markers(state: Store, federation: str, round_: int) -> int:
+    return len(list(state.list(keys.attempts(federation, round_))))
 
 
 def _mark(state: Store, federation: str, round_: int, failed: bool | None) -> None:
-    number = sum(1 for _ in state.list(keys.attempts(federation, round_)))
+    """Append one more marker."""
+    number = _count_markers(state, federation, round_)
     attempt = Attempt(federation=federation, round=round_, number=number, failed=failed)
     with suppress(AlreadyExists):  # another process started at the same moment, and its marker is enough
         state.create(str(keys.Attempt(federation, round_, number)), attempt.to_bytes())
@@ -62,18 +69,18 @@ def attempting(state: Store, federation: str, round_: int, time_limit: float) ->
         time_limit: in seconds; 0 if no other process could start the same training.
     """
     begin_attempt(state, federation, round_)
-    over = Event()
+    training_ended = Event()
 
     def renew() -> None:
-        while not over.wait(time_limit / 2):
+        while not training_ended.wait(time_limit / 2):
             try:
                 _mark(state, federation, round_, failed=None)
             except StoreError as error:
                 log.warning("%s: round %d: could not record the start of this attempt: %s", federation, round_, error)
 
-    renewing = Thread(target=renew, daemon=True)
+    renewal_thread = Thread(target=renew, daemon=True)
     if time_limit:
-        renewing.start()
+        renewal_thread.start()
     failed = False
     try:
         yield
@@ -81,9 +88,9 @@ def attempting(state: Store, federation: str, round_: int, time_limit: float) ->
         failed = True
         raise
     finally:
-        over.set()
+        training_ended.set()
         if time_limit:
-            renewing.join()
+            renewal_thread.join()
         if failed:
             with suppress(StoreError):  # the training's error is the one to report
                 _mark(state, federation, round_, failed=True)
@@ -95,8 +102,9 @@ def is_attempt_running(state: Store, federation: str, round_: int, time_limit: f
     Training does not count as running if its process saved a checkpoint and shut down on request. If an attempt and a
     checkpoint have the same timestamp, the attempt counts as newer.
     """
-    prefixes = (keys.attempts(federation, round_), keys.checkpoints(federation, round_))
-    marks = [info for prefix in prefixes for info in state.list(prefix)]
+    marks = list(state.list(keys.attempts(federation, round_)))
+    marks += state.list(keys.checkpoints(federation, round_))
     if not any(info.is_younger_than(time_limit) for info in marks):
         return False
-    return not has_ended(state, max(marks, key=lambda info: info.created).key)
+    newest_mark = max(marks, key=lambda info: info.created)
+    return not has_ended(state, newest_mark.key)

@@ -1,4 +1,4 @@
-"""A client's blocks: where they are, who sums them, and when they are deleted."""
+"""Manage the on-disk blocks of a client's large tables, and choose the engine that sums them."""
 
 import atexit
 from collections.abc import Callable, Iterator, Sequence
@@ -25,34 +25,36 @@ class ClientBlocks:
     """The blocks of a client's studies, each in a folder named OWNER+STUDY+VERSION.
 
     Args:
-        cache: of a local run or a check, whose blocks are its own and end with it. None selects those of the deployed
-            client, which last until their study ends.
+        cache: the cache folder of a local run or a check, whose blocks are deleted when it ends. None selects the
+            deployed client's blocks, which are kept until their study ends.
     """
 
     def __init__(self, settings: ClientSettings, cache: Path | None = None) -> None:
         self._settings = settings
         self._root = scratch_root(settings.scratch)
-        self._is_lasting = cache is None
-        self._owner = sha256(repr([settings.id, cache or settings.state]).encode())[:16]
+        self._is_persistent = cache is None
+        identity = [settings.id, cache or settings.state]
+        self._owner = sha256(repr(identity).encode())[:16]
 
     def open(self, study: str, source: str, plan: RowPlan, data_version: object, folder: Path) -> BlockRows:
         """Return a study's blocks, and build them if necessary. `folder` is the base of the settings' paths."""
         engine = choose_engine(self._settings, folder)
-        lease = Lease(self._root, f"{self._owner}+{study}+{name_blocks(source, plan, data_version)}")
-        if self._is_lasting:
+        version = name_blocks(source, plan, data_version)
+        lease = Lease(self._root, f"{self._owner}+{study}+{version}")
+        if self._is_persistent:
             self.delete(study, but=lease.path)
         rows = BlockRows(source, plan, lease, engine)
-        if self._is_lasting:
+        if self._is_persistent:
             lease.keep()
         return rows
 
     def list_studies(self) -> set[str]:
-        """Return the studies that have blocks, after deleting what crashes have left."""
+        """Return the studies that have blocks, after deleting the folders that crashed processes have left."""
         delete_abandoned(self._root)
         return {folder.name.split("+")[1] for folder in list_folders(self._root, f"{self._owner}+")}
 
     def delete(self, study: str, but: Path | None = None) -> None:
-        """Delete a study's blocks, even if a process is summing them. Its round then fails."""
+        """Delete a study's blocks, except the folder `but`. The round of a process that is summing them then fails."""
         for folder in list_folders(self._root, f"{self._owner}+{study}+"):
             if folder != but:
                 empty_folder(folder)
@@ -70,7 +72,8 @@ def choose_engine(settings: ClientSettings, folder: Path) -> Engine:
 def close_clusters() -> None:
     """Disconnect from Dask, and stop local workers. The next sum starts them again."""
     while _clusters:
-        _clusters.popitem()[1].close()
+        _, cluster = _clusters.popitem()
+        cluster.close()
 
 
 def _map_on_dask(
@@ -79,12 +82,12 @@ def _map_on_dask(
     from fedbucket.client.dask_cluster import Cluster  # needs the extra "dask"
 
     assert settings.dask is not None, "see choose_engine"
-    name = settings.dask.to_bytes()
-    if name not in _clusters:
-        _clusters[name] = Cluster(settings.dask, folder, scratch_root(settings.scratch))
+    cluster_key = settings.dask.to_bytes()
+    if cluster_key not in _clusters:
+        _clusters[cluster_key] = Cluster(settings.dask, folder, scratch_root(settings.scratch))
         atexit.register(close_clusters)  # after Dask's own handlers were registered, so that it runs before them
     try:
-        yield from _clusters[name].map(function, items)
+        yield from _clusters[cluster_key].map(function, items)
     except ClusterError:
         close_clusters()
         raise

@@ -23,18 +23,23 @@ from fedbucket.tables.formats.image_folders import MANIFESTS, is_image_name
 from fedbucket.tables.formats.limits import MAX_IMAGE
 from fedbucket.tables.formats.sources import Source
 
-_PART_ROWS = 2000
+_PART_ROWS = 2000  # digests per stored part of the cache
+_HASH_BYTES = 32
 
 
 class DigestCache:
-    """The SHA-256 of each image's content, by its stamp. It is as sensitive as the embeddings, and goes with them.
+    """The SHA-256 of each image's content, by its stamp, which is a hash of the object's name, version and size.
+
+    The digests are as sensitive as the embeddings, and are deleted with them.
 
     Args:
         state: the client's private state; None keeps the digests in memory only.
     """
 
     def __init__(self, state: Store | None, federation: str) -> None:
-        self._parts = CacheParts(state, keys.ImageDigests, federation) if state is not None else None
+        self._parts = None
+        if state is not None:
+            self._parts = CacheParts(state, keys.ImageDigests, federation)
         self._digests: dict[bytes, bytes] = {}
         self._unsaved: list[bytes] = []
 
@@ -43,7 +48,7 @@ class DigestCache:
         return self._digests.get(stamp)
 
     def add(self, stamp: bytes, digest: bytes) -> None:
-        """Keep a digest."""
+        """Remember a digest, and store the unsaved ones once they fill a part."""
         if stamp not in self._digests:
             self._digests[stamp] = digest
             self._unsaved.append(stamp + digest)
@@ -51,27 +56,28 @@ class DigestCache:
             self.save()
 
     def load(self) -> None:
-        """Read what other processes have stored."""
+        """Read the digests that other processes have stored."""
         if self._parts is not None:
             self._parts.read_new(self._read_part)
 
     def save(self) -> None:
         """Store the new digests as one more part."""
         if self._parts is not None and self._unsaved:
-            pairs = np.frombuffer(b"".join(self._unsaved), np.uint8).reshape(-1, 64)
+            pairs = np.frombuffer(b"".join(self._unsaved), np.uint8).reshape(-1, 2 * _HASH_BYTES)
             self._parts.append(layout.dump({"digests": pairs}, {}))
         self._unsaved = []
 
     def _read_part(self, data: bytes) -> None:
         for pair in layout.load(data)["digests"]:
-            self._digests[pair[:32].tobytes()] = pair[32:].tobytes()
+            stamp = pair[:_HASH_BYTES].tobytes()
+            self._digests[stamp] = pair[_HASH_BYTES:].tobytes()
 
 
 class BucketImages:
-    """The objects below a prefix, at the versions of one listing. It implements `tables.sources.RemoteImages`.
+    """The objects below a prefix, at the versions of one listing. It implements `tables.formats.sources.RemoteImages`.
 
     Args:
-        objects: by their paths below the prefix.
+        objects: the objects' metadata, by their paths below the prefix.
         after_download: gets the stamp and the content of an image that was downloaded for its digest, so that nobody
             downloads it again. It may raise TrainingPaused.
     """
@@ -92,7 +98,8 @@ class BucketImages:
         info = self._objects.get(posixpath.normpath(path))
         if info is None:
             return None
-        return hashlib.sha256(ascii((self._store.url, info.key, info.version, info.size)).encode()).digest()
+        identity = (self._store.url, info.key, info.version, info.size)
+        return hashlib.sha256(ascii(identity).encode()).digest()
 
     def read(self, path: str) -> bytes:
         info = self._objects.get(posixpath.normpath(path))
@@ -133,17 +140,21 @@ def locate_images(
     digests: DigestCache,
     after_download: Callable[[bytes, bytes], None],
 ) -> str:
-    """Return `client_source`, but with the images below a bucket's prefix left there. See `BucketImages`."""
+    """Return the client's data source. Unlike `client_source`, leave a collection of images in its bucket."""
     location = in_bucket(settings.data)
     if location is None:
         return client_source(folder, settings, cache)
-    store = with_any_names(open_store(location[0], settings.identity))
-    name = location[1]
+
+    bucket, name = location
+    store = with_any_names(open_store(bucket, settings.identity))
     objects = list_objects(store, name)
+    is_single_object = any(info.key == name for info in objects.values())
     is_collection = any(is_image_name(path) or path in MANIFESTS for path in objects)
-    if objects and (not is_collection or any(info.key == name for info in objects.values())):
+    if is_single_object or (objects and not is_collection):
         return client_source(folder, settings, cache)
-    source = Source.of(mirror(store, name, objects, cache, only=MANIFESTS), settings.file)
+
+    outline = mirror(store, name, objects, cache, only=MANIFESTS)
+    source = Source.of(outline, settings.file)
     digests.load()
     source.images = BucketImages(store, objects, digests, after_download)
     return source

@@ -18,25 +18,28 @@ class CacheParts:
         self._state = state
         self._kind = kind
         self._federation = federation
-        self._known: set[tuple[str, str]] = set()
+        self._seen_parts: set[tuple[str, str]] = set()  # the key and version of each part that was read or written
 
     def read_new(self, parse: Callable[[bytes], None]) -> None:
         """Call `parse` with each part that is new to this object. One that is damaged or has expired is skipped."""
         for info in self._state.list(self._kind.prefix(federation=self._federation)):
-            if (info.key, info.version) in self._known:
+            if (info.key, info.version) in self._seen_parts:
                 continue
             try:
                 parse(self._state.read(info.key, limit=ANY_SIZE))
             except (InvalidTensorFile, NotFound, LookupError, ValueError) as error:
                 log.warning("%s in %s is not valid and is ignored: %s", info.key, self._state.url, error)
-            self._known.add((info.key, info.version))
+            self._seen_parts.add((info.key, info.version))
 
     def append(self, data: bytes) -> None:
         """Store one more part."""
+        prefix = self._kind.prefix(federation=self._federation)
         while True:
-            listed = (keys.parse(info.key) for info in self._state.list(self._kind.prefix(federation=self._federation)))
-            number = max((key.number for key in listed if isinstance(key, self._kind)), default=-1) + 1
-            key = str(self._kind(self._federation, number))
+            part_keys = [keys.parse(info.key) for info in self._state.list(prefix)]
+            numbers = [key.number for key in part_keys if isinstance(key, self._kind)]
+            next_number = max(numbers, default=-1) + 1
+            key = str(self._kind(self._federation, next_number))
             with suppress(AlreadyExists):  # another process took this number
-                self._known.add((key, self._state.create(key, data)))
+                version = self._state.create(key, data)
+                self._seen_parts.add((key, version))
                 return

@@ -8,7 +8,7 @@ A checkpoint holds weights without a release's noise, so it is as sensitive as t
 import json
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple, Protocol
@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import AlreadyExists, InvalidTensorFile, RoundClosed, StoreError, TrainingPaused
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.stores import ANY_SIZE, Store
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import open_weights
@@ -25,8 +26,8 @@ log = logging.getLogger(__name__)
 
 _SAVE_EVERY = 1 / 4  # of the time limit; a killed function loses at most this much work, plus its current step
 _STOP_AFTER = 3 / 4  # of the time limit; the last quarter covers a cold start, the current step and the save
-_FORM = "2"  # the checkpoint format; a version of fedbucket with another format must not resume from it
-_PLACE = "place"
+_FORMAT_VERSION = "2"  # the checkpoint format; a version of fedbucket with another format must not resume from it
+_PLACE = "place"  # metadata that holds `Checkpoint.place` as JSON
 _ENDED = "ended"  # metadata that marks the last checkpoint of a process that was asked to shut down
 
 
@@ -53,18 +54,21 @@ def pace_of_function(clock: Callable[[], float], time_limit: float, killed_after
 
     It saves every quarter of `time_limit` however long it may run, which shows other processes that it is alive.
     """
-    return Pace(clock, _SAVE_EVERY * time_limit, _STOP_AFTER * (killed_after or time_limit))
+    lifetime = killed_after or time_limit
+    return Pace(clock, save_every=_SAVE_EVERY * time_limit, stop_after=_STOP_AFTER * lifetime)
 
 
 def pace_of_machine(clock: Callable[[], float], time_limit: float) -> Pace:
     """Return the pace of a process without a time limit. Its checkpoints show other processes that it is alive."""
-    return Pace(clock, _SAVE_EVERY * time_limit)
+    return Pace(clock, save_every=_SAVE_EVERY * time_limit)
 
 
 def has_ended(state: Store, mark: str) -> bool:
     """Return whether the key `mark` is the last checkpoint of a process that shut down on request."""
+    if not isinstance(keys.parse(mark), keys.Checkpoint):
+        return False
     try:
-        return isinstance(keys.parse(mark), keys.Checkpoint) and _ENDED in open_weights(state, mark).layout.metadata
+        return _ENDED in open_weights(state, mark).layout.metadata
     except InvalidTensorFile:
         return False
 
@@ -142,7 +146,8 @@ class Checkpoints:
         self._round = round_
         self._identity = training
         self._pace = pace
-        self._begun = self._saved = begun
+        self._started_at = begun
+        self._saved_at = begun
         self._is_open = is_open
 
     def with_identity(self, **training: str | Callable[[], str]) -> "Checkpoints":
@@ -158,52 +163,55 @@ class Checkpoints:
             self._round,
             identify,
             self._pace,
-            self._begun,
+            self._started_at,
             self._is_open,
         )
 
     @cached_property
-    def _training(self) -> dict[str, str]:
-        return {"form": _FORM, "federation": self._federation, "round": str(self._round), **self._identity()}
+    def _identifying_metadata(self) -> dict[str, str]:
+        return {"form": _FORMAT_VERSION, "federation": self._federation, "round": str(self._round), **self._identity()}
 
     def latest(self) -> Checkpoint | None:
-        for key in reversed(list(self._listed())):
+        for key in reversed(self._list_checkpoints()):
             try:
-                found = self._read(str(key))
-                if found is not None:
+                checkpoint = self._read(str(key))
+                if checkpoint is not None:
                     log.info("round %d of %s resumes from checkpoint %d", self._round, self._federation, key.number)
-                    return found
+                    return checkpoint
             except InvalidTensorFile as error:
                 log.warning("%s in %s is not a valid checkpoint and is ignored: %s", key, self._state.url, error)
         return None
 
     def step_done(self, now: Callable[[], Checkpoint]) -> None:
         time = self._pace.clock()
-        ended = self._pace.is_shutting_down()
-        stop = ended or time - self._begun >= self._pace.stop_after
-        if not stop and time - self._saved < self._pace.save_every:
+        elapsed = time - self._started_at
+        is_shutting_down = self._pace.is_shutting_down()
+        if is_shutting_down or elapsed >= self._pace.stop_after:
+            self._save(now, is_shutting_down=is_shutting_down)
+            raise TrainingPaused(
+                f"round {self._round} of {self._federation}: checkpoint saved after {elapsed:.0f} s; the next "
+                "invocation resumes from it"
+            )
+
+        if time - self._saved_at < self._pace.save_every:
             return
         try:
-            self._save(now, ended)
+            self._save(now, is_shutting_down=False)
         except StoreError as error:
-            if stop:
-                raise
             log.warning("training continues without a checkpoint: %s", error)
-        if stop:
-            raise TrainingPaused(
-                f"round {self._round} of {self._federation}: checkpoint saved after {time - self._begun:.0f} s; the "
-                "next invocation resumes from it"
-            )
-        self._saved = self._pace.clock()
+        self._saved_at = self._pace.clock()
 
-    def _save(self, now: Callable[[], Checkpoint], ended: bool) -> None:
+    def _save(self, make_checkpoint: Callable[[], Checkpoint], *, is_shutting_down: bool) -> None:
         if not self._is_open():
             raise RoundClosed(f"round {self._round} of {self._federation} closed; the unfinished update is discarded")
-        arrays, place = now()
-        metadata = self._training | {_PLACE: json.dumps(place)} | ({_ENDED: "true"} if ended else {})
+        arrays, place = make_checkpoint()
+        metadata = self._identifying_metadata | {_PLACE: json.dumps(place)}
+        if is_shutting_down:
+            metadata[_ENDED] = "true"
         data = layout.dump(arrays, metadata)
+
         while True:
-            number = max((key.number for key in self._listed()), default=-1) + 1
+            number = max((key.number for key in self._list_checkpoints()), default=-1) + 1
             if number > keys.MAX_NUMBER:
                 raise StoreError(
                     f"round {self._round} of {self._federation}: reached the limit of {number} checkpoints; raise "
@@ -215,16 +223,17 @@ class Checkpoints:
             except AlreadyExists:
                 continue  # another invocation for the same round took this number: try the next
 
-    def _listed(self) -> Iterator[keys.Checkpoint]:
-        for info in self._state.list(keys.checkpoints(self._federation, self._round)):
-            if isinstance(key := keys.parse(info.key), keys.Checkpoint):
-                yield key
+    def _list_checkpoints(self) -> list[keys.Checkpoint]:
+        prefix = keys.checkpoints(self._federation, self._round)
+        return list(list_keys(self._state, prefix, keys.Checkpoint))
 
     def _read(self, key: str) -> Checkpoint | None:
+        """Return the checkpoint at `key`; None if it belongs to another training."""
         file = open_weights(self._state, key)
         metadata = dict(file.layout.metadata)
         place = metadata.pop(_PLACE, "")
         metadata.pop(_ENDED, None)
-        if metadata != self._training:
+        if metadata != self._identifying_metadata:
             return None
-        return Checkpoint(layout.load(self._state.read(key, file.version, ANY_SIZE)), json.loads(place))
+        arrays = layout.load(self._state.read(key, file.version, ANY_SIZE))
+        return Checkpoint(arrays, json.loads(place))

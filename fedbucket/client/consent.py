@@ -1,5 +1,6 @@
 """Consent checks of a federation against the client's agreement. They run before any write and list all objections."""
 
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
 
@@ -9,7 +10,7 @@ from fedbucket.protocol.documents import Document
 from fedbucket.protocol.errors import AlreadyExists, ConsentRefused, NotFound
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, promise
-from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
+from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, Guarantee
 from fedbucket.protocol.settings.sampling import compute_sampled_epsilon, list_false_claims
 from fedbucket.protocol.stores import Store, exists
 
@@ -28,7 +29,7 @@ def check(client: ClientSettings, federation: str, settings: FederationSettings)
         ConsentRefused: the federation is outside what was agreed; every objection is listed.
     """
     agreement = agreed(client, federation)
-    objections = _objections(client, agreement, settings)
+    objections = _list_objections(client, agreement, settings)
     if objections:
         lines = "\n".join(f"  {objection}" for objection in objections)
         raise ConsentRefused(f"{client.id} does not agree to {federation}; nothing was sent:\n{lines}")
@@ -61,14 +62,16 @@ def bind_settings(state: Store, client: str, settings: FederationSettings) -> bo
         Whether the client sees this federation for the first time.
     """
     key = str(keys.Agreed(settings.name))
-    expected = _agreed(settings.name, settings.sha256)
+    expected = _encode_agreed(settings.name, settings.sha256)
     is_new = False
     try:
-        found = state.read(key)
+        stored = state.read(key)
     except NotFound:
         # Check for the file again after listing the releases: another process may have written both in between.
-        released = (keys.parse(info.key) for info in state.list(keys.releases(settings.name)))
-        if any(isinstance(each, keys.Release) for each in released) and not exists(state, key):
+        has_released = any(
+            isinstance(keys.parse(info.key), keys.Release) for info in state.list(keys.releases(settings.name))
+        )
+        if has_released and not exists(state, key):
             raise ConsentRefused(
                 f"{key} in {state.url} is lost, and {client} has released something under the name {settings.name!r}; "
                 "nothing was sent, because the settings of that release are now unknown: restore the file"
@@ -76,8 +79,8 @@ def bind_settings(state: Store, client: str, settings: FederationSettings) -> bo
         with suppress(AlreadyExists):
             state.create(key, expected)
             is_new = True
-        found = state.read(key)
-    if found != expected:
+        stored = state.read(key)
+    if stored != expected:
         raise ConsentRefused(
             f"{client} has already taken part with different settings under the name {settings.name!r}; nothing was "
             "sent: a new federation needs a new name"
@@ -86,84 +89,121 @@ def bind_settings(state: Store, client: str, settings: FederationSettings) -> bo
 
 
 @lru_cache(maxsize=16)  # the same bytes in every round
-def _agreed(federation: str, settings_sha256: str) -> bytes:
+def _encode_agreed(federation: str, settings_sha256: str) -> bytes:
     return Agreed(federation=federation, settings_sha256=settings_sha256).to_bytes()
 
 
-def _objections(client: ClientSettings, agreement: Agreement, settings: FederationSettings) -> list[str]:
-    found = []
+def _list_objections(client: ClientSettings, agreement: Agreement, settings: FederationSettings) -> list[str]:
+    objections = []
     if settings.name != agreement.federation:
-        found.append(f"the settings are for {settings.name!r}, but the agreement is for {agreement.federation!r}")
+        objections.append(f"the settings are for {settings.name!r}, but the agreement is for {agreement.federation!r}")
     if agreement.settings_sha256 is None:
-        found.append(
+        objections.append(
             f"settings_sha256 is not pinned; to agree to the settings as they are, set it to {settings.sha256}"
         )
     elif agreement.settings_sha256 != settings.sha256:
-        found.append(f"settings_sha256 is pinned to {agreement.settings_sha256}, the settings have {settings.sha256}")
+        objections.append(
+            f"settings_sha256 is pinned to {agreement.settings_sha256}, the settings have {settings.sha256}"
+        )
     if settings.secure_aggregation is not None and agreement.key is None:
-        found.append("secure aggregation is on, but the agreement has no key: create one with `fedbucket keygen`")
-    found += _privacy_objections(client, agreement, settings)
-    found += filter(None, [describe_other_person(client, settings)])
+        objections.append("secure aggregation is on, but the agreement has no key: create one with `fedbucket keygen`")
+
+    objections += _privacy_objections(client, agreement, settings)
+    other_person = describe_other_person(client, settings)
+    if other_person:
+        objections.append(other_person)
+
     if agreement.max_rounds is not None and settings.rounds > agreement.max_rounds:
-        found.append(
+        objections.append(
             f"rounds is {settings.rounds}, but the agreement allows at most {agreement.max_rounds} (max_rounds)"
         )
     if settings.metrics.share == "open" and not agreement.share_metrics:
-        found.append(f"metrics.share is {settings.metrics.share!r}, but the agreement does not set share_metrics")
+        objections.append(f"metrics.share is {settings.metrics.share!r}, but the agreement does not set share_metrics")
     entry = settings.entry(client.id)
     if entry is None:
-        found.append(f"{client.id} is not on the roster: {settings.roster}")
+        objections.append(f"{client.id} is not on the roster: {settings.roster}")
     elif agreement.max_examples is not None and entry.examples > agreement.max_examples:
-        found.append(
+        objections.append(
             f"examples of {client.id} is {entry.examples}, but the agreement allows at most {agreement.max_examples} "
             "(max_examples)"
         )
-    return found
+    return objections
 
 
 def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: FederationSettings) -> list[str]:
     guarantee = settings.guarantee
     budget = client.budget
-    found = []
+    objections = []
     if settings.privacy.mechanism not in agreement.mechanisms:
-        found.append(
+        objections.append(
             f"privacy.mechanism is {settings.privacy.mechanism!r}, but the agreement allows "
             f"{list(agreement.mechanisms)} (mechanisms)"
         )
     if guarantee is None:
-        return found
-    found += list_false_claims(settings)
+        return objections
+
+    objections += list_false_claims(settings)
     delta = budget.delta if budget else guarantee.delta
-    if agreement.max_epsilon is None:
-        found.append(f"max_epsilon is not set; the federation asks for {promise(settings)}")
-    elif objection := _epsilon_objection(agreement.max_epsilon, settings, delta):
-        found.append(objection)
-    objection = _unmasked_objection(agreement, settings, delta)
-    if objection:
-        found.append(objection)
+    objections += _epsilon_objections(agreement, settings, guarantee, delta)
+    objections += _unmasked_objections(agreement, settings, guarantee, delta)
     if budget is None:
-        found.append("the client's settings have no [budget]: add one to allow privacy spending")
+        objections.append("the client's settings have no [budget]: add one to allow privacy spending")
     elif (budget.unit, budget.adjacency) != (guarantee.unit, guarantee.adjacency):
-        found.append(
+        objections.append(
             f"the federation protects one {guarantee.unit} ({guarantee.adjacency}), "
             f"the budget is for one {budget.unit} ({budget.adjacency})"
         )
-    return found
+    return objections
 
 
-def _unmasked_objection(agreement: Agreement, settings: FederationSettings, delta: float) -> str | None:
-    """Return why the ε that remains if secure aggregation fails is too large at `delta`; None if it is not."""
-    guarantee = settings.guarantee
+def _epsilon_objections(
+    agreement: Agreement, settings: FederationSettings, guarantee: Guarantee, delta: float
+) -> Iterator[str]:
+    """Yield an objection unless the federation's ε at the budget's `delta` is within the agreement's limit."""
+    limit = agreement.max_epsilon
+    if limit is None:
+        yield f"max_epsilon is not set; the federation asks for {promise(settings)}"
+        return
+
+    fallback = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
+    request = f"privacy.epsilon is {guarantee.epsilon:g} ({guarantee.in_words}){fallback}"
+    epsilon = guarantee.epsilon_at(delta)
+    if settings.samples_rounds and delta != guarantee.delta:
+        epsilon = compute_sampled_epsilon(settings, delta)
+    if epsilon is None:
+        yield (
+            f"{request}; {guarantee.title} cannot convert that to the budget's δ = {delta:g}: expected the same δ in "
+            "both"
+        )
+        return
+    if epsilon <= limit:
+        return
+
+    if delta != guarantee.delta:
+        request += f", which is ε = {epsilon:.4g} at the budget's δ = {delta:g}"
+    yield f"{request}, but the agreement allows at most {limit:g} (max_epsilon)"
+
+
+def _unmasked_objections(
+    agreement: Agreement, settings: FederationSettings, guarantee: Guarantee, delta: float
+) -> Iterator[str]:
+    """Yield an objection if the ε that remains when secure aggregation fails is too large at the budget's `delta`."""
     limit = agreement.max_epsilon_if_masks_fail
-    if guarantee is None or limit is None or (unmasked := epsilon_if_masks_fail(settings)) is None:
-        return None
+    if limit is None:
+        return
+    unmasked = epsilon_if_masks_fail(settings)
+    if unmasked is None:
+        return
+
+    epsilon: float | None
     if settings.samples_rounds:
-        found: float | None = compute_sampled_epsilon(settings, delta, masks_fail=True)
+        epsilon = compute_sampled_epsilon(settings, delta, masks_fail=True)
     else:
-        found = guarantee.model_copy(update={"epsilon": unmasked}).epsilon_at(delta)
-    if found is not None and found <= limit:
-        return None
-    return (
+        unmasked_guarantee = guarantee.model_copy(update={"epsilon": unmasked})
+        epsilon = unmasked_guarantee.epsilon_at(delta)
+    if epsilon is not None and epsilon <= limit:
+        return
+    yield (
         f"if secure aggregation fails, ε = {unmasked:.4g} ({guarantee.in_words}), but the agreement allows at most "
         f"{limit:g} at δ = {delta:g} (max_epsilon_if_masks_fail)"
     )
@@ -172,33 +212,13 @@ def _unmasked_objection(agreement: Agreement, settings: FederationSettings, delt
 def list_warnings(client: ClientSettings, settings: FederationSettings) -> list[str]:
     """Return the risks that an agreement accepts without naming them."""
     agreement = agreed(client, settings.name)
-    found = []
+    warnings = []
     if agreement.max_epsilon_if_masks_fail is None and epsilon_if_masks_fail(settings) is not None:
-        found.append(f"{settings.name} has {promise(settings)}: limit the second with max_epsilon_if_masks_fail")
-    others = [each.federation for each in client.agreement if each is not agreement and each.key == agreement.key]
+        warnings.append(f"{settings.name} has {promise(settings)}: limit the second with max_epsilon_if_masks_fail")
+    others = [other.federation for other in client.agreement if other is not agreement and other.key == agreement.key]
     if agreement.key is not None and others:
-        found.append(
+        warnings.append(
             f"the masking key of {settings.name} also serves {', '.join(others)}: whoever obtains it can unmask this "
             "client's uploads to all of them. Run `fedbucket keygen` for each federation"
         )
-    return found
-
-
-def _epsilon_objection(agreed: float, settings: FederationSettings, delta: float) -> str | None:
-    """Return why the federation's ε exceeds the limit `agreed` at `delta`; None if it does not."""
-    guarantee = settings.guarantee
-    assert guarantee is not None, "there is an ε"
-    alone = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
-    asked = f"privacy.epsilon is {guarantee.epsilon:g} ({guarantee.in_words}){alone}"
-    epsilon = guarantee.epsilon_at(delta)
-    if settings.samples_rounds and delta != guarantee.delta:
-        epsilon = compute_sampled_epsilon(settings, delta)
-    if epsilon is None:
-        return (
-            f"{asked}; {guarantee.title} cannot convert that to the budget's δ = {delta:g}: expected the same δ in both"
-        )
-    if epsilon <= agreed:
-        return None
-    if delta != guarantee.delta:
-        asked += f", which is ε = {epsilon:.4g} at the budget's δ = {delta:g}"
-    return f"{asked}, but the agreement allows at most {agreed:g} (max_epsilon)"
+    return warnings

@@ -10,9 +10,7 @@ from fedbucket.client.checkpoints import Pace
 from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.privacy.noise import Source, system_bytes
 from fedbucket.protocol import keys
-from fedbucket.protocol.errors import (
-    SettingsError,
-)
+from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.recent import ModelFinder
 from fedbucket.protocol.settings import Agreement, ClientSettings
 from fedbucket.protocol.stores import PrunableStore, Store
@@ -29,7 +27,7 @@ def no_key(agreement: Agreement) -> "X25519PrivateKey":
 
 @dataclass(frozen=True)
 class StudyTerms:
-    """What a client has verified of a study that has started.
+    """The verified terms of a study that has started, and the checks that its rounds must repeat.
 
     Attributes:
         masking_keys: every client's public key, each signed by its owner.
@@ -38,7 +36,7 @@ class StudyTerms:
         approved_rounds: how many rounds, from the first, both this client and a quorum have approved.
         check_ledger: raises LedgerError if a ledger lacks charges that a parent bucket shows; called before training.
         check_table: returns the digest of the approved table, or raises TableChanged; called before anything is sent.
-        fix_table: the same, after which the table cannot be changed; called before the charge of every release.
+        fix_table: runs `check_table`, and then forbids any change of the table; called before every charge.
     """
 
     masking_keys: Mapping[str, str]
@@ -65,7 +63,7 @@ class Client:
         pace: how often training saves a checkpoint, and when it pauses.
         open_key: returns the private key that an agreement names. Only secure aggregation calls it.
         random_bytes: the randomness for the secrets of masks; `client.privacy.noise.system_bytes` in production.
-        study: the verified terms of a consortium's study, if the client acts for one (`client.studies`).
+        study: the verified terms of a consortium's study, if the client acts for one (`client.consortium`).
         known_entries: a cache of ledger entries to reuse.
         erasable_state: `state`, if the client may delete its working files there; None for functions and jobs.
         has_external_weights: whether `learn` returns what a user's own code has trained. Only such a client makes the

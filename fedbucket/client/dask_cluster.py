@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 _LOOPBACK = "127.0.0.1"  # without a host, Dask finds its address by a route to a public server
 _TASKS_PER_THREAD = 4  # submitted ahead; it bounds the memory for results that wait for their turn
-_OWN_CLUSTER = {
+_LOCAL_CLUSTER_CONFIG = {
     "distributed.scheduler.http.routes": [],  # the HTTP servers start even without a dashboard
     "distributed.worker.http.routes": [],
     "distributed.worker.memory.target": False,  # sums without noise must not spill to disk
@@ -51,7 +51,9 @@ class Cluster:
         self._settings = settings
         with self._explaining_failures(), ExitStack() as stack:
             address: Any = settings.scheduler or stack.enter_context(_start_workers(settings, scratch))
-            security = _read_security(settings, folder) if settings.uses_tls else None
+            security = None
+            if settings.uses_tls:
+                security = _read_security(settings, folder)
             self.client = Client(
                 address, security=security, timeout=settings.timeout, set_as_default=False, direct_to_workers=False
             )
@@ -68,22 +70,29 @@ class Cluster:
         """Yield one result per item, in order. Dask repeats a lost worker's tasks, and anything else is an error."""
         with self._explaining_failures():
             workers = self._check_workers()
-            own = describe_software()
+            software = describe_software()
             # Without TLS, a worker that joins later from another machine must get no task.
             is_encrypted = self._settings.uses_tls or self._settings.scheduler is None
             if is_encrypted:
                 hosts = None
             else:
                 hosts = list({urlsplit(address).hostname for address in workers})
-            futures = (self.client.submit(run_task, own, function, item, pure=False, workers=hosts) for item in items)
-            waiting = deque(islice(futures, _TASKS_PER_THREAD * sum(workers.values())))
-            while waiting:
-                result = self._wait_for(waiting.popleft())
-                waiting.extend(islice(futures, 1))
+
+            # A lazy generator: each task is submitted only when it is taken from here.
+            futures = (
+                self.client.submit(run_task, software, function, item, pure=False, workers=hosts) for item in items
+            )
+            max_pending = _TASKS_PER_THREAD * sum(workers.values())
+            pending = deque(islice(futures, max_pending))
+            while pending:
+                result = self._wait_for(pending.popleft())
+                next_future = next(futures, None)
+                if next_future is not None:
+                    pending.append(next_future)
                 yield result
 
     def _check_workers(self) -> dict[str, int]:
-        """Return the threads of each worker, by its address."""
+        """Check each worker's encryption and version, and return its number of threads by its address."""
         workers = self._wait_for_workers()
         for address in workers:
             if not is_protected(address):
@@ -91,13 +100,17 @@ class Cluster:
                     f"the Dask worker {address} is beyond loopback and has no TLS, but partial sums have no noise. "
                     f"Nothing was sent: start the cluster with TLS, or every process with --host {_LOOPBACK}"
                 )
-        for address, version in self.client.run(resolve_name, "fedbucket:__version__", on_error="return").items():
-            if version != __version__ and not isinstance(version, OSError):  # that worker has just died
-                if isinstance(version, str):
-                    found = f"fedbucket {version}"
-                else:
-                    found = "no fedbucket"
-                raise _describe_mismatch(f"the Dask worker {address}", found, f"fedbucket {__version__}")
+
+        versions = self.client.run(resolve_name, "fedbucket:__version__", on_error="return")
+        for address, version in versions.items():
+            has_died = isinstance(version, OSError)
+            if version == __version__ or has_died:
+                continue
+            if isinstance(version, str):
+                software = f"fedbucket {version}"
+            else:
+                software = "no fedbucket"
+            raise _describe_mismatch(f"the Dask worker {address}", software, f"fedbucket {__version__}")
         return workers
 
     def _wait_for_workers(self) -> dict[str, int]:
@@ -131,8 +144,12 @@ class Cluster:
         except (FedbucketError, MemoryError):
             raise
         except Exception as error:  # Dask's errors have no common base
-            causes = {KilledWorker: "workers died repeatedly, perhaps out of memory", CancelledError: "it was stopped"}
-            cause = next((text for kind, text in causes.items() if isinstance(error, kind)), f"{error!r}")
+            if isinstance(error, KilledWorker):
+                cause = "workers died repeatedly, perhaps out of memory"
+            elif isinstance(error, CancelledError):
+                cause = "it was stopped"
+            else:
+                cause = repr(error)
             raise ClusterError(
                 f"{name} gave no result: {cause}. Nothing was sent. Check its scheduler and workers, or remove [dask] "
                 "from client.toml to sum in the client"
@@ -140,7 +157,7 @@ class Cluster:
 
 
 def describe_software() -> str:
-    """Return what must be equal on all workers, so that a row's contribution does not depend on who computes it."""
+    """Return the versions that all workers must share, so that a row's contribution is the same on each of them."""
     return f"fedbucket {__version__} with NumPy {np.__version__} on {platform.machine()}"
 
 
@@ -151,9 +168,9 @@ def run_task(expected: str, function: Callable[[Item], Result], item: Item) -> R
     return function(item)
 
 
-def _describe_mismatch(worker: str, found: str, expected: str) -> ClusterError:
+def _describe_mismatch(worker: str, actual: str, expected: str) -> ClusterError:
     return ClusterError(
-        f"{worker} has {found}, and the client has {expected}. Nothing was sent: install the same versions on all"
+        f"{worker} has {actual}, and the client has {expected}. Nothing was sent: install the same versions on all"
     )
 
 
@@ -188,7 +205,7 @@ def _start_workers(settings: DaskSettings, scratch: Path) -> Iterator[LocalClust
     with (
         _logging_only_warnings(),
         temporary_folder(scratch) as folder,
-        dask.config.set({**_OWN_CLUSTER, "temporary-directory": str(folder)}),
+        dask.config.set({**_LOCAL_CLUSTER_CONFIG, "temporary-directory": str(folder)}),
         LocalCluster(
             n_workers=settings.workers,
             threads_per_worker=1,

@@ -6,7 +6,7 @@ Objects in a bucket are downloaded to a local cache at a pinned version, and aga
 import logging
 import os
 import shutil
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePath, PurePosixPath
 
@@ -27,6 +27,7 @@ log = logging.getLogger(__name__)
 _PARQUET = ".parquet"
 _HUDI_MARKERS = (".hoodie/hoodie.properties", ".hoodie_partition_metadata")  # the reader of tables must see them
 _BLOCK = 2**24  # bytes per request: a compromise between the number of requests and memory
+_MAX_NAME_BYTES = 255  # of one file name
 
 
 def client_source(folder: Path, settings: ClientSettings, cache: Path | None) -> str:
@@ -34,13 +35,13 @@ def client_source(folder: Path, settings: ClientSettings, cache: Path | None) ->
     source = data_source(folder, settings.data, cache, settings.identity)
     if not settings.file and not settings.scratch:
         return source
-    declared = Source.of(source, settings.file)
-    declared.scratch = Path(settings.scratch) if settings.scratch else None
-    return declared
+    configured_source = Source.of(source, settings.file)
+    configured_source.scratch = Path(settings.scratch) if settings.scratch else None
+    return configured_source
 
 
 def choose_download_scratch(settings: ClientSettings) -> str | None:
-    """Return `scratch` if the client's table is in a bucket. A local table is also read where that disk is missing."""
+    """Return the scratch folder for downloads; None for a local table, which must be readable without that disk."""
     if in_bucket(settings.data):
         return settings.scratch
     return None
@@ -62,26 +63,30 @@ def data_source(folder: Path, data: str, cache: Path | None, identities: Sequenc
     with suppress(OSError):  # too long to be a path, so it is text for the task
         if (folder / data).exists():
             return str((folder / data).resolve())
-    if cache is not None and (found := in_bucket(data)):
-        bucket, name = found
-        return str(fetch(open_store(bucket, identities), name, cache))
-    return data
+    if cache is None:
+        return data
+    location = in_bucket(data)
+    if location is None:
+        return data
+    bucket, name = location
+    return str(fetch(open_store(bucket, identities), name, cache))
 
 
 def find_query_digest(folder: Path, data: str, identities: Sequence[Identity] = ()) -> str | None:
-    """Return the digest of the query that made a table; None if it is no extract, or does not exist.
+    """Return the digest of the SQL query that made a table; None if the table is not an extract, or does not exist.
 
-    Nothing is downloaded but the footers of Parquet objects. The arguments are as for `data_source`.
+    Only the footers of Parquet objects are downloaded. `folder` is the base of a relative path in `data`.
     """
     location = in_bucket(data)
     if location is None:
         return _find_local_digest(folder / data)
-    store = with_any_names(open_store(location[0], identities))
+    bucket, name = location
+    store = with_any_names(open_store(bucket, identities))
     try:
-        objects = list_objects(store, location[1])
+        objects = list_objects(store, name)
     except NotFound:
         return None
-    candidates = [info for info in objects.values() if info.key == location[1] or info.key.lower().endswith(_PARQUET)]
+    candidates = [info for info in objects.values() if info.key == name or info.key.lower().endswith(_PARQUET)]
     return combine_digests({read_object_digest(store, info) for info in candidates})
 
 
@@ -90,9 +95,16 @@ def _find_local_digest(path: Path) -> str | None:
         return read_file_digest(path)
     if not os.path.isdir(path):  # noqa: PTH112
         return None
-    files = (file for file in path.rglob("*") if file.name.lower().endswith(_PARQUET) and file.is_file())
-    shown = (file for file in files if not any(part.startswith(".") for part in file.relative_to(path).parts))
-    return combine_digests(set(map(read_file_digest, shown)))
+    digests = set()
+    for file in path.rglob("*"):
+        is_parquet = file.name.lower().endswith(_PARQUET) and file.is_file()
+        if is_parquet and not _is_hidden(file.relative_to(path).as_posix()):
+            digests.add(read_file_digest(file))
+    return combine_digests(digests)
+
+
+def _is_hidden(path: str) -> bool:
+    return any(part.startswith(".") for part in path.split("/"))
 
 
 def fetch(store: Store, name: str, cache: Path) -> Path:
@@ -101,11 +113,11 @@ def fetch(store: Store, name: str, cache: Path) -> Path:
     Cached copies of earlier versions are removed.
     """
     store = with_any_names(store)
-    found = require_objects(store, name)
-    copy = mirror(store, name, found, cache)
-    is_single_object = any(info.key == name for info in found.values())
+    objects = require_objects(store, name)
+    copy = mirror(store, name, objects, cache)
+    is_single_object = any(info.key == name for info in objects.values())
     if is_single_object:
-        return copy / next(iter(found))
+        return copy / next(iter(objects))
     return copy
 
 
@@ -117,45 +129,51 @@ def with_any_names(store: Store) -> Store:
 
 
 def list_objects(store: Store, name: str) -> dict[str, ObjectInfo]:
-    """Return the data that `name` stands for, by their paths below a local copy. Every reader of data uses this.
+    """Return the object `name`, or the objects under that prefix, by their relative paths in a local copy.
+
+    Every reader of a client's data uses this listing.
 
     Args:
-        store: as `with_any_names` returns it.
+        store: a view of the bucket from `with_any_names`.
 
     Raises:
         SettingsError: an object's name cannot be the name of a local file.
     """
     try:
-        return _find(store, name)
+        return _find_objects(store, name)
     except ValueError as error:
         raise SettingsError("client.toml", [f"data: {store.url}/{name}: {error}"]) from error
 
 
 def require_objects(store: Store, name: str) -> dict[str, ObjectInfo]:
-    """Return `list_objects`; raises NotFound if there are none."""
-    found = list_objects(store, name)
-    if not found:
+    """Return the result of `list_objects`; raises NotFound if it is empty."""
+    objects = list_objects(store, name)
+    if not objects:
         stem = name.rstrip("/")
         raise NotFound(f"data: there is no object {stem} in {store.url}, and none under {stem}/")
-    return found
+    return objects
 
 
 def mirror(
     store: Store, name: str, found: dict[str, ObjectInfo], cache: Path, only: Container[str] | None = None
 ) -> Path:
-    """Return a folder with the objects that `list_objects` has found, and remove the copies of earlier versions.
+    """Return a local folder with copies of a bucket's objects, and remove the copies of earlier versions.
 
     Args:
+        found: the objects, from `list_objects(store, name)`.
         only: the paths to download; every other file is then empty. None downloads all.
     """
-    versions = sha256("\n".join(f"{local} {info.version}" for local, info in found.items()).encode())
-    home = _copy_home(store, name, cache, is_outline=only is not None)
-    copy = home / versions
-    if not copy.exists():
-        _copy(store, name, found, copy, cache, found if only is None else only)
-        for other in home.iterdir():
-            if other != copy:
-                shutil.rmtree(other, ignore_errors=True)  # another process may be removing it too
+    versions = "\n".join(f"{path} {info.version}" for path, info in found.items())
+    copies_folder = _copies_folder(store, name, cache, is_outline=only is not None)
+    copy = copies_folder / sha256(versions.encode())
+    if copy.exists():
+        return copy
+
+    paths_to_download = found if only is None else only
+    _copy(store, name, found, copy, cache, paths_to_download)
+    for other_copy in copies_folder.iterdir():
+        if other_copy != copy:
+            shutil.rmtree(other_copy, ignore_errors=True)  # another process may be removing it too
     return copy
 
 
@@ -164,89 +182,113 @@ def list_copies(data: str, cache: Path, identities: Sequence[Identity] = ()) -> 
     location = in_bucket(data)
     if location is None or not any(cache.glob("*")):
         return []
-    store = open_store(location[0], identities)
-    homes = (_copy_home(store, location[1], cache, is_outline) for is_outline in (False, True))
-    return [home for home in homes if home.exists()]
+    bucket, name = location
+    store = open_store(bucket, identities)
+    folders = [
+        _copies_folder(store, name, cache, is_outline=False),
+        _copies_folder(store, name, cache, is_outline=True),
+    ]
+    return [folder for folder in folders if folder.exists()]
 
 
-def _copy_home(store: Store, name: str, cache: Path, is_outline: bool) -> Path:
-    return cache / sha256(f"{store.url}/{name}{' (outline)' if is_outline else ''}".encode())
+def _copies_folder(store: Store, name: str, cache: Path, *, is_outline: bool) -> Path:
+    """Return the folder for all versions of a copy. An outline has empty files in place of the images."""
+    identity = f"{store.url}/{name}"
+    if is_outline:
+        identity += " (outline)"
+    return cache / sha256(identity.encode())
 
 
-def _find(store: Store, name: str) -> dict[str, ObjectInfo]:
+def _find_objects(store: Store, name: str) -> dict[str, ObjectInfo]:
     """Return the objects by their paths below the local copy; raises ValueError for a name that cannot be a path."""
     _check_path(name.removesuffix("/"))
     if name.endswith("/"):
-        return _under(store, name)
+        return _list_prefix(store, name)
     try:
         info = store.stat(name)
     except NotFound:
-        return _under(store, f"{name}/")
-    below = _under(store, f"{name}/") if info.size == 0 else {}  # Azure Data Lake shows a directory as an empty object
-    return below or {name.rpartition("/")[2]: info}
+        return _list_prefix(store, f"{name}/")
+    if info.size == 0:  # Azure Data Lake shows a directory as an empty object
+        objects = _list_prefix(store, f"{name}/")
+        if objects:
+            return objects
+    return {PurePosixPath(name).name: info}
 
 
-def _under(store: Store, prefix: str) -> dict[str, ObjectInfo]:
+def _list_prefix(store: Store, prefix: str) -> dict[str, ObjectInfo]:
     """Return the objects under a prefix, without directory markers and hidden files."""
-    listed = {info.key.removeprefix(prefix): info for info in store.list(prefix)}
-    folders = {str(folder) for local in listed for folder in PurePosixPath(local).parents}
-    found = {}
+    listing = {info.key.removeprefix(prefix): info for info in store.list(prefix)}
+    folders: set[str] = set()
+    for path in listing:
+        folders.update(str(folder) for folder in PurePosixPath(path).parents)
+
+    objects = {}
     hidden = []
-    for local, info in listed.items():
-        is_empty_marker = info.size == 0 and (local in folders or local.endswith("_$folder$"))
-        if not local or local.endswith("/") or is_empty_marker:
+    for path, info in listing.items():
+        is_empty_marker = info.size == 0 and (path in folders or path.endswith("_$folder$"))
+        if not path or path.endswith("/") or is_empty_marker:
             continue
-        _check_path(local)
-        if local in folders:
-            raise ValueError(f"{local!r} is both an object and a folder: rename one")
-        if any(part.startswith(".") for part in local.split("/")) and not local.endswith(_HUDI_MARKERS):
-            hidden.append(local)
+        _check_path(path)
+        if path in folders:
+            raise ValueError(f"{path!r} is both an object and a folder: rename one")
+        if _is_hidden(path) and not path.endswith(_HUDI_MARKERS):
+            hidden.append(path)
         else:
-            found[local] = info
+            objects[path] = info
     if hidden:
         log.warning("data: left out %d hidden objects under %r, such as %r", len(hidden), prefix, hidden[0])
-    return found
+    return objects
 
 
 def _check_path(name: str) -> None:
     """Raise ValueError unless each part of a name is one file name, so that a copy stays inside its folder."""
     for part in name.split("/"):
-        if part in ("", ".", "..") or PurePath(part).name != part or "\0" in part or len(part.encode()) > 255:
+        is_file_name = part not in ("", ".", "..") and PurePath(part).name == part
+        if not is_file_name or "\0" in part or len(part.encode()) > _MAX_NAME_BYTES:
             raise ValueError(f"the object name {name!r} cannot be a local path: rename it")
 
 
 def _copy(
-    store: Store, name: str, found: dict[str, ObjectInfo], copy: Path, cache: Path, wanted: Container[str]
+    store: Store, name: str, objects: dict[str, ObjectInfo], copy: Path, cache: Path, paths_to_download: Container[str]
 ) -> None:
+    """Download the objects into a staging folder, and then rename it to `copy` atomically."""
     make_private(copy.parent)
     with staging_folder(cache) as folder:
-        whole = folder / "whole"
-        whole.mkdir()
-        if all(info.key != name for info in found.values()) and _is_in_versioned_table(store, name):
-            (whole / VERSIONED).touch()
-        for local, info in found.items():
-            (whole / local).parent.mkdir(parents=True, exist_ok=True)
-            if local in wanted:
-                _download(store, info, whole / local)
+        staged_copy = folder / "whole"
+        staged_copy.mkdir()
+        is_prefix = all(info.key != name for info in objects.values())
+        if is_prefix and _is_in_versioned_table(store, name):
+            (staged_copy / VERSIONED).touch()
+        for path, info in objects.items():
+            (staged_copy / path).parent.mkdir(parents=True, exist_ok=True)
+            if path in paths_to_download:
+                _download(store, info, staged_copy / path)
             else:
-                (whole / local).touch(exist_ok=False)
+                (staged_copy / path).touch(exist_ok=False)
         try:
-            whole.rename(copy)
+            staged_copy.rename(copy)
         except OSError:
             if not copy.exists():  # otherwise another process finished the same copy first
                 raise
 
 
 def _is_in_versioned_table(store: Store, name: str) -> bool:
-    """Return whether a prefix is a partition of a Delta, Hudi or Iceberg table, as far as the client may look."""
+    """Return whether a prefix is a partition of a Delta, Hudi or Iceberg table, as far as the client may list it."""
     parts = name.strip("/").split("/")
+
+    def list_sibling(folder: str) -> Iterator[ObjectInfo]:
+        return store.list("/".join([*parts, folder]) + "/")
+
+    # Walk up through the partition folders, such as year=2024, and through Iceberg's folder "data".
     while parts and ("=" in parts[-1] or parts[-1] == "data"):
-        is_data = parts.pop() == "data"
+        folder = parts.pop()
         with suppress(AccessDenied):
-            for log_folder in ("metadata",) if is_data else LOG_FOLDERS:
-                objects = store.list("/".join([*parts, log_folder, ""]))
-                if any(not is_data or info.key.endswith(".metadata.json") for info in objects):
-                    return True
+            if folder == "data":
+                has_log = any(info.key.endswith(".metadata.json") for info in list_sibling("metadata"))
+            else:
+                has_log = any(any(list_sibling(log_folder)) for log_folder in LOG_FOLDERS)
+            if has_log:
+                return True
     return False
 
 

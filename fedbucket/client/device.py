@@ -1,45 +1,49 @@
-"""Where torch computes."""
+"""Check the device on which PyTorch trains."""
 
 import re
 
 from fedbucket.protocol.errors import SettingsError
 
-_SHOWN = "cpu"
+_VERIFIED_DEVICE = "cpu"
 
 
 def unshown(device: str) -> str | None:
-    """Return the kind of `device` if nobody has shown that it keeps the assumption behind unit "example"; else None.
+    """Return the type of `device`, such as "cuda", if the guarantee per example is unverified on it; otherwise None.
 
-    The assumption: how a row's gradient is rounded hangs on the row, its slot and the shapes alone
+    The guarantee assumes that the rounding of a row's gradient depends only on the row, its slot and the shapes
     (docs/specification/privacy-proofs.md).
     """
-    kind = device.partition(":")[0]
-    return None if kind == _SHOWN else kind
+    device_type, _, _ = device.partition(":")
+    if device_type == _VERIFIED_DEVICE:
+        return None
+    return device_type
 
 
 def check_device(device: str, source: str) -> None:
     """Raise SettingsError unless torch can compute on `device` here; only a device other than "cpu" imports torch.
 
     Args:
-        source: the settings that name the device, as an error calls them.
+        source: the name of the settings file, for error messages.
     """
     if not re.fullmatch(r"cpu|mps|cuda(:[0-9]+)?", device):
         raise SettingsError(source, [f'device: expected "cpu", "cuda", "cuda:1", … or "mps", got "{device}"'])
-    if device != "cpu" and (problem := _problem(device)):
+    if device == "cpu":
+        return
+    problem = _explain_unavailable(device)
+    if problem:
         raise SettingsError(source, [f'device: "{device}": {problem}, or use "cpu"'])
 
 
-def _problem(device: str) -> str | None:
+def _explain_unavailable(device: str) -> str | None:
     import torch
 
     if device == "mps":
-        found = torch.backends.mps.is_available()
-        if found:
+        if torch.backends.mps.is_available():
             return None
         return f"torch {torch.__version__} finds no Apple GPU here; install a build for macOS"
     count = torch.cuda.device_count()
-    index = int(device.partition(":")[2] or 0)
-    if index < count:
+    _, _, index = device.partition(":")
+    if int(index or 0) < count:
         return None
     return (
         f"torch {torch.__version__} finds {count} CUDA devices here; check the driver (nvidia-smi), install a CUDA "

@@ -20,7 +20,8 @@ from fedbucket.protocol.stores import Store, exists, open_store
 from fedbucket.protocol.stores.cloud import CloudStore
 from fedbucket.protocol.stores.permissions import Action
 
-_OTHER = "somebody-else"  # a client id that need not exist: access to its folder implies access to every client's
+# A client id that need not exist: access to its folder implies access to every client's.
+_OTHER_CLIENT = "somebody-else"
 
 
 def make_responder(
@@ -30,7 +31,8 @@ def make_responder(
 
     def checks() -> Iterator[Finding]:
         tables = [client.settings.with_table(name) for name in client.settings.list_tables()]
-        for settings in {table.dataset: table for table in tables}.values():
+        one_table_per_ledger = {table.dataset: table for table in tables}
+        for settings in one_table_per_ledger.values():
             yield from _check_ledger(replace(client, settings=settings))
         yield from (check_data(table, folder) for table in tables)
         yield from check_keys(client)
@@ -41,7 +43,12 @@ def make_responder(
             yield from check_final_deletion(open_store(client.settings.masking_keys, client.settings.identity))
 
     return ProbeResponder(
-        client.state, lambda: _permissions(client), checks, Path(__file__).parent, clock, read_alerts_flag(environment)
+        home=client.state,
+        permissions=lambda: _permissions(client),
+        checks=checks,
+        side=Path(__file__).parent,
+        clock=clock,
+        alerts=read_alerts_flag(environment),
     )
 
 
@@ -51,6 +58,7 @@ def _permissions(client: Client) -> Iterator[Permission]:
             yield Permission(client.inbox, "list", keys.tickets(agreement.federation))
             yield Permission(client.inbox, "create in", keys.tickets(agreement.federation), granted=False)
         yield from _parent_permissions(client.settings.id, agreement.federation, client.open_parent(agreement))
+
     for membership in client.settings.consortium:
         study = keys.study_name(membership.name, "probe")
         parent = client.open_parent(Agreement(federation=study, task="", parent=membership.parent))
@@ -59,12 +67,15 @@ def _permissions(client: Client) -> Iterator[Permission]:
             yield Permission(client.inbox, "create in", keys.tickets(study), granted=False)
         yield Permission(parent, "list", keys.public(membership.name))
         yield from _parent_permissions(client.settings.id, study, parent)
+
     if client.settings.approvals is not None:
         approvals = open_store(client.settings.approvals, client.settings.identity)
-        yield from (Permission(approvals, "list", ""), Permission(approvals, "create in", "", granted=False))
+        yield Permission(approvals, "list", "")
+        yield Permission(approvals, "create in", "", granted=False)
     if client.settings.masking_keys is not None:
         masking_keys = open_state(client.settings.masking_keys, client.settings.identity)
-        yield from (Permission(masking_keys, act, "") for act in get_args(Action))
+        for action in get_args(Action):
+            yield Permission(masking_keys, action, "")
 
 
 def _check_membership(client: Client, membership: Membership) -> Finding:
@@ -76,11 +87,12 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
     name = membership.name
     todo = "run `fedbucket join`, and send the card to the parent for `fedbucket admit`"
     try:
-        own = verifying_key(read_signing_key(client.state, name))
-        members = read_members(client.open_parent(Agreement(federation=name, task="", parent=membership.parent)), name)
+        own_key = verifying_key(read_signing_key(client.state, name))
+        parent = client.open_parent(Agreement(federation=name, task="", parent=membership.parent))
+        members = read_members(parent, name)
     except FedbucketError as error:
         return describe_failure(check, error, todo)
-    if members is None or members.id != membership.id or members.signing_keys.get(client.settings.id) != own:
+    if members is None or members.id != membership.id or members.signing_keys.get(client.settings.id) != own_key:
         return Finding(check=check, sound=False, came="the member list lacks this client's signing key", todo=todo)
     return Finding(check=check, sound=True, came=f"admitted; fingerprint {members.fingerprint}")
 
@@ -88,12 +100,15 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
 def _check_discovery(client: Client, membership: Membership) -> Iterator[Finding]:
     """Yield whether permissions on a folder allow two requests that Google does not document for managed folders."""
     name = membership.name
-    absent = keys.study_name(membership.name, "probe-absent")
+    absent_study = keys.study_name(name, "probe-absent")
+
+    def request_missing_objects(parent: Store) -> None:
+        exists(parent, str(keys.Finished(absent_study)))
+        exists(parent, str(keys.Decision(absent_study, client.settings.id)))
+
     attempts: dict[str, Callable[[Store], object]] = {
         f"listing of the studies of {name} by a partial name": lambda parent: list_studies(parent, name),
-        f"a missing object of {name} is reported as missing": lambda parent: [
-            exists(parent, str(key)) for key in (keys.Finished(absent), keys.Decision(absent, client.settings.id))
-        ],
+        f"a missing object of {name} is reported as missing": request_missing_objects,
     }
     todo = "once admitted, report this as a fault of fedbucket: studies cannot run with these permissions"
     for check, attempt in attempts.items():
@@ -113,38 +128,42 @@ def check_final_deletion(masking_keys: Store) -> Iterator[Finding]:
     try:
         with suppress(AlreadyExists):
             masking_keys.create(probe, b"")
-        found = masking_keys.protection(probe)
+        protection = masking_keys.protection(probe)
     except StoreError:  # missing permissions have their own findings
         return
-    kept = {"versioning": found.versions, "soft delete": found.soft_delete, "retention": found.retention}
-    enabled = ", ".join(name for name, value in kept.items() if value)
-    yield Finding(
-        check=f"final deletion in {masking_keys.url}",
-        sound=not enabled,
-        came=f"deleted keys survive: {enabled}" if enabled else "no versioning, soft delete or retention was reported",
-        todo="turn that off: a restored masking key can unmask past uploads" if enabled else "",
-    )
+    features = {
+        "versioning": protection.versions,
+        "soft delete": protection.soft_delete,
+        "retention": protection.retention,
+    }
+    enabled = ", ".join(name for name, value in features.items() if value)
+    check = f"final deletion in {masking_keys.url}"
+    if enabled:
+        todo = "turn that off: a restored masking key can unmask past uploads"
+        yield Finding(check=check, sound=False, came=f"deleted keys survive: {enabled}", todo=todo)
+    else:
+        yield Finding(check=check, sound=True, came="no versioning, soft delete or retention was reported")
 
 
 def _parent_permissions(client: str, federation: str, parent: Store) -> Iterator[Permission]:
     """Yield the permissions that docs/specification/architecture.md grants and denies, where a test is harmless."""
-    own = keys.updates(federation, client)
+    own_updates = keys.updates(federation, client)
     models = keys.models(federation)
     yield Permission(parent, "list", models)
-    yield Permission(parent, "list", own)
-    yield Permission(parent, "create in", own)
-    yield Permission(parent, "delete from", own, granted=False)
+    yield Permission(parent, "list", own_updates)
+    yield Permission(parent, "create in", own_updates)
+    yield Permission(parent, "delete from", own_updates, granted=False)
     yield Permission(parent, "create in", models, granted=False)
-    for others in (keys.updates(federation, _OTHER), keys.everything(federation)):
-        yield Permission(parent, "list", others, granted=False)
-        yield Permission(parent, "create in", others, granted=False)
+    for forbidden_prefix in (keys.updates(federation, _OTHER_CLIENT), keys.everything(federation)):
+        yield Permission(parent, "list", forbidden_prefix, granted=False)
+        yield Permission(parent, "create in", forbidden_prefix, granted=False)
 
 
 def _check_ledger(client: Client) -> Iterator[Finding]:
     """Yield whether the privacy ledger exists and is intact. A client without a budget needs none."""
     if client.settings.budget is None:
         return
-    tried = f"privacy ledger of {client.settings.dataset!r} in {client.state.url}"
+    check = f"privacy ledger of {client.settings.dataset!r} in {client.state.url}"
     try:
         Ledger(client.state, client.settings.dataset).read()
         uncharged = _find_uncharged(client)
@@ -153,12 +172,12 @@ def _check_ledger(client: Client) -> Iterator[Finding]:
             "restore private state from the bucket's object versions; for data that were never used: `fedbucket "
             "privacy open`"
         )
-        yield Finding(check=tried, sound=False, came=str(error), todo=todo)
+        yield Finding(check=check, sound=False, came=str(error), todo=todo)
         return
     if uncharged:
-        yield Finding(check=tried, sound=False, came=uncharged, todo="run `fedbucket privacy restore`")
+        yield Finding(check=check, sound=False, came=uncharged, todo="run `fedbucket privacy restore`")
     else:
-        yield Finding(check=tried, sound=True, came="present and intact")
+        yield Finding(check=check, sound=True, came="present and intact")
 
 
 def _find_uncharged(client: Client) -> str | None:

@@ -1,11 +1,13 @@
 """The key by which a site holds out rows under `table.holdout = "secret"`.
 
-Under differential privacy it is a secret that crashes and restored backups keep, because a second split of the same
-study could cost a row both totals. Without privacy, and on the scratch ledgers of a trial, it is public.
+Under differential privacy the key is secret. It must survive crashes and restored backups, because a second split of
+the same study could put a row into both the training and the evaluation sums. Without differential privacy, and on the
+scratch ledgers of a trial, the key is public.
 """
 
 import hashlib
 import hmac
+from contextlib import suppress
 
 from fedbucket.client.consortium.budgets import dataset_for
 from fedbucket.client.ledger.ledger import Ledger
@@ -29,7 +31,7 @@ def derive_holdout_key(settings: FederationSettings, client: ClientSettings, sta
     A client that has no ledger for the study cannot have released anything to it, and gets the public key.
 
     Args:
-        client: with the study's table selected, whose ledger it is.
+        client: the client's settings with the study's table selected, which determines the ledger.
         state: the private state; None opens the one in the client's settings.
 
     Raises:
@@ -57,25 +59,26 @@ def derive_partition_key(
 
 def _derive_key(settings: FederationSettings, client: ClientSettings, state: Store | None) -> bytes:
     guarantee = settings.guarantee
-    public = public_holdout_key(client.id, settings.train.seed)
+    public_key = public_holdout_key(client.id, settings.train.seed)
     if guarantee is None:
-        return public
+        return public_key
     if state is None:
         if client.state is None:
-            return public
+            return public_key
         state = open_state(client.state, client.identity)
+
     dataset = dataset_for(client, guarantee)
     if dataset != client.dataset and not any(state.list(keys.ledger(dataset))):
-        return public
-    nonce = bytes.fromhex(Ledger(state, dataset).chain().genesis.nonce)
+        return public_key
+    genesis = Ledger(state, dataset).chain().genesis
+    nonce = bytes.fromhex(genesis.nonce)
     return hmac.digest(nonce, f"{_PURPOSE}/{settings.sha256}".encode(), "sha256")
 
 
 def preview_holdout_key(settings: FederationSettings, client: ClientSettings) -> bytes:
-    """Return the study's key for the counts of a check, or the public one if the ledger is not at hand yet."""
-    if settings.study is not None or (client.state or "").startswith("file://"):
-        try:
+    """Return the study's key for the counts of a check, or the public key if the ledger cannot be read yet."""
+    has_local_state = client.state is not None and client.state.startswith("file://")
+    if settings.study is not None or has_local_state:
+        with suppress(FedbucketError, OSError):  # `approve` and the first round report an unreadable ledger
             return derive_holdout_key(settings, client)
-        except (FedbucketError, OSError):
-            pass  # `approve` and the first round report that
     return public_holdout_key(client.id, settings.train.seed)

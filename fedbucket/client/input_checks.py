@@ -40,7 +40,8 @@ def check_keys(client: Client) -> Iterator[Finding]:
     """Yield a finding for each agreement that names a private key, or whose federation needs one."""
     for agreement in client.settings.agreement:
         published = _read_published(client, agreement)
-        if agreement.key is not None or (published is not None and published.secure_aggregation is not None):
+        needs_key = published is not None and published.secure_aggregation is not None
+        if agreement.key is not None or needs_key:
             yield _check_key(client, agreement, published)
 
 
@@ -49,18 +50,21 @@ def _read_data(settings: ClientSettings, folder: Path) -> bool | None:
     path = folder / settings.data
     location = in_bucket(settings.data)
     if location:
-        return _read_first_object(with_any_names(open_store(location[0], settings.identity)), location[1])
+        bucket, name = location
+        store = with_any_names(open_store(bucket, settings.identity))
+        return _read_first_object(store, name)
+
     is_table = any(agreement.task in ("table", "statistics") for agreement in settings.agreement)
     is_path = "://" not in settings.data and (Path(settings.data).is_absolute() or path.suffix in _DATA_SUFFIXES)
     if not (is_table or is_path or os.path.exists(path)):  # noqa: PTH110 - False, not OSError, for a long text
         return None
     if path.is_dir():
-        files = (each for each in path.rglob("*") if each.is_file())
+        files = (entry for entry in path.rglob("*") if entry.is_file())
     else:
         files = [path]
     for file in files:
-        with file.open("rb") as opened:
-            if opened.read(1):
+        with file.open("rb") as stream:
+            if stream.read(1):
                 return True
     return False
 
@@ -91,14 +95,16 @@ def _check_key(client: Client, agreement: Agreement, published: FederationSettin
         return Finding(check=check, sound=False, came=str(error), todo="pip install 'fedbucket[secure]'")
     except (FedbucketError, OSError) as error:
         return Finding(check=check, sound=False, came=_one_line(error), todo=_FIX_KEY)
+
     if published is None:
         return Finding(check=check, sound=None, came="readable; not compared: the federation's settings were not found")
     entry = published.entry(client.settings.id)
     if published.secure_aggregation is None:
         return Finding(check=check, sound=True, came="readable; the federation does not use secure aggregation")
     if entry is None or entry.key != public_key:
-        came = f"its public half is {public_key}, the federation has {entry.key if entry else 'no such client'}"
-        return Finding(check=check, sound=False, came=came, todo=_FIX_KEY)
+        agreed_key = entry.key if entry else "no such client"
+        mismatch = f"its public half is {public_key}, the federation has {agreed_key}"
+        return Finding(check=check, sound=False, came=mismatch, todo=_FIX_KEY)
     return Finding(check=check, sound=True, came="matches the public key in the federation's settings")
 
 

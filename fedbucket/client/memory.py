@@ -1,9 +1,9 @@
-"""How much memory there is."""
+"""Determine how much memory this process can use."""
 
 import os
 from pathlib import Path
 
-_LIMITS = ("memory.max", "memory/memory.limit_in_bytes")  # of control groups, versions 2 and 1
+_LIMIT_FILES = ("memory.max", "memory/memory.limit_in_bytes")  # of control groups, versions 2 and 1
 
 
 def memory_bytes(groups: Path = Path("/sys/fs/cgroup")) -> int:
@@ -12,6 +12,11 @@ def memory_bytes(groups: Path = Path("/sys/fs/cgroup")) -> int:
     Args:
         groups: where Linux shows the container's control group.
     """
-    limits = [(groups / name).read_text("ascii").strip() for name in _LIMITS if os.access(groups / name, os.R_OK)]
-    machine = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    return min([machine, *(int(limit) for limit in limits if limit.isdecimal())])
+    available = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    for name in _LIMIT_FILES:
+        if not os.access(groups / name, os.R_OK):
+            continue
+        limit = (groups / name).read_text("ascii").strip()
+        if limit.isdecimal():  # "max" means no limit
+            available = min(available, int(limit))
+    return available

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 
 class PreflightResult(NamedTuple):
-    """What a client found when it checked its task and data before a run.
+    """The result of checking a client's task and data before a run.
 
     Attributes:
         notes: remarks for the client's operators.

@@ -6,7 +6,6 @@ import shlex
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import accumulate
 from pathlib import Path
 from typing import BinaryIO
 
@@ -17,8 +16,8 @@ from fedbucket.protocol.stores.file import TEMPORARY, FileStore
 
 log = logging.getLogger(__name__)
 
-_FOLDER = 0o700
-_FILE = 0o600
+_FOLDER_MODE = 0o700
+_FILE_MODE = 0o600
 _OTHERS = 0o077  # the permission bits of group and others
 
 
@@ -33,13 +32,17 @@ def open_state(url: str, identities: Sequence[Identity] = ()) -> PrunableStore:
         return store
     with suppress(OSError):  # a missing folder is created later, and one that stays accessible is refused below
         _restrict_to_owner(store.root)
-    if store.root.is_dir() and (mode := store.root.stat().st_mode) & _OTHERS:
-        command = f"chmod -R go= {shlex.quote(str(store.root))}"
-        raise SettingsError(
-            "state",
-            [f"{store.root}: expected a folder that only its owner can access, got mode {mode & 0o777:o}: {command}"],
-        )
+    if store.root.is_dir():
+        _require_owner_only(store.root)
     return PrivateFolder(store.root)
+
+
+def _require_owner_only(folder: Path) -> None:
+    mode = folder.stat().st_mode & 0o777
+    if mode & _OTHERS:
+        command = f"chmod -R go= {shlex.quote(str(folder))}"
+        problem = f"{folder}: expected a folder that only its owner can access, got mode {mode:o}: {command}"
+        raise SettingsError("state", [problem])
 
 
 def require_state(path: Path, settings: ClientSettings) -> PrunableStore:
@@ -63,11 +66,14 @@ def _restrict_to_owner(folder: Path) -> None:
     """
     status = folder.stat()
     mode = stat.S_IMODE(status.st_mode)
-    if not mode & _OTHERS or mode & stat.S_IWOTH or status.st_uid != os.geteuid():
+    is_private = not mode & _OTHERS
+    is_world_writable = mode & stat.S_IWOTH
+    if is_private or is_world_writable or status.st_uid != os.geteuid():
         return
     names = {entry.name for entry in folder.iterdir()}
-    if not names or names & {TEMPORARY, "ledger"}:
-        folder.chmod(_FOLDER)
+    holds_state = TEMPORARY in names or "ledger" in names
+    if not names or holds_state:
+        folder.chmod(_FOLDER_MODE)
         log.warning("%s: other users could read this private state; changed its mode from %o to 700", folder, mode)
 
 
@@ -77,11 +83,11 @@ def make_private(folder: Path) -> None:
         return
     make_private(folder.parent)
     try:
-        folder.mkdir(_FOLDER)
+        folder.mkdir(_FOLDER_MODE)
     except FileExistsError:
         return  # another process created it, or it is a file, which the store reports
-    folder.chmod(_FOLDER)
-    _make_names_durable(folder.parent)
+    folder.chmod(_FOLDER_MODE)
+    _sync_folder(folder.parent)
 
 
 class PrivateFolder(FileStore):
@@ -110,20 +116,22 @@ class PrivateFolder(FileStore):
         super()._name(temporary, path)
 
     def _finish(self, file: BinaryIO) -> None:
-        os.fchmod(file.fileno(), _FILE)
+        os.fchmod(file.fileno(), _FILE_MODE)
         super()._finish(file)
 
     def _refuse_link(self, path: str) -> None:
         """Raise StoreError if `path` passes through a symbolic link, whose target others might control."""
-        root = str(self.root)
-        for part in accumulate(path[len(root) :].split("/")[1:], "{}/{}".format, initial=root):
-            if part != root and Path(part).is_symlink():
+        part = str(self.root)
+        names_below_root = path[len(part) :].split("/")[1:]
+        for name in names_below_root:
+            part = f"{part}/{name}"
+            if Path(part).is_symlink():
                 raise StoreError(
                     f"{part}: a symbolic link, which private state does not follow; replace the link with its target"
                 )
 
 
-def _make_names_durable(folder: Path) -> None:
+def _sync_folder(folder: Path) -> None:
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)

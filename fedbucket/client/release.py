@@ -1,8 +1,12 @@
-"""Compute a round's release and store it in private state, or find the one that is already stored."""
+"""Compute a round's release and store it in private state, or find the one that is already stored.
+
+A release is the file that the client uploads for a round: its update, or a withdrawal. The guarantee depends on the
+order of the steps: check the ledger, train, charge the round, add the noise, store the release, and record its digest.
+"""
 
 import logging
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.attempts import attempting
@@ -16,7 +20,7 @@ from fedbucket.client.ledger.round_account import RoundAccount
 from fedbucket.client.ledger.without_dp import has_begun_earlier, record_without_dp
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.round_status import is_round_open
-from fedbucket.client.update import Masks, update_file
+from fedbucket.client.update import Learned, Masks, update_file
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import (
@@ -38,14 +42,18 @@ log = logging.getLogger(__name__)
 
 def find_release(client: Client, settings: FederationSettings, round_: int) -> tuple[keys.Release, bytes] | None:
     """Return the round's stored release, or None; raises LedgerError if it does not match its charge."""
-    stored = {info.key for info in client.state.list(keys.Release.prefix(federation=settings.name, round=round_))}
+    prefix = keys.Release.prefix(federation=settings.name, round=round_)
+    stored_keys = {info.key for info in client.state.list(prefix)}
     for release in (keys.Release(settings.name, round_), keys.Release(settings.name, round_, withdrawn=True)):
-        if str(release) in stored:
-            data = client.state.read(str(release), limit=ANY_SIZE)
-            if not release.withdrawn and settings.guarantee is not None:
-                snapshot = snapshot_checked_ledgers(client.state, client.entries)
-                record_release(Ledger(client.state, client.settings.dataset, client.entries, snapshot), release, data)
-            return release, data
+        if str(release) not in stored_keys:
+            continue
+        data = client.state.read(str(release), limit=ANY_SIZE)
+        if not release.withdrawn and settings.guarantee is not None:
+            # The process that stored the release may have crashed before it recorded the digest.
+            snapshot = snapshot_checked_ledgers(client.state, client.entries)
+            ledger = Ledger(client.state, client.settings.dataset, client.entries, snapshot)
+            record_release(ledger, release, data)
+        return release, data
     return None
 
 
@@ -77,55 +85,130 @@ def compute_release(
     A client that is not the federation's trainer only checks the budget, and returns a withdrawal or None.
 
     Args:
+        model_sha256: the digest that the global model must have; None if no ticket names it.
+        begun: the start of this invocation, on the clock of the client's pace.
         table: the digest of a study's table, as it was checked before this call.
     """
-    mechanism = mechanism_of(settings, client.settings.id, round_)
-    account = None
-    if mechanism:
-        account = RoundAccount(client.settings, client.state, settings, round_, mechanism, client.entries)
-        if client.study is not None:
-            account = replace(account, check_consortiums=client.study.check_ledger)
+    account = _open_account(client, settings, round_)
     is_trainer = settings.is_external == client.has_external_weights
-    has_minimum = settings.sends_exact_sums and client.settings.min_rows is not None
-    began_earlier = has_minimum and has_begun_earlier(client.state, client.settings.dataset, settings.name)
+    began_earlier = False
+    if settings.sends_exact_sums and client.settings.min_rows is not None:
+        began_earlier = has_begun_earlier(client.state, client.settings.dataset, settings.name)
+    training = _Training(client, agreement, settings, round_, parent, account, table)
+
     try:
-        is_first = round_ == 0
-        if account:
-            # Before training, so that no work is wasted on an impossible release.
+        if account:  # before training, so that no work is wasted on an impossible release
             account.check(parent, charge_follows=is_trainer)
         if not is_trainer:
             return None
-        if account:
-            is_first = _check_first_charge(client, settings, round_, account)
-        model = client.downloaded_model or _read_model(parent, settings.name, round_, model_sha256)
-        if mechanism:
-            mechanism.refuse_impossible_release(layout.load(model))
-        with attempting(client.state, settings.name, round_, client.time_limit):
-            saves = _open_checkpoints(client, settings, round_, parent, model, begun, table)
-            assignment = Assignment(
-                agreement, settings, round_, model, mechanism, saves, is_first, began_earlier, client.settings
-            )
-            learned = client.learn(assignment)
-        if not is_round_open(client, parent, settings, round_):
-            raise RoundClosed(f"round {round_} of {settings.name} closed; the update is discarded")
-        if client.study is not None:
-            _require_same_table(settings, table, client.study.fix_table())
-        if mechanism and mechanism.held_out:
-            note_disjoint_sets(client.state, client.settings.dataset, settings)
-        masks = _make_masker(client, agreement, settings, round_, model)
-        update = update_file(client.settings.id, client.normals, account, settings.name, round_, model, learned, masks)
+        model, learned = training.run(model_sha256, begun, began_earlier=began_earlier)
+        training.require_still_valid()
+        update = training.charge_and_protect(model, learned)
     except RoundClosed as closed:
         log.info("%s: nothing was charged or stored", closed)
         return None
     except BudgetExceeded as error:
         log.error("BudgetExceeded: %s skips round %d of %s: %s", client.settings.id, round_, settings.name, error)
         return store_withdrawal(client, settings.name, round_)
-    if mechanism is None:
+
+    if account is None:
         record_without_dp(client.state, client.settings.dataset, settings)
-    kept = _store_release(client, keys.Release(settings.name, round_), update)
+    release, data = _store_release(client, keys.Release(settings.name, round_), update)
     if account:
-        account.record_release(*kept)
-    return kept
+        account.record_release(release, data)
+    return release, data
+
+
+def _open_account(client: Client, settings: FederationSettings, round_: int) -> RoundAccount | None:
+    """Return the round's ledger operations; None without differential privacy."""
+    mechanism = mechanism_of(settings, client.settings.id, round_)
+    if mechanism is None:
+        return None
+    account = RoundAccount(client.settings, client.state, settings, round_, mechanism, client.entries)
+    if client.study is None:
+        return account
+    return replace(account, check_consortiums=client.study.check_ledger)
+
+
+@dataclass(frozen=True)
+class _Training:
+    """The steps from a round's global model to the client's update.
+
+    Attributes:
+        account: the round's ledger operations; None without differential privacy.
+        table_sha256: the digest of a study's table before training; empty for a stand-alone federation.
+    """
+
+    client: Client
+    agreement: Agreement
+    settings: FederationSettings
+    round: int
+    parent: Store
+    account: RoundAccount | None
+    table_sha256: str
+
+    def run(self, model_sha256: str | None, started_at: float, *, began_earlier: bool) -> tuple[bytes, Learned]:
+        """Read the global model and train it. Return that model and the result, which must not leave the client yet."""
+        client = self.client
+        if self.account:
+            mechanism = self.account.mechanism
+            is_first = _check_first_charge(client, self.settings, self.round, self.account)
+        else:
+            mechanism = None
+            is_first = self.round == 0
+
+        model = client.downloaded_model or _read_model(self.parent, self.settings.name, self.round, model_sha256)
+        if mechanism:
+            mechanism.refuse_impossible_release(layout.load(model))
+
+        with attempting(client.state, self.settings.name, self.round, client.time_limit):
+            assignment = Assignment(
+                agreement=self.agreement,
+                settings=self.settings,
+                round=self.round,
+                model=model,
+                mechanism=mechanism,
+                saves=self._open_checkpoints(model, started_at),
+                is_first=is_first,
+                began_earlier=began_earlier,
+                client=client.settings,
+            )
+            return model, client.learn(assignment)
+
+    def require_still_valid(self) -> None:
+        """Raise RoundClosed or TableChanged if either happened during training. A study's table is then final."""
+        if not is_round_open(self.client, self.parent, self.settings, self.round):
+            raise RoundClosed(f"round {self.round} of {self.settings.name} closed; the update is discarded")
+        if self.client.study is not None:
+            _require_same_table(self.settings, self.table_sha256, self.client.study.fix_table())
+
+    def charge_and_protect(self, model: bytes, learned: Learned) -> bytes:
+        """Charge the round, and return the update's file with the noise and masks that the settings require."""
+        client = self.client
+        if self.account and self.account.mechanism.held_out:
+            note_disjoint_sets(client.state, client.settings.dataset, self.settings)
+        masks = _make_masker(client, self.agreement, self.settings, self.round, model)
+        return update_file(
+            client.settings.id, client.normals, self.account, self.settings.name, self.round, model, learned, masks
+        )
+
+    def _open_checkpoints(self, model: bytes, started_at: float) -> Checkpoints:
+        """Return the round's checkpoints. A checkpoint is resumed only on the table from which it was saved."""
+        client = self.client
+        settings = self.settings
+
+        def identify() -> dict[str, str]:
+            identity = {"client": client.settings.id, "settings_sha256": settings.sha256, "model_sha256": sha256(model)}
+            if self.table_sha256:
+                identity["table_sha256"] = self.table_sha256
+            return identity
+
+        def is_open() -> bool:
+            if client.study is not None:
+                _require_same_table(settings, self.table_sha256, client.study.check_table())
+            return is_round_open(client, self.parent, settings, self.round)
+
+        return Checkpoints(client.state, settings.name, self.round, identify, client.pace, started_at, is_open)
 
 
 def store_withdrawal(client: Client, federation: str, round_: int) -> tuple[keys.Release, bytes]:
@@ -134,8 +217,8 @@ def store_withdrawal(client: Client, federation: str, round_: int) -> tuple[keys
     return _store_release(client, keys.Release(federation, round_, withdrawn=True), withdrawal.to_bytes())
 
 
-def _require_same_table(settings: FederationSettings, before: str, now: str) -> None:
-    if before != now:
+def _require_same_table(settings: FederationSettings, trained_sha256: str, current_sha256: str) -> None:
+    if trained_sha256 != current_sha256:
         raise TableChanged(f"another table was confirmed for {settings.name} during training, which starts again")
 
 
@@ -161,25 +244,6 @@ def _make_masker(
     from fedbucket.client.masking.unmasking import masks_of  # imported lazily: needs the extra "secure"
 
     return masks_of(client, agreement, settings, round_, model)
-
-
-def _open_checkpoints(
-    client: Client, settings: FederationSettings, round_: int, parent: Store, model: bytes, begun: float, table: str
-) -> Checkpoints:
-    """Return the round's checkpoints. One is only saved from, and resumed on, the same table."""
-
-    def training() -> dict[str, str]:
-        identity = {"client": client.settings.id, "settings_sha256": settings.sha256, "model_sha256": sha256(model)}
-        if table:
-            return identity | {"table_sha256": table}
-        return identity
-
-    def is_open() -> bool:
-        if client.study is not None:
-            _require_same_table(settings, table, client.study.check_table())
-        return is_round_open(client, parent, settings, round_)
-
-    return Checkpoints(client.state, settings.name, round_, training, client.pace, begun, is_open)
 
 
 def _read_model(parent: Store, federation: str, round_: int, model_sha256: str | None) -> bytes:

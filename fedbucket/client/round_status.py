@@ -1,15 +1,10 @@
-"""What the parent bucket shows a client about a round: whether it is open, and what it expects from the client."""
+"""Read a round's status from the parent bucket: whether it is open, and which answer it expects from the client."""
 
 import logging
 
 from fedbucket.client.context import Client
 from fedbucket.protocol import keys
-from fedbucket.protocol.public import (
-    disputed,
-    final_reason,
-    open_model,
-    participants,
-)
+from fedbucket.protocol.public import disputed, final_reason, open_model, participants
 from fedbucket.protocol.recent import find_newest_model_from
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store, any_exists, exists

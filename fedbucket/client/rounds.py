@@ -25,18 +25,13 @@ from fedbucket.client.round_status import (
     is_round_open,
 )
 from fedbucket.protocol import keys
-from fedbucket.protocol.errors import (
-    ConsentRefused,
-    FedbucketError,
-    NotFound,
-)
-from fedbucket.protocol.public import (
-    read_settings,
-)
+from fedbucket.protocol.errors import ConsentRefused, FedbucketError, NotFound
+from fedbucket.protocol.failures import collect_failures
+from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.recent import find_newest_model_from
 from fedbucket.protocol.records import Ticket, UnmaskRequest
-from fedbucket.protocol.settings import Agreement
-from fedbucket.protocol.stores import exists, put
+from fedbucket.protocol.settings import Agreement, FederationSettings
+from fedbucket.protocol.stores import Store, exists, put
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.protocol.triggers.steps import Step, Steps, take_step
 
@@ -78,29 +73,34 @@ def train(
         TaskError: the task failed; the next event or sweep tries again.
         TrainingPaused: the time is nearly up; the next invocation resumes from the saved checkpoint.
     """
-    begun = client.pace.clock() if begun is None else begun
+    started_at = client.pace.clock() if begun is None else begun
     client, parent = client.begin_step(consent.agreed(client.settings, federation))
     settings = read_settings(parent, federation)
     agreement = consent.check(client.settings, federation, settings)
-    if not is_round_open(client, parent, settings, round_) or exists(
-        client.state, str(keys.Unmasked(federation, round_))
-    ):
+    if not is_round_open(client, parent, settings, round_):
         return None
+    if exists(client.state, str(keys.Unmasked(federation, round_))):
+        return None  # the client has already revealed its shares for this round
+
     consent.check_round(client.settings, settings, round_)
-    table = client.study.check_table() if client.study else ""
-    if consent.bind_settings(client.state, client.settings.id, settings):
+    table_sha256 = client.study.check_table() if client.study else ""
+    is_new_federation = consent.bind_settings(client.state, client.settings.id, settings)
+    if is_new_federation:
         for warning in consent.list_warnings(client.settings, settings):
             log.warning("%s: %s", client.settings.id, warning)
-    kept = find_release(client, settings, round_)
-    if kept is None and not has_answered(client, parent, federation, round_, is_likely=False):
-        is_masked = settings.secure_aggregation is not None
-        if is_beyond_approval(client, round_) or (is_masked and is_excluded(client, parent, federation, round_)):
-            kept = store_withdrawal(client, federation, round_)
+
+    stored_release = find_release(client, settings, round_)
+    if stored_release is None and not has_answered(client, parent, federation, round_, is_likely=False):
+        if _must_withdraw(client, parent, settings, round_):
+            stored_release = store_withdrawal(client, federation, round_)
         else:
-            kept = compute_release(client, agreement, settings, round_, parent, model_sha256, begun, table)
-    if kept is None:
+            stored_release = compute_release(
+                client, agreement, settings, round_, parent, model_sha256, started_at, table_sha256
+            )
+    if stored_release is None:
         return None
-    release, data = kept
+
+    release, data = stored_release
     refuse_shared_state(client, release, data)
     update = keys.Answer(federation, client.settings.id, round_, release.withdrawn)
     put(parent, str(update), data)
@@ -121,25 +121,30 @@ def unmask(client: Client, federation: str, round_: int) -> keys.UnmaskAnswer | 
     from fedbucket.client.masking.unmasking import answer  # imported lazily: needs the extra "secure"
 
     client, parent = client.begin_step(consent.agreed(client.settings, federation))
-    asked = keys.UnmaskRequest(federation, client.settings.id, round_)
-    given = keys.UnmaskAnswer(federation, client.settings.id, round_)
-    if find_newest_model_from(parent, federation, round_) != round_ or exists(parent, str(given)):
+    request_key = keys.UnmaskRequest(federation, client.settings.id, round_)
+    answer_key = keys.UnmaskAnswer(federation, client.settings.id, round_)
+    if find_newest_model_from(parent, federation, round_) != round_ or exists(parent, str(answer_key)):
         return None
     try:
-        content = parent.read(str(asked))
+        content = parent.read(str(request_key))
     except NotFound:
         return None
+
     settings = read_settings(parent, federation)
     agreement = consent.check(client.settings, federation, settings)
     consent.check_round(client.settings, settings, round_)
     if client.study is not None:
         client.study.check_table()
-    request = UnmaskRequest.from_bytes(content, str(asked))
-    meant = keys.UnmaskRequest(request.federation, request.client, request.round)
-    if meant != asked:
-        raise ConsentRefused(f"{asked} in {parent.url} asks for {meant}; {client.settings.id} refuses to reveal shares")
-    put(parent, str(given), answer(client, parent, agreement, settings, request))
-    return given
+    request = UnmaskRequest.from_bytes(content, str(request_key))
+    stated_key = keys.UnmaskRequest(request.federation, request.client, request.round)
+    if stated_key != request_key:
+        raise ConsentRefused(
+            f"{request_key} in {parent.url} asks for {stated_key}; {client.settings.id} refuses to reveal shares"
+        )
+
+    shares = answer(client, parent, agreement, settings, request)
+    put(parent, str(answer_key), shares)
+    return answer_key
 
 
 def sweep(client: Client, observe: Observer = lambda *_: None) -> None:
@@ -148,14 +153,12 @@ def sweep(client: Client, observe: Observer = lambda *_: None) -> None:
     Raises:
         ExceptionGroup: some federations failed; all others were swept.
     """
-    begun = client.pace.clock()
+    started_at = client.pace.clock()
     failures: list[Exception] = []
     for agreement in client.settings.agreement:
-        try:
-            answer = sweep_federation(client, agreement, begun)
+        with collect_failures(failures):
+            answer = sweep_federation(client, agreement, started_at)
             observe(client, agreement, answer is not None)
-        except Exception as error:  # noqa: BLE001 - even a bug in one federation must not block the others
-            failures.append(error)
     if failures:
         raise ExceptionGroup("sweep", failures)
 
@@ -163,11 +166,12 @@ def sweep(client: Client, observe: Observer = lambda *_: None) -> None:
 def sweep_federation(
     client: Client, agreement: Agreement, begun: float | None = None, logs_waiting: bool = True
 ) -> keys.Answer | keys.UnmaskAnswer | None:
-    """Sweep one federation. Returns and raises what `train` and `unmask` do.
+    """Run `train` or `unmask` for a federation's newest round, if one of them is due, and return the upload's key.
 
     Most sweeps find a finished run or an answered round, so the cheapest requests come first.
 
     Args:
+        begun: the start of this invocation, on the clock of the client's pace; None for now.
         logs_waiting: whether to log that a recent attempt prevents another.
     """
     parent = client.open_parent(agreement)
@@ -185,9 +189,18 @@ def sweep_federation(
         if logs_waiting:
             _log_waiting(client, federation, newest)
         return None
+
+    # The ticket is read only for its warning about the previous round.
     with suppress(FedbucketError):  # a sweep needs no ticket, so a lost or damaged one must not block it
         _read_ticket(client, keys.Ticket(federation, newest))
     return train(client, federation, newest, begun=begun)
+
+
+def _must_withdraw(client: Client, parent: Store, settings: FederationSettings, round_: int) -> bool:
+    """Return whether the round was not approved, or the parent would ignore the client's update."""
+    if is_beyond_approval(client, round_):
+        return True
+    return settings.secure_aggregation is not None and is_excluded(client, parent, settings.name, round_)
 
 
 def _log_waiting(client: Client, federation: str, round_: int) -> None:

@@ -1,4 +1,4 @@
-"""Which of a client's tables answers a federation, and which column identifies its persons."""
+"""Select the table that a client uses for a federation, and check the column that identifies its persons."""
 
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused, SettingsError
@@ -8,7 +8,7 @@ from fedbucket.tables.formats.normalising import name_key
 
 
 def find_table_name(client: ClientSettings, settings: FederationSettings) -> str | None:
-    """Return the client's own name of the table that answers; None if it has none for the study's label.
+    """Return the client's own name of the table that a study uses; None if it has none for the study's label.
 
     The label is only looked up among the names that the member has listed for this consortium.
     """
@@ -21,7 +21,7 @@ def find_table_name(client: ClientSettings, settings: FederationSettings) -> str
 
 
 def select_table(client: ClientSettings, settings: FederationSettings) -> ClientSettings:
-    """Return the client's settings for the table that answers a federation; raises ConsentRefused if none does."""
+    """Return the client's settings with a federation's table selected; raises ConsentRefused if it has none."""
     name = find_table_name(client, settings)
     if name is None:
         label = settings.study.table if settings.study else None
@@ -41,12 +41,12 @@ def select_named_table(client: ClientSettings, name: str) -> ClientSettings:
 
 def describe_other_person(client: ClientSettings, settings: FederationSettings) -> str | None:
     """Return an objection if a federation identifies persons by another column than the client has declared."""
-    named = settings.table.person if settings.table else None
-    if named is None or client.person is None:
+    column = settings.table.person if settings.table else None
+    if column is None or client.person is None:
         return None
-    if _key_in_file(client.file, named) == _key_in_file(client.file, client.person):
+    if _key_in_file(client.file, column) == _key_in_file(client.file, client.person):
         return None
-    return f"table.person is {named!r}, but {client.id} identifies a person by the column {client.person!r} (person)"
+    return f"table.person is {column!r}, but {client.id} identifies a person by the column {client.person!r} (person)"
 
 
 def list_same_persons(client: ClientSettings) -> frozenset[str]:
@@ -60,12 +60,18 @@ def list_same_persons(client: ClientSettings) -> frozenset[str]:
     ledger = tables[client.table_name].dataset
     names = set()
     for table in tables.values():
-        if table.dataset == ledger and table.person is not None:
-            key = _key_in_file(table.file, table.person)
-            agreed = [name for name in (table.file or FileFormat()).columns if _key_in_file(table.file, name) == key]
-            names |= {key, *map(name_key, agreed)}
+        if table.dataset != ledger or table.person is None:
+            continue
+        person_key = _key_in_file(table.file, table.person)
+        names.add(person_key)
+        file_format = table.file or FileFormat()
+        for agreed_name in file_format.columns:
+            if _key_in_file(file_format, agreed_name) == person_key:
+                names.add(name_key(agreed_name))
     return frozenset(names)
 
 
-def _key_in_file(declared: FileFormat | None, name: str) -> str:
-    return name_key((declared or FileFormat()).column(name).name or name)
+def _key_in_file(file_format: FileFormat | None, name: str) -> str:
+    """Return the normalised name of a column in the client's file, after any renaming in `[file]`."""
+    column = (file_format or FileFormat()).column(name)
+    return name_key(column.name or name)

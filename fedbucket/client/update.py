@@ -3,7 +3,6 @@
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -17,6 +16,7 @@ from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.weights import layout
 
 Masks = Callable[[Mapping[str, NDArray[np.float64]], bytes, Mapping[str, str]], bytes]
+"""Builds a masked update's file from the difference, the global model and the metadata."""
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class Learned:
         weights: the local weights, instead of `difference`, if neither DP nor secure aggregation needs a difference.
         unshown: the device type that computed a release with unit "example", if the guarantee has not been verified on
             it (`client.device.unshown`).
-        is_sum: whether `difference` is a bounded sum (`exchange.sums`), which is uploaded as it is.
+        is_sum: whether `difference` is a bounded sum (`protocol.sums`), which is uploaded as it is.
     """
 
     difference: Mapping[str, NDArray[np.float64]]
@@ -71,10 +71,9 @@ def update_file(
     if account is not None:
         metadata[ENTRY] = account.charge(sha256(model))
         if masks:
-            release = account.mechanism.release_share
+            difference, statement = account.mechanism.release_share(difference, normals)
         else:
-            release = account.mechanism.release
-        difference, statement = release(difference, normals)
+            difference, statement = account.mechanism.release(difference, normals)
         if learned.unshown is not None:
             statement = statement | {"unshown_device": learned.unshown}
         metadata["privacy"] = json.dumps(statement | account.spent(), sort_keys=True)
@@ -82,28 +81,35 @@ def update_file(
             metrics = {"accuracy": account.accuracy(learned.correct, normals)}
     if metrics:
         metadata["metrics"] = json.dumps(metrics, sort_keys=True)
+
     # Copy tied weights after the noise, so that all names get the same draw. Otherwise the name that is loaded last
     # would overwrite the others.
-    again = {name: difference[first] for name, first in learned.tied.items() if first in difference}
+    full_difference = dict(difference)
+    for alias, name in learned.tied.items():
+        if name in difference:
+            full_difference[alias] = difference[name]
+
     if masks is not None:
-        return masks({**difference, **again}, model, metadata)
+        return masks(full_difference, model, metadata)
     if learned.is_sum:
         return layout.dump(difference, metadata)
-    return layout.dump(_moved(layout.load(model), {**difference, **again}, learned.weights), metadata)
+    weights = _apply_difference(layout.load(model), full_difference, learned.weights)
+    return layout.dump(weights, metadata)
 
 
-def _moved(
+def _apply_difference(
     model: Mapping[str, NDArray[Any]],
     difference: Mapping[str, NDArray[np.float64]],
     weights: Mapping[str, NDArray[Any]],
 ) -> dict[str, NDArray[Any]]:
     """Return the model's floating-point tensors, from `weights` or else plus `difference`, in the model's dtypes."""
-    floating = {name: tensor for name, tensor in model.items() if np.issubdtype(tensor.dtype, np.floating)}
-    added = partial(np.add, dtype=np.float64, casting="same_kind")  # with `out`, this allocates no float64 temporary
     tensors = {}
-    for name, old in floating.items():
+    for name, tensor in model.items():
+        if not np.issubdtype(tensor.dtype, np.floating):
+            continue
         if name in weights:
-            tensors[name] = weights[name].astype(old.dtype, copy=False)
+            tensors[name] = weights[name].astype(tensor.dtype, copy=False)
         else:
-            tensors[name] = added(old, difference.get(name, 0.0), out=np.empty_like(old))
+            tensors[name] = np.empty_like(tensor)  # as `out`, it saves a float64 temporary
+            np.add(tensor, difference.get(name, 0.0), out=tensors[name], dtype=np.float64, casting="same_kind")
     return tensors

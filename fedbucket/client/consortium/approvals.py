@@ -8,6 +8,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import DeclineCode, Departure, DepartureCode, Members
 from fedbucket.protocol.documents import Document, find
 from fedbucket.protocol.errors import ConsentRefused, InvalidDocument
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu, in_words
 from fedbucket.protocol.privacy.promise import state_total_epsilon
 from fedbucket.protocol.settings import Budget, Count, FederationName, FederationSettings, Identifier, Sha256
@@ -55,9 +56,10 @@ def find_approval(member: Member, federation: str) -> Approval | None:
 
 def list_approvals(member: Member, consortium: str) -> list[Approval]:
     """Return all decisions on a consortium's studies, oldest first."""
-    listed = member.approvals.list(f"{consortium}/approvals/")
-    found = [(info.created, key) for info in listed if isinstance(key := keys.parse(info.key), keys.Approval)]
-    return [approval for _, key in sorted(found) if (approval := find_approval(member, key.federation))]
+    listing = list_keys(member.approvals, f"{consortium}/approvals/", keys.Approval)
+    oldest_first = sorted(listing, key=lambda key: (listing[key].created, key))
+    approvals = [find_approval(member, key.federation) for key in oldest_first]
+    return [approval for approval in approvals if approval is not None]
 
 
 def departure_reason(member: Member, federation: str, approval: Approval | None) -> DepartureCode | None:
@@ -91,7 +93,9 @@ def has_ended(member: Member, federation: str) -> bool:
     if exists(member.state, str(keys.Closed(federation))):
         return True
     approval = find_approval(member, federation)
-    return departure_reason(member, federation, approval) is not None or bool(approval and approval.answer != "ready")
+    if departure_reason(member, federation, approval) is not None:
+        return True
+    return approval is not None and approval.answer != "ready"
 
 
 def check_approval_is_own(member: Member, federation: str, approval: Approval) -> None:
@@ -126,11 +130,11 @@ def check_mechanism(member: Member, settings: FederationSettings) -> None:
     mechanism = settings.privacy.mechanism
     if accepted is not None and mechanism not in accepted:
         if settings.guarantee:
-            found = f"uses the mechanism {mechanism!r}"
+            problem = f"uses the mechanism {mechanism!r}"
         else:
-            found = "has no differential privacy"
+            problem = "has no differential privacy"
         raise ConsentRefused(
-            f"{settings.name} {found}, and {member.id} accepts only {list(accepted)} (`mechanisms` in [[consortium]] "
+            f"{settings.name} {problem}, and {member.id} accepts only {list(accepted)} (`mechanisms` in [[consortium]] "
             "of client.toml). Nothing was sent: decline the study with the code `privacy`, or change that setting"
         )
     false_claims = "; ".join(list_false_claims(settings))
@@ -143,12 +147,17 @@ def check_mechanism(member: Member, settings: FederationSettings) -> None:
 
 
 def _check_fallback(member: Member, settings: FederationSettings) -> None:
+    """Raise ConsentRefused if the ε that remains when secure aggregation fails exceeds the member's limit."""
     limit = member.membership(settings.name).max_epsilon_if_masks_fail
     guarantee = settings.guarantee
-    total = None if limit is None else state_total_epsilon(settings)
-    if limit is None or guarantee is None or total is None or total.if_masks_fail is None:
+    if limit is None or guarantee is None:
         return
-    delta = (select_table(member.client.settings, settings).budget or guarantee).delta
+    total = state_total_epsilon(settings)
+    if total is None or total.if_masks_fail is None:
+        return
+
+    budget = select_table(member.client.settings, settings).budget
+    delta = budget.delta if budget else guarantee.delta
     if settings.samples_rounds:
         unmasked = compute_sampled_epsilon(settings, delta, masks_fail=True)
     else:
@@ -168,12 +177,13 @@ def check_members(member: Member, settings: FederationSettings, members: Members
     from fedbucket.protocol.consortium.signatures import verifying_key
 
     membership = member.membership(settings.name)
+    strangers = sorted(set(settings.roster) - members.signing_keys.keys())
     problem = None
     if settings.study is None or members.sha256 != settings.study.members_sha256:
         problem = f"it names another member list than the one with the fingerprint {members.fingerprint}"
     elif (members.consortium, members.id) != (membership.name, membership.id):
         problem = "its member list is of another consortium than the one that was joined"
-    elif strangers := sorted(set(settings.roster) - members.signing_keys.keys()):
+    elif strangers:
         problem = f"its roster has clients that are not on the member list: {', '.join(strangers)}"
     elif members.signing_keys.get(member.id) != verifying_key(read_signing_key(member.state, membership.name)):
         problem = f"its member list has another signing key for {member.id} than the one on its card"

@@ -1,10 +1,11 @@
 """An approval holds for the table that was reviewed: its source, its ledger, its query and its declarations.
 
-    approvals/S/table.N   what a person approved (1), or confirmed before the first release (2, …)
-    decisions/S/table.N   in private state: what the client saw first, where the person's record N is incomplete
+    approvals/S/table.N   the table that a person approved (1), or confirmed before the first release (2, …)
+    decisions/S/table.N   in private state: the table as the client first saw it, if the person's record is incomplete
     decisions/S/table     in private state: the table of the first release, which no later record changes
 
-The declarations lie beside the first and the last as `….file`, because earlier versions refuse a new field.
+The first and the last record have their declarations in a separate object, `….file`, because earlier versions refuse a
+new field.
 Rows are not bound, so they may be added and erased.
 """
 
@@ -24,6 +25,7 @@ from fedbucket.client.table_choice import select_table
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document, find, sha256
 from fedbucket.protocol.errors import AlreadyExists, TableChanged
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.settings import ClientSettings, FederationName, FederationSettings, Identifier, Sha256
 from fedbucket.protocol.settings.client import DEFAULT_TABLE
 from fedbucket.protocol.stores import exists
@@ -33,12 +35,12 @@ _Record = TypeVar("_Record", bound=Document)
 
 
 class BoundTable(Document):
-    """What an approval binds of a table. It never leaves the organisation.
+    """The properties of a table that an approval fixes. They never leave the organisation.
 
     Attributes:
-        name: the member's own name for it, which may change.
-        source, sheet: its `data`, and the sheet of a workbook.
-        ledger: the one that pays or, without differential privacy, the one that notes the study.
+        name: the member's own name for the table, which may change.
+        source, sheet: the setting `data`, and the sheet of a workbook.
+        ledger: the ledger that pays or, without differential privacy, the one that notes the study.
         query_sha256: the digest of the query, if it is an extract.
         is_query_known: False if the table could not be read.
         declarations: None for an approval before 0.4.0, which binds none.
@@ -55,7 +57,10 @@ class BoundTable(Document):
     @property
     def sha256(self) -> str:
         """The digest of all fields."""
-        return sha256(self.to_bytes() + (self.declarations.to_bytes() if self.declarations else b""))
+        content = self.to_bytes()
+        if self.declarations:
+            content += self.declarations.to_bytes()
+        return sha256(content)
 
 
 class TableApproval(Document):
@@ -68,8 +73,9 @@ class TableApproval(Document):
 
 
 def observe_table(member: Member, settings: FederationSettings, *, with_query: bool = True) -> BoundTable:
-    """Return the table that answers a study now; raises ConsentRefused if none does, and StoreError or OSError."""
-    return _observe(member, select_table(member.client.settings, settings), settings, with_query)
+    """Return the table that a study would use now; raises ConsentRefused if there is none, StoreError or OSError."""
+    client = select_table(member.client.settings, settings)
+    return _observe(member, client, settings, with_query=with_query)
 
 
 def record_table(member: Member, federation: str, table: BoundTable, approver: str) -> None:
@@ -85,13 +91,16 @@ def record_table(member: Member, federation: str, table: BoundTable, approver: s
 
 def find_bound_table(member: Member, federation: str) -> BoundTable | None:
     """Return the table for which an approval holds; None if an earlier version gave it and nothing has seen it yet."""
-    return _find_released(member, federation) or _find_reviewed(member, federation, _count_records(member, federation))
+    released = _find_released(member, federation)
+    if released is not None:
+        return released
+    return _find_reviewed(member, federation, _count_records(member, federation))
 
 
 def complete_bound_table(member: Member, settings: FederationSettings) -> BoundTable:
-    """Return the table for which an approval holds, after recording what its approver could not.
+    """Return the table for which an approval holds, after recording any properties that the approval lacks.
 
-    That is the query of a table that the approver could not read, or all of it for an approval of an earlier version.
+    An approval lacks the query if its approver could not read the table. One of an earlier version lacks everything.
     """
     released = _find_released(member, settings.name)
     if released is not None:
@@ -100,11 +109,12 @@ def complete_bound_table(member: Member, settings: FederationSettings) -> BoundT
     bound = _find_reviewed(member, settings.name, number)
     if bound is not None and bound.is_query_known:
         return bound
+
     declarations = bound.declarations if bound else None
     if bound is None:  # earlier versions knew only the default table
         bound = _observe(member, member.client.settings.with_table(DEFAULT_TABLE), settings, with_query=False)
     seen = _create_once(member, str(keys.SeenTable(settings.name, number)), _add_query(member, bound))
-    return _declaring(seen, declarations)
+    return _with_declarations(seen, declarations)
 
 
 def require_bound_table(member: Member, settings: FederationSettings, is_releasing: bool = False) -> str:
@@ -153,7 +163,7 @@ def list_changes(bound: BoundTable, current: BoundTable, folder: Path) -> list[s
 
 
 def describe_query(table: BoundTable) -> str:
-    """Return what made a table whose query is known."""
+    """Describe the origin of a table: the digest of its SQL query, or that it is not an extract."""
     if table.query_sha256 is None:
         return "no extract"
     return f"an extract of the query {table.query_sha256[:_SHOWN_DIGITS]}"
@@ -193,31 +203,37 @@ def _add_query(member: Member, table: BoundTable) -> BoundTable:
 
 
 def _count_records(member: Member, federation: str) -> int:
-    listed = (keys.parse(info.key) for info in member.approvals.list(keys.TableApproval.prefix(federation=federation)))
-    return max((key.number for key in listed if isinstance(key, keys.TableApproval)), default=0)
+    records = list_keys(member.approvals, keys.TableApproval.prefix(federation=federation), keys.TableApproval)
+    return max((key.number for key in records), default=0)
 
 
 def _find_released(member: Member, federation: str) -> BoundTable | None:
+    """Return the table of the study's first release; None before that release."""
     table = find(member.state, str(keys.ReleasedTable(federation)), BoundTable)
     if table is None:
         return None
     declarations = find(member.state, str(keys.ReleasedDeclarations(federation)), Declarations)
-    return _declaring(table, declarations or _find_declarations(member, federation, _count_records(member, federation)))
+    if declarations is None:
+        declarations = _find_declarations(member, federation, _count_records(member, federation))
+    return _with_declarations(table, declarations)
 
 
 def _find_reviewed(member: Member, federation: str, number: int) -> BoundTable | None:
+    """Return the table in a person's record, or the client's completed version of it; None if neither exists."""
     record = find(member.approvals, str(keys.TableApproval(federation, number)), TableApproval)
     table = record.table if record else None
     if table is None or not table.is_query_known:
         table = find(member.state, str(keys.SeenTable(federation, number)), BoundTable) or table
-    return table and _declaring(table, _find_declarations(member, federation, number))
+    if table is None:
+        return None
+    return _with_declarations(table, _find_declarations(member, federation, number))
 
 
 def _find_declarations(member: Member, federation: str, number: int) -> Declarations | None:
     return find(member.approvals, str(keys.ApprovedDeclarations(federation, number)), Declarations)
 
 
-def _declaring(table: BoundTable, declarations: Declarations | None) -> BoundTable:
+def _with_declarations(table: BoundTable, declarations: Declarations | None) -> BoundTable:
     return table.model_copy(update={"declarations": declarations})
 
 
@@ -226,11 +242,12 @@ def _fix_table(member: Member, federation: str, bound: BoundTable) -> BoundTable
     table = _create_once(member, str(keys.ReleasedTable(federation)), bound)
     if bound.declarations is None:
         return table
-    return _declaring(table, _create_once(member, str(keys.ReleasedDeclarations(federation)), bound.declarations))
+    declarations = _create_once(member, str(keys.ReleasedDeclarations(federation)), bound.declarations)
+    return _with_declarations(table, declarations)
 
 
 def _create_once(member: Member, key: str, record: _Record) -> _Record:
-    """Store a record in private state unless the key is taken, and return what the key holds."""
+    """Store a record in private state unless the key is taken, and return the stored record."""
     if not exists(member.state, key):
         with suppress(AlreadyExists):
             member.state.create(key, record.to_bytes())

@@ -1,4 +1,4 @@
-"""Which privacy ledger pays for a study, and the reservation of its cost."""
+"""Choose the privacy ledger that pays for a study, and estimate and reserve the study's cost."""
 
 from bisect import bisect_right
 from dataclasses import dataclass, replace
@@ -27,11 +27,11 @@ class Cost:
 
     Attributes:
         spent: the ε of all charges so far.
-        committed: the same, plus the reservations of other studies.
-        after: the same, plus all rounds of this study.
-        affordable_rounds: how many of its rounds, from the first, the budget can pay for.
-        share, share_after: the share of the budget that all its rounds take, and the same with all other studies. None
-            if the ledger would hold steps of DP-SGD.
+        committed: the ε of the charges and of the other studies' reservations.
+        after: the ε of the charges, those reservations and all rounds of this study.
+        affordable_rounds: how many of the study's rounds, from the first, the budget can pay for.
+        share: the share of the budget that this study takes; None if the ledger would hold steps of DP-SGD.
+        share_after: the share that all studies take together, including this one; None in the same case.
     """
 
     spent: float
@@ -56,8 +56,10 @@ def dataset_for(client: ClientSettings, guarantee: Guarantee | Budget) -> str:
 
 def list_unit_ledgers(dataset: str) -> set[str]:
     """Return the names that a data set's ledgers can have, for any unit."""
-    terms = product(("example", "person", "client"), ("add-or-remove", "replace-one"))
-    return {dataset, *(_name_unit_ledger(dataset, unit, adjacency) for unit, adjacency in terms)}
+    names = {dataset}
+    for unit, adjacency in product(("example", "person", "client"), ("add-or-remove", "replace-one")):
+        names.add(_name_unit_ledger(dataset, unit, adjacency))
+    return names
 
 
 def _name_unit_ledger(dataset: str, unit: str, adjacency: str) -> str:
@@ -65,7 +67,9 @@ def _name_unit_ledger(dataset: str, unit: str, adjacency: str) -> str:
         stem = dataset
     else:
         stem = sha256(dataset.encode())[:16]
-    return f"{stem}-{unit}" + ("-replace-one" if adjacency == "replace-one" else "")
+    if adjacency == "replace-one":
+        return f"{stem}-{unit}-replace-one"
+    return f"{stem}-{unit}"
 
 
 def ledger_for(client: ClientSettings, settings: FederationSettings) -> str:
@@ -96,18 +100,21 @@ def paying_settings(client: ClientSettings, settings: FederationSettings, other:
 
 
 def plan_spending(client: str, settings: FederationSettings, chain: Chain | None = None) -> list[Spending]:
-    """Return what each round of a study will cost the client; empty without differential privacy.
+    """Return the privacy cost of each round of a study; empty without differential privacy.
 
     Under an outdated hold-out rule the evaluation rounds add to the others, unless `chain` shows that an earlier
     version has reserved or charged the study otherwise.
     """
-    mechanisms = ((mechanism_of(settings, client, round_), round_) for round_ in range(settings.total_rounds))
-    spendings = [spending_of(mechanism, round_) for mechanism, round_ in mechanisms if mechanism]
+    spendings = []
+    for round_ in range(settings.total_rounds):
+        mechanism = mechanism_of(settings, client, round_)
+        if mechanism is not None:
+            spendings.append(spending_of(mechanism, round_))
+
+    has_one_total = False
     if chain:
-        earlier = [*chain.charges.values(), *chain.reserved_charges()]
-    else:
-        earlier = []
-    has_one_total = any(charge.held_out for charge in earlier if charge.settings_sha256 == settings.sha256)
+        charges = [*chain.charges.values(), *chain.reserved_charges()]
+        has_one_total = any(charge.held_out for charge in charges if charge.settings_sha256 == settings.sha256)
     if has_one_total or not can_cost_both_totals(settings):
         return spendings
     return [replace(spending, held_out=False) for spending in spendings]
@@ -122,17 +129,17 @@ def compute_total_epsilon(client: str, settings: FederationSettings, delta: floa
 def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: FederationSettings) -> Cost:
     """Return a study's effect on a ledger, or on a new one if `ledger` is None. Nothing is written."""
     chain = ledger.chain() if ledger else None
-    charges = list(chain.charges.values()) if chain else []
+    charges = []
+    reserved = []  # for other studies
     if chain:
-        others = [each for each in chain.reserved_charges() if each.settings_sha256 != settings.sha256]
-    else:
-        others = []
-    paid = {charge.round for charge in charges if charge.settings_sha256 == settings.sha256}
+        charges = list(chain.charges.values())
+        reserved = [charge for charge in chain.reserved_charges() if charge.settings_sha256 != settings.sha256]
+    paid_rounds = {charge.round for charge in charges if charge.settings_sha256 == settings.sha256}
     planned = [charge_for(spending, settings.sha256) for spending in plan_spending(client, settings, chain)]
 
     def events_after(rounds: int) -> list[PrivacyEvent]:
-        unpaid = [charge for charge in planned[:rounds] if charge.round not in paid]
-        return events_of([*charges, *others, *unpaid])
+        unpaid = [charge for charge in planned[:rounds] if charge.round not in paid_rounds]
+        return events_of([*charges, *reserved, *unpaid])
 
     def epsilon_after(rounds: int) -> float:
         return epsilon(events_after(rounds), budget.delta)
@@ -142,11 +149,17 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
     if after > budget.epsilon:
         affordable = bisect_right(range(1, len(planned)), budget.epsilon, key=epsilon_after)
     share_after = share_of_events(events_after(len(planned)), budget)
-    if share_after is None:
-        share = None
-    else:
+    share = None
+    if share_after is not None:
         share = share_of_events(events_of(planned), budget)
-    return Cost(epsilon(events_of(charges), budget.delta), epsilon_after(0), after, affordable, share, share_after)
+    return Cost(
+        spent=epsilon(events_of(charges), budget.delta),
+        committed=epsilon_after(0),
+        after=after,
+        affordable_rounds=affordable,
+        share=share,
+        share_after=share_after,
+    )
 
 
 def reserve_cost(member: Member, settings: FederationSettings, approval: Approval) -> None:
@@ -160,7 +173,7 @@ def reserve_cost(member: Member, settings: FederationSettings, approval: Approva
 
 
 def free_reservations(member: Member) -> bool:
-    """End the reservation of every study that has ended, was left or has expired; return whether another is left."""
+    """End the reservations of all ended, withdrawn and expired studies, and return whether any reservation remains."""
     has_reservation = False
     for chain in read_chains(member.state, member.client.entries):
         for digest, reservation in chain.reservations.items():

@@ -36,14 +36,17 @@ def copy_proposal(member: Member, federation: str) -> FederationSettings:
     """
     with suppress(NotFound):
         return read_copied_proposal(member, federation)
+
     parent = member.open_parent(federation)
-    try:  # validates them before the copy
+    try:  # validate the settings before they are copied
         is_asked = _read_study_settings(parent, federation).entry(member.id) is not None
         advice = "run"
     except UpgradeNeeded as error:
         is_asked = error.concerns(member.id)
         advice = "upgrade fedbucket, or decline it with"
-    for key in [*list_member_lists(parent, member.membership(federation).name), keys.Settings(federation)]:
+
+    member_lists = list_member_lists(parent, member.membership(federation).name)
+    for key in [*member_lists, keys.Settings(federation)]:
         _copy(parent, member.state, str(key))
     with suppress(NotFound):  # 0.2.0 states no version
         _copy(parent, member.state, str(keys.RequiredVersion(federation)))
@@ -64,7 +67,8 @@ def _read_study_settings(store: Store, federation: str) -> FederationSettings:
 def copy_status(member: Member, federation: str) -> None:
     """Copy a study's opening, its stop request, and this client's departure and rejections, where they exist.
 
-    The departure outlasts a backup from before the withdrawal, and its copy outlasts a parent that deletes it.
+    The parent's record of a departure survives a restored backup of the client, and its copy survives a parent that
+    deletes the record.
     """
     parent = member.open_parent(federation)
     rejections = [info.key for info in parent.list(keys.Rejection.prefix(federation=federation, client=member.id))]
@@ -82,7 +86,8 @@ def copy_ending(member: Member, finished: Finished, federation: str) -> None:
     parent = member.open_parent(federation)
     key = str(keys.Model(federation, finished.round))
     if not exists(member.state, key):
-        if sha256(model := parent.read(key, limit=ANY_SIZE)) != finished.sha256:
+        model = parent.read(key, limit=ANY_SIZE)
+        if sha256(model) != finished.sha256:
             raise DifferentContent(f"{key} in {parent.url} does not have the SHA-256 that finished.json names")
         with suppress(AlreadyExists):
             member.state.create(key, model)

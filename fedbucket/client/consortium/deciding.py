@@ -1,4 +1,4 @@
-"""Recording a person's decision on a study: what `fedbucket approve` and `fedbucket withdraw` write."""
+"""Record a person's decision on a study, for `fedbucket approve` and `fedbucket withdraw`."""
 
 from contextlib import suppress
 
@@ -20,7 +20,7 @@ def record_approval(
     """Reserve the study's cost if it is approved, and store the decision. The client's next sweep relays it.
 
     Args:
-        table: the one that was reviewed; None for the one that the settings name now.
+        table: the table that was reviewed; None for the table that the client's settings name now.
 
     Raises:
         ConsentRefused: the study was decided on before, no longer waits, or does not match the approval.
@@ -31,11 +31,13 @@ def record_approval(
         raise ConsentRefused(f"{settings.name} no longer waits for approvals: it has started or ended")
     if find_approval(member, settings.name) is not None:
         raise _already_decided(member, settings.name)
+
     free_reservations(member)
     if approval.answer == "ready":
         reserve_cost(member, settings, approval)
         reviewed = table or observe_table(member, settings, with_query=False)
-        record_table(member, settings.name, reviewed, approval.approver)  # first: no approval is without it
+        # The table is recorded first, so that no approval ever exists without it.
+        record_table(member, settings.name, reviewed, approval.approver)
     try:
         member.approvals.create(str(keys.Approval(settings.name)), approval.to_bytes())
     except AlreadyExists:
@@ -43,7 +45,7 @@ def record_approval(
 
 
 def record_table_change(member: Member, settings: FederationSettings, table: BoundTable, approver: str) -> None:
-    """Let an approval hold for another table, and move its reservation to that table's ledger.
+    """Approve a changed table for a study, and move the study's reservation to that table's ledger.
 
     Raises:
         ConsentRefused: the approval is not in force, or something was released under it.
@@ -55,6 +57,7 @@ def record_table_change(member: Member, settings: FederationSettings, table: Bou
     if has_released(member, settings.name):
         remedy = describe_remedy(settings.name, is_released=True)
         raise ConsentRefused(f"{settings.name} has had a release, so its table can no longer be changed. {remedy}")
+
     reserve_cost(member, settings, approval)
     record_table(member, settings.name, table, approver)
     for chain in read_chains(member.state, member.client.entries):

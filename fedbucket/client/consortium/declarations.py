@@ -1,6 +1,6 @@
-"""What an approval binds of `[file]`: the settings that decide which values a study reads.
+"""The settings in `[file]` that an approval fixes, because they decide which values a study reads.
 
-A file's layout, such as its encoding or separator, is not bound: a new export may change that, and no value with it.
+A file's layout, such as its encoding or separator, is not fixed: a new export may change it without changing a value.
 """
 
 import json
@@ -10,8 +10,8 @@ from typing import Any
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings import FileFormat, Table
 
-_OF_FILE = {"value_labels", "row_names"}
-_BY_KIND = {"numeric": {"decimal", "thousands"}, "date": {"date_format"}}
+_SETTINGS_FOR_ALL_COLUMNS = {"value_labels", "row_names"}
+_SETTINGS_BY_COLUMN_KIND = {"numeric": {"decimal", "thousands"}, "date": {"date_format"}}
 
 
 class Declarations(Document):
@@ -26,12 +26,13 @@ def read_declarations(declared: FileFormat | None, table: Table | None) -> Decla
         return Declarations(columns={})
     columns = {}
     for name in table.read_columns:
-        own = declared.column(name)
+        column_format = declared.column(name)
         kind = getattr(table.columns.get(name), "kind", "")
-        settings = declared.model_dump(include=_OF_FILE | _BY_KIND.get(kind, set()), exclude_defaults=True)
-        settings |= own.model_dump(exclude={"accept"}, exclude_defaults=True)
-        if declared.missing or own.missing:
-            settings["missing"] = sorted({*declared.missing, *own.missing})
+        applicable = _SETTINGS_FOR_ALL_COLUMNS | _SETTINGS_BY_COLUMN_KIND.get(kind, set())
+        settings = declared.model_dump(include=applicable, exclude_defaults=True)
+        settings |= column_format.model_dump(exclude={"accept"}, exclude_defaults=True)
+        if declared.missing or column_format.missing:
+            settings["missing"] = sorted({*declared.missing, *column_format.missing})
         if settings:
             columns[name] = settings
     return Declarations(columns=columns)

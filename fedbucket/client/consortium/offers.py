@@ -6,6 +6,7 @@ from fedbucket.client.consortium.member import Member
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.offers import Offer, list_newest_offers
 from fedbucket.protocol.errors import AlreadyExists
+from fedbucket.protocol.listing import list_keys
 
 
 def record_offer(member: Member, consortium: str, table: str, examples: int | None, persons: int | None) -> Offer:
@@ -24,9 +25,8 @@ def record_offer(member: Member, consortium: str, table: str, examples: int | No
     signature = read_signing_key(member.state, consortium).sign(offer.signed_text).hex()
     offer = offer.model_copy(update={"signature": signature})
     newest = _list_newest(member, consortium).get(table)
-    member.approvals.create(
-        str(keys.KeptOffer(consortium, table, newest.number + 1 if newest else 0)), offer.to_bytes()
-    )
+    number = newest.number + 1 if newest else 0
+    member.approvals.create(str(keys.KeptOffer(consortium, table, number)), offer.to_bytes())
     return offer
 
 
@@ -37,23 +37,27 @@ def list_own_offers(member: Member, consortium: str) -> list[Offer]:
 
 
 def send_offers(member: Member, consortium: str) -> None:
-    """Upload the offers that the parent lacks. One waits until the client's own settings have its table."""
+    """Upload the offers that the parent lacks. An offer waits until the client's own settings have its table."""
     labels = member.membership(consortium).tables
-    due = [offer for offer in list_own_offers(member, consortium) if offer.examples is None or offer.table in labels]
-    if not due:
+    offers = [offer for offer in list_own_offers(member, consortium) if offer.examples is None or offer.table in labels]
+    if not offers:
         return
     parent = member.open_parent(consortium)
-    sent = list_newest_offers(parent, consortium, member.id)
-    for offer in due:
-        newest = sent.get(offer.table)
-        earlier = Offer.read(parent, str(newest)) if newest else None
-        if earlier is not None and (earlier == offer or earlier.offered_at > offer.offered_at):  # a restored backup
-            continue
-        key = keys.Offer(consortium, member.id, offer.table, newest.number + 1 if newest else 0)
+    uploaded_keys = list_newest_offers(parent, consortium, member.id)
+    for offer in offers:
+        newest = uploaded_keys.get(offer.table)
+        number = 0
+        if newest is not None:
+            uploaded = Offer.read(parent, str(newest))
+            # After a restored backup, the parent can have a newer offer than the client.
+            if uploaded is not None and (uploaded == offer or uploaded.offered_at > offer.offered_at):
+                continue
+            number = newest.number + 1
+        key = keys.Offer(consortium, member.id, offer.table, number)
         with suppress(AlreadyExists):  # another instance was first
             parent.create(str(key), offer.to_bytes())
 
 
 def _list_newest(member: Member, consortium: str) -> dict[str, keys.KeptOffer]:
-    listed = (keys.parse(info.key) for info in member.approvals.list(keys.KeptOffer.prefix(consortium=consortium)))
-    return {key.table: key for key in listed if isinstance(key, keys.KeptOffer)}
+    listing = list_keys(member.approvals, keys.KeptOffer.prefix(consortium=consortium), keys.KeptOffer)
+    return {key.table: key for key in listing}  # listings are sorted, so each table's highest number wins

@@ -12,13 +12,14 @@ from fedbucket.protocol.errors import AlreadyExists, ConsentRefused, NotFound
 from fedbucket.protocol.stores import Store
 
 _KEY_BYTES = 32
-_SIGNING = "ed25519-private:"
+_SIGNING_KEY_PREFIX = "ed25519-private:"
 
 
 def create_signing_key(state: Store, consortium: str, random_bytes: Callable[[int], bytes]) -> Ed25519PrivateKey:
     """Return the member's signing key, which is created in private state unless it exists."""
+    secret = random_bytes(_KEY_BYTES).hex()
     with suppress(AlreadyExists):
-        state.create(str(keys.SigningKey(consortium)), f"{_SIGNING}{random_bytes(_KEY_BYTES).hex()}\n".encode())
+        state.create(str(keys.SigningKey(consortium)), f"{_SIGNING_KEY_PREFIX}{secret}\n".encode())
     return read_signing_key(state, consortium)
 
 
@@ -26,7 +27,8 @@ def read_signing_key(state: Store, consortium: str) -> Ed25519PrivateKey:
     """Return the member's signing key; raises ConsentRefused if it is missing or damaged."""
     key = str(keys.SigningKey(consortium))
     try:
-        return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(state.read(key).decode().removeprefix(_SIGNING)))
+        secret = state.read(key).decode().removeprefix(_SIGNING_KEY_PREFIX)
+        return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(secret))
     except (NotFound, ValueError) as error:
         raise ConsentRefused(
             f"{key} in {state.url}: expected the signing key that `fedbucket join` created. Restore it, or join again "
@@ -39,8 +41,9 @@ def create_masking_key(store: Store, federation: str, random_bytes: Callable[[in
 
     Call it only before the client's decision is stored. The key is random, not derived, so deleting it is final.
     """
+    secret = random_bytes(_KEY_BYTES).hex()
     with suppress(AlreadyExists):
-        store.create(str(keys.MaskingKey(federation)), f"x25519-private:{random_bytes(_KEY_BYTES).hex()}\n".encode())
+        store.create(str(keys.MaskingKey(federation)), f"x25519-private:{secret}\n".encode())
     return public_line(read_masking_key(store, federation))
 
 
@@ -48,9 +51,9 @@ def read_masking_key(store: Store, federation: str) -> X25519PrivateKey:
     """Return a study's masking key; raises ConsentRefused if it was deleted or is damaged."""
     key = str(keys.MaskingKey(federation))
     with suppress(NotFound):
-        private = parse_key(store.read(key).decode("ascii", "replace"))
-        if private is not None:
-            return private
+        private_key = parse_key(store.read(key).decode("ascii", "replace"))
+        if private_key is not None:
+            return private_key
     raise ConsentRefused(
         f"{key} in {store.url} is missing or damaged, and a masking key is never recreated. Nothing was sent: run "
         "`fedbucket withdraw`, and ask the parent for a new study"

@@ -47,6 +47,7 @@ from fedbucket.protocol.errors import (
     UpgradeNeeded,
 )
 from fedbucket.protocol.failures import collect_failures
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.records import Finished
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store, exists
@@ -63,7 +64,9 @@ def handle(member: Member, event: ObjectCreated) -> None:
     federation = getattr(keys.parse(event.key), "federation", "")
     if keys.consortium_of(federation) is None:
         rounds.handle(member.client, event)
-    elif (client := prepare_study(member, federation)) is not None:
+        return
+    client = prepare_study(member, federation)
+    if client is not None:
         rounds.handle(client, event)
 
 
@@ -71,38 +74,44 @@ def send_heartbeats(member: Member) -> None:
     """Show every parent that the member runs. Call it before anything reads data, so that no row can affect it."""
     for membership in member.client.settings.consortium:
         with suppress(FedbucketError, OSError):  # a bucket that cannot be opened fails the sweep itself
-            member.heartbeats.send(member.open_parent(membership.name), membership.name, member.id, member.clock())
+            parent = member.open_parent(membership.name)
+            member.heartbeats.send(parent, membership.name, member.id, member.clock())
 
 
 def sweep(
     member: Member, observe: rounds.Observer = lambda *_: None, on_ready: Callable[[], None] = lambda: None
 ) -> None:
     """Advance every stand-alone federation and every study; raises an ExceptionGroup if some failed."""
-    started = member.client.pace.clock()
+    started_at = member.client.pace.clock()
     failures: list[Exception] = []
     with collect_failures(failures):
         clean_up(member)  # first: it needs no parent, and training may use up the time
     send_heartbeats(member)
-    running: list[Client] = []
+
+    study_clients: list[Client] = []
     for membership in member.client.settings.consortium:
         with collect_failures(failures):
             record_installed(member, membership.name)
             for federation in _list_unless_waiting(member, membership.name):
                 with collect_failures(failures):
-                    running += filter(None, [_advance_study(member, federation, on_ready)])
-        with collect_failures(failures), suppress(AccessDenied):  # before its admission; the listing reports that
+                    client = _advance_study(member, federation, on_ready)
+                    if client is not None:
+                        study_clients.append(client)
+        # Access is denied until the member is admitted, which the listing above has reported.
+        with collect_failures(failures), suppress(AccessDenied):
             send_offers(member, membership.name)
-    for client in (member.client, *running):
+
+    for client in (member.client, *study_clients):
         for agreement in client.settings.agreement:
             with collect_failures(failures):
-                answer = rounds.sweep_federation(client, agreement, started)
+                answer = rounds.sweep_federation(client, agreement, started_at)
                 observe(client, agreement, answer is not None)
     if failures:
         raise ExceptionGroup("sweep", failures)
 
 
 def _advance_study(member: Member, federation: str, on_ready: Callable[[], None] = lambda: None) -> Client | None:
-    """Close a study, or prepare it. One that needs a later version is reported, and is no failure of the sweep."""
+    """Close or prepare a study. A study that needs a later version is logged, and does not fail the sweep."""
     try:
         if close_if_finished(member, federation):
             return None
@@ -157,24 +166,33 @@ def prepare_study(
         return None
     if settings.entry(member.id) is None or exists(member.state, str(keys.Closed(federation))):
         return None
+
     copy_status(member, federation)
     opening = find(member.state, str(keys.Opening(federation)), Opening)
     approval = find_approval(member, federation)
     is_ready = opening is not None and member.id in opening.ready
     if approval is None and not is_ready:  # a client is ready without an approval only after a restored backup
         return None
+
     if approval is not None and opening is None:
-        sent = _send_decision(member, federation, partial(_decide, member, settings, approval))
-        if sent is not None and sent.answer == "ready":
-            on_ready()
-        if not has_ended(member, federation):
-            complete_bound_table(member, settings)
+        _relay_decision(member, settings, approval, on_ready)
         on_decided()
     if _send_departure(member, federation, approval):
         return None
     if approval is None or approval.answer != "ready" or opening is None or not is_ready:
         return None
     return study_client(member, settings, approval, opening)
+
+
+def _relay_decision(
+    member: Member, settings: FederationSettings, approval: Approval, on_ready: Callable[[], None]
+) -> None:
+    """Send a person's decision on a waiting study, and record the table that the approval holds for."""
+    decision = _send_decision(member, settings.name, partial(_decide, member, settings, approval))
+    if decision is not None and decision.answer == "ready":
+        on_ready()
+    if not has_ended(member, settings.name):
+        complete_bound_table(member, settings)
 
 
 def _read_or_copy_proposal(member: Member, federation: str) -> FederationSettings:
@@ -186,7 +204,7 @@ def _read_or_copy_proposal(member: Member, federation: str) -> FederationSetting
 
 
 def _relay_refusal(member: Member, federation: str) -> bool:
-    """Relay a refusal of, or a departure from, a study that cannot be read; return whether it goes without us."""
+    """Relay a refusal or a withdrawal for an unreadable study, and return whether the member is out of the study."""
     copy_status(member, federation)
     opening = find(member.state, str(keys.Opening(federation)), Opening)
     if opening is not None and member.id not in opening.ready:
@@ -205,10 +223,11 @@ def _relay_refusal(member: Member, federation: str) -> bool:
 def _send_departure(member: Member, federation: str, approval: Approval | None) -> bool:
     """Inform the parent if the member has withdrawn or its approval has expired; return whether it has."""
     reason = departure_reason(member, federation, approval)
-    if reason is not None:
-        departure = Departure(federation=federation, client=member.id, reason=reason)
-        _create_once(member.open_parent(federation), str(keys.Departure(federation, member.id)), departure.to_bytes())
-    return reason is not None
+    if reason is None:
+        return False
+    departure = Departure(federation=federation, client=member.id, reason=reason)
+    _create_once(member.open_parent(federation), str(keys.Departure(federation, member.id)), departure.to_bytes())
+    return True
 
 
 def _is_on_roster(member: Member, federation: str) -> bool:
@@ -242,14 +261,13 @@ def clean_up(member: Member) -> bool:
         Whether a key or a reservation is left.
     """
     has_key = False
-    for info in list(member.masking_keys.list("")):
-        if not isinstance(key := keys.parse(info.key), keys.MaskingKey):
-            continue
+    for key, info in list_keys(member.masking_keys, "", keys.MaskingKey).items():
         if has_ended(member, key.federation):
             member.masking_keys.remove(info.key)
         else:
             has_key = True
-    return free_reservations(member) or has_key
+    has_reservation = free_reservations(member)
+    return has_key or has_reservation
 
 
 def _send_decision(member: Member, federation: str, decide: Callable[[], Decision]) -> Decision | None:
@@ -258,16 +276,16 @@ def _send_decision(member: Member, federation: str, decide: Callable[[], Decisio
     It is stored first, so that every attempt uploads the same one.
     """
     parent = member.open_parent(federation)
-    key = str(keys.Decision(federation, member.id))
-    if exists(parent, key):
+    upload_key = str(keys.Decision(federation, member.id))
+    if exists(parent, upload_key):
         return None
-    kept = str(keys.KeptDecision(federation))
-    if not exists(member.state, kept):
-        _create_once(member.state, kept, decide().to_bytes())
-    decision = Decision.from_bytes(member.state.read(kept), kept)
+    state_key = str(keys.KeptDecision(federation))
+    if not exists(member.state, state_key):
+        _create_once(member.state, state_key, decide().to_bytes())
+    decision = Decision.from_bytes(member.state.read(state_key), state_key)
     if decision.client != member.id:
         raise ConsentRefused(f"{member.state.url} is the private state of {decision.client}: give each client its own")
-    _create_once(parent, key, decision.to_bytes())
+    _create_once(parent, upload_key, decision.to_bytes())
     log.info("%s: sent the decision: %s", federation, decision.answer)
     return decision
 
@@ -275,23 +293,26 @@ def _send_decision(member: Member, federation: str, decide: Callable[[], Decisio
 def _decide(member: Member, settings: FederationSettings, approval: Approval) -> Decision:
     """Return the signed decision. Before "ready", table and encoder are checked, the cost reserved and a key made."""
     check_approval(member, settings, approval)
-    answer = approval.answer
+    if approval.answer != "ready":
+        return _sign_decision(member, approval, approval.answer)
+    if departure_reason(member, settings.name, approval):
+        return _sign_decision(member, approval, "declined")
+
+    require_version(member.state, settings.name)
+    member.check_header(settings)  # first: a missing table must not be bound as one without a query
+    require_bound_table(member, settings)
+    task = find_task(installed_here(member), settings)
+    study_settings(member, settings, task, approval.other_budget)  # runs the consent checks
+    if settings.guarantee is not None:
+        require_complete_ledger(member.client, settings.name)
+    if runs_encoder(settings):
+        member.load_encoder(settings)
+
+    reserve_cost(member, settings, approval)
     masking_key = None
-    if answer == "ready" and departure_reason(member, settings.name, approval):
-        answer = "declined"
-    if answer == "ready":
-        require_version(member.state, settings.name)
-        member.check_header(settings)  # first: a missing table must not be bound as one without a query
-        require_bound_table(member, settings)
-        study_settings(member, settings, find_task(installed_here(member), settings), approval.other_budget)
-        if settings.guarantee is not None:
-            require_complete_ledger(member.client, settings.name)
-        if runs_encoder(settings):
-            member.load_encoder(settings)
-        reserve_cost(member, settings, approval)
-        if settings.secure_aggregation is not None:
-            masking_key = create_masking_key(member.masking_keys, settings.name, member.client.random_bytes)
-    return _sign_decision(member, approval, answer, masking_key)
+    if settings.secure_aggregation is not None:
+        masking_key = create_masking_key(member.masking_keys, settings.name, member.client.random_bytes)
+    return _sign_decision(member, approval, "ready", masking_key)
 
 
 def _sign_decision(
@@ -307,7 +328,8 @@ def _sign_decision(
         signature=_UNSIGNED,
     )
     signing_key = read_signing_key(member.state, member.membership(approval.federation).name)
-    return decision.model_copy(update={"signature": signing_key.sign(decision.signed_text).hex()})
+    signature = signing_key.sign(decision.signed_text).hex()
+    return decision.model_copy(update={"signature": signature})
 
 
 def _create_once(store: Store, key: str, data: bytes) -> None:

@@ -11,6 +11,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document, find, sha256
 from fedbucket.protocol.errors import AlreadyExists, ConsentRefused, TaskError
 from fedbucket.protocol.kinds import find_kind
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.settings import FederationSettings, Sha256
 from fedbucket.protocol.settings.external import EXTERNAL
 from fedbucket.protocol.stores import Store
@@ -31,7 +32,7 @@ class Installed(Document):
     tasks: dict[Sha256, str]
     has_torch: bool
     array_tasks: tuple[Sha256, ...] = Field((), exclude_if=lambda digests: not digests)
-    lacks_encoders: bool = Field(False, exclude_if=lambda lacks: not lacks)
+    lacks_encoders: bool = Field(default=False, exclude_if=lambda lacks: not lacks)
 
 
 def list_task_files(folder: Path) -> dict[str, str]:
@@ -54,8 +55,9 @@ def list_approvable_files(folder: Path) -> dict[str, str]:
 def _list_tasks(folder: Path, paths: Iterable[Path]) -> dict[str, str]:
     tasks: dict[str, str] = {}
     for path in paths:
-        with suppress(TaskError, OSError):  # what is no task, or cannot be read, is not installed
-            files, name = read_task_files(path), path.relative_to(folder).as_posix()
+        with suppress(TaskError, OSError):  # skip a path that is not a task, or cannot be read
+            files = read_task_files(path)
+            name = path.relative_to(folder).as_posix()
             tasks[files.sha256] = name
             if path.is_file():
                 tasks[sha256(files.code)] = name  # a study may name this file alone
@@ -63,7 +65,7 @@ def _list_tasks(folder: Path, paths: Iterable[Path]) -> dict[str, str]:
 
 
 def installed_here(member: Member) -> Installed:
-    """Return what this process can run."""
+    """Return the tasks and libraries that this process has."""
     tasks = dict(member.list_tasks())
     array_tasks = tuple(sorted(digest for digest, path in tasks.items() if member.is_array_task(path)))
     lacks_encoders = member.has_torch and not member.has_encoders
@@ -87,6 +89,7 @@ def find_task(installed: Installed, settings: FederationSettings) -> str:
             "these from the parent and review them. Then put them in tasks/ beside client.toml, or upload a package "
             "that `fedbucket package --task` has built with them"
         )
+
     if digest:
         needs_torch = digest not in installed.array_tasks
     else:
@@ -107,22 +110,24 @@ def find_task(installed: Installed, settings: FederationSettings) -> str:
 
 
 def record_installed(member: Member, consortium: str) -> None:
-    """Record in private state what this deployment can run, if that has changed."""
-    count, last = _read_last(member.state, consortium)
+    """Record this deployment's tasks and libraries in private state, if they have changed."""
+    next_number, recorded = _read_last(member.state, consortium)
     current = installed_here(member)
-    if current != last:
+    if current != recorded:
         with suppress(AlreadyExists):  # another instance wrote first; the next sweep compares again
-            member.state.create(str(keys.Installed(consortium, count)), current.to_bytes())
+            member.state.create(str(keys.Installed(consortium, next_number)), current.to_bytes())
 
 
 def read_installed(state: Store, consortium: str) -> Installed | None:
-    """Return what the deployment recorded last; None before its first sweep."""
-    return _read_last(state, consortium)[1]
+    """Return the deployment's newest record of its tasks and libraries; None before its first sweep."""
+    _, installed = _read_last(state, consortium)
+    return installed
 
 
 def _read_last(state: Store, consortium: str) -> tuple[int, Installed | None]:
-    listed = [keys.parse(info.key) for info in state.list(keys.Installed.prefix(consortium=consortium))]
-    last = max((key for key in listed if isinstance(key, keys.Installed)), default=None)
-    if last:
-        return (last.number + 1, find(state, str(last), Installed))
-    return (0, None)
+    """Return the number for the next record, and the newest record."""
+    records = list_keys(state, keys.Installed.prefix(consortium=consortium), keys.Installed)
+    if not records:
+        return 0, None
+    newest = max(records)
+    return newest.number + 1, find(state, str(newest), Installed)

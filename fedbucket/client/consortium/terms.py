@@ -1,4 +1,4 @@
-"""From an approval to the client that trains for a study. Everything that the parent relays is verified here."""
+"""Build the client that trains for an approved study. Everything that the parent relays is verified here."""
 
 import sys
 from dataclasses import replace
@@ -27,23 +27,27 @@ def study_settings(member: Member, settings: FederationSettings, task: str, othe
     """Return the client's settings as if it had this study's table and one agreement on it; raises ConsentRefused.
 
     Args:
-        task: as `find_task` returns it.
-        other: as for `paying_settings`.
+        task: the name or path of the installed task, from `find_task`.
+        other: the budget that an approver granted, if the study has another unit than the client's own budget.
     """
+    masking_key = None
+    if settings.secure_aggregation:
+        masking_key = str(keys.MaskingKey(settings.name))
     agreement = Agreement(
         federation=settings.name,
         task=task,
         parent=member.membership(settings.name).parent,
-        key=str(keys.MaskingKey(settings.name)) if settings.secure_aggregation else None,
+        key=masking_key,
         settings_sha256=settings.sha256,
         mechanisms=(settings.privacy.mechanism,),
         max_epsilon=_UNLIMITED,
         max_epsilon_if_masks_fail=_UNLIMITED,
         share_metrics=True,
     )
-    own = paying_settings(member.client.settings, settings, other).model_copy(update={"agreement": (agreement,)})
-    consent.check(own, settings.name, settings)
-    return own
+    payer = paying_settings(member.client.settings, settings, other)
+    client_settings = payer.model_copy(update={"agreement": (agreement,)})
+    consent.check(client_settings, settings.name, settings)
+    return client_settings
 
 
 def study_client(member: Member, settings: FederationSettings, approval: Approval, opening: Opening) -> Client:
@@ -55,14 +59,11 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
     check_approval(member, settings, approval)
     _check_opening(settings, approval, opening)
     task = find_task(installed_here(member), settings)
-    with_quorum = count_rounds_with_quorum(settings, (decision.rounds for decision in opening.ready.values()))
-    signed = opening.ready.get(member.id)  # after a restored backup, it can be narrower than a second approval
-    limits = (approval.rounds, signed.rounds if signed else None, with_quorum)
     terms = StudyTerms(
         opening.masking_keys,
         opening.masking_context,
         is_approved=lambda: not has_ended(member, settings.name),
-        approved_rounds=min(limit for limit in limits if limit is not None),
+        approved_rounds=_count_approved_rounds(member, settings, approval, opening),
         check_ledger=partial(require_complete_ledger, member.client, settings.name, in_round=True),
         check_table=partial(require_bound_table, member, settings),
         fix_table=partial(require_bound_table, member, settings, is_releasing=True),
@@ -76,16 +77,25 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
     )
 
 
+def _count_approved_rounds(member: Member, settings: FederationSettings, approval: Approval, opening: Opening) -> int:
+    """Return how many rounds, from the first, both this member and a quorum have approved."""
+    with_quorum = count_rounds_with_quorum(settings, (decision.rounds for decision in opening.ready.values()))
+    limits = [approval.rounds, with_quorum]
+    if member.id in opening.ready:
+        # After a restored backup, the signed decision can cover fewer rounds than a second approval.
+        limits.append(opening.ready[member.id].rounds)
+    return min(limit for limit in limits if limit is not None)
+
+
 def _check_opening(settings: FederationSettings, approval: Approval, opening: Opening) -> None:
     """Raise ConsentRefused unless enough confirmed members have signed that they are ready for this study."""
     signing_keys = approval.members.signing_keys if approval.members else {}
-    forged = [
-        client
-        for client, decision in opening.ready.items()
-        if decision.answer != "ready"
-        or client not in settings.roster
-        or not is_valid_decision(decision, client, settings, signing_keys)
-    ]
+    forged = []
+    for client, decision in opening.ready.items():
+        is_ready = decision.answer == "ready" and client in settings.roster
+        if not is_ready or not is_valid_decision(decision, client, settings, signing_keys):
+            forged.append(client)
+
     needed = settings.needed_to_start
     problem = None
     if forged:

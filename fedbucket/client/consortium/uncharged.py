@@ -1,7 +1,7 @@
-"""Compares a member's ledgers with its own decisions and uploads in the parent buckets.
+"""Compare a member's ledgers with its own decisions and uploads in the parent buckets.
 
-Private state that was restored from a backup is consistent in itself, but lacks the studies since then. What the
-comparison finds is recorded in private state, where an approver who cannot read the parent bucket sees it too.
+Private state that was restored from a backup is consistent in itself, but lacks the studies since then. Such studies
+are recorded in private state, where an approver who cannot read the parent bucket sees them too.
 """
 
 from collections import defaultdict
@@ -35,11 +35,11 @@ from fedbucket.protocol.weights.file import open_weights
 
 
 class Uncharged(Document):
-    """`decisions/uncharged.json`: a part in a study that the ledger did not show.
+    """`decisions/uncharged.json`: the member took part in a study whose charges the ledger lacked.
 
     Attributes:
-        settings_sha256: of the settings that the member signed; without its signed decision, of the published ones.
-        approved_rounds: how many rounds, from the first, it may have released.
+        settings_sha256: the digest that the member signed or, without its decision, that of the published settings.
+        approved_rounds: how many rounds, from the first, the member may have released.
         uploaded_rounds: the rounds whose updates were in the parent bucket.
     """
 
@@ -50,8 +50,8 @@ class Uncharged(Document):
 
 
 @dataclass(frozen=True)
-class _Recorded:
-    """What all ledgers of a private state hold: the studies that they know from the start, and all charged rounds."""
+class _LedgerSummary:
+    """A summary of all ledgers: the studies with a reservation or a charged round 0, and all charged rounds."""
 
     studies: set[str]
     rounds: set[tuple[str, int]]
@@ -64,7 +64,7 @@ def require_complete_ledger(client: Client, study: str, *, in_round: bool = Fals
     """Raise LedgerError if charges are missing. Only the bucket of this study's consortium must be reachable.
 
     Args:
-        in_round: as for `compare_ledger`.
+        in_round: whether to skip the studies that this process knows to be charged or free; see `compare_ledger`.
     """
     for membership in client.settings.consortium:
         try:
@@ -92,26 +92,40 @@ def compare_ledger(client: Client, membership: Membership, *, in_round: bool = F
             return
     recorded = _read_ledgers(client)  # after the listing, so that a concurrent upload's charge is seen
     for study, uploaded in uploads.items():
-        if recorded.covers(study, uploaded) or exists(client.state, str(keys.Uncharged(study))):
-            continue
-        decision = None if uploaded else _read_own_decision(client, parent, study)
-        if decision is not None and decision.answer != "ready":  # it cost nothing, and may be too new to be read
+        if not recorded.covers(study, uploaded) and not exists(client.state, str(keys.Uncharged(study))):
+            _record_if_uncharged(client, parent, recorded, study, uploaded)
+
+
+def _record_if_uncharged(
+    client: Client, parent: Store, recorded: _LedgerSummary, study: str, uploaded: tuple[int, ...]
+) -> None:
+    """Record a study that no ledger covers, unless it cannot have cost any budget."""
+    if not uploaded:
+        decision = _read_own_decision(client, parent, study)
+        if decision is not None and decision.answer != "ready":
+            # A declined study cost nothing, and its settings may be too new to be read.
             client.entries.free_studies[study] = uploaded
-            continue
-        has_copy = exists(client.state, str(keys.Settings(study)))
-        settings = read_settings(client.state if has_copy else parent, study)
-        if uploaded and settings.guarantee is None and settings.name == study:
-            record_without_dp(client.state, _find_ledger(client, settings), settings)  # a backup may lack that, too
-        uncharged = _examine(client, parent, settings, study, uploaded)
-        if uncharged is None and settings.guarantee is None:
+            return
+
+    settings_key = str(keys.Settings(study))
+    has_copy = exists(client.state, settings_key)
+    settings = read_settings(client.state if has_copy else parent, study)
+    if uploaded and settings.guarantee is None and settings.name == study:
+        record_without_dp(client.state, _find_ledger(client, settings), settings)  # a backup may lack that, too
+
+    uncharged = _examine(client, parent, settings, study, uploaded)
+    if uncharged is None:
+        if settings.guarantee is None:
             client.entries.free_studies[study] = uploaded
-        if uncharged is None or recorded.covers(study, uncharged.uploaded_rounds):
-            continue
-        if not has_copy:
-            with suppress(AlreadyExists):
-                client.state.create(str(keys.Settings(study)), parent.read(str(keys.Settings(study))))
+        return
+    if recorded.covers(study, uncharged.uploaded_rounds):
+        return
+
+    if not has_copy:
         with suppress(AlreadyExists):
-            client.state.create(str(keys.Uncharged(study)), uncharged.to_bytes())
+            client.state.create(settings_key, parent.read(settings_key))
+    with suppress(AlreadyExists):
+        client.state.create(str(keys.Uncharged(study)), uncharged.to_bytes())
 
 
 def list_uncharged(client: Client) -> list[Uncharged]:
@@ -120,15 +134,16 @@ def list_uncharged(client: Client) -> list[Uncharged]:
     if not records:
         return []
     recorded = _read_ledgers(client)
-    return [each for each in records if not recorded.covers(each.federation, each.uploaded_rounds)]
+    return [record for record in records if not recorded.covers(record.federation, record.uploaded_rounds)]
 
 
 def describe_uncharged(studies: list[Uncharged]) -> str | None:
     """Return the problem and its remedy; None without such studies."""
     if not studies:
         return None
+    names = ", ".join(study.federation for study in studies)
     return (
-        f"the privacy ledger lacks the charges of {', '.join(each.federation for each in studies)}, in which the "
+        f"the privacy ledger lacks the charges of {names}, in which the "
         "parent bucket shows this member's part: private state was probably restored from an older backup. Nothing "
         "is approved or released until `fedbucket privacy restore client.toml` has charged them"
     )
@@ -139,7 +154,8 @@ def _find_ledger(client: Client, settings: FederationSettings) -> str:
     released = find(client.state, str(keys.ReleasedTable(settings.name)), BoundTable)
     if released is not None:
         return released.ledger
-    return client.settings.with_table(find_table_name(client.settings, settings) or DEFAULT_TABLE).dataset
+    table_name = find_table_name(client.settings, settings) or DEFAULT_TABLE
+    return client.settings.with_table(table_name).dataset
 
 
 def _list_uploads(parent: Store, consortium: str, client: str) -> dict[str, tuple[int, ...]]:
@@ -168,14 +184,20 @@ def _drop_known_studies(client: Client, uploads: dict[str, tuple[int, ...]]) -> 
     return remaining
 
 
-def _read_ledgers(client: Client) -> _Recorded:
+def _read_ledgers(client: Client) -> _LedgerSummary:
     return _summarise_chains(read_chains(client.state, client.entries))
 
 
-def _summarise_chains(chains: list[Chain]) -> _Recorded:
-    rounds = {(charge.federation, charge.round) for chain in chains for charge in chain.charges.values()}
-    reserved = {study for chain in chains for study in chain.ever_reserved}
-    return _Recorded(reserved | {study for study, round_ in rounds if round_ == 0}, rounds)
+def _summarise_chains(chains: list[Chain]) -> _LedgerSummary:
+    studies: set[str] = set()
+    rounds = set()
+    for chain in chains:
+        studies |= chain.ever_reserved
+        for charge in chain.charges.values():
+            rounds.add((charge.federation, charge.round))
+            if charge.round == 0:
+                studies.add(charge.federation)
+    return _LedgerSummary(studies, rounds)
 
 
 def _read_records(client: Client) -> Iterator[Uncharged]:
@@ -193,6 +215,7 @@ def _examine(
     digest = decision.settings_sha256 if decision else settings.sha256
     if settings.guarantee is None and digest == settings.sha256:
         return None
+
     answers = (keys.Answer(study, client.settings.id, round_) for round_ in uploaded if round_ < settings.total_rounds)
     uploaded = tuple(answer.round for answer in answers if _names_a_charge(parent, answer))
     if not uploaded:  # updates may have been pruned
@@ -201,11 +224,13 @@ def _examine(
         opening = find(parent, str(keys.Opening(study)), Opening)
         if opening is None or client.settings.id not in opening.ready:
             return None
+
     if decision and decision.rounds:
         approved = decision.rounds
     else:
         approved = settings.total_rounds
-    rounds = max(approved, max(uploaded, default=0) + 1)
+    last_uploaded = max(uploaded, default=0)
+    rounds = max(approved, last_uploaded + 1)
     return Uncharged(federation=study, settings_sha256=digest, approved_rounds=rounds, uploaded_rounds=uploaded)
 
 
@@ -226,9 +251,9 @@ def _read_own_decision(client: Client, parent: Store, study: str) -> Decision | 
         decision = find(parent, str(keys.Decision(study, client.settings.id)), Decision)
     except InvalidDocument:
         return None
-    public = verifying_key(read_signing_key(client.state, keys.consortium_of(study) or ""))
+    public_key = verifying_key(read_signing_key(client.state, keys.consortium_of(study) or ""))
     if decision is None or decision.federation != study:
         return None
-    if is_signed(public, decision.signed_text, decision.signature):
+    if is_signed(public_key, decision.signed_text, decision.signature):
         return decision
     return None

@@ -1,4 +1,4 @@
-"""What a ledger's ε leaves out, from the listings that a client's last step has already made."""
+"""Describe the disclosures that a ledger's ε does not cover, reusing the listings of the client's last step."""
 
 from fedbucket.client.ledger.chain import Chain
 from fedbucket.client.ledger.entries import CopiedSettings, Entries, Snapshot
@@ -16,7 +16,8 @@ def describe_caveats(state: Store, snapshot: Snapshot, chain: Chain, delta: floa
     """Return the caveats of a ledger in `snapshot`. Only a newly charged federation causes requests."""
     entries = snapshot.entries
     dataset = chain.genesis.dataset
-    if chain.federations.keys() - entries.copied_settings.keys():
+    newly_charged = chain.federations.keys() - entries.copied_settings.keys()
+    if newly_charged:
         list_newest_headers(state, entries)  # another process may have made its first release during this step
     releases = list(entries.newest_releases.values())
     copies = _read_copied_settings(state, entries, chain)
@@ -28,7 +29,8 @@ def describe_caveats(state: Store, snapshot: Snapshot, chain: Chain, delta: floa
         return str(keys.DisjointSets(dataset, name)) in note_keys
 
     open_metrics = {name for name, copy in copies.items() if copy.shares_open_metrics}
-    if set(chain.federations.values()) - copies.keys():
+    federations_without_copy = set(chain.federations.values()) - copies.keys()
+    if federations_without_copy:
         open_metrics |= select_open_metrics(chain, releases)
     caveats = [
         compute_true_bound(chain, delta, has_disjoint_sets),
@@ -39,7 +41,7 @@ def describe_caveats(state: Store, snapshot: Snapshot, chain: Chain, delta: floa
 
 
 def _read_copied_settings(state: Store, entries: Entries, chain: Chain) -> dict[str, CopiedSettings]:
-    """Return what the copies of the charged studies' settings show, by name. Each copy is read once."""
+    """Return the relevant facts in each charged study's copied settings, by its name. Each copy is read once."""
     copies = {}
     for digest, name in chain.federations.items():
         if keys.consortium_of(name) is None:

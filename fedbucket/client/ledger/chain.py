@@ -6,7 +6,7 @@ release may have been uploaded, and which one, even if the release itself is los
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -51,7 +51,7 @@ class GaussianCharge(Document):
     shared_by: Count = Field(1, exclude_if=lambda clients: clients == 1)
 
     def to_event(self) -> GaussianRelease:
-        """Return the same in the accountant's terms."""
+        """Convert the stored form to the accountant's event."""
         return GaussianRelease(self.noise_multiplier, self.shared_by)
 
 
@@ -70,7 +70,7 @@ class SampledCharge(Document):
     shared_by: Count = Field(1, exclude=True)
 
     def to_event(self) -> SampledSteps:
-        """Return the same in the accountant's terms."""
+        """Convert the stored form to the accountant's event."""
         return SampledSteps(self.sampling_probability, self.noise_multiplier, self.steps, self.shared_by)
 
 
@@ -97,14 +97,14 @@ class Charge(Document):
     model_sha256: Sha256 | None = None
     mechanism: str
     events: tuple[Annotated[Charged, Field(discriminator="kind")], ...]
-    held_out: bool = Field(False, exclude_if=lambda held_out: not held_out)
+    held_out: bool = Field(default=False, exclude_if=lambda held_out: not held_out)
     person: str | None = Field(None, exclude_if=lambda column: column is None)
 
     def add_to(self, costs: dict[str, FederationCost]) -> None:
         """Add this charge to the costs, which are by settings digest."""
         events = [event.to_event() for event in self.events]
-        before = costs.get(self.settings_sha256, NO_COST)
-        costs[self.settings_sha256] = before.plus(events, held_out=self.held_out)
+        cost = costs.get(self.settings_sha256, NO_COST)
+        costs[self.settings_sha256] = cost.plus(events, held_out=self.held_out)
 
 
 class Released(Document):
@@ -238,20 +238,23 @@ class Chain:
 
     def reserved_charges(self) -> list[Charge]:
         """Return the charges that the reservations still expect: their rounds after the last one that was charged."""
-        return [
-            Charge(
-                previous=self.last,
-                federation=reservation.federation,
-                settings_sha256=digest,
-                round=round_,
-                mechanism="reserved",
-                events=rounds.events,
-                held_out=rounds.held_out,
-            )
-            for digest, reservation in self.reservations.items()
-            for rounds in reservation.rounds
-            for round_ in self._list_unpaid(digest, rounds)
-        ]
+        charges: list[Charge] = []
+        for reservation in self.reservations.values():
+            charges.extend(self._expected_charges(reservation))
+        return charges
+
+    def _expected_charges(self, reservation: Reservation) -> Iterator[Charge]:
+        for rounds in reservation.rounds:
+            for round_ in self._list_unpaid(reservation.settings_sha256, rounds):
+                yield Charge(
+                    previous=self.last,
+                    federation=reservation.federation,
+                    settings_sha256=reservation.settings_sha256,
+                    round=round_,
+                    mechanism="reserved",
+                    events=rounds.events,
+                    held_out=rounds.held_out,
+                )
 
     def _list_unpaid(self, settings_sha256: str, rounds: ReservedRounds) -> range:
         next_round = self.last_rounds.get(settings_sha256, -1) + 1
@@ -274,18 +277,19 @@ class Chain:
                 self.released[entry.charge] = entry.sha256
             case PrunedReleases() if self.charges.keys() >= set(entry.charges):
                 self.pruned.update(entry.charges)
-            case UnmaskedCohort() if (entry.settings_sha256, entry.round) not in self.unmasked:
+            case UnmaskedCohort():
+                if (entry.settings_sha256, entry.round) in self.unmasked:
+                    raise InvalidDocument(f"{source}: expected one cohort per round, got a second one")
                 self.unmasked[entry.settings_sha256, entry.round] = entry.cohort_sha256
             case Reservation():
                 self.reservations[entry.settings_sha256] = entry
                 self.ever_reserved.add(entry.federation)
             case ReservationEnd():
                 self.reservations.pop(entry.settings_sha256, None)
-            case UnmaskedCohort():
-                raise InvalidDocument(f"{source}: expected one cohort per round, got a second one")
-            case _:
+            case _:  # a release or a pruning that fails its condition above
                 raise InvalidDocument(f"{source}: expected the digest of a charge before it, and each released once")
-        self.last, self.length = digest, self.length + 1
+        self.last = digest
+        self.length += 1
 
 
 def read_chain(entries: Sequence[bytes], sources: Sequence[str]) -> Chain:
@@ -294,8 +298,9 @@ def read_chain(entries: Sequence[bytes], sources: Sequence[str]) -> Chain:
     Args:
         sources: the name of each entry in error messages.
     """
-    first = sha256(entries[0])
-    chain = Chain(Genesis.from_bytes(entries[0], sources[0]), first, first)
+    genesis = Genesis.from_bytes(entries[0], sources[0])
+    genesis_sha256 = sha256(entries[0])
+    chain = Chain(genesis, first=genesis_sha256, last=genesis_sha256)
     for data, source in zip(entries[1:], sources[1:], strict=True):
         chain.add(data, source)
     return chain
@@ -307,5 +312,7 @@ def _parse(data: bytes, source: str) -> Entry:
         content = json.loads(data)
     except ValueError:
         content = None  # `from_bytes` reports the problem below
-    kind = content.get("kind") if isinstance(content, dict) else None
-    return _KINDS.get(kind if isinstance(kind, str) else "", Charge).from_bytes(data, source)
+    entry_class: type[Entry] = Charge
+    if isinstance(content, dict) and isinstance(content.get("kind"), str):
+        entry_class = _KINDS.get(content["kind"], Charge)
+    return entry_class.from_bytes(data, source)

@@ -28,7 +28,7 @@ class Spending:
         model_sha256: the digest of the global model that was trained; None while the cost is only being checked.
         held_out: whether the round reads only the federation's held-out rows.
         person: with unit "person", the column that identifies a person.
-        same_persons: as `list_same_persons` returns them for the table.
+        same_persons: the normalised names of all columns that identify the same persons (`list_same_persons`).
     """
 
     federation: str
@@ -59,15 +59,15 @@ def charge_for(spending: Spending, previous: str) -> Charge:
 
 def reservation_for(charges: Sequence[Charge]) -> Reservation:
     """Return the entry that reserves the charges of consecutive rounds of one study."""
-    runs = [list(run) for _, run in groupby(charges, key=lambda charge: (charge.events, charge.held_out))]
+    reserved_rounds = []
+    for (events, held_out), equal_charges in groupby(charges, key=lambda charge: (charge.events, charge.held_out)):
+        rounds = [charge.round for charge in equal_charges]
+        reserved_rounds.append(ReservedRounds(first=rounds[0], count=len(rounds), events=events, held_out=held_out))
     return Reservation(
         previous=charges[0].previous,
         federation=charges[0].federation,
         settings_sha256=charges[0].settings_sha256,
-        rounds=tuple(
-            ReservedRounds(first=run[0].round, count=len(run), events=run[0].events, held_out=run[0].held_out)
-            for run in runs
-        ),
+        rounds=tuple(reserved_rounds),
         person=charges[0].person,
     )
 

@@ -1,4 +1,4 @@
-"""Reading the ledger entries in a client's private state, each version only once."""
+"""Read and cache the ledger entries in a client's private state. Each version of an entry is read only once."""
 
 from concurrent.futures import ThreadPoolExecutor
 from threading import Lock
@@ -24,7 +24,7 @@ def is_extension(folder: Folder, earlier: Folder) -> bool:
 
 
 class ReleaseHeader(NamedTuple):
-    """What a release's metadata shows about its privacy.
+    """The privacy-related metadata of a release.
 
     Attributes:
         entry: the SHA-256 of its charge; None if it has none.
@@ -37,7 +37,7 @@ class ReleaseHeader(NamedTuple):
 
 
 class CopiedSettings(NamedTuple):
-    """What the copy of a study's settings shows about the limits of its charges."""
+    """The facts in a study's settings that decide whether its charges cover everything that it has disclosed."""
 
     has_disjoint_sets: bool
     shares_open_metrics: bool
@@ -58,7 +58,7 @@ class Entries:
 
     def __init__(self, state: Store) -> None:
         self._state = state
-        self._known: dict[tuple[str, str], bytes] = {}
+        self._contents: dict[tuple[str, str], bytes] = {}  # by key and version
         self._by_digest: dict[str, set[tuple[str, bytes]]] = {}
         self._listings: dict[str, tuple[Listing, Folder]] = {}
         self._lock = Lock()
@@ -82,7 +82,7 @@ class Entries:
     def add(self, key: str, version: str, content: bytes) -> None:
         """Keep an entry that was read or created."""
         self._by_digest.setdefault(sha256(content), set()).add((key, content))
-        self._known[key, version] = content
+        self._contents[key, version] = content
 
     def is_unchanged(self, key: str, content: bytes) -> bool:
         """Return whether the store still has a version of an entry that is known to hold `content`."""
@@ -90,7 +90,7 @@ class Entries:
             version = self._state.stat(key).version
         except NotFound:
             return False
-        return self._known.get((key, version)) == content
+        return self._contents.get((key, version)) == content
 
     def find_by_digest(self, digest: str) -> list[tuple[str, bytes]]:
         """Return the key and content of each object that ever had this SHA-256. It may be gone by now."""
@@ -99,26 +99,29 @@ class Entries:
     def note_seen(self, folders: dict[str, Folder]) -> None:
         """Replace `last_seen`, and count a rewrite unless `folders` only adds to it."""
         with self._lock:
-            for prefix, before in (self.last_seen or {}).items():
-                if not is_extension(folders.get(prefix, {}), before):
+            for prefix, earlier_folder in (self.last_seen or {}).items():
+                if not is_extension(folders.get(prefix, {}), earlier_folder):
                     self.rewrites += 1
             self.last_seen = folders
 
     def _read_listed(self, prefix: str, listing: Listing) -> Folder:
         """Return the content of a fresh listing. If it only adds to the previous one, only the additions are read."""
-        earlier, folder = self._listings.get(prefix, (Listing([], []), {}))
-        if not listing.starts_with(earlier):
+        earlier_listing, folder = self._listings.get(prefix, (Listing([], []), {}))
+        if not listing.starts_with(earlier_listing):
             folder = {}
-        added = list(zip(listing.keys[len(folder) :], listing.versions[len(folder) :], strict=True))
-        unknown = [entry for entry in added if entry not in self._known]
+        num_unchanged = len(folder)
+        added = list(zip(listing.keys[num_unchanged:], listing.versions[num_unchanged:], strict=True))
+
+        unknown = [entry for entry in added if entry not in self._contents]
         if len(unknown) < _PARALLEL_FROM:
             for entry in unknown:
                 self._read(entry)
         else:
             with ThreadPoolExecutor(_READERS) as pool:
                 list(pool.map(self._read, unknown))
+
         if added:
-            folder = folder | {key: self._known[key, version] for key, version in added}
+            folder = folder | {key: self._contents[key, version] for key, version in added}
         self._listings[prefix] = listing, folder
         return folder
 
@@ -174,7 +177,8 @@ class Snapshot:
         """Return whether some ledger has an entry with this SHA-256."""
         folders = self.folders
         for key, content in self.entries.find_by_digest(digest):
-            if folders.get(_folder_of(key), {}).get(key) == content:
+            folder = folders.get(_folder_of(key), {})
+            if folder.get(key) == content:
                 return True
         return False
 

@@ -20,13 +20,15 @@ def forecast(
     mechanism = mechanism_of(federation, client)
     if mechanism is not None:
         refuse_other_unit(genesis, f"the federation {federation.name}", mechanism.privacy)
-    paid = {charge.round for charge in charges if charge.settings_sha256 == federation.sha256}
-    left = [round_ for round_ in range(federation.total_rounds) if round_ not in paid]
+    paid_rounds = {charge.round for charge in charges if charge.settings_sha256 == federation.sha256}
+    unpaid_rounds = [round_ for round_ in range(federation.total_rounds) if round_ not in paid_rounds]
+    next_round = min(unpaid_rounds, default=0)
+
     adds_both = federation.study is not None and can_cost_both_totals(federation)
-    one_more = _events_after(client, federation, genesis, charges, left[:1] or [0], adds_both)
-    all_rounds = _events_after(client, federation, genesis, charges, left, adds_both)
+    one_more = _events_after(client, federation, genesis, charges, [next_round], adds_both_totals=adds_both)
+    all_rounds = _events_after(client, federation, genesis, charges, unpaid_rounds, adds_both_totals=adds_both)
     return {
-        "rounds_left": len(left),
+        "rounds_left": len(unpaid_rounds),
         "epsilon_with_one_more_round": epsilon(one_more, delta),
         "epsilon_with_one_more_round_if_masks_fail": epsilon_without_masks(one_more, delta),
         "epsilon_with_all_rounds": epsilon(all_rounds, delta),
@@ -44,7 +46,8 @@ def describe_shortfall(
     rounds = range(first, federation.total_rounds)
 
     def epsilon_after(count: int) -> float:
-        return epsilon(_events_after(client.id, federation, genesis, charges, rounds[:count]), budget.delta)
+        events = _events_after(client.id, federation, genesis, charges, rounds[:count])
+        return epsilon(events, budget.delta)
 
     needed = epsilon_after(len(rounds))
     if needed <= budget.epsilon:
@@ -65,12 +68,18 @@ def _events_after(
     rounds: Sequence[int],
     adds_both_totals: bool = False,
 ) -> list[PrivacyEvent]:
+    """Return the ledger's events if `rounds` of the federation were charged too.
+
+    Args:
+        adds_both_totals: whether the evaluation rounds add to the training rounds, under an outdated hold-out rule.
+    """
     planned = []
     for round_ in rounds:
         mechanism = mechanism_of(federation, client, round_)
-        if mechanism is not None:
-            spending = spending_of(mechanism, round_)
-            planned.append(
-                charge_for(replace(spending, held_out=False) if adds_both_totals else spending, genesis.nonce)
-            )
+        if mechanism is None:
+            continue
+        spending = spending_of(mechanism, round_)
+        if adds_both_totals:
+            spending = replace(spending, held_out=False)
+        planned.append(charge_for(spending, previous=genesis.nonce))  # never stored, so any digest serves
     return events_of([*charges, *planned])

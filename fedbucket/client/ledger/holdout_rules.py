@@ -39,7 +39,7 @@ class TrueBound(NamedTuple):
 
 
 def note_disjoint_sets(state: Store, dataset: str, settings: FederationSettings) -> None:
-    """Note that a study costs only one total, if it does."""
+    """Store a note if the study's hold-out rule keeps its training rows and evaluation rows disjoint."""
     if not can_cost_both_totals(settings):
         note = DisjointSets(federation=settings.name, settings_sha256=settings.sha256)
         with suppress(AlreadyExists):
@@ -52,19 +52,25 @@ def find_true_bound(state: Store, chain: Chain, delta: float) -> TrueBound | Non
 
 
 def compute_true_bound(chain: Chain, delta: float, has_disjoint_sets: Callable[[str], bool]) -> TrueBound | None:
-    """As `find_true_bound`, given whether the study with a name costs only one total."""
-    evaluated = {chain.federations[digest] for digest, cost in chain.costs.items() if cost.evaluation.events}
-    studies = {name for name in evaluated if not has_disjoint_sets(name)}
-    if not studies:
+    """Compute the result of `find_true_bound` without reading the store.
+
+    Args:
+        has_disjoint_sets: returns whether the named study keeps its training rows and evaluation rows disjoint.
+    """
+    evaluated_studies = {chain.federations[digest] for digest, cost in chain.costs.items() if cost.evaluation.events}
+    outdated_studies = {name for name in evaluated_studies if not has_disjoint_sets(name)}
+    if not outdated_studies:
         return None
     costs = []
     for digest, cost in chain.costs.items():
-        is_outdated = chain.federations[digest] in studies
+        is_outdated = chain.federations[digest] in outdated_studies
         costs.append(cost.with_both_totals() if is_outdated else cost)
-    return TrueBound(tuple(sorted(studies)), compose_costs(costs, delta))
+    return TrueBound(tuple(sorted(outdated_studies)), compose_costs(costs, delta))
 
 
 def _has_disjoint_sets(state: Store, dataset: str, name: str) -> bool:
     if exists(state, str(keys.DisjointSets(dataset, name))):
         return True
-    return exists(state, str(keys.Settings(name))) and not can_cost_both_totals(read_settings(state, name))
+    if not exists(state, str(keys.Settings(name))):
+        return False
+    return not can_cost_both_totals(read_settings(state, name))

@@ -94,10 +94,11 @@ class Ledger:
                 f"data set {self._dataset!r} has no privacy ledger in {self.state.url}; if it never had one, create "
                 "it with `fedbucket privacy open`; otherwise restore it: nothing is released without it"
             )
-        verified, chain = self.entries.chains.get(prefix, ({}, None))
-        if chain is not None and folder is verified:
+
+        verified_folder, chain = self.entries.chains.get(prefix, ({}, None))
+        if chain is not None and folder is verified_folder:
             return chain
-        if not is_extension(folder, verified):
+        if not is_extension(folder, verified_folder):
             chain = None  # an entry was changed or removed, so start from the genesis
         try:
             chain = self._extend(chain, folder)
@@ -116,6 +117,7 @@ class Ledger:
         if new_keys != [self._key(number) for number in range(start, len(folder))]:
             prefix = keys.ledger(self._dataset)
             raise LedgerError(f"the privacy ledger under {prefix} in {self.state.url} is missing entries; restore it")
+
         if earlier is None:
             genesis_key = new_keys.pop(0)
             earlier = read_chain([folder[genesis_key]], [genesis_key])
@@ -137,8 +139,8 @@ class Ledger:
         return chain.genesis, list(chain.charges.values()), [chain.first, *chain.charges]
 
     def check(self, budget: Budget, spending: Spending) -> None:
-        """Raise what `charge` would raise; write nothing."""
-        self._next(self.chain(), budget, spending)
+        """Check that a round could be charged, without writing; raises BudgetExceeded or LedgerError."""
+        self._plan_charge(self.chain(), budget, spending)
 
     def charge(self, budget: Budget, spending: Spending) -> str:
         """Charge a round, once, if the budget allows, and return the SHA-256 of its entry.
@@ -148,15 +150,19 @@ class Ledger:
             LedgerError: the ledger is missing or broken, or has another unit or adjacency than the budget.
         """
         note_shared_noise(self.state, self._dataset, spending)
-        return self._append(lambda chain: self._next(chain, budget, spending))
+        return self._append(lambda chain: self._plan_charge(chain, budget, spending))
 
     def restore(self, spending: Spending) -> None:
-        """Charge a round that may have been released, unless it is charged. No budget can refuse what has happened."""
+        """Charge a round that may have been released, unless it is charged. This may exceed the budget."""
         note_shared_noise(self.state, self._dataset, spending)
-        restored = replace(spending, mechanism=RESTORED)
-        self._append(
-            lambda chain: chain.charge_of(spending.settings_sha256, spending.round) or charge_for(restored, chain.last)
-        )
+
+        def decide(chain: Chain) -> Entry | str:
+            charge_sha256 = chain.charge_of(spending.settings_sha256, spending.round)
+            if charge_sha256 is not None:
+                return charge_sha256
+            return charge_for(replace(spending, mechanism=RESTORED), chain.last)
+
+        self._append(decide)
 
     def note_released(self, charge: str, sha256: str) -> None:
         """Record which release `charge` has paid for. Idempotent.
@@ -173,10 +179,14 @@ class Ledger:
             self._refuse_unknown([charge], chain)
             if charge in chain.pruned:
                 raise LedgerError(f"the release that {charge} paid for was pruned: its round had closed")
-            known = chain.released.get(charge)
-            if known not in (None, sha256):
-                raise LedgerError(f"the release that {charge} paid for has SHA-256 {known}, got {sha256}; restore it")
-            return known or Released(previous=chain.last, charge=charge, sha256=sha256)
+            recorded = chain.released.get(charge)
+            if recorded is None:
+                return Released(previous=chain.last, charge=charge, sha256=sha256)
+            if recorded != sha256:
+                raise LedgerError(
+                    f"the release that {charge} paid for has SHA-256 {recorded}, got {sha256}; restore it"
+                )
+            return recorded
 
         self._append(decide)
 
@@ -192,9 +202,9 @@ class Ledger:
 
         def decide(chain: Chain) -> Entry | str:
             self._refuse_unknown(charges, chain)
-            new = tuple(charge for charge in charges if charge not in chain.pruned)
-            if new:
-                return PrunedReleases(previous=chain.last, charges=new)
+            newly_pruned = tuple(charge for charge in charges if charge not in chain.pruned)
+            if newly_pruned:
+                return PrunedReleases(previous=chain.last, charges=newly_pruned)
             return chain.last
 
         self._append(decide)
@@ -207,24 +217,26 @@ class Ledger:
         """
 
         def decide(chain: Chain) -> Entry | str:
-            known = chain.unmasked.get((settings_sha256, round_))
-            if known not in (None, cohort_sha256):
-                raise SecondCohort(
-                    f"the privacy ledger records that shares were revealed for the cohort {known} of round {round_}; "
-                    f"with those for another cohort, {cohort_sha256}, the parent could read single updates"
+            recorded = chain.unmasked.get((settings_sha256, round_))
+            if recorded is None:
+                return UnmaskedCohort(
+                    previous=chain.last, settings_sha256=settings_sha256, round=round_, cohort_sha256=cohort_sha256
                 )
-            return known or UnmaskedCohort(
-                previous=chain.last, settings_sha256=settings_sha256, round=round_, cohort_sha256=cohort_sha256
-            )
+            if recorded != cohort_sha256:
+                raise SecondCohort(
+                    f"the privacy ledger records that shares were revealed for the cohort {recorded} of round "
+                    f"{round_}; with those for another cohort, {cohort_sha256}, the parent could read single updates"
+                )
+            return recorded
 
         self._append(decide)
 
     def reserve(self, budget: Budget, spendings: Sequence[Spending]) -> None:
-        """Set aside what these rounds of one study will cost, unless the study has a reservation.
+        """Reserve the cost of these rounds of one study, unless the study has a reservation.
 
         Raises:
             BudgetExceeded: the budget cannot cover them on top of all charges and reservations; nothing was written.
-            LedgerError: as `charge`.
+            LedgerError: the ledger is missing or broken, or has another unit or adjacency than the budget.
         """
 
         def decide(chain: Chain) -> Entry | str:
@@ -232,8 +244,8 @@ class Ledger:
                 return chain.last
             refuse_other_unit(chain.genesis, "the budget", budget)
             refuse_other_person(chain, spendings[0])
-            planned = [charge_for(each, chain.last) for each in spendings]
-            unpaid = [each for each in planned if chain.charge_of(each.settings_sha256, each.round) is None]
+            planned = [charge_for(spending, chain.last) for spending in spendings]
+            unpaid = [charge for charge in planned if chain.charge_of(charge.settings_sha256, charge.round) is None]
             check_budget(budget, [*chain.charges.values(), *chain.reserved_charges(), *unpaid])
             note_shared_noise(self.state, self._dataset, spendings[0])
             return reservation_for(planned)
@@ -241,7 +253,7 @@ class Ledger:
         self._append(decide)
 
     def end_reservation(self, settings_sha256: str) -> None:
-        """Free what a study has not spent of its reservation, if it has one."""
+        """Free the unspent part of a study's reservation, if it has one."""
 
         def decide(chain: Chain) -> Entry | str:
             if settings_sha256 not in chain.reservations:
@@ -252,10 +264,15 @@ class Ledger:
 
     def charges(self, settings_sha256: str) -> list[Charge]:
         """Return the charges of the federation with this settings digest; raises LedgerError."""
-        return [charge for charge in self.read()[1] if charge.settings_sha256 == settings_sha256]
+        return [charge for charge in self.chain().charges.values() if charge.settings_sha256 == settings_sha256]
 
     def _append(self, decide: Callable[[Chain], Entry | str]) -> str:
-        """Append the entry that `decide` returns for the current chain, until it returns a digest instead."""
+        """Append an entry safely while other processes may append too, and return the digest that `decide` reports.
+
+        Args:
+            decide: given the current chain, returns the entry to append, or a digest if nothing is left to append. It
+                is called again after every attempt, so its checks also cover an entry of a faster process.
+        """
         while True:
             chain = self.chain()
             entry = decide(chain)
@@ -275,15 +292,16 @@ class Ledger:
         if self._snapshot is not None:
             self._snapshot.append(key, content)
 
-    def _next(self, chain: Chain, budget: Budget, spending: Spending) -> Charge | str:
+    def _plan_charge(self, chain: Chain, budget: Budget, spending: Spending) -> Charge | str:
         """Return the new entry that would charge `spending`, or the hash of the existing one."""
         refuse_other_unit(chain.genesis, "the budget", budget)
         refuse_other_person(chain, spending)
         events = tuple(map(charged, spending.events))
-        hash_ = chain.charge_of(spending.settings_sha256, spending.round)
-        if hash_ is not None:
-            refuse_other_release(chain.charges[hash_], spending, events)
-            return hash_
+        charge_sha256 = chain.charge_of(spending.settings_sha256, spending.round)
+        if charge_sha256 is not None:
+            refuse_other_release(chain.charges[charge_sha256], spending, events)
+            return charge_sha256
+
         if spending.held_out and chain.reserves_both_totals(spending.settings_sha256):
             spending = replace(spending, held_out=False)
         charge = charge_for(spending, chain.last)

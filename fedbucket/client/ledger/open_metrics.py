@@ -1,4 +1,4 @@
-"""The private federations that also shared metrics without noise. Their charges do not cover those."""
+"""Find the private federations that also shared metrics without noise. The ledger's ε does not cover these metrics."""
 
 from collections.abc import Iterable, Sequence
 
@@ -12,11 +12,14 @@ from fedbucket.protocol.stores import Store, exists
 
 
 def list_open_metrics(state: Store, chain: Chain) -> list[str]:
-    """Return their names: by the copy of a study's settings, or else by a federation's newest release."""
-    charged = {charge.federation for charge in chain.charges.values()}
-    copied = {name for name in charged if exists(state, str(keys.Settings(name)))}
-    names = {name for name in copied if shares_open_metrics(read_settings(state, name))}
-    if charged - copied:
+    """Return the names of the charged federations that shared metrics without noise.
+
+    A study is judged by the copy of its settings, and a federation without such a copy by its newest release.
+    """
+    federations = {charge.federation for charge in chain.charges.values()}
+    with_copy = {name for name in federations if exists(state, str(keys.Settings(name)))}
+    names = {name for name in with_copy if shares_open_metrics(read_settings(state, name))}
+    if federations - with_copy:
         names |= select_open_metrics(chain, list_newest_headers(state, Entries(state)))
     return sorted(names)
 
@@ -33,7 +36,7 @@ def select_open_metrics(chain: Chain, releases: Iterable[ReleaseHeader]) -> set[
 
 
 def describe_open_metrics(names: Sequence[str]) -> str | None:
-    """Return what a total of ε leaves out; None without such federations."""
+    """Return the caveat that ε does not cover the metrics of these federations; None if there are none."""
     if names:
         return f"no ε covers the metrics that {', '.join(names)} shared without noise"
     return None

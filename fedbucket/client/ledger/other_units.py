@@ -4,6 +4,7 @@ from fedbucket.client.ledger.holdout_rules import find_true_bound
 from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.privacy.accounting import epsilon
 from fedbucket.protocol import keys
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.privacy.guarantee import in_words
 from fedbucket.protocol.settings import Budget
 from fedbucket.protocol.stores import Store
@@ -14,14 +15,20 @@ def describe_other_unit_spending(state: Store, budget: Budget) -> list[str]:
 
     Their ε cannot be added up, but the same people may be in both. Raises LedgerError for a damaged ledger.
     """
-    entries = (keys.parse(info.key) for info in state.list(keys.LEDGERS))
+    entries = list_keys(state, keys.LEDGERS, keys.LedgerEntry)
     lines = []
-    for dataset in sorted({entry.dataset for entry in entries if isinstance(entry, keys.LedgerEntry)}):
+    for dataset in sorted({entry.dataset for entry in entries}):
         chain = Ledger(state, dataset).chain()
         genesis = chain.genesis
-        if (genesis.unit == "person") != (budget.unit == "person") and not dataset.endswith(".masks"):
-            spent = epsilon(events_of(chain.charges.values()), budget.delta)
-            total = f"{dataset}: spent ε = {spent:.4g} ({in_words(genesis.unit, genesis.adjacency, budget.delta)})"
-            true_bound = find_true_bound(state, chain, budget.delta)
-            lines.append(f"{total}; {true_bound}" if true_bound else total)
+        is_other_unit = genesis.unit != budget.unit and "person" in (genesis.unit, budget.unit)
+        if not is_other_unit or dataset.endswith(".masks"):  # a ledger of masks records only cohorts
+            continue
+
+        spent = epsilon(events_of(chain.charges.values()), budget.delta)
+        terms = in_words(genesis.unit, genesis.adjacency, budget.delta)
+        line = f"{dataset}: spent ε = {spent:.4g} ({terms})"
+        true_bound = find_true_bound(state, chain, budget.delta)
+        if true_bound:
+            line += f"; {true_bound}"
+        lines.append(line)
     return lines

@@ -119,15 +119,15 @@ def list_upload_witnesses(parent: Store, federation: str, client: str, last_clos
     """
     prefix = keys.updates(federation, client)
     if last_closed is None:
-        listed = list(parent.list(prefix))
+        uploads = list(parent.list(prefix))
     else:
-        listed = list_ten_rounds(parent, prefix, last_closed)
-    for file in _open_in_reverse(parent, [info.key for info in listed]):
+        uploads = list_ten_rounds(parent, prefix, last_closed)
+    for file in _open_in_reverse(parent, [info.key for info in uploads]):
         if ENTRY in file.layout.metadata:
             return [Witness(parent.url, file.key, file.layout.metadata[ENTRY])]
     if last_closed is None:
         return []
-    return list_upload_witnesses(parent, federation, client)
+    return list_upload_witnesses(parent, federation, client)  # no recent upload names a charge, so list all rounds
 
 
 def record_release(ledger: Ledger, release: keys.Release, data: bytes) -> None:
@@ -169,9 +169,9 @@ def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256
         return
     if charge in chain.pruned:
         raise LedgerError(f"{where} was pruned, since its round had closed; the parent asks for that round again")
-    may_have_left = charge in chain.released or chain.charges[charge].model_sha256 is None
+    may_be_uploaded = charge in chain.released or chain.charges[charge].model_sha256 is None
     # Look for the release after reading the ledger: a release is stored before its digest is recorded.
-    if may_have_left and not exists(ledger.state, str(release)):
+    if may_be_uploaded and not exists(ledger.state, str(release)):
         raise LedgerError(
             f"{where} is lost, but the privacy ledger has charged it ({charge}); restore it: recomputing it would be "
             "a second release that the ledger does not cover"
@@ -181,10 +181,15 @@ def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256
 def _list_restored(state: Store, snapshot: Snapshot) -> set[str]:
     """Return the keys of the releases whose lost charges were restored; none if a ledger is damaged."""
     try:
-        charges = [charge for chain in list_chains(state, snapshot) for charge in chain.charges.values()]
+        chains = list_chains(state, snapshot)
     except LedgerError:
         return set()
-    return {str(keys.Release(each.federation, each.round)) for each in charges if each.mechanism == RESTORED}
+    release_keys = set()
+    for chain in chains:
+        for charge in chain.charges.values():
+            if charge.mechanism == RESTORED:
+                release_keys.add(str(keys.Release(charge.federation, charge.round)))
+    return release_keys
 
 
 def _list_releases(state: Store) -> Iterator[Listing]:
@@ -212,8 +217,8 @@ def _parse_header(key: str, metadata: Mapping[str, str]) -> ReleaseHeader:
     return ReleaseHeader(key, metadata.get(ENTRY), has_noise="privacy" in metadata, has_metrics="metrics" in metadata)
 
 
-def _open_in_reverse(store: Store, listed: Sequence[str]) -> Iterator[WeightFile]:
-    for key in reversed(listed):
+def _open_in_reverse(store: Store, object_keys: Sequence[str]) -> Iterator[WeightFile]:
+    for key in reversed(object_keys):
         if key.endswith(".safetensors"):
             with suppress(InvalidTensorFile):  # an invalid upload of another tool, which names no entry
                 yield open_weights(store, key)

@@ -43,8 +43,8 @@ class RoundAccount:
     mechanism: Mechanism
     entries: Entries | None = None
     check_consortiums: Callable[[], None] = lambda: None
-    _releases: list[Witness] = field(default_factory=list, init=False, compare=False)
-    _uploads: list[Witness] = field(default_factory=list, init=False, compare=False)
+    _release_witnesses: list[Witness] = field(default_factory=list, init=False, compare=False)
+    _upload_witnesses: list[Witness] = field(default_factory=list, init=False, compare=False)
 
     def check(self, parent: Store, *, charge_follows: bool = False) -> None:
         """Raise BudgetExceeded or LedgerError if the round cannot be charged; write nothing.
@@ -55,12 +55,16 @@ class RoundAccount:
                 last saw it is then enough to pass, but never to refuse.
         """
         entries = self._snapshot.entries
-        is_warm = entries.last_seen is not None
-        last_closed = self.round - 1 if is_warm and self.round > 0 else None
+        has_cached_ledger = entries.last_seen is not None
+        last_closed = None
+        if has_cached_ledger and self.round > 0:
+            last_closed = self.round - 1
+
         self.check_consortiums()
-        self._releases[:] = list_release_witnesses(self.state, entries)
-        self._uploads[:] = list_upload_witnesses(parent, self.settings.name, self.client.id, last_closed)
-        if charge_follows and is_warm:
+        self._release_witnesses[:] = list_release_witnesses(self.state, entries)
+        self._upload_witnesses[:] = list_upload_witnesses(parent, self.settings.name, self.client.id, last_closed)
+
+        if charge_follows and has_cached_ledger:
             with suppress(BudgetExceeded, LedgerError):
                 self._check_history()
                 self._ledger.check(self._budget, self._spending)
@@ -109,8 +113,8 @@ class RoundAccount:
 
     def _check_history(self) -> None:
         """Raise LedgerError if the ledger lacks an earlier release's charge, or this round's release is lost."""
-        require_charged_releases(self.state, self._snapshot, self._releases)
-        require_entries(self._snapshot, self._uploads)
+        require_charged_releases(self.state, self._snapshot, self._release_witnesses)
+        require_entries(self._snapshot, self._upload_witnesses)
         refuse_second_release(self._ledger, keys.Release(self.settings.name, self.round), self.settings.sha256)
 
     @cached_property
@@ -133,10 +137,17 @@ class RoundAccount:
 
 
 def spending_of(mechanism: Mechanism, round_: int) -> Spending:
-    """Return what a round costs, given the client's mechanism for that round."""
+    """Return a round's privacy cost, given the client's mechanism for that round."""
     settings = mechanism.settings
-    name = mechanism.privacy.mechanism
     person = None
     if settings.table and mechanism.privacy.unit == "person":
         person = settings.table.person
-    return Spending(settings.name, settings.sha256, round_, name, mechanism.events, None, mechanism.held_out, person)
+    return Spending(
+        federation=settings.name,
+        settings_sha256=settings.sha256,
+        round=round_,
+        mechanism=mechanism.privacy.mechanism,
+        events=mechanism.events,
+        held_out=mechanism.held_out,
+        person=person,
+    )

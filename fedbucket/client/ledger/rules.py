@@ -1,13 +1,14 @@
 """The rules by which a ledger refuses a charge or a reservation."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from fedbucket.client.ledger.chain import (
     Chain,
     Charge,
     Charged,
     Genesis,
+    Reservation,
 )
 from fedbucket.client.ledger.charges import Spending, events_of
 from fedbucket.client.ledger.totals import compose_costs
@@ -37,8 +38,11 @@ def refuse_other_unit(genesis: Genesis, what: str, other: Budget | Guarantee) ->
 
 def refuse_other_person(chain: Chain, spending: Spending) -> None:
     """Raise LedgerError if earlier charges identified persons by another column: their costs would not add up."""
-    first = next(iter(chain.charges.values()), None) or next(iter(chain.reservations.values()), None)
-    if first is None or first.person == spending.person:
+    entries: Mapping[str, Charge | Reservation] = chain.charges or chain.reservations
+    if not entries:
+        return
+    first = next(iter(entries.values()))
+    if first.person == spending.person:
         return
     if first.person and spending.person and name_key(first.person) in spending.same_persons:
         return
@@ -51,15 +55,17 @@ def refuse_other_person(chain: Chain, spending: Spending) -> None:
 
 def refuse_other_release(earlier: Charge, spending: Spending, events: Sequence[Charged]) -> None:
     """Raise LedgerError if the planned release differs from the one that `earlier` paid for."""
-    what = f"round {spending.round} of {spending.federation}"
+    subject = f"round {spending.round} of {spending.federation}"
     if not _same_events(earlier.events, events):  # another version of fedbucket calibrated differently
         raise LedgerError(
-            f"{what} is charged as {earlier.events}, and would be released as {events}; finish the federation with "
+            f"{subject} is charged as {earlier.events}, and would be released as {events}; finish the federation with "
             "the version that started it"
         )
-    if None not in (earlier.model_sha256, spending.model_sha256) and earlier.model_sha256 != spending.model_sha256:
+    if earlier.model_sha256 is None or spending.model_sha256 is None:
+        return
+    if earlier.model_sha256 != spending.model_sha256:
         raise LedgerError(
-            f"{what} is charged for the global model with SHA-256 {earlier.model_sha256}, but now starts from "
+            f"{subject} is charged for the global model with SHA-256 {earlier.model_sha256}, but now starts from "
             f"{spending.model_sha256}; nothing is released: the parent has replaced a model"
         )
 
@@ -69,11 +75,14 @@ def _same_events(earlier: Sequence[Charged], events: Sequence[Charged]) -> bool:
 
     The safety margin of the noise calibration (`accounting.SAFETY_FACTOR`) is larger than this tolerance.
     """
-    return len(earlier) == len(events) and all(
-        one.model_copy(update={"noise_multiplier": other.noise_multiplier}) == other
-        and math.isclose(one.noise_multiplier, other.noise_multiplier, rel_tol=_MULTIPLIER_TOLERANCE)
-        for one, other in zip(earlier, events, strict=True)
-    )
+    if len(earlier) != len(events):
+        return False
+    for paid, planned in zip(earlier, events, strict=True):
+        if not math.isclose(paid.noise_multiplier, planned.noise_multiplier, rel_tol=_MULTIPLIER_TOLERANCE):
+            return False
+        if paid.model_copy(update={"noise_multiplier": planned.noise_multiplier}) != planned:
+            return False
+    return True
 
 
 def check_reservations(budget: Budget, chain: Chain, charge: Charge) -> None:
@@ -82,7 +91,7 @@ def check_reservations(budget: Budget, chain: Chain, charge: Charge) -> None:
         return
     others = [reserved for reserved in chain.reserved_charges() if reserved.settings_sha256 != charge.settings_sha256]
     if others and not _can_pay(budget, chain, [*others, charge]):
-        studies = ", ".join(sorted({each.federation for each in others}))
+        studies = ", ".join(sorted({other.federation for other in others}))
         raise BudgetExceeded(
             f"round {charge.round} of {charge.federation} needs budget that is reserved for {studies}; the budget is "
             f"ε = {budget.epsilon:g} ({budget.in_words})"
@@ -101,9 +110,9 @@ def check_budget(budget: Budget, charges: list[Charge]) -> None:
         raise BudgetExceeded(_describe_excess(budget, charges))
 
 
-def _can_pay(budget: Budget, chain: Chain, further: Sequence[Charge]) -> bool:
+def _can_pay(budget: Budget, chain: Chain, new_charges: Sequence[Charge]) -> bool:
     costs = dict(chain.costs)
-    for charge in further:
+    for charge in new_charges:
         charge.add_to(costs)
     return compose_costs(costs.values(), budget.delta) <= budget.epsilon
 

@@ -39,15 +39,16 @@ def note_shared_noise(state: Store, dataset: str, spending: Spending) -> None:
 
 
 def apply_shared_noise(chain: Chain, dataset: str, entries: Entries, earlier: Chain) -> None:
-    """Give the chain's sampled charges and reservations the number of clients in their notes.
+    """Set `shared_by` in the chain's new sampled charges and reservations, from their notes.
 
     Args:
-        earlier: the start of the same chain, whose entries have their numbers already.
+        earlier: the start of the same chain, whose entries already have `shared_by`.
 
     Raises:
         InvalidDocument: the note of a charge is lost or damaged, so the ε if secure aggregation fails would be too low.
     """
-    new_charges = islice(reversed(chain.charges.items()), len(chain.charges) - len(earlier.charges))
+    num_new_charges = len(chain.charges) - len(earlier.charges)
+    new_charges = islice(reversed(chain.charges.items()), num_new_charges)
     charges = {digest: charge for digest, charge in new_charges if _is_sampled(charge)}
     reservations = []
     for digest, reservation in chain.reservations.items():
@@ -56,15 +57,19 @@ def apply_shared_noise(chain: Chain, dataset: str, entries: Entries, earlier: Ch
             reservations.append(reservation)
     if not charges and not reservations:
         return
+
     shared_by = _read_notes(dataset, entries)
     for digest, charge in charges.items():
         if charge.settings_sha256 in shared_by:
             chain.charges[digest] = _with_sharing(charge, shared_by[charge.settings_sha256])
         elif charge.mechanism == _MECHANISM:
             raise InvalidDocument(f"{keys.SharedNoise(dataset, charge.settings_sha256)} is missing; restore it")
-    chain.costs = earlier.costs.copy()  # the new charges were added without their numbers
+
+    # Add the new charges to the totals again, because they were first added without `shared_by`.
+    chain.costs = earlier.costs.copy()
     for charge in islice(chain.charges.values(), len(earlier.charges), None):
         charge.add_to(chain.costs)
+
     for reservation in reservations:
         clients = shared_by.get(reservation.settings_sha256, 1)
         rounds = tuple(_with_sharing(reserved, clients) for reserved in reservation.rounds)

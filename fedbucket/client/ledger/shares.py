@@ -32,7 +32,7 @@ def share_of_epsilon(epsilon: float, delta: float, budget: Budget) -> float | No
 
 def _share_of_mu(mu: float, budget: Budget) -> float | None:
     try:
-        whole = gaussian_mu(budget.epsilon, budget.delta)
+        budget_mu = gaussian_mu(budget.epsilon, budget.delta)
     except ValueError:  # an ε for which no noise can be calibrated
         return None
-    return round((mu / whole) ** 2, _DECIMALS)
+    return round((mu / budget_mu) ** 2, _DECIMALS)

@@ -57,8 +57,10 @@ def count_events(costs: Iterable[FederationCost]) -> list[tuple[PrivacyEvent, in
     """Return the events that bound the cost of these federations, each with the number of times that it occurs."""
     repeated: list[tuple[PrivacyEvent, int]] = []
     for cost in costs:
-        counted = cost.evaluation if cost.evaluation_costs_more else cost.training
-        repeated.extend(counted.events.items())
+        if cost.evaluation_costs_more:
+            repeated.extend(cost.evaluation.events.items())
+        else:
+            repeated.extend(cost.training.events.items())
     return repeated
 
 

@@ -54,22 +54,23 @@ def list_without_dp(state: Store, dataset: str) -> list[str]:
 
 
 def select_without_dp(dataset: str, note_keys: Iterable[str], newest_releases: Iterable[ReleaseHeader]) -> list[str]:
-    """As `list_without_dp`, from the keys of all ledgers' notes and each federation's newest release."""
+    """Compute `list_without_dp` from the keys of all ledgers' notes and each federation's newest release."""
     records = [key for key in map(keys.parse, note_keys) if isinstance(key, keys.WithoutDp)]
     unrecorded = set(_list_unnoised(newest_releases)) - {key.name for key in records}
-    return sorted(unrecorded | {key.name for key in records if key.dataset == dataset})
+    recorded = {key.name for key in records if key.dataset == dataset}
+    return sorted(unrecorded | recorded)
 
 
 def describe_without_dp(names: Sequence[str]) -> str | None:
-    """Return what a total of ε leaves out; None without such federations."""
+    """Return the caveat that ε does not cover these federations; None if there are none."""
     if not names:
         return None
     return f"no ε covers {', '.join(names)}, which used these data without differential privacy"
 
 
 def _has_released(state: Store, federation: str) -> bool:
-    listed = (keys.parse(info.key) for info in state.list(keys.releases(federation)))
-    return any(isinstance(key, keys.Release) and not key.withdrawn for key in listed)
+    release_keys = (keys.parse(info.key) for info in state.list(keys.releases(federation)))
+    return any(isinstance(key, keys.Release) and not key.withdrawn for key in release_keys)
 
 
 def _list_unnoised(newest_releases: Iterable[ReleaseHeader]) -> Iterator[str]:

@@ -9,19 +9,19 @@ from collections.abc import Sequence
 from fedbucket.client.masking.party import Party
 from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.masking.cohorts import absent, cohort_sha256
-from fedbucket.protocol.masking.numbers import SHARE_BYTES
+from fedbucket.protocol.masking.numbers import HASH_BYTES, SHARE_BYTES
 from fedbucket.protocol.records import Dealt, Shares, UnmaskAnswer, UnmaskRequest
 
 
 def answer_for(party: Party, request: UnmaskRequest) -> UnmaskAnswer:
     """Return the shares that `party` reveals for the cohort of `request`. The result is deterministic."""
-    missing = absent(party.settings.roster, [member.client for member in request.members])
+    absent_clients = absent(party.settings.roster, [member.client for member in request.members])
     return UnmaskAnswer(
         federation=request.federation,
         round=request.round,
         client=party.client,
         cohort_sha256=cohort_sha256(request.model_sha256, request.members),
-        shares={member.client: _shares(party, member, missing) for member in request.members},
+        shares={member.client: _reveal_shares(party, member, absent_clients) for member in request.members},
     )
 
 
@@ -33,13 +33,13 @@ def check_cohort(party: Party, request: UnmaskRequest, own_body: str | None) -> 
     """
     settings = party.settings
     members = [member.client for member in request.members]
-    asked = next((member.body_sha256 for member in request.members if member.client == party.client), None)
+    bodies = {member.client: member.body_sha256 for member in request.members}
     problem = None
     if members != sorted(set(members)) or not set(members) <= set(settings.roster):
         problem = "its members are not clients of the roster, each once and in order"
     elif len(members) < settings.round.quorum:
         problem = f"it has {len(members)} members, and the quorum is {settings.round.quorum}"
-    elif asked is not None and asked != own_body:
+    elif party.client in bodies and bodies[party.client] != own_body:
         problem = "it holds an update that the client did not upload"
     if problem is not None:
         raise ConsentRefused(
@@ -48,18 +48,27 @@ def check_cohort(party: Party, request: UnmaskRequest, own_body: str | None) -> 
         )
 
 
-def _shares(party: Party, dealt: Dealt, missing: Sequence[str]) -> Shares | None:
+def _reveal_shares(party: Party, dealt: Dealt, absent_clients: Sequence[str]) -> Shares | None:
     """Return the shares to reveal of one member's secrets; None if the member dealt invalid shares."""
     roster = party.settings.roster
-    place = roster.index(party.client) + 1
+    num_secrets = len(roster) + 1  # secret 0 is the dealer's own, and secret k belongs to its pair with client k
     row = party.open(dealt.client, dealt.row, dealt.body_sha256)
-    if row is None or len(row) != SHARE_BYTES * (len(roster) + 1) or len(dealt.commitments) != 32 * (len(roster) + 1):
+    if row is None or len(row) != SHARE_BYTES * num_secrets or len(dealt.commitments) != HASH_BYTES * num_secrets:
         return None
-    shares = [row[start : start + SHARE_BYTES] for start in range(0, len(row), SHARE_BYTES)]
-    for number, share in enumerate(shares):
-        committed = dealt.commitments[32 * number : 32 * number + 32]
-        is_unused = number == roster.index(dealt.client) + 1  # the dealer has no pair with itself
-        if not is_unused and committed != party.binding.commitment(dealt.client, number, place, share):
+    shares = _split_bytes(row, SHARE_BYTES)
+    commitments = _split_bytes(dealt.commitments, HASH_BYTES)
+
+    own_number = roster.index(party.client) + 1
+    dealer_number = roster.index(dealt.client) + 1
+    for secret_number, share in enumerate(shares):
+        if secret_number == dealer_number:
+            continue  # the dealer has no pair with itself
+        if commitments[secret_number] != party.binding.commitment(dealt.client, secret_number, own_number, share):
             return None
-    pairs = {client: shares[roster.index(client) + 1].hex() for client in missing}
+
+    pairs = {client: shares[roster.index(client) + 1].hex() for client in absent_clients}
     return Shares(own=shares[0].hex(), pairs=pairs)
+
+
+def _split_bytes(data: bytes, size: int) -> list[bytes]:
+    return [data[start : start + size] for start in range(0, len(data), size)]

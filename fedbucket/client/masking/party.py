@@ -41,7 +41,7 @@ class Party:
     def seal(self, recipient: str, row: bytes, body_sha256: str) -> bytes:
         """Encrypt `row` so that only `recipient` can read it, and only this client can have written it."""
         info = self.binding.seal_info(self._shared[recipient], self.client, recipient, body_sha256)
-        return _SEAL.encrypt(row, public_key(self._lines[recipient]), info=info)
+        return _SEAL.encrypt(row, public_key(self._public_keys[recipient]), info=info)
 
     def open(self, dealer: str, sealed: bytes, body_sha256: str) -> bytes | None:
         """Decrypt the row that `dealer` sealed for this client in that upload; None if it is not authentic."""
@@ -52,7 +52,8 @@ class Party:
             return None
 
     @cached_property
-    def _lines(self) -> Mapping[str, str]:
+    def _public_keys(self) -> Mapping[str, str]:
+        """Each client's public key, in the text form of the settings."""
         lines = self.study_keys or {entry.id: entry.key or "" for entry in self.settings.client}
         if lines[self.client] != public_line(self.key):
             raise ConsentRefused(
@@ -63,4 +64,5 @@ class Party:
 
     @cached_property
     def _shared(self) -> Mapping[str, bytes]:
-        return {client: self.key.exchange(public_key(line)) for client, line in self._lines.items()}
+        """The X25519 shared secret with each client."""
+        return {client: self.key.exchange(public_key(line)) for client, line in self._public_keys.items()}

@@ -9,8 +9,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import Agreement
 
-_LINE = re.compile(r"x25519-private:([0-9a-f]{64})\s*", re.ASCII)
-_VARIABLE = "env:"
+_PRIVATE_KEY_LINE = re.compile(r"x25519-private:([0-9a-f]{64})\s*", re.ASCII)
+_ENVIRONMENT_PREFIX = "env:"
 
 
 def new_key() -> tuple[str, str]:
@@ -39,27 +39,27 @@ def read_key(agreement: Agreement, folder: Path, environment: Mapping[str, str])
     Raises:
         SettingsError: the agreement names no key, or no valid key is found there.
     """
-    where = agreement.key
-    if where is None:
+    location = agreement.key
+    if location is None:
         problem = "is missing: the private key that `fedbucket keygen` wrote, as a path or env:NAME"
         raise SettingsError(f"agreement on {agreement.federation}", [f"key: {problem}"])
-    if where.startswith(_VARIABLE):
-        text = environment.get(where.removeprefix(_VARIABLE), "")
+    if location.startswith(_ENVIRONMENT_PREFIX):
+        text = environment.get(location.removeprefix(_ENVIRONMENT_PREFIX), "")
     else:
-        path = folder / where
+        path = folder / location
         text = ""
         if path.is_file():
             text = path.read_text(encoding="ascii", errors="replace")
     key = parse_key(text)
     if key is None:
-        problem = f"key: expected the private key that `fedbucket keygen` wrote in {where}, found none"
+        problem = f"key: expected the private key that `fedbucket keygen` wrote in {location}, found none"
         raise SettingsError(f"agreement on {agreement.federation}", [problem])
     return key
 
 
 def parse_key(text: str) -> X25519PrivateKey | None:
     """Return the private key in a line that `new_key` made; None for any other text."""
-    match = _LINE.fullmatch(text)
+    match = _PRIVATE_KEY_LINE.fullmatch(text)
     if match:
         return X25519PrivateKey.from_private_bytes(bytes.fromhex(match[1]))
     return None

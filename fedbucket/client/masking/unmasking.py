@@ -49,22 +49,25 @@ def answer(
     """
     _refuse_lost_state(client, parent, settings, request.round)
     party = _party(client, agreement, settings, request.round, request.model_sha256)
-    check_cohort(party, request, _own_body(client.state, settings.name, request.round))
-    answered = answer_for(party, request)
-    decided = Unmasked(federation=settings.name, round=request.round, cohort_sha256=answered.cohort_sha256)
-    _read_fresh_ledger(client, settings).note_unmasked(settings.sha256, request.round, answered.cohort_sha256)
+    check_cohort(party, request, _read_own_body_digest(client.state, settings.name, request.round))
+    unmask_answer = answer_for(party, request)
+
+    # Record the cohort twice before any share leaves: in the ledger's chain, and in an object of its own.
+    decision = Unmasked(federation=settings.name, round=request.round, cohort_sha256=unmask_answer.cohort_sha256)
+    ledger = _read_fresh_ledger(client, settings)
+    ledger.note_unmasked(settings.sha256, request.round, decision.cohort_sha256)
     key = str(keys.Unmasked(settings.name, request.round))
     try:
-        client.state.create(key, decided.to_bytes())
-        recorded = decided
+        client.state.create(key, decision.to_bytes())
+        recorded = decision
     except AlreadyExists:  # the first decision wins
         recorded = Unmasked.from_bytes(client.state.read(key), key)
-    if recorded != decided:
+    if recorded != decision:
         raise SecondCohort(
             f"{client.settings.id} already revealed its shares for another cohort of round {request.round} of "
             f"{settings.name}; with those for a second one, the parent could read single updates"
         )
-    return answered.to_bytes()
+    return unmask_answer.to_bytes()
 
 
 def _open_ledger(client: Client, settings: FederationSettings) -> str:
@@ -77,15 +80,16 @@ def _open_ledger(client: Client, settings: FederationSettings) -> str:
     name = keys.masks_account(settings.name)
     if exists(client.state, str(keys.LedgerEntry(name, 0))):
         return name
-    given = (keys.releases(settings.name), keys.unmasked(settings.name))
-    if not any(True for prefix in given for _ in client.state.list(prefix)):
-        with suppress(LedgerError):  # already opened by another process
-            Ledger(client.state, name).open("client", "replace-one", client.random_bytes(32))
+    for prefix in (keys.releases(settings.name), keys.unmasked(settings.name)):
+        if any(client.state.list(prefix)):
+            return name  # the ledger must have existed. A new one would hide its loss, which reading it reports
+    with suppress(LedgerError):  # already opened by another process
+        Ledger(client.state, name).open("client", "replace-one", nonce=client.random_bytes(32))
     return name
 
 
 def _read_fresh_ledger(client: Client, settings: FederationSettings) -> Ledger:
-    """Return that ledger from one fresh listing.
+    """Return the ledger that records the unmasked cohorts, from one fresh listing.
 
     Raises:
         LedgerError: it was truncated, so a new entry would take the position of one that must be restored.
@@ -114,14 +118,17 @@ def _refuse_lost_state(client: Client, parent: Store, settings: FederationSettin
 
 
 def _party(client: Client, agreement: Agreement, settings: FederationSettings, round_: int, model_sha256: str) -> Party:
-    study = client.study
-    binding = Binding(study.masking_context if study else settings.sha256, round_, model_sha256)
-    return Party(
-        settings, client.settings.id, client.open_key(agreement), binding, study.masking_keys if study else None
-    )
+    if client.study:
+        context = client.study.masking_context
+        study_keys = client.study.masking_keys
+    else:
+        context = settings.sha256
+        study_keys = None
+    binding = Binding(context, round_, model_sha256)
+    return Party(settings, client.settings.id, client.open_key(agreement), binding, study_keys)
 
 
-def _own_body(state: Store, federation: str, round_: int) -> str | None:
+def _read_own_body_digest(state: Store, federation: str, round_: int) -> str | None:
     key = str(keys.Release(federation, round_))
     if exists(state, key):
         return open_weights(state, key).layout.metadata.get(BODY)

@@ -11,6 +11,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.kinds import planned_round
 from fedbucket.protocol.masking.numbers import (
     BODY,
+    HASH_BYTES,
     SECRET_BYTES,
     SHARE_BYTES,
     FixedPoint,
@@ -45,59 +46,74 @@ def masked_file(
     Raises:
         TaskError: a value is too large to be summed.
     """
-    settings = party.settings
-    planned = planned_round(settings, party.binding.round)
-    if planned:
-        words = _words(settings, sum_fixed_point(settings, planned), difference, 1, {SUM: planned.size})
-    else:
-        if settings.guarantee:
-            scale = 1
-        else:
-            scale = weight_of(settings, settings.declared(party.client).examples)
-        ordered = layout.written_order(layout.layout_of(model))
-        counts = {tensor.name: tensor.count for tensor in ordered if tensor.floating}
-        words = _words(settings, fixed_point_of(settings), difference, scale, counts)
-    own = int.from_bytes(random_bytes(SECRET_BYTES))
+    words = _encode_update(party, difference, model)
     roster = party.settings.roster
-    place = party.settings.roster.index(party.client)
-    pairs = [0 if client == party.client else party.pair_secret(client) for client in roster]
-    add_mask(words, OWN, own, 0, +1)
-    for other, secret in enumerate(pairs):
-        if other != place:
-            add_mask(words, PAIR, secret, 0, +1 if place < other else -1)
-    rows, commitments = deal(party, [own, *pairs], random_bytes)
-    body = hashlib.sha256(words.data)
-    body.update(commitments.data)
-    sealed = [party.seal(client, row, body.hexdigest()) for client, row in zip(roster, rows, strict=True)]
+
+    own_secret = int.from_bytes(random_bytes(SECRET_BYTES))
+    add_mask(words, OWN, own_secret, first=0, sign=1)
+    secrets = [own_secret]
+    own_index = roster.index(party.client)
+    for index, client in enumerate(roster):
+        if index == own_index:
+            secrets.append(0)  # the client has no pair with itself
+            continue
+        pair_secret = party.pair_secret(client)
+        sign = 1 if own_index < index else -1  # the other client uses the opposite sign, so the two masks cancel
+        add_mask(words, PAIR, pair_secret, first=0, sign=sign)
+        secrets.append(pair_secret)
+
+    rows, commitments = deal(party, secrets, random_bytes)
+    body_hash = hashlib.sha256(words.data)
+    body_hash.update(commitments.data)
+    body_sha256 = body_hash.hexdigest()
+    sealed_rows = [party.seal(client, row, body_sha256) for client, row in zip(roster, rows, strict=True)]
     tensors = {
         "masked": words,
         "commit": commitments,
-        "sealed": np.frombuffer(b"".join(sealed), np.uint8).reshape(len(roster), -1),
+        "sealed": np.frombuffer(b"".join(sealed_rows), np.uint8).reshape(len(roster), -1),
     }
-    return layout.dump(tensors, {**metadata, BODY: body.hexdigest()})
+    return layout.dump(tensors, {**metadata, BODY: body_sha256})
+
+
+def _encode_update(party: Party, difference: Mapping[str, NDArray[np.float64]], model: bytes) -> Words:
+    """Return the update as one flat array of fixed-point words, without masks."""
+    settings = party.settings
+    planned = planned_round(settings, party.binding.round)
+    if planned:
+        return _words(settings, sum_fixed_point(settings, planned), difference, scale=1, counts={SUM: planned.size})
+
+    if settings.guarantee:
+        scale = 1  # the privacy mechanism has already applied the client's weight
+    else:
+        scale = weight_of(settings, settings.declared(party.client).examples)
+    tensors = layout.written_order(layout.layout_of(model))
+    counts = {tensor.name: tensor.count for tensor in tensors if tensor.floating}
+    return _words(settings, fixed_point_of(settings), difference, scale, counts)
 
 
 def _words(
     settings: FederationSettings,
-    numbers: FixedPoint,
+    fixed_point: FixedPoint,
     difference: Mapping[str, NDArray[np.float64]],
     scale: int,
     counts: Mapping[str, int],
 ) -> Words:
     """Return x_i as integer multiples of the step. `counts` gives each tensor's size, in the order of the words."""
-    words = np.zeros(sum(counts.values()), numbers.unsigned)
-    largest = 2.0**62 / len(settings.client)
+    words = np.zeros(sum(counts.values()), fixed_point.unsigned)
+    largest = 2.0**62 / len(settings.client)  # so that the sum over all clients fits int64
     start = 0
     for name, count in counts.items():
         if name in difference:
-            moved = difference[name].reshape(-1)
+            values = difference[name].reshape(-1)
         else:
-            moved = np.empty(0)
-        for first in range(0, len(moved), _BLOCK):  # in blocks, to avoid model-sized temporaries
-            steps = np.floor(moved[first : first + _BLOCK] * (scale / numbers.step) + 0.5)
+            values = np.empty(0)
+        for first in range(0, len(values), _BLOCK):  # in blocks, to avoid model-sized temporaries
+            block = values[first : first + _BLOCK]
+            steps = np.floor(block * (scale / fixed_point.step) + 0.5)
             if not np.abs(steps).max() < largest:  # a NaN fails every comparison
                 raise TaskError(f"tensor {name!r}: training produced weights that are not finite or too large")
-            words[start + first : start + first + len(steps)] = steps.astype(np.int64).astype(numbers.unsigned)
+            offset = start + first
+            words[offset : offset + len(steps)] = steps.astype(np.int64).astype(fixed_point.unsigned)
         start += count
     return words
 
@@ -109,19 +125,19 @@ def deal(party: Party, secrets: Sequence[int], random_bytes: RandomBytes) -> tup
         secrets: the seed b of the own mask, then the pair secret with each client on the roster (0 for the client
             itself).
     """
-    clients = len(party.settings.client)
-    own = party.settings.roster.index(party.client) + 1
-    commitments = np.zeros((clients + 1, clients + 1, 32), np.uint8)
-    rows = [bytearray() for _ in range(clients)]
-    for number, secret in enumerate(secrets):
-        if number == own:
-            shares = [bytes(SHARE_BYTES)] * clients
+    num_clients = len(party.settings.client)
+    own_number = party.settings.roster.index(party.client) + 1
+    commitments = np.zeros((num_clients + 1, num_clients + 1, HASH_BYTES), np.uint8)  # by secret and by point
+    rows = [bytearray() for _ in range(num_clients)]
+    for secret_number, secret in enumerate(secrets):
+        if secret_number == own_number:
+            shares = [bytes(SHARE_BYTES)] * num_clients
         else:
-            parts = split(secret, threshold(party.settings), clients, random_bytes)
+            parts = split(secret, threshold(party.settings), num_clients, random_bytes)
             shares = [part.to_bytes(SHARE_BYTES) for part in parts]
-            for place, value in enumerate([secret.to_bytes(SHARE_BYTES), *shares]):
-                hashed = party.binding.commitment(party.client, number, place, value)
-                commitments[number, place] = np.frombuffer(hashed, np.uint8)
+            for point, value in enumerate([secret.to_bytes(SHARE_BYTES), *shares]):
+                commitment = party.binding.commitment(party.client, secret_number, point, value)
+                commitments[secret_number, point] = np.frombuffer(commitment, np.uint8)
         for row, share in zip(rows, shares, strict=True):
             row += share
     return [bytes(row) for row in rows], commitments

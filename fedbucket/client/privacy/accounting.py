@@ -1,7 +1,7 @@
 """Privacy accounting: the exact cost of a sequence of releases, and the noise that meets a given budget.
 
-Gaussian releases compose in closed form (`exchange.guarantee`). Poisson-sampled steps are composed numerically
-(`exchange.sampled_loss`).
+Gaussian releases compose in closed form (`protocol.privacy.guarantee`). Poisson-sampled steps are composed numerically
+with privacy loss distributions, or PLDs (`protocol.privacy.sampled_loss`).
 """
 
 import math
@@ -57,7 +57,7 @@ class SampledSteps:
         sampling_probability: q in (0, 1]; at 1 the steps are plain Gaussian releases.
         noise_multiplier: z > 0.
         steps: the number of steps, at least 1.
-        shared_by: as for `GaussianRelease`.
+        shared_by: h, the number of clients whose noises add up to z under secure aggregation. Each adds z/√h.
     """
 
     sampling_probability: float
@@ -82,7 +82,8 @@ PrivacyEvent = GaussianRelease | SampledSteps
 
 def compose(multipliers: Iterable[float]) -> float:
     """Return μ = √(Σ 1/z²) of Gaussian releases with these z, 0 for none; raises ValueError for z ≤ 0."""
-    return math.hypot(*(1 / positive("noise_multiplier", multiplier) for multiplier in multipliers))
+    mus = [1 / positive("noise_multiplier", multiplier) for multiplier in multipliers]
+    return math.hypot(*mus)
 
 
 def epsilon(events: Sequence[PrivacyEvent], delta: float) -> float:
@@ -102,26 +103,26 @@ def epsilon(events: Sequence[PrivacyEvent], delta: float) -> float:
 def epsilon_of_repeated(
     repeated: Iterable[tuple[PrivacyEvent, int]], delta: float, *, is_coarse: bool = False
 ) -> float:
-    """As `epsilon`, for pairs of an event and the number of times that it occurs.
+    """Return the ε at `delta` of events that are given with the number of times that each occurs. See `epsilon`.
 
     Args:
         is_coarse: whether a coarser discretisation is enough, which is faster and rounds up further.
     """
     inside_unit_interval("delta", delta)
     mus = [0.0]
-    sampled = Counter[tuple[float, float]]()
+    step_counts = Counter[tuple[float, float]]()  # by sampling probability and noise multiplier
     for event, times in repeated:
-        match event:
-            case GaussianRelease(multiplier):
-                mus += [1 / multiplier] * times
-            case SampledSteps(1, multiplier, steps):
-                mus += [math.sqrt(steps) / multiplier] * times
-            case SampledSteps(rate, multiplier, steps):
-                sampled[rate, multiplier] += steps * times
+        if isinstance(event, GaussianRelease):
+            mus += [1 / event.noise_multiplier] * times
+        elif event.sampling_probability == 1:
+            mus += [math.sqrt(event.steps) / event.noise_multiplier] * times
+        else:
+            step_counts[event.sampling_probability, event.noise_multiplier] += event.steps * times
     mu = math.hypot(*mus)
-    if not sampled:
+    if not step_counts:
         return gaussian_epsilon(mu, delta) if mu else 0.0
-    steps_taken = tuple(sorted((*steps, number) for steps, number in sampled.items()))
+
+    steps_taken = tuple((rate, multiplier, steps) for (rate, multiplier), steps in sorted(step_counts.items()))
     interval = choose_coarse_interval(mu, steps_taken) if is_coarse else None
     if mu > _LARGEST_MU:
         return gaussian_epsilon(mu, delta / 2) + pld_epsilon(0.0, steps_taken, delta / 2, interval)
@@ -137,13 +138,13 @@ def epsilon_without_masks(events: Sequence[PrivacyEvent], delta: float) -> float
 
 
 def epsilon_of_repeated_without_masks(repeated: Sequence[tuple[PrivacyEvent, int]], delta: float) -> float | None:
-    """As `epsilon_without_masks`, for pairs of an event and the number of times that it occurs."""
-    shared = [event for event, _ in repeated if event.shared_by > 1]
-    if not shared:
+    """Return `epsilon_without_masks` of events that are given with the number of times that each occurs."""
+    shared_events = [event for event, _ in repeated if event.shared_by > 1]
+    if not shared_events:
         return None
-    unshared = []
+    own_events = []
     for event, times in repeated:
         own_event = replace(event, noise_multiplier=event.own_multiplier, shared_by=1)
-        unshared.append((own_event, times))
-    has_sampled_rounds = any(isinstance(event, SampledSteps) for event in shared)
-    return epsilon_of_repeated(unshared, delta, is_coarse=has_sampled_rounds)
+        own_events.append((own_event, times))
+    has_sampled_rounds = any(isinstance(event, SampledSteps) for event in shared_events)
+    return epsilon_of_repeated(own_events, delta, is_coarse=has_sampled_rounds)

@@ -23,6 +23,7 @@ from fedbucket.protocol.privacy.checks import count, inside_unit_interval
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon
 
 _CHOOSING_TAIL = 1e-8  # far more conservative than the final test, so that one lucky score cannot pick the threshold
+_NUM_THRESHOLDS = 1001  # candidates, at evenly spaced quantiles of the scores
 
 
 @dataclass(frozen=True)
@@ -50,10 +51,13 @@ def audit(
     release: Callable[[bool], float], trials: int, delta: float, confidence: float = 0.95, gaussian: bool = True
 ) -> AuditResult:
     """Run `release(canary_present)` `trials` times with and without the canary, and return `audited_epsilon`."""
-    scores = {
-        present: np.array([release(present) for _ in range(count("trials", trials))]) for present in (True, False)
-    }
-    return audited_epsilon(scores[True], scores[False], delta, confidence, gaussian)
+
+    def run_trials(*, canary_present: bool) -> NDArray[np.float64]:
+        return np.array([release(canary_present) for _ in range(count("trials", trials))])
+
+    scores_in = run_trials(canary_present=True)
+    scores_out = run_trials(canary_present=False)
+    return audited_epsilon(scores_in, scores_out, delta, confidence, gaussian=gaussian)
 
 
 def audited_epsilon(
@@ -70,7 +74,7 @@ def audited_epsilon(
 
     Args:
         scores_in: one score for each run with the canary, shape (m,); at least 4, independent.
-        scores_out: likewise without it, shape (k,).
+        scores_out: one score for each run without the canary, shape (k,); at least 4, independent.
         delta: δ in (0, 1).
         confidence: the confidence level of the bound. The error probability is split equally between the two rates.
         gaussian: whether the mechanism claims Gaussian DP. Otherwise the bound follows directly from the definition of
@@ -81,11 +85,15 @@ def audited_epsilon(
     """
     tail = (1 - inside_unit_interval("confidence", confidence)) / 2
     inside_unit_interval("delta", delta)
-    (try_in, judge_in) = _halves("scores_in", scores_in)
-    (try_out, judge_out) = _halves("scores_out", scores_out)
-    threshold = _best_threshold(try_in, try_out)
-    true_positive = float(_lower_bound((judge_in > threshold).sum(), len(judge_in), tail))
-    false_positive = float(_upper_bound((judge_out > threshold).sum(), len(judge_out), tail))
+    tuning_in, test_in = _halves("scores_in", scores_in)
+    tuning_out, test_out = _halves("scores_out", scores_out)
+    threshold = _best_threshold(tuning_in, tuning_out)
+
+    above_in = (test_in > threshold).sum()
+    above_out = (test_out > threshold).sum()
+    true_positive = float(_lower_bound(above_in, len(test_in), tail))
+    false_positive = float(_upper_bound(above_out, len(test_out), tail))
+
     mu = max(0.0, float(norm.ppf(true_positive) - norm.ppf(false_positive)))
     epsilon = gaussian_epsilon(mu, delta) if mu else 0.0
     if not gaussian:
@@ -111,12 +119,14 @@ def _halves(name: str, scores: NDArray[np.float64]) -> list[NDArray[np.float64]]
 
 def _best_threshold(scores_in: NDArray[np.float64], scores_out: NDArray[np.float64]) -> float:
     scores = np.concatenate([scores_in, scores_out])
-    candidates = np.quantile(scores, np.linspace(0, 1, 1001), method="lower")
+    candidates = np.quantile(scores, np.linspace(0, 1, _NUM_THRESHOLDS), method="lower")
     above_in = len(scores_in) - np.searchsorted(np.sort(scores_in), candidates, side="right")
     above_out = len(scores_out) - np.searchsorted(np.sort(scores_out), candidates, side="right")
     true_positive = _lower_bound(above_in, len(scores_in), _CHOOSING_TAIL)
     false_positive = _upper_bound(above_out, len(scores_out), _CHOOSING_TAIL)
-    best = float(candidates[np.argmax(norm.ppf(true_positive) - norm.ppf(false_positive))])
+    mus = norm.ppf(true_positive) - norm.ppf(false_positive)
+    best = float(candidates[np.argmax(mus)])
+
     next_score = float(scores[scores > best].min(initial=math.inf))
     middle = (best + next_score) / 2  # new scores would often cross a threshold at the edge of this gap
     return middle if middle < next_score else best
@@ -124,7 +134,8 @@ def _best_threshold(scores_in: NDArray[np.float64], scores_out: NDArray[np.float
 
 def _lower_bound(successes: NDArray[np.int64] | np.int64, trials: int, tail: float) -> NDArray[np.float64]:
     # Clopper and Pearson (1934): the rate below which so many successes have probability `tail`.
-    return np.where(successes > 0, beta.ppf(tail, np.maximum(successes, 1), trials - successes + 1), 0.0)
+    bound = beta.ppf(tail, np.maximum(successes, 1), trials - successes + 1)
+    return np.where(successes > 0, bound, 0.0)
 
 
 def _upper_bound(successes: NDArray[np.int64] | np.int64, trials: int, tail: float) -> NDArray[np.float64]:

@@ -41,8 +41,11 @@ def clip_l2(difference: Mapping[str, NDArray[Any]], clip_norm: float) -> Clipped
     arrays = {name: np.array(tensor, dtype=np.float64) for name, tensor in difference.items()}
     peak = _peak(arrays)
     if not math.isfinite(peak):
-        return Clipped({name: np.zeros_like(array) for name, array in arrays.items()}, 0.0, finite=False)
-    relative_norm = math.sqrt(math.fsum(_relative_square(array, peak) for array in arrays.values()))
+        zeros = {name: np.zeros_like(array) for name, array in arrays.items()}
+        return Clipped(zeros, norm=0.0, finite=False)
+
+    relative_squares = [_relative_square(array, peak) for array in arrays.values()]
+    relative_norm = math.sqrt(math.fsum(relative_squares))
     norm = peak * relative_norm
     if norm > target:
         for array in arrays.values():
@@ -59,5 +62,6 @@ def _relative_square(array: NDArray[np.float64], peak: float) -> float:
 
 
 def _peak(arrays: Mapping[str, NDArray[np.float64]]) -> float:
-    # np.max propagates NaN and infinity.
-    return float(np.max([np.abs(array).max(initial=0.0) for array in arrays.values()], initial=0.0))
+    """Return the largest magnitude in all arrays. NaN and infinity propagate."""
+    peaks = [np.abs(array).max(initial=0.0) for array in arrays.values()]
+    return float(np.max(peaks, initial=0.0))

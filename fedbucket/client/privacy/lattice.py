@@ -24,8 +24,10 @@ from fedbucket.protocol.privacy.checks import count, positive
 
 _BITS = 30  # g√d stays far below the noise up to 10⁹ parameters; with 10 bits it is twice the noise at 10⁶
 _BLOCK = 1 << 14  # 128 KiB of float64: a block and its temporaries stay in the L2 cache
-_LARGEST = 2.0**62  # if |q| and |n| are below this, their sum fits int64
-_SD_RANGE = (2.0**-900, 2.0**900)  # the step and its inverse stay normal float64
+_MAX_STEPS = 2.0**62  # if |q| and |n| are below this, their sum fits int64
+# Within these limits, the step and its inverse are normal float64 numbers.
+_SMALLEST_SD = 2.0**-900
+_LARGEST_SD = 2.0**900
 
 
 def release(difference: NDArray[np.float64], noise_sd: float, normals: Source) -> NDArray[np.float64]:
@@ -49,9 +51,10 @@ def release(difference: NDArray[np.float64], noise_sd: float, normals: Source) -
     released = np.empty_like(difference)
     for start in range(0, difference.size, _BLOCK):
         block = difference[start : start + _BLOCK]
-        whole = _whole_steps(block, step)
-        whole += np.rint(normals(block.size) * (noise_sd / step)).astype(np.int64)
-        np.multiply(whole, step, out=released[start : start + _BLOCK])
+        steps = _truncate_to_steps(block, step)  # q
+        noise = normals(block.size) * (noise_sd / step)
+        steps += np.rint(noise).astype(np.int64)  # q + n, which is exact
+        np.multiply(steps, step, out=released[start : start + _BLOCK])
     return released
 
 
@@ -59,15 +62,16 @@ def release_tensors(
     difference: Mapping[str, NDArray[np.float64]], noise_sd: float, normals: Source
 ) -> dict[str, NDArray[np.float64]]:
     """Apply `release` to every tensor, keeping names and shapes; raises as `release` does."""
-    return {
-        name: release(tensor.reshape(-1), noise_sd, normals).reshape(tensor.shape)
-        for name, tensor in difference.items()
-    }
+    noised_tensors = {}
+    for name, tensor in difference.items():
+        noised_values = release(tensor.reshape(-1), noise_sd, normals)
+        noised_tensors[name] = noised_values.reshape(tensor.shape)
+    return noised_tensors
 
 
 def lattice_step(noise_sd: float) -> float:
     """Return g, the power of two in (noise_sd·2⁻³¹, noise_sd·2⁻³⁰]; raises ValueError outside 2⁻⁹⁰⁰ … 2⁹⁰⁰."""
-    if not _SD_RANGE[0] <= positive("noise_sd", noise_sd) <= _SD_RANGE[1]:
+    if not _SMALLEST_SD <= positive("noise_sd", noise_sd) <= _LARGEST_SD:
         raise ValueError(f"noise_sd: expected a number from 2⁻⁹⁰⁰ to 2⁹⁰⁰, got {noise_sd!r}")
     _, exponent = math.frexp(noise_sd)  # noise_sd = m·2^exponent with ½ ≤ m < 1
     return math.ldexp(1.0, exponent - 1 - _BITS)
@@ -78,7 +82,7 @@ def check_fits_lattice(bound: float, noise_sd: float) -> None:
 
     Call it before charging. A later failure of `release` would waste the charge and leak information about the data.
     """
-    if not bound / lattice_step(noise_sd) <= _LARGEST / 2:  # half, because rounding may slightly exceed `bound`
+    if not bound / lattice_step(noise_sd) <= _MAX_STEPS / 2:  # half, because rounding may slightly exceed `bound`
         raise ValueError(
             f"noise_sd: expected at least 2⁻³⁰ of {bound:g}, the largest value that it is added to, got {noise_sd:g}; "
             "so little noise protects nobody"
@@ -101,18 +105,20 @@ def padded_sensitivity(sensitivity: float, noise_multiplier: float, dimension: i
     Raises:
         ValueError: a number is out of range, or z and d are so large that 2z√d reaches 2³⁰.
     """
-    share = 2 * positive("noise_multiplier", noise_multiplier) * math.sqrt(count("dimension", dimension)) / 2.0**_BITS
-    if share >= 1:
+    multiplier = positive("noise_multiplier", noise_multiplier)
+    root_dimension = math.sqrt(count("dimension", dimension))
+    relative_slack = 2 * multiplier * root_dimension / 2.0**_BITS
+    if relative_slack >= 1:
         raise ValueError(
             f"noise_multiplier and dimension: expected 2·z·√d below 2^{_BITS}, got z = {noise_multiplier!r} at "
             f"d = {dimension!r}"
         )
-    return positive("sensitivity", sensitivity) / (1 - share)
+    return positive("sensitivity", sensitivity) / (1 - relative_slack)
 
 
-def _whole_steps(block: NDArray[np.float64], step: float) -> NDArray[np.int64]:
+def _truncate_to_steps(block: NDArray[np.float64], step: float) -> NDArray[np.int64]:
     with np.errstate(over="ignore"):  # an overflow gives infinity, which is rejected below
         steps = np.trunc(block * (1 / step))
-    if not np.abs(steps).max() < _LARGEST:  # also true for NaN
-        raise ValueError(f"difference: expected finite values below {_LARGEST * step:g}, got one that is not")
+    if not np.abs(steps).max() < _MAX_STEPS:  # also true for NaN
+        raise ValueError(f"difference: expected finite values below {_MAX_STEPS * step:g}, got one that is not")
     return steps.astype(np.int64)

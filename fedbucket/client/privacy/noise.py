@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 _RARE = 2.0**-10  # the tail beyond 3.1 standard deviations; without extra bits, gaps reach the lattice step at 5.4
 LARGEST_NORMAL = 12.0  # an upper bound on the magnitude of `system_normals`
+_SPARE_BITS = 11  # of a 64-bit word, beyond the 53 that a float64 holds
 
 
 class Source(Protocol):
@@ -34,7 +35,8 @@ def system_normals(count: int, /) -> NDArray[np.float64]:
     centred = _centred_uniforms(count)
     tail = 0.5 - np.abs(centred)
     rare = np.flatnonzero(tail < _RARE)
-    tail[rare] += (system_uniforms(len(rare)) + (2.0**-54 - 0.5)) * 2.0**-53
+    jitter = system_uniforms(len(rare)) + (2.0**-54 - 0.5)  # uniform on (−½, ½)
+    tail[rare] += jitter * 2.0**-53
     ndtri(tail, out=tail)
     return np.copysign(tail, centred)
 
@@ -46,12 +48,13 @@ def system_bytes(count: int, /) -> bytes:
 
 def system_uniforms(count: int, /) -> NDArray[np.float64]:
     """Return uniforms on [0, 1) from the operating system's randomness: multiples of 2⁻⁵³, shape (count,)."""
-    return np.asarray(_words(count).view(np.uint64) >> 11, np.float64) * 2.0**-53
+    integers = _words(count).view(np.uint64) >> _SPARE_BITS
+    return np.asarray(integers, np.float64) * 2.0**-53
 
 
 def _centred_uniforms(count: int) -> NDArray[np.float64]:
     # 53 signed bits: j + ½ is exact. On (0, 1), k + ½ needs 54 bits: (2⁵³ − ½)·2⁻⁵³ rounds to 1, and Φ⁻¹ to infinity.
-    centred = (_words(count) >> 11).astype(np.float64)
+    centred = (_words(count) >> _SPARE_BITS).astype(np.float64)
     centred += 0.5
     centred *= 2.0**-53
     return centred

@@ -4,6 +4,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.util import find_spec
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ from numpy.typing import NDArray
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.step_noise import find_step_noise
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.masking.numbers import weight_of
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
@@ -41,8 +43,9 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
     """Return the noise level on `dimension` weights; None without DP, or if it is not known in advance."""
     if settings.guarantee is None or not settings.guarantee.knows_noise or settings.uses_sums:
         return None
-    squares = 0.0
-    total = 0
+
+    weighted_variance = 0.0
+    total_weight = 0
     signal = 0.0
     for entry in settings.client:
         mechanism = mechanism_of(settings, entry.id)
@@ -51,21 +54,23 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
         bound = mechanism.update_bound
         assert noise_sd is not None, "the guarantee says that its noise is known"
         assert bound is not None, "the guarantee says that its noise is known"
-        if getattr(settings.strategy, "weights", None) == "uniform":
-            weight = 1
-        else:
-            weight = entry.examples
-        squares = squares + (weight * noise_sd) ** 2
-        total = total + weight
+        weight = weight_of(settings, entry.examples)
+        weighted_variance += (weight * noise_sd) ** 2
+        total_weight += weight
         signal = bound
-    few = len(settings.client) / settings.asked
-    return NoiseLevel(math.sqrt(few * dimension * squares) / total, signal * settings.guarantee.round_share)
+
+    sampling_factor = len(settings.client) / settings.asked  # K/N
+    noise = math.sqrt(sampling_factor * dimension * weighted_variance) / total_weight
+    return NoiseLevel(noise, signal * settings.guarantee.round_share)
 
 
 def describe_noise(settings: FederationSettings, dimension: int) -> str | None:
     """Return the field `privacy.noise` of a summary: the size of the noise, and the texts of its warnings."""
     size = describe_noise_size(settings, dimension)
-    return size and " ".join([size, *map(str, list_noise_warnings(settings, dimension))])
+    if size is None:
+        return None
+    warnings = [str(notice) for notice in list_noise_warnings(settings, dimension)]
+    return " ".join([size, *warnings])
 
 
 def describe_noise_size(settings: FederationSettings, dimension: int) -> str | None:
@@ -83,19 +88,20 @@ def describe_noise_size(settings: FederationSettings, dimension: int) -> str | N
 
 
 def describe_site_noise(settings: FederationSettings, dimension: int) -> str:
-    """Return how much noise the unit "client" needs in a federation that has it, and what needs less."""
+    """Describe the noise of a federation with the unit "client", and suggest the unit "example" instead."""
     level = estimate_noise_level(settings, dimension)
     assert level is not None, "the mechanism of this unit knows its noise"
     ratio = float(f"{level.noise / level.signal:.2g}")
+    noise_per_weight = level.noise / math.sqrt(dimension)
     return (
-        f"Hiding one whole site among {settings.asked} adds noise of about {level.noise / math.sqrt(dimension):.2g} to "
+        f"Hiding one whole site among {settings.asked} adds noise of about {noise_per_weight:.2g} to "
         f"every weight in every round: {ratio:,g} times the norm of the largest update. Protecting single "
         "examples (`new --protect example`) needs far less noise."
     )
 
 
 def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[Notice]:
-    """Return why the noise will spoil a task's model of so many weights."""
+    """Return a warning for each reason why the noise will spoil a model with `dimension` weights."""
     if settings.privacy.mechanism == "dp-sgd" and find_spec("dp_accounting") is None:
         return []  # a bare installation still shows a study's status. Proposing and training need that library
     steps = find_step_noise(settings)
@@ -114,8 +120,7 @@ def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[No
 def judge_noise(settings: FederationSettings, dimension: int) -> list[Notice]:
     """Return the warnings of `list_noise_warnings`, worded for a model that has been trained."""
     level = estimate_noise_level(settings, dimension)
-    is_drowned = level is not None and not _can_learn(settings, level)
-    if is_drowned:
+    if level is not None and not _can_learn(settings, level):
         verdict = "The training added almost only noise."
     else:
         verdict = "The model is noisy: test it before use."
@@ -129,23 +134,25 @@ def _submits_weights(settings: FederationSettings) -> bool:
     return settings.is_external and not settings.protects_examples
 
 
-def _can_learn(settings: FederationSettings, found: NoiseLevel) -> bool:
+def _can_learn(settings: FederationSettings, level: NoiseLevel) -> bool:
     """Return whether anything can be learned: over R rounds, the signal grows as R and the noise as √R."""
-    return math.sqrt(settings.rounds) * found.signal >= _MIN_SIGNAL_TO_NOISE * found.noise
+    return math.sqrt(settings.rounds) * level.signal >= _MIN_SIGNAL_TO_NOISE * level.noise
 
 
 def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Notice:
     """Return a warning that nothing will be learned, with the ε from which learning may be possible."""
     guarantee = settings.guarantee
     assert guarantee is not None, "there is noise"
-    for epsilon in (digit * 10.0**power for power in range(-3, 12) for digit in (1, 2, 5)):
-        relaxed = settings.model_copy(update={"privacy": guarantee.model_copy(update={"epsilon": epsilon})})
-        found = None
-        if epsilon > guarantee.epsilon:
-            found = estimate_noise_level(relaxed, dimension)
-        if found is not None and _can_learn(relaxed, found):
-            alone = if_masks_fail(epsilon_if_masks_fail(relaxed), guarantee.in_words)
-            remedy = f"Learning may be possible from about ε = {epsilon:g} ({guarantee.in_words}){alone}."
+    for power, digit in product(range(-3, 12), (1, 2, 5)):  # ε = 0.001, 0.002, 0.005, 0.01, …
+        epsilon = digit * 10.0**power
+        if epsilon <= guarantee.epsilon:
+            continue
+        weaker_guarantee = guarantee.model_copy(update={"epsilon": epsilon})
+        weaker_settings = settings.model_copy(update={"privacy": weaker_guarantee})
+        level = estimate_noise_level(weaker_settings, dimension)
+        if level is not None and _can_learn(weaker_settings, level):
+            fallback = if_masks_fail(epsilon_if_masks_fail(weaker_settings), guarantee.in_words)
+            remedy = f"Learning may be possible from about ε = {epsilon:g} ({guarantee.in_words}){fallback}."
             return Notice("excess-noise", "Nothing will be learned.", remedy=remedy)
     return Notice("excess-noise", "Nothing will be learned.")
 
@@ -163,8 +170,8 @@ def refuse_unreachable_tolerance(settings: FederationSettings, model: Mapping[st
     guarantee = settings.guarantee
     if tolerance is None or guarantee is None or settings.uses_sums:
         return
-    found = estimate_noise_level(settings, layout.count_floating(model))
-    if found is None:
+    level = estimate_noise_level(settings, layout.count_floating(model))
+    if level is None:
         raise SettingsError(
             settings.name,
             [
@@ -172,8 +179,11 @@ def refuse_unreachable_tolerance(settings: FederationSettings, model: Mapping[st
                 "stop.patience instead"
             ],
         )
-    start = math.sqrt(sum(float(np.square(tensor, dtype=np.float64).sum()) for tensor in model.values()))
-    floor = found.noise / (start + settings.rounds * (found.signal + found.noise))
+
+    squares = [float(np.square(tensor, dtype=np.float64).sum()) for tensor in model.values()]
+    initial_norm = math.sqrt(sum(squares))
+    largest_norm = initial_norm + settings.rounds * (level.signal + level.noise)
+    floor = level.noise / largest_norm
     if tolerance < floor:
         raise SettingsError(
             settings.name,

@@ -46,7 +46,7 @@ class OrnsteinUhlenbeck:
     sigma: float
 
     def __post_init__(self) -> None:
-        _exponent(self.theta, self.time)
+        _checked_exponent(self.theta, self.time)
         positive("sigma", self.sigma)
 
     @property
@@ -84,7 +84,7 @@ def calibrate(
         ValueError: a parameter is out of its range or not finite.
     """
     debiased_sd = positive("noise_multiplier", noise_multiplier) * positive("sensitivity", sensitivity)
-    _exponent(theta, time)
+    _checked_exponent(theta, time)
     return OrnsteinUhlenbeck(theta, time, debiased_sd / _growth(theta, time))
 
 
@@ -118,7 +118,8 @@ def release_scale(
     return factors[debias]
 
 
-def _exponent(theta: float, time: float) -> float:
+def _checked_exponent(theta: float, time: float) -> float:
+    """Validate θ and t, and return 2θt; raises ValueError."""
     exponent = 2 * non_negative("theta", theta) * positive("time", time)
     if exponent > _MAX_EXPONENT:
         raise ValueError(f"theta and time: expected 2·theta·time of at most {_MAX_EXPONENT:g}, got {exponent:g}")
@@ -127,5 +128,7 @@ def _exponent(theta: float, time: float) -> float:
 
 def _growth(theta: float, time: float) -> float:
     # √((e^x − 1)/(2θ)) = √(t·(e^x − 1)/x) with x = 2θt; expm1 keeps it exact down to the Brownian limit x = 0.
-    exponent = _exponent(theta, time)
-    return math.sqrt(time * (math.expm1(exponent) / exponent if exponent else 1.0))
+    exponent = _checked_exponent(theta, time)
+    if exponent == 0:
+        return math.sqrt(time)
+    return math.sqrt(time * (math.expm1(exponent) / exponent))

@@ -1,12 +1,13 @@
-"""Rows in slots, so that no row bears on how another one is rounded.
+"""Assign rows to secret slots, so that no row affects how another row's gradient is rounded.
 
-The last bits of a row's gradient depend on its place in a batch, and whoever chooses the weights can magnify last bits
-into whole gradients. So every row sits in a slot: secret, uniformly random, one of a fixed number, drawn anew for every
-sum. A slot without a row is a hole, which is computed like a row and added with factor 0.
+The last bits of a row's gradient depend on its position in a batch, and a party that chooses the weights can amplify
+those bits into whole gradients. Every row therefore gets one of a fixed number of slots. The assignment is secret,
+uniformly random, and drawn again for every sum. An empty slot is padding, which is computed like a row and added with
+the factor 0.
 
-Neighbours are compared slot by slot: under each assignment they differ in one slot alone. The mixture over assignments
-keeps the bound, since the hockey-stick divergence is jointly convex. The proof, and that a row's gradient hangs on the
-row, its slot and the shapes alone, which it assumes: docs/specification/privacy-proofs.md.
+Under each assignment, neighbouring data sets differ in only one slot. The mixture over assignments keeps the bound,
+since the hockey-stick divergence is jointly convex. The proof in docs/specification/privacy-proofs.md assumes that a
+row's gradient depends only on the row, its slot and the shapes.
 """
 
 from bisect import bisect_left
@@ -18,8 +19,9 @@ from fedbucket.client.privacy.accounting import OVERFLOW
 from fedbucket.client.privacy.noise import Source
 from fedbucket.protocol.privacy.checks import count, probability
 
-HOLE = -1
-LANES = 16  # rows that kernels take together; a whole number of them leaves no rest, which may be summed otherwise
+HOLE = -1  # marks a slot that is padding
+# Vectorised kernels process this many rows together. A remainder could take another code path, with other rounding.
+LANES = 16
 
 Slots = NDArray[np.int64]
 """The number of the row in each slot, `HOLE` where there is none: shape (slots,)."""
@@ -28,26 +30,38 @@ Slots = NDArray[np.int64]
 def enough_slots(declared_examples: int, sampling_probability: float = 1.0) -> int:
     """Return how many slots hold a sample of the declared examples, a multiple of 16: a public number.
 
-    A sample has more rows than slots with a probability of at most `accounting.OVERFLOW`; never, if it is everybody.
+    A sample has more rows than slots with a probability of at most `accounting.OVERFLOW`, and never without sampling.
     """
-    declared = count("declared_examples", declared_examples)
+    num_examples = count("declared_examples", declared_examples)
     rate = probability("sampling_probability", sampling_probability)
+    num_rows = num_examples
     if rate < 1:
-        from scipy.special import bdtrc  # bdtrc(k, n, q) = P[more than k of n]
+        num_rows = _bound_sample_size(num_examples, rate)
+    num_groups = (num_rows + LANES - 1) // LANES
+    return LANES * max(1, num_groups)
 
-        declared = bisect_left(range(declared), True, key=lambda rows: bdtrc(rows, declared, rate) <= OVERFLOW)
-    return LANES * max(1, -(-declared // LANES))
+
+def _bound_sample_size(num_examples: int, rate: float) -> int:
+    """Return the smallest size that a Poisson sample exceeds with a probability of at most `OVERFLOW`."""
+    from scipy.special import bdtrc  # bdtrc(k, n, q) = P[more than k of n]
+
+    def is_enough(size: int) -> bool:
+        return bool(bdtrc(size, num_examples, rate) <= OVERFLOW)
+
+    return bisect_left(range(num_examples), x=True, key=is_enough)
 
 
 def random_slots(rows: int, slots: int, uniforms: Source) -> Slots:
-    """Return a secret assignment of `rows` rows, uniformly random among all; of none, if they are more than `slots`.
+    """Return a uniformly random assignment of rows to slots. With more rows than slots, every slot is padding.
 
     Args:
-        uniforms: uniforms on [0, 1); `client.privacy.noise.system_uniforms` in production. Two make a key of 106 bits,
-            so that keys are equal, and then in order, with a probability below slots²·2⁻¹⁰⁷.
+        uniforms: uniforms on [0, 1); `client.privacy.noise.system_uniforms` in production. Two of them make a sort key
+            of 106 bits. A tie, which would keep two rows in order, has a probability below slots²·2⁻¹⁰⁷.
     """
-    order = np.lexsort(uniforms(2 * slots).reshape(2, slots))
-    return np.where(order < (rows if rows <= slots else 0), order, HOLE)
+    sort_keys = uniforms(2 * slots).reshape(2, slots)
+    permutation = np.lexsort(sort_keys)
+    num_assigned = rows if rows <= slots else 0
+    return np.where(permutation < num_assigned, permutation, HOLE)
 
 
 def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: Source) -> Slots:
@@ -59,7 +73,8 @@ def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: 
     capacity = enough_slots(declared_examples, share)
     if share == 1:
         return random_slots(rows, capacity, uniforms)
-    sample = np.flatnonzero(uniforms(declared_examples)[:rows] < share)
+    is_sampled = uniforms(declared_examples)[:rows] < share
+    sample = np.flatnonzero(is_sampled)
     slots = random_slots(len(sample), capacity, uniforms)
     is_filled = slots != HOLE
     slots[is_filled] = sample[slots[is_filled]]
@@ -67,18 +82,18 @@ def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: 
 
 
 def rounding(slots: int, dimension: int) -> float:
-    """Return by what share of C gradients are clipped shorter, so that "at most C" holds for the numbers themselves.
+    """Return the relative margin below C to which gradients are clipped, so that the bound survives rounding.
 
-    A float64 sum of S vectors no longer than C is off by less than (S + 8)·2⁻⁵³·SC, in whatever order it is taken, and
-    that of a neighbour by as much (Higham, "Accuracy and Stability of Numerical Algorithms", 2002, section 4.2). A norm
-    over d coordinates is off by less than a share d·2⁻⁵³.
+    A float64 sum of S vectors of norm at most C has an error below (S + 8)·2⁻⁵³·SC in any order of summation, and so
+    has the sum of a neighbouring data set (Higham, "Accuracy and Stability of Numerical Algorithms", 2002, section
+    4.2). A norm over d coordinates has a relative error below d·2⁻⁵³.
 
     Raises:
-        ValueError: that is more than half of C, from some 47 million slots on.
+        ValueError: the margin exceeds half of C, which happens from about 47 million slots.
     """
-    found: float = 2.0**-40 + ((slots + 8) ** 2 + dimension) * 2.0**-52
-    if found > 1 / 2:
+    margin: float = 2.0**-40 + ((slots + 8) ** 2 + dimension) * 2.0**-52
+    if margin > 1 / 2:
         raise ValueError(
             f"slots: expected at most 47 million, got {slots}: float64 rounding would exceed the effect of one example"
         )
-    return found
+    return margin

@@ -1,4 +1,4 @@
-"""The noise of DP-SGD beside the largest possible gradient, from the settings alone."""
+"""Compare the noise of DP-SGD with the largest possible gradient, using only the settings."""
 
 import math
 from dataclasses import dataclass
@@ -16,15 +16,15 @@ _MAX_DRIFT = 1.0  # most weights of a network are well below 1
 
 @dataclass(frozen=True)
 class StepNoise:
-    """DP-SGD as the average over all clients sees it.
+    """The noise of DP-SGD in the average over all clients.
 
     Attributes:
         multiplier: z: each client adds noise with the standard deviation zC to its sum of clipped gradients.
-        clip_norm: C.
-        steps: T, of all rounds together.
-        clients: K, who train in a round.
-        batch: the expected number of examples in a step, of these clients together.
-        step_size: what a gradient is multiplied by, momentum included; None with Adam, or if it is unknown.
+        clip_norm: C, the bound on each example's gradient.
+        steps: T, the number of steps in all rounds together.
+        clients: K, the number of clients that train in a round.
+        batch: the expected number of examples in a step, over these clients together.
+        step_size: the effective learning rate, including momentum; None with Adam, or if it is unknown.
 
     Example:
         >>> StepNoise(multiplier=2.0, clip_norm=1.0, steps=100, clients=4, batch=400).sd
@@ -56,25 +56,26 @@ class StepNoise:
 
     def describe(self, dimension: int) -> str:
         """Return the size of the noise on `dimension` weights, in words."""
+        noise_norm = self.sd * math.sqrt(dimension)
         return (
             f"DP-SGD takes {self.steps:,} steps with the noise multiplier z = {self.multiplier:.3g}. On {dimension:,} "
-            f"weights the noise in a step's mean gradient has an L2 norm of about {self.sd * math.sqrt(dimension):.3g} "
+            f"weights the noise in a step's mean gradient has an L2 norm of about {noise_norm:.3g} "
             f"({self.sd:.2g} per weight); the gradient itself has a norm of at most {self.clip_norm:g}."
         )
 
     def list_notices(self, dimension: int | None) -> list[Notice]:
         """Return why the noise will probably spoil the model."""
         notices = []
-        swamped = "The noise will probably swamp the signal."
+        sentence = "The noise will probably swamp the signal."
         ratio = self.signal_to_noise(dimension) if dimension else math.inf
         if ratio < _MIN_SIGNAL_TO_NOISE:
             detail = f"Over all steps it is at least {1 / ratio:.2g} times as large."
             remedy = "Train fewer weights (a head or an adapter on a frozen model), or use more examples or a larger ε."
-            notices.append(Notice("excess-noise", swamped, detail, remedy))
+            notices.append(Notice("excess-noise", sentence, detail, remedy))
         elif ratio * _USUAL_GRADIENT / self.clip_norm < _MIN_SIGNAL_TO_NOISE:
             detail = f"It grows with the clip norm, and few gradients are as long as {self.clip_norm:g}."
             remedy = "Lower the clip norm to about the median gradient norm, or to 1."
-            notices.append(Notice("excess-noise", swamped, detail, remedy))
+            notices.append(Notice("excess-noise", sentence, detail, remedy))
         if self.drift is not None and self.drift > _MAX_DRIFT:
             detail = f"It alone moves each weight by about {self.drift:.3g}."
             remedy = "Lower the clip norm or the learning rate."
@@ -88,18 +89,25 @@ class StepNoise:
 
 def find_step_noise(settings: FederationSettings) -> StepNoise | None:
     """Return the noise of a federation that trains with DP-SGD; None for any other."""
-    if settings.uses_sums or not isinstance(mechanism := mechanism_of(settings, settings.roster[0]), DpSgdMechanism):
+    if settings.uses_sums:
         return None
+    mechanism = mechanism_of(settings, settings.roster[0])
+    if not isinstance(mechanism, DpSgdMechanism):
+        return None
+
     event = mechanism.event
     train = settings.train
     examples = sum(entry.examples for entry in settings.client) * settings.asked / len(settings.client)
     rates = [train.for_round(round_, settings.rounds).learning_rate for round_ in range(settings.rounds)]
-    typical_rate = math.hypot(*rates) / math.sqrt(len(rates))
+    typical_rate = math.hypot(*rates) / math.sqrt(len(rates))  # the root mean square
+    step_size = None
+    if train.optimizer == "sgd":
+        step_size = typical_rate / (1 - train.momentum)
     return StepNoise(
         multiplier=event.noise_multiplier,
         clip_norm=mechanism.privacy.clip_norm,
         steps=event.steps * settings.rounds,
         clients=settings.asked,
         batch=event.sampling_probability * examples,
-        step_size=typical_rate / (1 - train.momentum) if train.optimizer == "sgd" else None,
+        step_size=step_size,
     )

@@ -4,7 +4,6 @@
 """
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any
 
 from fedbucket.client.privacy.mechanisms.bounded_sum import make_sum_mechanism
@@ -40,12 +39,13 @@ def mechanism_of(settings: FederationSettings, client: str, round_: int = 0) -> 
         return None
     try:
         planned = planned_round(settings, round_)
+        mechanism: Mechanism
         if planned:
-            make = partial(make_sum_mechanism, planned)
+            mechanism = make_sum_mechanism(planned, settings, guarantee, client)
         else:
-            make = MECHANISMS[type(guarantee)]
-        found = make(settings, guarantee, client)
-        found.check(dimension=1)
+            make_mechanism = MECHANISMS[type(guarantee)]
+            mechanism = make_mechanism(settings, guarantee, client)
+        mechanism.check(dimension=1)
     except ValueError as error:
         raise unsatisfiable_settings(settings, error) from error
-    return found
+    return mechanism

@@ -1,4 +1,4 @@
-"""Ornstein-Uhlenbeck noise on a bounded sum (`exchange.sums`), calibrated to one round's share of the budget."""
+"""Ornstein-Uhlenbeck noise on a bounded sum (`protocol.sums`), calibrated to one round's share of the budget."""
 
 import math
 from dataclasses import dataclass
@@ -39,7 +39,8 @@ class SumMechanism(Mechanism):
 
     def release(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
         process = self._process
-        return release_tensors(difference, process.debiased_sd, normals), self.statement | {
+        noised = release_tensors(difference, process.debiased_sd, normals)
+        statement = self.statement | {
             "sensitivity": self._padded_sensitivity,
             "share": self.planned.share,
             "theta": process.theta,
@@ -48,11 +49,12 @@ class SumMechanism(Mechanism):
             "contraction": process.contraction,
             "debias": "exact",
         }
+        return noised, statement
 
     def release_share(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
         noised, statement = self.release(difference, normals)
-        shared = {"noises": self.event.shared_by, "epsilon_if_masks_fail": epsilon_if_masks_fail(self.settings)}
-        return noised, statement | shared
+        sharing_fields = {"noises": self.event.shared_by, "epsilon_if_masks_fail": epsilon_if_masks_fail(self.settings)}
+        return noised, statement | sharing_fields
 
     @property
     def held_out(self) -> bool:

@@ -54,17 +54,18 @@ class DpSgdMechanism(Mechanism):
         """Return n_k·u, clipped to the range of the masks. u has all of its noise, so this is post-processing."""
         examples = self.entry.examples
         dimension = sum(tensor.size for tensor in difference.values())
-        bound = masked_bound(self.settings, examples, dimension)
-        largest = masked_bound(self.settings, examples, 1)
-        bounded, norm, is_finite = clip_l2(difference, bound)
-        if not is_finite or norm > bound:
+        norm_bound = masked_bound(self.settings, examples, dimension)
+        element_bound = masked_bound(self.settings, examples, 1)
+        clipped, norm, is_finite = clip_l2(difference, norm_bound)
+        if not is_finite or norm > norm_bound:
             outcome = "is clipped" if is_finite else "is not finite and counts as 0"
             log.warning("%s: training diverged, and the update %s: lower train.learning_rate", self.client, outcome)
-        for tensor in bounded.values():
-            np.clip(tensor, -largest, largest, out=tensor)
+        for tensor in clipped.values():
+            np.clip(tensor, -element_bound, element_bound, out=tensor)
             tensor *= weight_of(self.settings, examples)
-        return self.release(bounded, normals)
+        return self.release(clipped, normals)
 
     @property
     def whole_step(self) -> "DpSgdMechanism":
-        return replace(self, event=SampledSteps(1.0, self.event.noise_multiplier, 1))
+        full_batch_step = SampledSteps(sampling_probability=1.0, noise_multiplier=self.event.noise_multiplier, steps=1)
+        return replace(self, event=full_batch_step)

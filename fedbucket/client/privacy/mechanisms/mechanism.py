@@ -126,8 +126,9 @@ class Mechanism(ABC):
             model: the global model. If only part of it is trained, the check is conservative.
         """
         limits = [np.finfo(tensor.dtype).max for tensor in model.values() if np.issubdtype(tensor.dtype, np.floating)]
+        largest_weight = float(min(limits, default=math.inf))
         try:
-            self.check(layout.count_floating(model), float(min(limits, default=math.inf)))
+            self.check(layout.count_floating(model), largest_weight)
         except ValueError as error:
             raise unsatisfiable_settings(self.settings, error) from error
 

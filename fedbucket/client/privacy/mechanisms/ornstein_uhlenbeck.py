@@ -47,14 +47,20 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         if self.settings.secure_aggregation is not None:
             fixed_point_of(self.settings)  # raises if the quantisation step does not suit the noise
         process = self._process(dimension)
-        check_fits_lattice(self.update_bound, process.debiased_sd / math.sqrt(self.event.shared_by))
-        reach = self._scale(process, dimension) * (self.update_bound + LARGEST_NORMAL * process.debiased_sd)
-        if not reach < largest:
-            raise ValueError(f"noise: expected less than {largest:g}, the largest weight, got up to {reach:g}")
-        multiplier = self.settings.metrics.noise_multiplier
-        if multiplier is not None:
-            padded_sensitivity(1.0, multiplier, 1)  # raises from 2²⁹; below that, the lattice contains all integers
-            check_fits_lattice(max(entry.validation_examples or 0 for entry in self.settings.client), multiplier)
+        own_noise_sd = process.debiased_sd / math.sqrt(self.event.shared_by)
+        check_fits_lattice(self.update_bound, own_noise_sd)
+        largest_release = self._scale(process, dimension) * (self.update_bound + LARGEST_NORMAL * process.debiased_sd)
+        if not largest_release < largest:
+            raise ValueError(
+                f"noise: expected less than {largest:g}, the largest weight, got up to {largest_release:g}"
+            )
+
+        metric_multiplier = self.settings.metrics.noise_multiplier
+        if metric_multiplier is not None:
+            # This raises for a multiplier of 2²⁹ or more. Below that, the lattice contains all integers.
+            padded_sensitivity(1.0, metric_multiplier, dimension=1)
+            largest_count = max(entry.validation_examples or 0 for entry in self.settings.client)
+            check_fits_lattice(largest_count, metric_multiplier)
 
     @property
     def events(self) -> tuple[PrivacyEvent, ...]:
@@ -70,7 +76,8 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         process = self._process(dimension)
         noised = release_tensors(difference, process.debiased_sd, normals)
         scale = self._scale(process, dimension)
-        return {name: scale * tensor for name, tensor in noised.items()}, self.statement | {
+        scaled = {name: scale * tensor for name, tensor in noised.items()}
+        statement = self.statement | {
             "sensitivity": padded_sensitivity(self.sensitivity, self.event.noise_multiplier, dimension),
             "theta": process.theta,
             "time": process.time,
@@ -78,6 +85,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             "contraction": process.contraction,
             "debias": self.privacy.debias,
         }
+        return scaled, statement
 
     def release_share(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
         weight = weight_of(self.settings, self.entry.examples)
@@ -85,19 +93,22 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         scaled = {name: weight * tensor for name, tensor in self._bounded(difference).items()}
         dimension = sum(tensor.size for tensor in scaled.values())
         sensitivity = padded_sensitivity(weight * self.sensitivity, multiplier, dimension)
-        return release_tensors(scaled, multiplier * sensitivity, normals), self.statement | {
+        noised = release_tensors(scaled, multiplier * sensitivity, normals)
+        statement = self.statement | {
             "sensitivity": sensitivity,
             "noises": self.event.shared_by,
             "epsilon_if_masks_fail": epsilon_if_masks_fail(self.settings),
         }
+        return noised, statement
 
     def release_accuracy(self, correct: int, normals: Source) -> float:
         multiplier = self.settings.metrics.noise_multiplier
-        declared = self.entry.validation_examples
-        if multiplier is None or declared is None:
+        validation_examples = self.entry.validation_examples
+        if multiplier is None or validation_examples is None:
             return super().release_accuracy(correct, normals)
         # One example changes the number of correct predictions by at most 1.
-        return float(release(np.array([float(correct)]), multiplier, normals)[0]) / declared
+        (noised_count,) = release(np.array([float(correct)]), multiplier, normals)
+        return float(noised_count) / validation_examples
 
     def noise_sd(self, dimension: int) -> float:
         process = self._process(dimension)
@@ -123,15 +134,18 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             return None  # a canary that is added to the release would bypass the sample
         if self.privacy.unit == "client":
             return self.privacy.clip_norm
-        return self.sensitivity / (2 if self.privacy.adjacency == "replace-one" else 1)
+        if self.privacy.adjacency == "replace-one":
+            return self.sensitivity / 2
+        return self.sensitivity
 
     def _bounded(self, difference: Difference) -> Difference:
+        """Return the difference with its sensitivity enforced."""
         if self.privacy.unit == "example":
-            return difference  # a sum of clipped gradients
-        bounded, _, finite = clip_l2(difference, self.privacy.clip_norm)
-        if not finite:
+            return difference  # training has already clipped each example's gradient
+        clipped = clip_l2(difference, self.privacy.clip_norm)
+        if not clipped.finite:
             log.warning("the update is not finite and is replaced by 0")
-        return bounded
+        return clipped.tensors
 
     def _process(self, dimension: int) -> OrnsteinUhlenbeck:
         sensitivity = padded_sensitivity(self.sensitivity, self.event.noise_multiplier, dimension)

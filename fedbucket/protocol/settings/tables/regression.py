@@ -44,7 +44,7 @@ class Regression(Document):
     site_effects: tuple[Identifier, ...] | Literal["auto"] = Field((), exclude_if=lambda sites: not sites)
     """All clients, to give each an intercept of its own. The first is the reference. In a draft, "auto" stands for
     whichever clients the study will have: see `resolve_site_effects`."""
-    robust: bool = Field(False, exclude_if=lambda robust: not robust)
+    robust: bool = Field(default=False, exclude_if=lambda robust: not robust)
     """Whether an exact fit has sandwich standard errors. A private fit always has them."""
     ridge: Ridge = 0.0
     """λ: λ/2 times the squared coefficients is subtracted from the log-likelihood, with numbers standardised."""
@@ -81,7 +81,7 @@ class Survival(Regression):
     ties: Literal["efron", "breslow"] = "efron"
     horizon: Magnitude | None = Field(None, exclude_if=absent_unless_used)
     """The time of the grid at which the answer states survival. It does not affect the fit."""
-    fine_grid: bool = Field(False, exclude_if=lambda is_fine: not is_fine)
+    fine_grid: bool = Field(default=False, exclude_if=lambda is_fine: not is_fine)
     """Whether the grid was chosen regardless of the events per step. Reviews of an exact study then warn."""
 
 

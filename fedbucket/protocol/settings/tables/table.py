@@ -57,21 +57,21 @@ class Table(ModelSections):
     task: Literal["classification", "regression"]
     target: Text
     """The column that the model predicts."""
-    outcome_required: bool = Field(True, exclude_if=lambda is_required: is_required)
+    outcome_required: bool = Field(default=True, exclude_if=lambda is_required: is_required)
     """Whether statistics and counts leave out the rows without a target, as every other study does."""
     model: ModelName
     """The model to fit, or the figures to publish: a name in `MODELS`."""
-    pairs: bool | Literal["auto"] = Field(False, exclude_if=lambda pairs: not pairs)
+    pairs: bool | Literal["auto"] = Field(default=False, exclude_if=lambda pairs: not pairs)
     """Whether the additive model has pairwise interactions. "auto" decides by the declared rows and the noise."""
-    site_effects: bool = Field(False, exclude_if=lambda site_effects: not site_effects)
+    site_effects: bool = Field(default=False, exclude_if=lambda site_effects: not site_effects)
     """Whether the additive model has an effect per site. A regression has this setting in its own section."""
     link: Literal["identity", "log"] = Field("identity", exclude_if=lambda link: link == "identity")
     """With "log", the additive model's effects are factors of an amount, and a negative amount counts as 0."""
     exposure_column: Text | None = Field(None, exclude_if=absent_unless_used)
     """The time or size to which predictions are proportional under the log link. Its logarithm is an offset."""
-    never_negative: bool = Field(False, exclude_if=lambda never_negative: not never_negative)
+    never_negative: bool = Field(default=False, exclude_if=lambda never_negative: not never_negative)
     """Whether a prediction model gives 0 instead of a negative number. A GLM does not read it."""
-    event_first: bool = Field(False, exclude_if=lambda event_first: not event_first)
+    event_first: bool = Field(default=False, exclude_if=lambda event_first: not event_first)
     """Whether predictions list two classes in the reverse order of their levels. The fit does not read it."""
     solver: Literal[1, 2] = Field(1, exclude_if=lambda solver: solver == 1)
     """How the private additive model fits three classes or more. Solver 1 can diverge, and is kept for started
@@ -85,7 +85,7 @@ class Table(ModelSections):
     """Columns that the model never sees, though files may have them: identifiers, free text."""
     learned: tuple[str, ...] = ()
     """Columns whose range or levels were taken from a client's data, and are not agreed yet."""
-    per_site: bool = Field(False, exclude_if=lambda per_site: not per_site)
+    per_site: bool = Field(default=False, exclude_if=lambda per_site: not per_site)
     """Whether statistics, counts, a validation or an exact regression also publish each site's own figures."""
     include: Criteria = Field({}, exclude_if=lambda criteria: not criteria)
     """The inclusion criteria, by column. A row that fails one, or lacks its value, is left out."""
