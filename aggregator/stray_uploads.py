@@ -131,10 +131,9 @@ class StrayLog:
 
 
 def _list_uploads(store: Store, federation: str, roster: list[str]) -> Iterator[str]:
+    view = store
     if isinstance(store, CloudStore | FileStore):
         view = store.with_any_names()
-    else:
-        view = store
     try:
         yield from [info.key for info in view.list(keys.all_updates(federation))]
     except (AccessDenied, PermissionError):  # a client may list only its own folder

@@ -4,7 +4,7 @@ Findings say whether an input can be read. They never hold data or a key.
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -58,6 +58,8 @@ def _read_data(settings: ClientSettings, folder: Path) -> bool | None:
     is_path = "://" not in settings.data and (Path(settings.data).is_absolute() or path.suffix in _DATA_SUFFIXES)
     if not (is_table or is_path or os.path.exists(path)):  # noqa: PTH110 - False, not OSError, for a long text
         return None
+
+    files: Iterable[Path]
     if path.is_dir():
         files = (entry for entry in path.rglob("*") if entry.is_file())
     else:

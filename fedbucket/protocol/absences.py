@@ -1,4 +1,4 @@
-"""Which clients are missing from a table model's rounds. With `table.method = 2`, every global model records it."""
+"""Count the rounds that each client has missed. With `table.method = 2`, every global model records these counts."""
 
 from collections.abc import Collection, Sequence
 from typing import Literal
@@ -15,8 +15,8 @@ class Absences(Document):
     """Numbers of rounds by purpose. Void rounds are not among them.
 
     Attributes:
-        rounds: that were completed.
-        missed: by client, those of them that lack its rows. A client that was in all is not listed.
+        rounds: the number of completed rounds.
+        missed: by client, the number of completed rounds without its rows. A client that missed none is not listed.
     """
 
     rounds: dict[Purpose, int] = {}  # noqa: RUF012 - pydantic copies it
@@ -26,20 +26,23 @@ class Absences(Document):
         """Return the record with one more round."""
         if not present:
             return self
-        absent = {client: _add(self.missed.get(client, {}), purpose) for client in set(roster).difference(present)}
-        return Absences(rounds=_add(self.rounds, purpose), missed=dict(sorted((self.missed | absent).items())))
+        missed = dict(self.missed)
+        for client in set(roster).difference(present):
+            missed[client] = _add_round(missed.get(client, {}), purpose)
+        return Absences(rounds=_add_round(self.rounds, purpose), missed=dict(sorted(missed.items())))
 
 
 def purpose_of(plan: Sequence[SumRound], round_: int) -> Purpose:
-    """Return whether a round makes the result: each fitting round, or else the last. Without a plan, all do."""
+    """Return "fitting" for a round that determines the study's result, and otherwise "other".
+
+    If the plan has no fitting rounds, its last round determines the result. Without a plan, every round does.
+    """
     if any(planned.kind == FIT for planned in plan):
-        if plan[round_].kind in (FIT, PAIRS):
-            return "fitting"
-        return "other"
-    if round_ >= len(plan) - 1:
-        return "fitting"
-    return "other"
+        determines_result = plan[round_].kind in (FIT, PAIRS)
+    else:
+        determines_result = round_ >= len(plan) - 1
+    return "fitting" if determines_result else "other"
 
 
-def _add(rounds: dict[Purpose, int], purpose: Purpose) -> dict[Purpose, int]:
+def _add_round(rounds: dict[Purpose, int], purpose: Purpose) -> dict[Purpose, int]:
     return rounds | {purpose: rounds.get(purpose, 0) + 1}

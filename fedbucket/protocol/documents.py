@@ -14,9 +14,10 @@ from fedbucket.protocol.visible import visible
 if TYPE_CHECKING:
     from fedbucket.protocol.stores import Store
 
-_LISTED = 1000  # the most problems that one error lists
+_MAX_PROBLEMS = 1000  # the most problems that one error lists
+_MAX_QUOTED = 80  # characters of a value in a message
 # The limit per message. The answers of 1,000 masked clients have that many, and each invalid one costs 1 KB of memory.
-_MOST_VALUES = 300_000
+_MAX_VALUES = 300_000
 _EXPECTED: Mapping[str, str] = {
     "extra_forbidden": "no such field",
     "string_type": "expected a valid string",
@@ -56,7 +57,8 @@ class Document(BaseModel):
     def to_bytes(self) -> bytes:
         """Return the canonical encoding: UTF-8, sorted keys, two spaces of indentation and a final newline."""
         content = self.model_dump(mode="json")
-        return (json.dumps(content, indent=2, sort_keys=True, ensure_ascii=False, allow_nan=False) + "\n").encode()
+        text = json.dumps(content, indent=2, sort_keys=True, ensure_ascii=False, allow_nan=False)
+        return f"{text}\n".encode()
 
     @classmethod
     def from_bytes(cls, data: bytes, source: str) -> Self:
@@ -73,7 +75,7 @@ class Document(BaseModel):
             return cls.model_validate_json(data)
         except ValidationError as error:
             count = error.error_count()
-            if count > _LISTED:
+            if count > _MAX_PROBLEMS:
                 raise InvalidDocument(
                     f"{source}: {count} mistakes: this is not the expected kind of document"
                 ) from None
@@ -89,9 +91,9 @@ class Message(Document):
     @classmethod
     def from_bytes(cls, data: bytes, source: str) -> Self:
         """Parse like `Document.from_bytes`, but also raise InvalidDocument if there are too many values."""
-        values = sum(map(data.count, (b",", b"[", b"{")))
-        if values > _MOST_VALUES:
-            raise InvalidDocument(f"{source}: expected at most {_MOST_VALUES:,} values, got about {values:,}")
+        values = data.count(b",") + data.count(b"[") + data.count(b"{")  # each value follows one of these
+        if values > _MAX_VALUES:
+            raise InvalidDocument(f"{source}: expected at most {_MAX_VALUES:,} values, got about {values:,}")
         return super().from_bytes(data, source)
 
 
@@ -111,7 +113,7 @@ def problems(error: ValidationError, content: Any) -> list[str]:
         if not problem["loc"] and problem["type"] == "value_error":
             lines += str(problem["ctx"]["error"]).splitlines()
         else:
-            lines.append(_line(problem, content))
+            lines.append(_describe_problem(problem, content))
     return lines
 
 
@@ -120,22 +122,26 @@ def sha256(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
-def _line(problem: Mapping[str, Any], content: Any) -> str:
+def _describe_problem(problem: Mapping[str, Any], content: Any) -> str:
     location = problem["loc"]
     kind = problem["type"]
     value = problem["input"]
     if kind == "missing":
-        return f"{_path([*_fields(location[:-1], content), location[-1]])}: is missing"
-    field = _path(_fields(location, content))
+        section = _fields(location[:-1], content)
+        field = _format_path([*section, location[-1]])
+        return f"{field}: is missing"
+
+    field = _format_path(_fields(location, content))
     tag = problem.get("ctx", {}).get("discriminator", "").strip("'")
     if kind == "union_tag_not_found":
         return f"{field}.{tag}: is missing"
     if kind == "union_tag_invalid":
-        return f"{field}.{tag}: expected one of {problem['ctx']['expected_tags']}, got {_shown(value[tag])}"
-    return f"{field}: {_expectation(problem)}, got {_shown(value)}"
+        return f"{field}.{tag}: expected one of {problem['ctx']['expected_tags']}, got {_quote(value[tag])}"
+    return f"{field}: {_expectation(problem)}, got {_quote(value)}"
 
 
 def _fields(location: Iterable[int | str], content: Any) -> Iterator[int | str]:
+    """Yield the names and indices in the location of a pydantic error."""
     for part in location:
         if isinstance(content, Mapping) and part not in content and part in content.values():
             continue  # a union's tag, not a field
@@ -146,8 +152,13 @@ def _fields(location: Iterable[int | str], content: Any) -> Iterator[int | str]:
             content = None
 
 
-def _path(fields: Iterable[int | str]) -> str:
-    path = "".join(f"[{field}]" if isinstance(field, int) else f".{field}" for field in fields)
+def _format_path(fields: Iterable[int | str]) -> str:
+    path = ""
+    for field in fields:
+        if isinstance(field, int):
+            path += f"[{field}]"
+        else:
+            path += f".{field}"
     return path.lstrip(".") or "the whole"
 
 
@@ -159,10 +170,15 @@ def _expectation(problem: Mapping[str, Any]) -> str:
         return str(context["error"])
     if kind not in _EXPECTED:
         return str(problem["msg"])
-    numbers = {name: f"{value:g}" if isinstance(value, float) else value for name, value in context.items()}
-    return _EXPECTED[kind].format(**numbers)
+    limits = dict(context)
+    for name, value in context.items():
+        if isinstance(value, float):
+            limits[name] = f"{value:g}"
+    return _EXPECTED[kind].format(**limits)
 
 
-def _shown(value: Any) -> str:
+def _quote(value: Any) -> str:
     text = visible(json.dumps(value, default=str, ensure_ascii=False))
-    return text if len(text) <= 80 else text[:77] + "…"
+    if len(text) <= _MAX_QUOTED:
+        return text
+    return text[: _MAX_QUOTED - 3] + "…"

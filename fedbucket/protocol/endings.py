@@ -28,8 +28,11 @@ VOID_REASONS: Mapping[str, str] = {
 }
 """Why a round with secure aggregation was void, by a summary's `void_because`."""
 
-AS_INTENDED, FAILED, NOT_AVERAGED, PAUSED = 0, 1, 4, 75
-"""The exit statuses. 75 is EX_TEMPFAIL of sysexits.h: the same command resumes the run."""
+# Exit statuses.
+AS_INTENDED = 0
+FAILED = 1
+NOT_AVERAGED = 4
+PAUSED = 75  # EX_TEMPFAIL of sysexits.h: the same command resumes the run
 
 _CAUSES: Mapping[str, str] = {
     "rejected: non-finite": "NaN or infinity: use a smaller learning_rate, or look for NaN in the data",
@@ -96,7 +99,11 @@ class Outcome:
     @property
     def warning(self) -> str | None:
         """The warning to print first: who was never averaged, and what else went wrong; None if nothing did."""
-        return " ".join(filter(None, [self._absence, *self._faults()])) or None
+        sentences = []
+        if self.never_averaged:
+            sentences.append(self._describe_absences())
+        sentences.extend(self._faults())
+        return " ".join(sentences) or None
 
     def _faults(self) -> Iterator[str]:
         """Yield the problems of the last model, unless no update was averaged at all."""
@@ -117,19 +124,17 @@ class Outcome:
             )
         if self.void_at_last and self.reason != "void":
             if self.void_at_last > 1:
-                last = f"last {self.void_at_last} rounds were"
+                subject = f"last {self.void_at_last} rounds were"
             else:
-                last = "last round was"
-            yield f"The {last} void: the last model is unchanged from the round before."
+                subject = "last round was"
+            yield f"The {subject} void: the last model is unchanged from the round before."
 
-    @property
-    def _absence(self) -> str | None:
-        if not self.never_averaged:
-            return None
-        causes: dict[str, list[str]] = {}
-        for client, last in self.never_averaged.items():
-            causes.setdefault(last, []).append(client)
-        details = "; ".join(f"{_named(clients)}: {_cause(last)}" for last, clients in causes.items())
+    def _describe_absences(self) -> str:
+        clients_by_cause: dict[str, list[str]] = {}
+        for client, cause in self.never_averaged.items():
+            clients_by_cause.setdefault(cause, []).append(client)
+        groups = [f"{_list_clients(clients)}: {_explain_cause(cause)}" for cause, clients in clients_by_cause.items()]
+        details = "; ".join(groups)
         if self.reason in DISCARDING and self.rounds == 1:
             details = "It was stopped in its first round"
         if not self.learned:
@@ -140,19 +145,23 @@ class Outcome:
 def ending(rounds: int, reason: str) -> str:
     """Describe the end of a run: after how many rounds and, if it ended early, why."""
     if not rounds:
-        return f"ended before its first round: {'the parent stopped it' if reason == 'stopped' else REASONS[reason]}"
-    of = f"{rounds} round{'s' * (rounds != 1)}"
+        if reason == "stopped":
+            return "ended before its first round: the parent stopped it"
+        return f"ended before its first round: {REASONS[reason]}"
+    duration = "1 round" if rounds == 1 else f"{rounds} rounds"
     if reason == "rounds":
-        return f"finished after {of}"
-    return f"stopped after {of}: {REASONS.get(reason, reason)}"
+        return f"finished after {duration}"
+    return f"stopped after {duration}: {REASONS.get(reason, reason)}"
 
 
-def _cause(last: str) -> str:
-    if last in _CAUSES:
-        return f"{last} ({_CAUSES[last]})"
-    return last
+def _explain_cause(cause: str) -> str:
+    if cause in _CAUSES:
+        return f"{cause} ({_CAUSES[cause]})"
+    return cause
 
 
-def _named(clients: Sequence[str]) -> str:
-    more = len(clients) - _MOST_NAMED
-    return ", ".join(clients[:_MOST_NAMED]) + (f" and {more} more" if more > 0 else "")
+def _list_clients(clients: Sequence[str]) -> str:
+    names = ", ".join(clients[:_MOST_NAMED])
+    if len(clients) > _MOST_NAMED:
+        names += f" and {len(clients) - _MOST_NAMED} more"
+    return names

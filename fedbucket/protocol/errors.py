@@ -59,7 +59,8 @@ class SettingsError(FedbucketError):
     def __init__(self, source: str, problems: Sequence[str]) -> None:
         self.problems = list(problems)
         lines = "\n".join(f"  {problem}" for problem in self.problems)
-        super().__init__(f"{source}: {len(self.problems)} mistake{'s' * (len(self.problems) > 1)}\n{lines}")
+        noun = "mistakes" if len(self.problems) > 1 else "mistake"
+        super().__init__(f"{source}: {len(self.problems)} {noun}\n{lines}")
 
 
 class InvalidDocument(FedbucketError):

@@ -1,4 +1,4 @@
-"""What the protocol needs of a kind of model. The aggregator and the client name no kind: they ask `find_kind`."""
+"""The interface through which the aggregator and the client use any kind of model, without naming one."""
 
 from collections.abc import Sequence
 from pkgutil import resolve_name
@@ -35,7 +35,8 @@ class Kind(Protocol):
 
 def find_kind(settings: FederationSettings) -> Kind:
     """Return the federation's kind of model, as far as its settings determine it."""
-    return cast(Kind, resolve_name(_TABLE_OF_KINDS)(settings))
+    kind_of = resolve_name(_TABLE_OF_KINDS)
+    return cast(Kind, kind_of(settings))
 
 
 def planned_round(settings: FederationSettings, round_: int) -> SumRound | None:

@@ -9,7 +9,7 @@ from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.protocol.sums import State
 from fedbucket.protocol.weights import layout
 
-SUM_DIGEST = "sum_sha256"  # metadata: of the last round's total, as little-endian float64
+SUM_DIGEST = "sum_sha256"  # metadata: the digest of the last round's total, as little-endian float64
 TABLE = "table"  # metadata: the agreed schema, as JSON
 PRIVACY = "privacy"  # metadata: the privacy statement
 PERSONALIZED = "personalized"  # metadata: the client to whose rows the model was adapted, without noise
@@ -21,7 +21,7 @@ _SHOWN_PHRASE = "if secure aggregation fails"
 
 @dataclass(frozen=True)
 class TableModelFile:
-    """The content of such a file.
+    """The content of a table model's file.
 
     Attributes:
         table: the agreed schema, with the class names.
@@ -44,8 +44,8 @@ def model_file(settings: FederationSettings, state: State, metadata: Mapping[str
     """Return the file with the tensors `state`, the protocol's `metadata`, the schema and the privacy statement."""
     assert settings.table is not None, "only a table model has such a file"
     statement = str(privacy_statement(settings)).replace(_SHOWN_PHRASE, _STORED_PHRASE)
-    described = {TABLE: settings.table.to_bytes().decode(), PRIVACY: statement}
-    return layout.dump(state, {**described, **metadata})
+    defaults = {TABLE: settings.table.to_bytes().decode(), PRIVACY: statement}
+    return layout.dump(state, {**defaults, **metadata})
 
 
 def read_model_file(data: bytes, source: str) -> TableModelFile | None:
@@ -63,4 +63,6 @@ def read_model_file(data: bytes, source: str) -> TableModelFile | None:
         raise InvalidTensorFile(f"{source}: its schema is not valid: {'; '.join(mistakes)}")
     privacy = metadata.get(PRIVACY, "").replace(_STORED_PHRASE, _SHOWN_PHRASE)
     client = metadata.get(PERSONALIZED)
-    return TableModelFile(table, layout.load(data), privacy, client is not None, personalized_for=client)
+    return TableModelFile(
+        table, layout.load(data), privacy, is_personalized=client is not None, personalized_for=client
+    )

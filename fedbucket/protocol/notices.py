@@ -1,7 +1,7 @@
-"""What a person must be told about a study, as a typed value from where it arises to where it is shown.
+"""Warnings and notes about a study, as typed values that every output can show.
 
-Every output shows every notice whole, whatever its limit on length. `FOLDED_ON_SHEET` and `FOLDED_IN_RESULTS` list the
-exceptions. What a member finds in its own data or budget is shown to that member, and never sent.
+Every output shows every notice in full, whatever its limit on length. `FOLDED_ON_SHEET` and `FOLDED_IN_RESULTS` list
+the exceptions. A notice about a member's own data or budget is shown to that member, and never sent.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -141,11 +141,12 @@ FOLDED_IN_RESULTS: Mapping[str, str] = {
 
 @dataclass(frozen=True)
 class Notice:
-    """One thing that bears on consent, or on the truth of an answer.
+    """A fact that affects the decision to take part in a study, or the validity of its result.
 
     Attributes:
-        sentence: what is the case. It can stand alone.
-        detail, remedy: further sentences on why, and on what to do.
+        sentence: the fact, as a sentence that can stand alone.
+        detail: further sentences that explain it.
+        remedy: sentences that say what to do.
         snippet: lines of code that belong to the remedy.
 
     Example:
@@ -160,7 +161,10 @@ class Notice:
     snippet: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return " ".join(filter(None, [full_stop(self.sentence), self.explanation]))
+        sentence = full_stop(self.sentence)
+        if not self.explanation:
+            return sentence
+        return f"{sentence} {self.explanation}"
 
     @property
     def severity(self) -> Severity:
@@ -174,7 +178,7 @@ class Notice:
 
     @property
     def label(self) -> str:
-        """The word that outputs put before it."""
+        """The word that outputs put before the notice."""
         return "note" if self.severity == "note" else "warning"
 
     @property
@@ -188,11 +192,11 @@ class Notice:
         return [f"    {line}" for line in self.snippet]
 
     def reworded(self, reword: Callable[[str], str]) -> "Notice":
-        """Return it with its texts adapted, such as to an interface without flags."""
+        """Return the notice with `reword` applied to its texts, such as for an interface without flags."""
         return replace(self, sentence=reword(self.sentence), detail=reword(self.detail), remedy=reword(self.remedy))
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as an entry of a field `notices`."""
+        """Return the notice as an entry of the JSON field `notices`."""
         return asdict(self) | {"severity": self.severity, "snippet": list(self.snippet)}
 
 

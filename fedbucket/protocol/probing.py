@@ -25,13 +25,14 @@ log = logging.getLogger(__name__)
 
 Trigger = Literal["event", "timer"]
 _HOUR = 3600.0
-_LONGEST = 60.0  # seconds; the timer's function must also do its sweep in the same call, however many inboxes there are
+# Seconds for all permission tests. The timer's function must also sweep in the same call.
+_TIME_LIMIT = 60.0
 _FIX_NETWORK = "check the network path to this bucket, and rerun: its permissions could not be tested"
 _FIX_BUCKETS = (
     "check that the settings name the right bucket; across clouds, exchange cards again and run `terraform apply`"
 )
 APPLY = "run `terraform apply` to correct the IAM permissions; a change can take a few minutes to propagate"
-_AGAIN = "rerun `fedbucket doctor`: each run checks the buckets in a different order"
+_RERUN = "rerun `fedbucket doctor`: each run checks the buckets in a different order"
 
 
 class Finding(Document):
@@ -79,15 +80,19 @@ class Permission:
 
     def check(self, name: str) -> Finding:
         """Test the permission on a probe with this name. A StoreError other than AccessDenied propagates."""
-        tried = f"{'may' if self.granted else 'must not'} {self.act} {self.store.url}/{self.prefix}"
+        expectation = "may" if self.granted else "must not"
+        check = f"{expectation} {self.act} {self.store.url}/{self.prefix}"
         if not self.granted and self.store.url.startswith("file:"):
-            return Finding(check=tried, sound=None, came="not checked: a local folder has no per-prefix permissions")
+            return Finding(check=check, sound=None, came="not checked: a local folder has no per-prefix permissions")
         try:
             try_action(self.act, self.store, self.prefix, name)
         except AccessDenied as error:
-            came, todo = (str(error), APPLY) if self.granted else ("refused", "")
-            return Finding(check=tried, sound=not self.granted, came=came, todo=todo)
-        return Finding(check=tried, sound=self.granted, came="allowed", todo="" if self.granted else APPLY)
+            if self.granted:
+                return Finding(check=check, sound=False, came=str(error), todo=APPLY)
+            return Finding(check=check, sound=True, came="refused")
+        if self.granted:
+            return Finding(check=check, sound=True, came="allowed")
+        return Finding(check=check, sound=False, came="allowed", todo=APPLY)
 
 
 @dataclass(frozen=True)
@@ -100,9 +105,9 @@ class ProbeResponder:
         checks: runs further checks.
         side: the folder of the party's source code.
         clock: the time, in seconds since 1970.
-        alerts: as in `Answer`.
+        alerts: whether the deployment has alerts; None if that is unknown.
         polled_by: the trigger of the call that polls for probes: "timer", or "event" for a job that a ticket starts.
-        by_schedule: as in `Answer`.
+        by_schedule: whether only a schedule triggers the party, and never an event.
     """
 
     home: Store
@@ -117,45 +122,47 @@ class ProbeResponder:
     @property
     def package(self) -> str:
         """A digest of the party's source code and of the shared packages, which identifies the deployed version."""
-        found = sha256()
-        top = Path(__file__).parents[1]
-        not_always_packed = (top / "learners/neural", top / "tables/sql")
-        for folder in (top / "protocol", top / "tables", top / "learners", self.side):
+        digest = sha256()
+        root = Path(__file__).parents[1]
+        not_always_packed = (root / "learners/neural", root / "tables/sql")
+        for folder in (root / "protocol", root / "tables", root / "learners", self.side):
             if not folder.is_dir():
                 raise FileNotFoundError(f"{folder} is missing: install or deploy fedbucket again")
             for source in sorted(folder.rglob("*.py")):
                 if any(source.is_relative_to(skipped) for skipped in not_always_packed):
                     continue
-                found.update(source.relative_to(folder).as_posix().encode() + b"\0" + source.read_bytes())
-        return found.hexdigest()[:12]
+                relative_path = source.relative_to(folder).as_posix()
+                digest.update(relative_path.encode() + b"\0" + source.read_bytes())
+        return digest.hexdigest()[:12]
 
     def examine(self, name: str) -> Iterator[Finding]:
         """Yield the result of each permission test and check. Probe objects are created under `name`."""
-        own = [Permission(self.home, "list", ""), Permission(self.home, "create in", "")]
-        by_bucket = {self.home.url: [*own, Permission(self.home, "delete from", "", granted=False)]}
-        with _errors_as_findings("the buckets in the settings") as found:
+        home_permissions = [
+            Permission(self.home, "list", ""),
+            Permission(self.home, "create in", ""),
+            Permission(self.home, "delete from", "", granted=False),
+        ]
+        by_bucket = {self.home.url: home_permissions}
+        with _errors_as_findings("the buckets in the settings") as findings:
             for permission in self.permissions():
                 by_bucket.setdefault(permission.store.url, []).append(permission)
-        yield from found
-        # The home bucket comes first. The order of the others varies, so that a rerun reaches buckets that were
-        # skipped.
-        order = sorted(by_bucket, key=lambda url: (url != self.home.url, sha256(f"{name} {url}".encode()).digest()))
-        until = self.clock() + _LONGEST
-        for tried, url in enumerate(order):
-            if tried and self.clock() > until:
-                left = (
-                    f"not checked: {len(order) - tried} of {len(order)} buckets, because the time limit of "
-                    f"{_LONGEST:.0f} s was reached"
+        yield from findings
+
+        # The order of the other buckets varies with the probe, so that a rerun reaches those that were skipped.
+        other_urls = sorted(
+            by_bucket.keys() - {self.home.url}, key=lambda url: sha256(f"{name} {url}".encode()).digest()
+        )
+        urls = [self.home.url, *other_urls]
+        deadline = self.clock() + _TIME_LIMIT
+        for num_checked, url in enumerate(urls):
+            if num_checked > 0 and self.clock() > deadline:
+                message = (
+                    f"not checked: {len(urls) - num_checked} of {len(urls)} buckets, because the time limit of "
+                    f"{_TIME_LIMIT:.0f} s was reached"
                 )
-                yield Finding(check="permissions in other buckets", sound=None, came=left, todo=_AGAIN)
+                yield Finding(check="permissions in other buckets", sound=None, came=message, todo=_RERUN)
                 break
-            permissions = by_bucket[url]
-            with _errors_as_findings(f"open {url}") as found:  # a bucket that cannot be opened is reported once
-                if isinstance(store := permissions[0].store, CloudStore):
-                    found.append(Finding(check=f"identity in {url}", sound=True, came=store.caller()))
-                found.extend(permission.check(name) for permission in permissions)
-                found.extend(_check_create_only(permissions, name))
-            yield from found
+            yield from _check_bucket(by_bucket[url], name)
         yield from self.checks()
 
     def answer(self, name: str, trigger: Trigger) -> None:
@@ -169,43 +176,61 @@ class ProbeResponder:
             if exists(self.home, keys.probe("", name)):
                 with suppress(AlreadyExists):
                     self.home.create(keys.probe("", f"{name}-{trigger}-begun"), b"")
-                    found = tuple(self.examine(f"{name}-{trigger}-right"))
-                    said = Answer(
+                    findings = tuple(self.examine(f"{name}-{trigger}-right"))
+                    answer = Answer(
                         package=self.package,
                         time=self.clock(),
                         alerts=self.alerts,
-                        findings=found,
+                        findings=findings,
                         by_schedule=self.by_schedule,
                     )
-                    self.home.create(answer_key(name, trigger), said.to_bytes())
+                    self.home.create(answer_key(name, trigger), answer.to_bytes())
         except FedbucketError as error:
             log.error("could not answer the probe of `fedbucket doctor`: %s", error)
 
     def answer_waiting(self) -> None:
         """Answer the unanswered probes of the last hour. Nobody waits for an older one."""
         try:
-            found = [info.key for info in self.home.list(keys.PROBES) if info.is_younger_than(_HOUR)]
+            recent_keys = [info.key for info in self.home.list(keys.PROBES) if info.is_younger_than(_HOUR)]
         except FedbucketError as error:
             log.error("could not answer the probe of `fedbucket doctor`: %s", error)
             return
-        for name in filter(None, map(keys.asked, found)):
-            if answer_key(name, self.polled_by) not in found:
+        for key in recent_keys:
+            name = keys.asked(key)
+            if name and answer_key(name, self.polled_by) not in recent_keys:
                 self.answer(name, self.polled_by)
+
+
+def _check_bucket(permissions: Sequence[Permission], name: str) -> list[Finding]:
+    """Test the permissions in one bucket. A bucket that cannot be opened is reported once."""
+    store = permissions[0].store
+    with _errors_as_findings(f"open {store.url}") as findings:
+        if isinstance(store, CloudStore):
+            findings.append(Finding(check=f"identity in {store.url}", sound=True, came=store.caller()))
+        findings.extend(permission.check(name) for permission in permissions)
+        findings.extend(_check_create_only(permissions, name))
+    return findings
 
 
 def _check_create_only(permissions: Sequence[Permission], name: str) -> Iterator[Finding]:
     """Yield whether a cloud bucket refuses to overwrite, tried where the party may create objects."""
-    permission = next((each for each in permissions if each.act == "create in" and each.granted), None)
-    if permission is None or not isinstance(permission.store, CloudStore):
+    may_create = [permission for permission in permissions if permission.act == "create in" and permission.granted]
+    if not may_create:
         return
+    permission = may_create[0]
+    if not isinstance(permission.store, CloudStore):
+        return
+
     check = f"conditional writes in {permission.store.url}"
     try:
         is_refused = permission.store.refuses_overwrite(keys.probe(permission.prefix, f"{name}-create-only"))
     except AccessDenied:
         yield Finding(check=check, sound=None, came="not checked: the probe could not be created")
+        return
+    if is_refused:
+        yield Finding(check=check, sound=True, came="an overwrite was refused")
     else:
-        came, todo = ("an overwrite was refused", "") if is_refused else (OVERWRITES, REMEDY)
-        yield Finding(check=check, sound=is_refused, came=came, todo=todo)
+        yield Finding(check=check, sound=False, came=OVERWRITES, todo=REMEDY)
 
 
 def read_alerts_flag(environment: Mapping[str, str]) -> bool | None:
@@ -219,13 +244,13 @@ def answer_key(name: str, trigger: Trigger) -> str:
 
 
 @contextmanager
-def _errors_as_findings(tried: str) -> Iterator[list[Finding]]:
+def _errors_as_findings(check: str) -> Iterator[list[Finding]]:
     """Yield a list for findings. An error in this context is appended as a failed finding."""
-    found: list[Finding] = []
+    findings: list[Finding] = []
     try:
-        yield found
+        yield findings
     except FedbucketError as error:
-        found.append(describe_failure(tried, error, _FIX_BUCKETS))
+        findings.append(describe_failure(check, error, _FIX_BUCKETS))
 
 
 def describe_failure(check: str, error: FedbucketError, remedy: str) -> Finding:

@@ -8,6 +8,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import list_studies, read_opening
 from fedbucket.protocol.documents import find, sha256
 from fedbucket.protocol.errors import InvalidDocument, InvalidTensorFile
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.records import Rejection, RejectionCode
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store, exists
@@ -28,14 +29,14 @@ def read_settings(store: Store, federation: str) -> FederationSettings:
     key = str(keys.Settings(federation))
     data = store.read(key)
     try:
-        return _parsed(data, f"{key} in {store.url}")
+        return _parse_settings(data, f"{key} in {store.url}")
     except InvalidDocument as error:
         explain_unreadable(store, federation, data, error)
         raise
 
 
 @lru_cache(maxsize=16)  # settings never change, and parsing a roster of a thousand clients takes milliseconds
-def _parsed(data: bytes, source: str) -> FederationSettings:
+def _parse_settings(data: bytes, source: str) -> FederationSettings:
     return FederationSettings.from_bytes(data, source)
 
 
@@ -59,9 +60,8 @@ def starting_clients(store: Store, settings: FederationSettings) -> list[str]:
 
 def newest_model(store: Store, federation: str) -> int | None:
     """Return the number of the newest global model; None before the first."""
-    found = [keys.parse(info.key) for info in store.list(keys.models(federation))]
-    own = (key for key in found if isinstance(key, keys.Model) and key.federation == federation)
-    return max((key.round for key in own), default=None)
+    models = list_keys(store, keys.models(federation), keys.Model)
+    return max((key.round for key in models if key.federation == federation), default=None)
 
 
 def open_model(store: Store, federation: str, round_: int, alike: TensorCache | None = None) -> WeightFile:
@@ -81,28 +81,31 @@ def participants(store: Store, settings: FederationSettings, round_: int) -> lis
     if sample is None:
         return clients
     model = open_model(store, settings.name, round_)
-    before = model.layout.metadata.get(BEFORE, "") if round_ else settings.sha256  # model 0 must not choose its clients
-    seed = f"{before}/{round_}"
-    return list(_drawn(tuple(client for client in clients if client not in disputed(model)), sample, seed))
+    if round_ == 0:
+        digest = settings.sha256  # model 0 must not choose its own clients
+    else:
+        digest = model.layout.metadata.get(BEFORE, "")
+    eligible = tuple(client for client in clients if client not in disputed(model))
+    return list(_draw_sample(eligible, sample, seed=f"{digest}/{round_}"))
 
 
 @lru_cache(maxsize=16)  # every client of a round makes the same call
-def _drawn(clients: tuple[str, ...], sample: int, seed: str) -> tuple[str, ...]:
+def _draw_sample(clients: tuple[str, ...], sample: int, seed: str) -> tuple[str, ...]:
     by_hash = sorted(clients, key=lambda client: sha256(f"{seed}/{client}".encode()))
     return tuple(sorted(by_hash[:sample]))
 
 
 def disputed(model: WeightFile) -> list[str]:
     """Return the clients that take no part in the round of this model, after a dispute about masks."""
-    found = model.layout.metadata.get(DISPUTED)
-    return found.split(",") if found else []
+    clients = model.layout.metadata.get(DISPUTED)
+    return clients.split(",") if clients else []
 
 
 def name_buffers(settings: FederationSettings, names: Iterable[str]) -> dict[str, str]:
     """Return the metadata by which model 0 exempts its floating buffers from the server optimizer, if there is one."""
-    listed = sorted(names)
-    if listed and settings.strategy.keeps_state:
-        return {BUFFERS: json.dumps(listed, ensure_ascii=False)}
+    buffers = sorted(names)
+    if buffers and settings.strategy.keeps_state:
+        return {BUFFERS: json.dumps(buffers, ensure_ascii=False)}
     return {}
 
 
@@ -141,10 +144,15 @@ def masking_context(store: Store, settings: FederationSettings) -> str:
 
 def read_rejections(store: Store, federation: str, client: str, skip: Container[int] = ()) -> dict[int, RejectionCode]:
     """Return, by closed round, the code with which the client's update was rejected, except rounds in `skip`."""
-    listed = [keys.parse(info.key) for info in store.list(keys.Rejection.prefix(federation=federation, client=client))]
-    new = [key for key in listed if isinstance(key, keys.Rejection) and key.round not in skip]
-    notices = {key.round: find(store, str(key), Rejection) for key in new}
-    return {round_: notice.code for round_, notice in notices.items() if notice is not None}
+    prefix = keys.Rejection.prefix(federation=federation, client=client)
+    codes = {}
+    for key in list_keys(store, prefix, keys.Rejection):
+        if key.round in skip:
+            continue
+        rejection = find(store, str(key), Rejection)
+        if rejection is not None:
+            codes[key.round] = rejection.code
+    return codes
 
 
 def final_reason(model: WeightFile) -> str | None:

@@ -295,9 +295,14 @@ class Summary(Document):
         """Return how the round ended for a client on the roster, as a `LastOutcome`."""
         if client in self.rejected:
             return f"rejected: {self.rejected[client]}"
-        for outcome in ("withdrawn", "absent", "left_out", "averaged"):
-            if client in getattr(self, outcome):
-                return outcome.replace("_", " ")
+        if client in self.withdrawn:
+            return "withdrawn"
+        if client in self.absent:
+            return "absent"
+        if client in self.left_out:
+            return "left out"
+        if client in self.averaged:
+            return "averaged"
         return "void"
 
 

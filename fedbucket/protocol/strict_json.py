@@ -30,39 +30,41 @@ def first(text: str, start: int) -> tuple[Any, int]:
 
 def _checked(text: str, read: Callable[[], _T]) -> _T:
     try:
-        found = read()
+        value = read()
         if "\\u" in text:  # only an escape can produce a lone surrogate, which cannot be encoded again
-            json.dumps(found, ensure_ascii=False).encode()
+            json.dumps(value, ensure_ascii=False).encode()
     except RecursionError as error:
         raise ValueError("nested too deep") from error
-    return found
+    return value
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    if len(found := dict(pairs)) != len(pairs):
+def _parse_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields = dict(pairs)
+    if len(fields) != len(pairs):
         raise ValueError("a name occurs twice in one object")
-    return found
+    return fields
 
 
-def _no_constant(name: str) -> None:
+def _reject_constant(name: str) -> None:
     raise ValueError(f"{name} is not JSON")
 
 
-def _finite(text: str) -> float:
-    if not isfinite(value := float(text)):
+def _parse_float(text: str) -> float:
+    value = float(text)
+    if not isfinite(value):
         raise ValueError("a number is too large")
     return value
 
 
-def _whole(text: str) -> int:
+def _parse_int(text: str) -> int:
     if text == "-0":  # most parsers read it as a float
         raise ValueError("-0 is not a whole number")
     return int(text)
 
 
 _HOOKS: dict[str, Any] = {
-    "object_pairs_hook": _object,
-    "parse_constant": _no_constant,
-    "parse_float": _finite,
-    "parse_int": _whole,
+    "object_pairs_hook": _parse_object,
+    "parse_constant": _reject_constant,
+    "parse_float": _parse_float,
+    "parse_int": _parse_int,
 }

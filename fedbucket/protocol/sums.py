@@ -23,6 +23,8 @@ SUM = "sum"  # the only tensor of an unmasked update
 FIT = "fit"  # the kind of the rounds that the setting `rounds` counts
 PAIRS = "pairs"  # further fitting rounds, for interactions
 
+_MAX_GROWTH = 4.0  # the factor by which a table may exceed its declared rows
+
 
 @dataclass(frozen=True)
 class SumRound:
@@ -33,7 +35,7 @@ class SumRound:
         size: the number of elements in the sum.
         share: its share of μ².
         held_out: whether it reads the held-out rows instead of the training rows.
-        undeclared: how many last elements count rows that are left out, of which a file may have any number.
+        undeclared: how many elements at the end count left-out rows. The declared size does not limit these rows.
     """
 
     kind: str
@@ -54,7 +56,7 @@ class Total:
 
     Attributes:
         values: shape (size,), including noise.
-        noise_sd: of each element.
+        noise_sd: the standard deviation of each element's noise.
         coverage: the share of all declared rows that these clients hold.
         parts: each client's own sum, in a study with per-site results.
         absent: the clients that did not take part.
@@ -89,7 +91,8 @@ def sum_noise_sd(guarantee: Guarantee, share: float) -> float:
 
     It is rounded to nine digits, so that all parties derive the same plan and lattice from it.
     """
-    return float(f"{sum_multiplier(guarantee, share) * sum_sensitivity(guarantee):.9g}")
+    noise_sd = sum_multiplier(guarantee, share) * sum_sensitivity(guarantee)
+    return float(f"{noise_sd:.9g}")
 
 
 def longest_sum(declared_rows: int) -> float:
@@ -98,4 +101,4 @@ def longest_sum(declared_rows: int) -> float:
     A client sums all of its rows, because refusing or dropping some would depend on how many there are. A table may
     therefore grow to several times its declared size.
     """
-    return 4.0 * declared_rows
+    return _MAX_GROWTH * declared_rows

@@ -1,4 +1,4 @@
-"""The files of a task and their one digest, found without running any of them.
+"""Find the files of a task and compute their combined digest, without running any of them.
 
 A task is a Python file with the modules beside it that it imports, or a folder with task.py, all its other modules and
 its requirements.txt. The digest of a single file is that file's SHA-256.
@@ -20,9 +20,9 @@ from fedbucket.protocol.errors import TaskError
 MAIN_MODULE = "task.py"
 REQUIREMENTS = "requirements.txt"
 
-_NEVER_OWN = {"fedbucket", *sys.builtin_module_names}
+_RESERVED_MODULES = {"fedbucket", *sys.builtin_module_names}
 _DYNAMIC_IMPORTS = {"import_module", "__import__"}
-_MANIFEST = b"\0fedbucket task 1\n"  # Python rejects a NUL byte, so no task of one file has a manifest's digest
+_MANIFEST_PREFIX = b"\0fedbucket task 1\n"  # Python rejects a NUL byte, so no task of one file has a manifest's digest
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class TaskFiles:
     """A task's files as they were read.
 
     Attributes:
-        path: of the main module, which has the task's functions.
+        path: the path of the main module, which has the task's functions.
         code: the main module's content.
         others: the content of each other file, by its POSIX path from the main module's folder.
     """
@@ -45,7 +45,8 @@ class TaskFiles:
         if not self.others:
             return sha256(self.code)
         digests = {"": sha256(self.code)} | {name: sha256(content) for name, content in self.others.items()}
-        return sha256(_MANIFEST + json.dumps(digests, sort_keys=True, separators=(",", ":")).encode())
+        manifest = json.dumps(digests, sort_keys=True, separators=(",", ":"))
+        return sha256(_MANIFEST_PREFIX + manifest.encode())
 
     @property
     def by_name(self) -> dict[str, bytes]:
@@ -78,13 +79,17 @@ def read_task_files(task: Path) -> TaskFiles:
     others = {}
     if task.is_dir():
         others = {name: (folder / name).read_bytes() for name in _list_folder(folder) if name != MAIN_MODULE}
-    unread = [(main.name, code), *((name, content) for name, content in others.items() if name != REQUIREMENTS)]
-    while unread:
-        for module in _list_imports(*unread.pop()):
+
+    # Follow the imports from every module, and add the files that they reach.
+    pending = [(main.name, code)]
+    pending += [(name, content) for name, content in others.items() if name != REQUIREMENTS]
+    while pending:
+        importer, content = pending.pop()
+        for module in _list_imports(importer, content):
             for name in _find_module(folder, module):
                 if name not in others and not (folder / name).samefile(main):
                     others[name] = (folder / name).read_bytes()
-                    unread.append((name, others[name]))
+                    pending.append((name, others[name]))
     return TaskFiles(main, code, others)
 
 
@@ -92,11 +97,13 @@ def _list_folder(folder: Path) -> Iterator[str]:
     """Yield requirements.txt and all modules that could be imported, except those of virtual environments."""
     if (folder / REQUIREMENTS).is_file():
         yield REQUIREMENTS
-    for place, folders, files in os.walk(folder):
-        here = Path(place)
-        folders[:] = [name for name in folders if name.isidentifier() and not _is_environment(here / name)]
-        modules = (here / name for name in files if name.endswith(".py") and name[:-3].isidentifier())
-        yield from (path.relative_to(folder).as_posix() for path in modules if path.is_file())
+    for root, subfolders, files in os.walk(folder):
+        # Assigning in place keeps `os.walk` out of the other subfolders.
+        subfolders[:] = [name for name in subfolders if name.isidentifier() and not _is_environment(Path(root, name))]
+        for name in files:
+            path = Path(root, name)
+            if path.suffix == ".py" and path.stem.isidentifier() and path.is_file():
+                yield path.relative_to(folder).as_posix()
 
 
 def _is_environment(folder: Path) -> bool:
@@ -107,22 +114,24 @@ def _is_environment(folder: Path) -> bool:
 def _find_module(folder: Path, module: str) -> Iterator[str]:
     """Yield the files in `folder` that importing `module` runs, those of its packages included."""
     parts = module.split(".")
-    if parts[0] in _NEVER_OWN or not all(part.isidentifier() for part in parts):
+    if parts[0] in _RESERVED_MODULES or not all(part.isidentifier() for part in parts):
         return
     for end in range(1, len(parts) + 1):
         stem = "/".join(parts[:end])
-        names = [name for name in (f"{stem}/__init__.py", f"{stem}.py") if _exists_as_spelled(folder / name)]
-        yield from names[:1]
+        if _exists_as_spelled(folder / stem / "__init__.py"):
+            yield f"{stem}/__init__.py"
+        elif _exists_as_spelled(folder / f"{stem}.py"):
+            yield f"{stem}.py"
 
 
 def _exists_as_spelled(file: Path) -> bool:
     """Return whether a file exists. `from nets import Net` must not find nets/net.py where case is ignored."""
-    return file.is_file() and any(each.name == file.name for each in file.parent.iterdir())
+    return file.is_file() and any(sibling.name == file.name for sibling in file.parent.iterdir())
 
 
 @lru_cache(maxsize=256)
 def _list_imports(name: str, code: bytes) -> tuple[str, ...]:
-    """Return the absolute names of all that the file `name` may import, wherever in it the import stands."""
+    """Return the absolute names of all modules that the file `name` may import, also inside functions."""
     try:
         with warnings.catch_warnings(action="ignore"):
             tree = ast.parse(code)
@@ -134,14 +143,27 @@ def _list_imports(name: str, code: bytes) -> tuple[str, ...]:
         if isinstance(node, ast.Import):
             modules += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            if node.level:
-                above = package[: max(0, len(package) + 1 - node.level)]
-            else:
-                above = []
-            base = [*above, *filter(None, [node.module])]
-            modules += [".".join(base), *(".".join([*base, alias.name]) for alias in node.names)]
-        elif isinstance(node, ast.Call):
-            called = getattr(node.func, "attr", getattr(node.func, "id", None))
-            if called in _DYNAMIC_IMPORTS:
-                modules += [str(first.value) for first in node.args[:1] if isinstance(first, ast.Constant)]
+            modules += _resolve_import_from(node, package)
+        elif isinstance(node, ast.Call) and _is_dynamic_import(node) and isinstance(node.args[0], ast.Constant):
+            modules.append(str(node.args[0].value))
     return tuple(modules)
+
+
+def _resolve_import_from(node: ast.ImportFrom, package: list[str]) -> list[str]:
+    """Return the absolute names of `a` and `a.b` for `from a import b`, because `b` may be a module too."""
+    base = []
+    if node.level:  # a relative import: each dot after the first goes up one package
+        depth = max(0, len(package) + 1 - node.level)
+        base = package[:depth]
+    if node.module:
+        base.append(node.module)
+    submodules = [".".join([*base, alias.name]) for alias in node.names]
+    return [".".join(base), *submodules]
+
+
+def _is_dynamic_import(call: ast.Call) -> bool:
+    if not call.args:
+        return False
+    if isinstance(call.func, ast.Attribute):
+        return call.func.attr in _DYNAMIC_IMPORTS
+    return isinstance(call.func, ast.Name) and call.func.id in _DYNAMIC_IMPORTS

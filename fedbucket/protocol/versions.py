@@ -45,23 +45,29 @@ def is_older(version: str, other: str) -> bool:
 
 
 def read_requirement(store: Store, federation: str) -> Requirement | None:
-    """Return what a study states; None if version 0.2.0 proposed it, or if it is no study."""
+    """Return a study's version requirement; None if version 0.2.0 proposed it, or if it is not a study."""
     return find(store, str(keys.RequiredVersion(federation)), Requirement)
 
 
 def require_version(store: Store, federation: str) -> None:
     """Raise UpgradeNeeded if a study states a later version than this one."""
-    stated = read_requirement(store, federation)
-    if stated is not None and is_older(__version__, stated.version):
-        problem = f"{federation} needs fedbucket {stated.version}, and this is {__version__}: upgrade it to take part"
-        raise UpgradeNeeded(problem, sha256(store.read(str(keys.Settings(federation)))), stated.roster)
+    requirement = read_requirement(store, federation)
+    if requirement is not None and is_older(__version__, requirement.version):
+        problem = (
+            f"{federation} needs fedbucket {requirement.version}, and this is {__version__}: upgrade it to take part"
+        )
+        settings_sha256 = sha256(store.read(str(keys.Settings(federation))))
+        raise UpgradeNeeded(problem, settings_sha256, requirement.roster)
 
 
 def explain_unreadable(store: Store, federation: str, data: bytes, error: InvalidDocument) -> None:
     """Raise UpgradeNeeded if a later version has written the settings `data`, whose parsing raised `error`."""
     require_version(store, federation)
     cause = error.__cause__
-    if isinstance(cause, ValidationError) and any(each["type"] in _SIGNS_OF_NEWER for each in cause.errors()):
-        stated = read_requirement(store, federation)
+    if not isinstance(cause, ValidationError):
+        return
+    if any(mistake["type"] in _SIGNS_OF_NEWER for mistake in cause.errors()):
+        requirement = read_requirement(store, federation)
+        roster = requirement.roster if requirement else None
         problem = f"{error}. A newer version of fedbucket than {__version__} probably wrote this: upgrade to take part"
-        raise UpgradeNeeded(problem, sha256(data), stated.roster if stated else None) from error
+        raise UpgradeNeeded(problem, sha256(data), roster) from error

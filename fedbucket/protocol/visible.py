@@ -17,10 +17,13 @@ _SIGNED_NUMBER = re.compile(r"\s*[-+][\d.,]*\d[.,]?([eE][-+]?\d+)?%?\s*")
 
 def escape_formulas(cells: Iterable[Any]) -> list[Any]:
     """Return CSV cells, with an apostrophe before any text that a spreadsheet would run as a formula."""
-    return [
-        f"'{cell}" if isinstance(cell, str) and _FORMULA.match(cell) and not _SIGNED_NUMBER.fullmatch(cell) else cell
-        for cell in cells
-    ]
+    return [_escape_formula(cell) for cell in cells]
+
+
+def _escape_formula(cell: Any) -> Any:
+    if isinstance(cell, str) and _FORMULA.match(cell) and not _SIGNED_NUMBER.fullmatch(cell):
+        return f"'{cell}"
+    return cell
 
 
 def is_visible(text: str) -> bool:
@@ -30,4 +33,4 @@ def is_visible(text: str) -> bool:
 
 def visible(text: str) -> str:
     """Return `text` with each invisible or bidirectional control character written as a `\\u` escape."""
-    return _INVISIBLE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _INVISIBLE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)

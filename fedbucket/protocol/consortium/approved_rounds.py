@@ -31,6 +31,10 @@ def count_rounds_for_model(settings: FederationSettings) -> int:
 
 
 def can_give_model(settings: FederationSettings, limits: Iterable[int | None]) -> bool:
-    """Return whether a quorum has approved enough rounds for a model; `limits` as for `count_rounds_with_quorum`."""
+    """Return whether a quorum has approved enough rounds for a model.
+
+    Args:
+        limits: for each client that takes part, its number of approved rounds; None for all rounds.
+    """
     rounds = count_rounds_with_quorum(settings, limits)
     return rounds == settings.total_rounds or rounds >= count_rounds_for_model(settings)

@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 INTERVAL = 3600  # the fewest seconds between two heartbeats of a party
 DAY = 86400  # seconds without a heartbeat after which a party is silent
 _PAUSE_AFTER_OUTAGE = 300  # seconds
-_LIMIT = 4096  # bytes
+_MAX_HEARTBEAT_SIZE = 4096  # bytes
 
 
 class Heartbeat(Extensible):
@@ -39,11 +39,11 @@ class Heartbeat(Extensible):
 
 @dataclass(frozen=True)
 class Presence:
-    """What a party's newest heartbeat shows.
+    """When a party was last seen, and with which version of fedbucket.
 
     Attributes:
-        last_seen: its age in seconds; None if the party has never sent one.
-        version: None if it has never sent one, or if that is damaged.
+        last_seen: the age of its newest heartbeat in seconds; None if the party has never sent one.
+        version: the version in that heartbeat; None if there is none, or it is damaged.
     """
 
     last_seen: float | None = None
@@ -71,23 +71,26 @@ class HeartbeatSender:
         if consortium in self._last_sent and 0 <= now - self._last_sent[consortium] < INTERVAL:
             return
         try:
-            self._last_sent[consortium] = now - _send_if_due(store, keys.heartbeats(consortium, client), now)
-        except (StoreError, OSError) as error:  # as before a member's admission; the sweep reports the cause
+            newest_age = _send_if_due(store, keys.heartbeats(consortium, client), now)
+            self._last_sent[consortium] = now - newest_age
+        except (StoreError, OSError) as error:  # expected before a member's admission; the sweep reports the cause
             if isinstance(error, StoreUnavailable):  # its retries take a minute, which the sweep needs itself
                 self._last_sent[consortium] = now - INTERVAL + _PAUSE_AFTER_OUTAGE
             log.debug("%s: could not leave a heartbeat: %s", consortium, error)
 
 
 def read_presence(store: Store, consortium: str, client: str | None, now: float) -> Presence:
-    """Return when a member, or the parent, was last seen and with which version. Arguments as for `send`."""
+    """Return when a member was last seen, and with which version. If `client` is None, return that of the parent."""
     prefix = keys.heartbeats(consortium, client)
-    newest = _find_newest(_list_recent(store, prefix, now) or list(store.list(prefix)))
+    heartbeats = _list_recent(store, prefix, now) or list(store.list(prefix))
+    newest = _find_newest(heartbeats)
     if newest is None:
         return Presence()
     try:
-        return Presence(newest.age, Heartbeat.from_bytes(store.read(newest.key, limit=_LIMIT), newest.key).version)
+        heartbeat = Heartbeat.from_bytes(store.read(newest.key, limit=_MAX_HEARTBEAT_SIZE), newest.key)
     except (InvalidDocument, NotFound, ObjectTooLarge, Refused):
         return Presence(newest.age)
+    return Presence(newest.age, heartbeat.version)
 
 
 def list_old_heartbeats(store: Store, consortium: str) -> list[ObjectInfo]:
@@ -95,8 +98,14 @@ def list_old_heartbeats(store: Store, consortium: str) -> list[ObjectInfo]:
     by_party: defaultdict[str, list[ObjectInfo]] = defaultdict(list)
     for info in (*store.list(keys.heartbeats(consortium, None)), *store.list(f"{consortium}/updates/")):
         if keys.is_heartbeat(info.key):
-            by_party[info.key.rpartition("/")[0]].append(info)
-    return [info for listed in by_party.values() for info in sorted(listed, key=_by_creation)[:-1]]
+            folder, _, _ = info.key.rpartition("/")
+            by_party[folder].append(info)
+
+    old_heartbeats = []
+    for heartbeats in by_party.values():
+        heartbeats.sort(key=_by_creation)
+        old_heartbeats += heartbeats[:-1]
+    return old_heartbeats
 
 
 def _send_if_due(store: Store, prefix: str, now: float) -> float:
@@ -107,20 +116,22 @@ def _send_if_due(store: Store, prefix: str, now: float) -> float:
         return newest.age
     day = int(now // DAY)
     last_taken = max((info.key for info in recent), default="")
-    numbered = (keys.heartbeat(prefix, day, number) for number in range(keys.MAX_NUMBER))
-    key = next((key for key in numbered if key > last_taken), None)
-    if key is not None:
-        with suppress(AlreadyExists):  # another instance was first
-            store.create(key, Heartbeat(version=__version__).to_bytes())
+    for number in range(keys.MAX_NUMBER):
+        key = keys.heartbeat(prefix, day, number)
+        if key > last_taken:
+            with suppress(AlreadyExists):  # another instance was first
+                store.create(key, Heartbeat(version=__version__).to_bytes())
+            break
     return 0.0
 
 
 def _list_recent(store: Store, prefix: str, now: float) -> list[ObjectInfo]:
     """Return today's heartbeats or, if there are none, yesterday's."""
     day = int(now // DAY)
-    return list(store.list(keys.heartbeats_of_day(prefix, day))) or list(
-        store.list(keys.heartbeats_of_day(prefix, day - 1))
-    )
+    heartbeats = list(store.list(keys.heartbeats_of_day(prefix, day)))
+    if heartbeats:
+        return heartbeats
+    return list(store.list(keys.heartbeats_of_day(prefix, day - 1)))
 
 
 def _find_newest(heartbeats: list[ObjectInfo]) -> ObjectInfo | None:

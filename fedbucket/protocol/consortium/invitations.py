@@ -1,5 +1,6 @@
 """The two files that people exchange to form a consortium: the parent's invitation and a member's card."""
 
+import codecs
 import json
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
@@ -19,11 +20,11 @@ _LARGEST_FILE = 2**24  # bytes; a schema of a thousand columns has less than 2**
 
 
 class Invitation(Message):
-    """What `fedbucket invite` writes. It holds no secret, and commits nobody to a study.
+    """The file that `fedbucket invite` writes. It holds no secret, and commits nobody to a study.
 
     Attributes:
         id: the consortium's random id, as in its member lists.
-        endpoint, region: of an S3-compatible store.
+        endpoint, region: the address of the parent bucket, if it is in an S3-compatible store.
         table, privacy: drafts, against which a client checks its data and chooses the unit of its budget.
         cloud: the parent's Terraform card.
         checksum: the SHA-256 of all other fields. It detects damage, not forgery.
@@ -49,16 +50,17 @@ class Invitation(Message):
 
     def with_checksum(self) -> Self:
         """Return the invitation with the checksum of its content."""
-        return self.model_copy(update={"checksum": sha256(covered_bytes(self.to_bytes(), "checksum"))})
+        checksum = sha256(covered_bytes(self.to_bytes(), "checksum"))
+        return self.model_copy(update={"checksum": checksum})
 
 
 class Card(Message):
-    """What `fedbucket join` writes for the parent. It holds no secret.
+    """The file that `fedbucket join` writes for the parent. It holds no secret.
 
     Attributes:
         id: the consortium's id, from the invitation.
         cloud: the member's Terraform card.
-        signature: of all other fields, by `member.signing_key`. It shows that the sender holds that key.
+        signature: covers all other fields, and shows that the sender holds `member.signing_key`.
     """
 
     format: Literal["fedbucket/1 card"] = "fedbucket/1 card"
@@ -70,7 +72,7 @@ class Card(Message):
 
 
 def covered_bytes(data: bytes, seal: str) -> bytes:
-    """Return what the field `seal` of a JSON object covers: its other fields, whatever their order and white space."""
+    """Return the canonical encoding of a JSON object without its field `seal`, for a checksum or a signature."""
     content = {name: value for name, value in json.loads(data).items() if name != seal}
     return json.dumps(content, sort_keys=True, separators=(",", ":")).encode()
 
@@ -99,8 +101,9 @@ def read_card(path: Path) -> Card:
 
 def _read(path: Path, kind: type[Document], expected: str, remedy: str) -> tuple[Any, bytes]:
     with path.open("rb") as file:
-        data = file.read(_LARGEST_FILE).removeprefix(b"\xef\xbb\xbf")
-    if f'"{kind.model_fields["format"].default}"'.encode() not in data:
+        data = file.read(_LARGEST_FILE).removeprefix(codecs.BOM_UTF8)
+    format_name = kind.model_fields["format"].default
+    if f'"{format_name}"'.encode() not in data:
         raise InvalidDocument(f"{path}: expected {expected}, got another kind of file. {remedy}")
     try:
         return kind.from_bytes(data, str(path)), data

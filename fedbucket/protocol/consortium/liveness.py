@@ -52,8 +52,8 @@ def read_liveness(store: Store, settings: FederationSettings, required_version: 
     consortium = keys.consortium_of(settings.name)
     assert consortium is not None, "only a consortium's parties send heartbeats"
     if required_version is None:
-        stated = read_requirement(store, settings.name)
-        required_version = stated.version if stated else FIRST_VERSION
+        requirement = read_requirement(store, settings.name)
+        required_version = requirement.version if requirement else FIRST_VERSION
     now = _read_clock(store, consortium)
     members = {}
     for client in settings.roster:
@@ -65,17 +65,19 @@ def read_liveness(store: Store, settings: FederationSettings, required_version: 
 def list_unseen_left_out(store: Store, settings: FederationSettings) -> list[MemberEntry]:
     """Return the members of a study's consortium that are not on its roster, and whose version is unknown."""
     consortium = keys.consortium_of(settings.name) or ""
-    listed = read_members(store, consortium)
+    member_list = read_members(store, consortium)
     now = _read_clock(store, consortium)
-    left_out = [member for member in (listed.members if listed else ()) if member.id not in settings.roster]
+    if member_list is None:
+        return []
+    left_out = [member for member in member_list.members if member.id not in settings.roster]
     return [member for member in left_out if read_presence(store, consortium, member.id, now).version is None]
 
 
 def find_newer_study(store: Store, consortium: str) -> str | None:
     """Return a study of the consortium that version 0.2.0 cannot read; None if there is none."""
     for name in list_studies(store, consortium):
-        stated = read_requirement(store, name)
-        if stated is not None and is_older(FIRST_VERSION, stated.version):
+        requirement = read_requirement(store, name)
+        if requirement is not None and is_older(FIRST_VERSION, requirement.version):
             return name
     return None
 

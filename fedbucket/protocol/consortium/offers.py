@@ -7,10 +7,11 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import Members, Signature
 from fedbucket.protocol.documents import Message
 from fedbucket.protocol.errors import InvalidDocument, NotFound, ObjectTooLarge, Refused
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.settings.fields import ConsortiumName, Count, Identifier, Sha256
 from fedbucket.protocol.stores import Store
 
-_LIMIT = 4096  # bytes; an offer has about 400
+_MAX_OFFER_SIZE = 4096  # bytes; an offer has about 400
 _SMALLEST_SIZE = 100
 
 
@@ -36,9 +37,11 @@ class Offer(Message):
 
     @property
     def signed_text(self) -> bytes:
-        """What `signature` covers: every other field."""
+        """The bytes that `signature` covers, which hold every other field."""
         fields = (self.consortium, self.id, self.client, self.table, self.examples, self.persons, self.offered_at)
-        return "\n".join(["fedbucket/1 offer", *("" if field is None else str(field) for field in fields)]).encode()
+        lines = ["fedbucket/1 offer"]
+        lines += ["" if field is None else str(field) for field in fields]
+        return "\n".join(lines).encode()
 
     @property
     def in_words(self) -> str:
@@ -52,7 +55,7 @@ class Offer(Message):
     def read(cls, store: Store, key: str) -> Self | None:
         """Return the offer at `key`; None if it is missing or damaged."""
         try:
-            return cls.from_bytes(store.read(key, limit=_LIMIT), key)
+            return cls.from_bytes(store.read(key, limit=_MAX_OFFER_SIZE), key)
         except (InvalidDocument, NotFound, ObjectTooLarge, Refused):
             return None
 
@@ -62,25 +65,25 @@ def round_up_size(count: int) -> int:
     power = _SMALLEST_SIZE
     while 5 * power < count:
         power *= 10
-    return next(step * power for step in (1, 2, 5) if step * power >= count)
+    return min(size for size in (power, 2 * power, 5 * power) if size >= count)
 
 
 def list_newest_offers(store: Store, consortium: str, client: str) -> dict[str, keys.Offer]:
     """Return the key of a member's newest offer of each table in the parent bucket."""
-    listed = (keys.parse(info.key) for info in store.list(keys.Offer.prefix(consortium=consortium, client=client)))
-    return {key.table: key for key in listed if isinstance(key, keys.Offer)}
+    listing = list_keys(store, keys.Offer.prefix(consortium=consortium, client=client), keys.Offer)
+    return {key.table: key for key in listing}  # listings are sorted, so each table's highest number wins
 
 
 def read_offers(store: Store, members: Members) -> list[Offer]:
-    """Return the offers that stand, by member and table. Retracted, damaged and wrongly signed ones are left out."""
+    """Return the current offers, by member and table. Retracted, damaged and wrongly signed ones are left out."""
     offers = []
     for client, signing_key in members.signing_keys.items():
         for table, key in list_newest_offers(store, members.consortium, client).items():
             offer = Offer.read(store, str(key))
             if offer is None or offer.examples is None:
                 continue
-            is_in_place = (offer.id, offer.client, offer.table) == (members.id, client, table)
-            if is_in_place and _is_signed(offer, signing_key):
+            matches_key = (offer.id, offer.client, offer.table) == (members.id, client, table)
+            if matches_key and _is_signed(offer, signing_key):
                 offers.append(offer)
     return offers
 

@@ -1,4 +1,4 @@
-"""What the members of a consortium and its parent publish: member lists, proposals, decisions and openings."""
+"""The records that a consortium's members and its parent publish: member lists, proposals, decisions and openings."""
 
 from typing import Annotated, Literal, Self
 
@@ -6,6 +6,7 @@ from pydantic import Field, model_validator
 
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document, Message, sha256
+from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.settings.fields import (
     ConsortiumName,
     Count,
@@ -58,7 +59,9 @@ class Members(Message):
 
     @model_validator(mode="after")
     def _check_unique(self) -> Self:
-        if not len(self.members) == len(self.signing_keys) == len(set(self.signing_keys.values())):
+        ids = {member.id for member in self.members}
+        signing_keys = {member.signing_key for member in self.members}
+        if len(ids) < len(self.members) or len(signing_keys) < len(self.members):
             raise ValueError("members: expected every id and every signing key once")
         return self
 
@@ -104,10 +107,11 @@ class Decision(Message):
 
     @property
     def signed_text(self) -> bytes:
-        """What `signature` covers: every other field."""
-        fields = (self.federation, self.client, self.settings_sha256, self.answer, self.masking_key or "")
-        limit = [] if self.rounds is None else [str(self.rounds)]
-        return "\n".join(["fedbucket/1 decision", *fields, *limit]).encode()
+        """The bytes that `signature` covers, which hold every other field."""
+        fields = [self.federation, self.client, self.settings_sha256, self.answer, self.masking_key or ""]
+        if self.rounds is not None:
+            fields.append(str(self.rounds))
+        return "\n".join(["fedbucket/1 decision", *fields]).encode()
 
 
 class Departure(Message):
@@ -137,7 +141,7 @@ class Opening(Message):
     @property
     def masking_keys(self) -> dict[str, str]:
         """The public masking key of each client that has one, sorted by id."""
-        return {client: each.masking_key for client, each in sorted(self.ready.items()) if each.masking_key}
+        return {client: decision.masking_key for client, decision in sorted(self.ready.items()) if decision.masking_key}
 
     @property
     def masking_context(self) -> str:
@@ -147,8 +151,8 @@ class Opening(Message):
 
 def list_studies(store: Store, consortium: str) -> list[str]:
     """Return the federation names of a consortium's studies, sorted; empty if there is no such consortium."""
-    listed = (keys.parse(info.key) for info in store.list(keys.Proposal.prefix(consortium=consortium)))
-    return sorted(key.federation for key in listed if isinstance(key, keys.Proposal))
+    proposals = list_keys(store, keys.Proposal.prefix(consortium=consortium), keys.Proposal)
+    return sorted(key.federation for key in proposals)
 
 
 def proposal_key(federation: str) -> str:
@@ -158,15 +162,14 @@ def proposal_key(federation: str) -> str:
 
 def list_member_lists(store: Store, consortium: str) -> list[keys.Members]:
     """Return the keys of a consortium's member lists, oldest first; empty if there is no such consortium."""
-    listed = (keys.parse(info.key) for info in store.list(keys.Members.prefix(consortium=consortium)))
-    return [key for key in listed if isinstance(key, keys.Members)]
+    return list(list_keys(store, keys.Members.prefix(consortium=consortium), keys.Members))
 
 
 def read_members(store: Store, consortium: str, digest: str | None = None) -> Members | None:
     """Return the newest member list, or the newest one with this digest; None if there is none."""
     for key in reversed(list_member_lists(store, consortium)):
         members = Members.from_bytes(store.read(str(key)), f"{key} in {store.url}")
-        if digest in (None, members.sha256):
+        if digest is None or members.sha256 == digest:
             return members
     return None
 

@@ -31,10 +31,10 @@ def is_valid_decision(
 ) -> bool:
     """Return whether `client` signed this decision for exactly these settings, with a masking key if one is due."""
     is_for_study = (decision.federation, decision.settings_sha256) == (settings.name, settings.sha256)
+    if not is_for_study or decision.client != client:
+        return False
     needs_key = decision.answer == "ready" and settings.secure_aggregation is not None
-    return (
-        is_for_study
-        and decision.client == client
-        and needs_key == (decision.masking_key is not None)
-        and is_signed(signing_keys.get(client, ""), decision.signed_text, decision.signature)
-    )
+    has_key = decision.masking_key is not None
+    if has_key != needs_key:
+        return False
+    return is_signed(signing_keys.get(client, ""), decision.signed_text, decision.signature)

@@ -36,24 +36,36 @@ _ANSWER_SUFFIX = "|".join(map(re.escape, ANSWER_SUFFIXES.values()))
 def _compile_pattern(pattern: str) -> re.Pattern[str]:
     """Return the regular expression for the keys of a pattern, with a group for each field."""
     expression = ""
-    for literal, name, digits, _ in Formatter().parse(pattern):
+    for literal, name, format_spec, _ in Formatter().parse(pattern):
         expression += re.escape(literal)
         if name is not None:
-            number = rf"[0-9]{{{int(digits[:-1])}}}" if digits else ""  # 06d: six digits
-            expression += f"(?P<{name}>{number or _FIELD_PATTERNS.get(name, _ANSWER_SUFFIX)})"
+            expression += f"(?P<{name}>{_field_expression(name, format_spec)})"
     return re.compile(expression, re.ASCII)
 
 
-def _parse_field(name: str, text: str) -> Any:
+def _field_expression(name: str, format_spec: str | None) -> str:
+    if format_spec:  # a number: "06d" has six digits
+        digits = int(format_spec.removesuffix("d"))
+        return f"[0-9]{{{digits}}}"
     if name == "withdrawn":
-        return text == ANSWER_SUFFIXES[True]
-    return text if name in _FIELD_PATTERNS else int(text)
+        return _ANSWER_SUFFIX
+    return _FIELD_PATTERNS[name]
 
 
-_GRAMMAR: list[tuple[re.Pattern[str], type[Key]]] = [(_compile_pattern(kind.pattern), kind) for kind in get_args(Key)]
-_STUDY_GRAMMAR: list[tuple[re.Pattern[str], type[Key]]] = [
-    (_compile_pattern(study_pattern(kind.pattern)), kind) for kind in get_args(Key) if "{federation}" in kind.pattern
-]
+def _parse_fields(match: re.Match[str]) -> dict[str, Any]:
+    fields: dict[str, Any] = match.groupdict()
+    for name, text in fields.items():
+        if name == "withdrawn":
+            fields[name] = text == ANSWER_SUFFIXES[True]
+        elif name not in _FIELD_PATTERNS:
+            fields[name] = int(text)
+    return fields
+
+
+_KINDS: tuple[type[Key], ...] = get_args(Key)
+_STUDY_KINDS = [kind for kind in _KINDS if "{federation}" in kind.pattern]
+_GRAMMAR = [(_compile_pattern(kind.pattern), kind) for kind in _KINDS]
+_STUDY_GRAMMAR = [(_compile_pattern(study_pattern(kind.pattern)), kind) for kind in _STUDY_KINDS]
 
 
 @lru_cache(maxsize=2**14)  # with a thousand clients, a round parses the same receipt and model keys many times
@@ -62,11 +74,11 @@ def parse(key: str) -> Key | None:
     for expression, kind in _GRAMMAR:
         match = expression.fullmatch(key)
         if match:
-            return kind(**{name: _parse_field(name, text) for name, text in match.groupdict().items()})
+            return kind(**_parse_fields(match))
     for expression, kind in _STUDY_GRAMMAR:
         match = expression.fullmatch(key)
         if match:
-            fields = {name: _parse_field(name, text) for name, text in match.groupdict().items()}
+            fields = _parse_fields(match)
             fields["federation"] = study_name(fields.pop("consortium"), fields.pop("study"))
             return kind(**fields)
     return None

@@ -32,6 +32,7 @@ def study_pattern(pattern: str) -> str:
     """Return the pattern that a federation's key has in a consortium."""
     if pattern == "{federation}/agreed.json":
         return "{consortium}/agreed/{study}.json"
+    # Insert the study after the folder on which permissions are granted, such as "public" or "updates/{client}".
     return re.sub(r"^\{federation\}/(updates/\{client\}|\w+)/", r"{consortium}/\1/{study}/", pattern)
 
 
@@ -39,8 +40,8 @@ def _resolve(pattern: str, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]
     """Return the pattern and the fields that format a key, of a stand-alone federation or of a study."""
     consortium, dot, study = fields.get("federation", "").partition(".")
     if dot:
-        return (study_pattern(pattern), fields | {"consortium": consortium, "study": study})
-    return (pattern, fields)
+        return study_pattern(pattern), fields | {"consortium": consortium, "study": study}
+    return pattern, fields
 
 
 class BaseKey:
@@ -59,5 +60,7 @@ class BaseKey:
     def prefix(cls, **fields: str | int) -> str:
         """Return the prefix of all keys of this kind with these leading fields, up to the next field."""
         pattern, fields = _resolve(cls.pattern, fields)
-        after = next(name for _, name, _, _ in Formatter().parse(pattern) if name and name not in fields)
-        return pattern.partition("{" + after)[0].format(**fields)
+        field_names = (name for _, name, _, _ in Formatter().parse(pattern) if name)
+        first_missing = next(name for name in field_names if name not in fields)
+        prefix_pattern, _, _ = pattern.partition("{" + first_missing)
+        return prefix_pattern.format(**fields)

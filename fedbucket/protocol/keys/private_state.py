@@ -65,7 +65,7 @@ class Checkpoint(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Embeddings(BaseKey):
-    """The `number`-th part, from 0, of the cached embeddings. They lie among the checkpoints, and go with them."""
+    """The `number`-th part, from 0, of the cached embeddings. They are stored and deleted with the checkpoints."""
 
     pattern = "{federation}/checkpoints/embeddings/{number:06d}.safetensors"
     federation: str
@@ -74,7 +74,7 @@ class Embeddings(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class ImageDigests(BaseKey):
-    """The `number`-th part, from 0, of the cached digests of images in a bucket. They go with the checkpoints too."""
+    """The `number`-th part, from 0, of the cached image digests. They are stored and deleted with the checkpoints."""
 
     pattern = "{federation}/checkpoints/digests/{number:06d}.safetensors"
     federation: str

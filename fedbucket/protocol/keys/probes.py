@@ -31,5 +31,5 @@ def asked(key: str) -> str | None:
     Such a probe is placed where objects trigger functions. No client can put one into the parent bucket. A parent can
     put one into an inbox, so `probing.ProbeResponder.answer` requires a copy in the party's own bucket.
     """
-    found = _QUESTION.fullmatch(key)
-    return found["name"] if found else None
+    match = _QUESTION.fullmatch(key)
+    return match["name"] if match else None

@@ -11,6 +11,9 @@ _UPLOAD = re.compile(rf"{FEDERATION}/updates/.*[^/]", re.ASCII | re.DOTALL)  # a
 
 
 def is_unknown_upload(name: str) -> bool:
-    """Return whether an object lies below `updates/`, and is no key, heartbeat or probe."""
-    is_probe = name.rpartition("/")[2].startswith(f"{PROBES}.") and name.endswith(".unmask.json")
-    return _UPLOAD.fullmatch(name) is not None and parse(name) is None and not is_heartbeat(name) and not is_probe
+    """Return whether an object lies below `updates/`, and is not a key, a heartbeat or a probe."""
+    if not _UPLOAD.fullmatch(name):
+        return False
+    _, _, file_name = name.rpartition("/")
+    is_probe = file_name.startswith(f"{PROBES}.") and file_name.endswith(".unmask.json")
+    return parse(name) is None and not is_heartbeat(name) and not is_probe

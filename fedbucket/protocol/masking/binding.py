@@ -16,7 +16,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from fedbucket.protocol.masking.numbers import SECRET_BYTES
 
 _PROTOCOL = b"fedbucket/1 secagg"
-_COMMITTED = struct.Struct(">4H")  # as `_fields` would write two numbers and the length of a value, but faster
+# A faster `_encode_fields` for a commitment: the length 4, two numbers of two bytes, and the length of the value.
+_COMMITMENT_HEADER = struct.Struct(">4H")
 
 
 @dataclass(frozen=True)
@@ -35,7 +36,8 @@ class Binding:
 
     def pair_secret(self, shared: bytes, one: str, other: str) -> int:
         """Return k_ij, the secret of the mask that two clients share; the same for both."""
-        return int.from_bytes(self._derive(shared, SECRET_BYTES, b"mask", *sorted((one.encode(), other.encode()))))
+        names = sorted([one.encode(), other.encode()])
+        return int.from_bytes(self._derive(shared, SECRET_BYTES, b"mask", *names))
 
     def seal_info(self, shared: bytes, dealer: str, recipient: str, body_sha256: str) -> bytes:
         """Return the 32-byte HPKE info to which a sealed row of shares is bound.
@@ -47,7 +49,8 @@ class Binding:
         """
         names = dealer.encode(), recipient.encode()
         key = self._derive(shared, 32, b"seal", *names)
-        return hashlib.sha256(_fields(key, *self._fields, *names, bytes.fromhex(body_sha256))).digest()
+        info = _encode_fields(key, *self._fields, *names, bytes.fromhex(body_sha256))
+        return hashlib.sha256(info).digest()
 
     def commitment(self, dealer: str, secret: int, place: int, value: bytes) -> bytes:
         """Return the hash of a share, or of the secret itself, 32 bytes.
@@ -57,24 +60,24 @@ class Binding:
             place: 0 for the secret itself, j for the share of the j-th client.
             value: 32 bytes.
         """
-        found = _commitment_prefix(self, dealer).copy()
-        found.update(_COMMITTED.pack(4, secret, place, len(value)) + value)
-        return found.digest()
+        digest = _commitment_prefix(self, dealer).copy()
+        digest.update(_COMMITMENT_HEADER.pack(4, secret, place, len(value)) + value)
+        return digest.digest()
 
     @property
     def _fields(self) -> tuple[bytes, ...]:
         return bytes.fromhex(self.settings_sha256), self.round.to_bytes(8), bytes.fromhex(self.model_sha256)
 
     def _derive(self, shared: bytes, length: int, purpose: bytes, *names: bytes) -> bytes:
-        settings, *rest = self._fields
-        info = _fields(_PROTOCOL, purpose, *rest, *names)
-        return HKDF(SHA256(), length, salt=settings, info=info).derive(shared)
+        settings_digest, round_bytes, model_digest = self._fields
+        info = _encode_fields(_PROTOCOL, purpose, round_bytes, model_digest, *names)
+        return HKDF(SHA256(), length, salt=settings_digest, info=info).derive(shared)
 
 
 @lru_cache(maxsize=1024)  # a dealer has hundreds of commitments per round, all with the same prefix
 def _commitment_prefix(binding: Binding, dealer: str) -> "hashlib._Hash":
-    return hashlib.sha256(_fields(b"fedbucket/1 share", *binding._fields, dealer.encode()))
+    return hashlib.sha256(_encode_fields(b"fedbucket/1 share", *binding._fields, dealer.encode()))
 
 
-def _fields(*fields: bytes) -> bytes:
+def _encode_fields(*fields: bytes) -> bytes:
     return b"".join(len(field).to_bytes(2) + field for field in fields)

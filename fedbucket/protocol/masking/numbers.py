@@ -75,30 +75,50 @@ def fixed_point_of(settings: FederationSettings) -> FixedPoint:
     if settings.guarantee is None:
         return FixedPoint("U64", _NOISELESS_EXPONENT)
     if not settings.shares_noise:
-        largest = math.frexp(_bound_sum(settings, [entry.examples for entry in settings.client], 1))[1]
-        return FixedPoint("U64", largest - _FULL_NOISE_BITS)
+        sum_bound = _bound_sum(settings, [entry.examples for entry in settings.client], elements=1)
+        return FixedPoint("U64", _exponent_above(sum_bound) - _FULL_NOISE_BITS)
+
     sd = share_sd(settings)
-    coarsest = math.frexp(sd)[1] - 1 - _STEPS_IN_SD
+    coarsest = _coarsest_exponent(sd)
     lattice = secure_aggregation(settings).lattice
     exponent = coarsest if lattice is None else lattice
+
     weights = [weight_of(settings, entry.examples) for entry in settings.client]
-    bound = sum(weights) * settings.guarantee.update_bound(settings.train)
-    largest = math.frexp(bound + _MAX_DEVIATIONS * sd * math.sqrt(len(weights)))[1]  # a sum is below 2^largest
-    if not largest - _WIDEST_SUM <= exponent <= coarsest:
-        expected = f"expected from {largest - _WIDEST_SUM} to {coarsest}, got {exponent}"
-        raise SettingsError(settings.name, [f"secure_aggregation.lattice: {expected}"])
-    return FixedPoint("U32" if largest - exponent <= 31 else "U64", exponent)
+    signal_bound = sum(weights) * settings.guarantee.update_bound(settings.train)
+    noise_bound = _MAX_DEVIATIONS * sd * math.sqrt(len(weights))
+    sum_exponent = _exponent_above(signal_bound + noise_bound)
+    finest = sum_exponent - _WIDEST_SUM
+    if not finest <= exponent <= coarsest:
+        problem = f"secure_aggregation.lattice: expected from {finest} to {coarsest}, got {exponent}"
+        raise SettingsError(settings.name, [problem])
+
+    magnitude_bits = sum_exponent - exponent
+    if magnitude_bits < 32:
+        return FixedPoint("U32", exponent)
+    return FixedPoint("U64", exponent)
+
+
+def _exponent_above(value: float) -> int:
+    """Return the smallest e with `value` < 2^e."""
+    _, exponent = math.frexp(value)
+    return exponent
+
+
+def _coarsest_exponent(sd: float) -> int:
+    """Return the exponent of the power of two in (σ/128, σ/64]."""
+    return _exponent_above(sd) - 1 - _STEPS_IN_SD
 
 
 def sum_fixed_point(settings: FederationSettings, planned: SumRound) -> FixedPoint:
-    """Return how the masked sums of one round are written. The step follows that round's share of the budget.
+    """Return the fixed-point format of one round's masked sums. The step follows that round's share of the budget.
 
     Words have 64 bits, so that rows beyond those declared cannot make a total wrap around.
     """
     if settings.guarantee is None:
-        largest = math.frexp(_NOISELESS_ROW_BOUND * sum(entry.examples for entry in settings.client))[1]
-        return FixedPoint("U64", max(_NOISELESS_EXPONENT, largest - _WIDEST_SUM))
-    return FixedPoint("U64", math.frexp(client_noise_sd(settings, planned))[1] - 1 - _STEPS_IN_SD)
+        declared_rows = sum(entry.examples for entry in settings.client)
+        sum_exponent = _exponent_above(_NOISELESS_ROW_BOUND * declared_rows)
+        return FixedPoint("U64", max(_NOISELESS_EXPONENT, sum_exponent - _WIDEST_SUM))
+    return FixedPoint("U64", _coarsest_exponent(client_noise_sd(settings, planned)))
 
 
 def client_noise_sd(settings: FederationSettings, planned: SumRound) -> float:
@@ -114,10 +134,12 @@ def largest_total(settings: FederationSettings, planned: SumRound, num_examples:
     if settings.guarantee is None:
         return math.inf
     members = len(num_examples)
-    root = math.sqrt(planned.size)
     sd = client_noise_sd(settings, planned)
-    noise = sd * math.sqrt(members) * (root + math.sqrt(2 * _FALSE_ALARM_BITS * math.log(2)))
-    return _PADDED * (longest_sum(sum(num_examples)) + noise + members * math.ldexp(sd, -_STEPS_IN_SD) * root)
+    signal = longest_sum(sum(num_examples))
+    noise = _bound_noise_norm(sd, members, planned.size)
+    largest_step = math.ldexp(sd, -_STEPS_IN_SD)
+    rounding = members * largest_step * math.sqrt(planned.size)
+    return _PADDED * (signal + noise + rounding)
 
 
 def largest_sum(settings: FederationSettings, num_examples: Sequence[int], elements: int) -> float:
@@ -130,18 +152,24 @@ def largest_sum(settings: FederationSettings, num_examples: Sequence[int], eleme
 
     Args:
         num_examples: the declared examples of each member of the cohort.
-        elements: d.
+        elements: d, the number of weights.
     """
     if settings.guarantee is None:
         return math.inf
     members = len(num_examples)
-    root = math.sqrt(elements)
-    rounding = members * fixed_point_of(settings).step * root
+    rounding = members * fixed_point_of(settings).step * math.sqrt(elements)
     if not settings.shares_noise:
         return _PADDED * (_bound_sum(settings, num_examples, elements) + rounding)
-    moved = sum(weight_of(settings, each) for each in num_examples) * settings.guarantee.update_bound(settings.train)
-    noise = share_sd(settings) * math.sqrt(members) * (root + math.sqrt(2 * _FALSE_ALARM_BITS * math.log(2)))
-    return _PADDED * (moved + noise + rounding)
+    total_weight = sum(weight_of(settings, examples) for examples in num_examples)
+    signal = total_weight * settings.guarantee.update_bound(settings.train)
+    noise = _bound_noise_norm(share_sd(settings), members, elements)
+    return _PADDED * (signal + noise + rounding)
+
+
+def _bound_noise_norm(sd: float, members: int, elements: int) -> float:
+    """Return σ√m(√d + √(2 ln 1/p)) for p = 2⁻⁴⁰."""
+    margin = math.sqrt(2 * _FALSE_ALARM_BITS * math.log(2))
+    return sd * math.sqrt(members) * (math.sqrt(elements) + margin)
 
 
 def masked_bound(settings: FederationSettings, num_examples: int, elements: int) -> float:
@@ -151,12 +179,14 @@ def masked_bound(settings: FederationSettings, num_examples: int, elements: int)
 
 
 def _bound_sum(settings: FederationSettings, num_examples: Sequence[int], elements: int) -> float:
-    return math.fsum(weight_of(settings, each) * masked_bound(settings, each, elements) for each in num_examples)
+    """Return the bound on the L2 norm of a sum over clients that each add all of their noise."""
+    bounds = [weight_of(settings, examples) * masked_bound(settings, examples, elements) for examples in num_examples]
+    return math.fsum(bounds)
 
 
 def share_sd(settings: FederationSettings) -> float:
     """Return σ = zΔ/√h, the sd of the noise that each client adds to its x_k. Any h clients add enough together."""
-    return noise_sd(settings, 1) / math.sqrt(noises(settings))
+    return noise_sd(settings, num_examples=1) / math.sqrt(noises(settings))
 
 
 def noises(settings: FederationSettings) -> int:
@@ -190,9 +220,14 @@ def masked_tensors(
 ) -> dict[str, Tensor]:
     """Return the tensors of a masked update by name: the words, each client's sealed shares, and the commitments."""
     clients = len(settings.client)
-    words = sum(tensor.count for tensor in model.layout.floating)
+    if planned:
+        word_dtype = "U64"
+        num_words = planned.size
+    else:
+        word_dtype = fixed_point_of(settings).dtype
+        num_words = sum(tensor.count for tensor in model.layout.floating)
     expected = {
-        "masked": ("U64", (planned.size,)) if planned else (fixed_point_of(settings).dtype, (words,)),
+        "masked": (word_dtype, (num_words,)),
         "commit": ("U8", (clients + 1, clients + 1, HASH_BYTES)),
         "sealed": ("U8", (clients, SHARE_BYTES * (clients + 1) + SEAL_BYTES)),
     }

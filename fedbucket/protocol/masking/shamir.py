@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 
 PRIME = 2**255 - 19
-_BYTES = 48  # 384 random bits modulo p are within 2⁻¹²⁹ of uniform
+_COEFFICIENT_BYTES = 48  # 384 random bits modulo p are within 2⁻¹²⁹ of uniform
 
 RandomBytes = Callable[[int], bytes]
 
@@ -20,22 +20,23 @@ def split(secret: int, threshold: int, places: int, random_bytes: RandomBytes) -
         secret: 0 ≤ secret < p.
         random_bytes: returns the given number of cryptographically random bytes.
     """
-    coefficients = [secret, *(int.from_bytes(random_bytes(_BYTES)) % PRIME for _ in range(threshold - 1))]
-    return [_value(coefficients, place) for place in range(1, places + 1)]
+    random_coefficients = [int.from_bytes(random_bytes(_COEFFICIENT_BYTES)) % PRIME for _ in range(threshold - 1)]
+    coefficients = [secret, *random_coefficients]
+    return [_evaluate_polynomial(coefficients, place) for place in range(1, places + 1)]
 
 
 @lru_cache(maxsize=64)  # all secrets of a cohort are combined from the shares of the same few sets of clients
 def weights_at_zero(places: tuple[int, ...]) -> tuple[int, ...]:
     """Return the Lagrange weights λ_x: f(0) = Σ λ_x·f(x) for every polynomial f of degree below len(places)."""
-    found = []
+    weights = []
     for place in places:
-        above = below = 1
+        numerator = denominator = 1
         for other in places:
             if other != place:
-                above = above * other % PRIME
-                below = below * (other - place) % PRIME
-        found.append(above * pow(below, -1, PRIME) % PRIME)
-    return tuple(found)
+                numerator = numerator * other % PRIME
+                denominator = denominator * (other - place) % PRIME
+        weights.append(numerator * pow(denominator, -1, PRIME) % PRIME)
+    return tuple(weights)
 
 
 def combine(shares: Mapping[int, int]) -> int:
@@ -44,7 +45,7 @@ def combine(shares: Mapping[int, int]) -> int:
     return sum(weight * share for weight, share in zip(weights, shares.values(), strict=True)) % PRIME
 
 
-def _value(coefficients: Sequence[int], place: int) -> int:
+def _evaluate_polynomial(coefficients: Sequence[int], place: int) -> int:
     value = 0
     for coefficient in reversed(coefficients):
         value = (value * place + coefficient) % PRIME

@@ -13,7 +13,9 @@ from cryptography.hazmat.primitives.ciphers.algorithms import AES256
 from cryptography.hazmat.primitives.ciphers.modes import CTR
 from numpy.typing import NDArray
 
-OWN, PAIR = b"fedbucket/1 mask b", b"fedbucket/1 mask k"  # domain separation of the two kinds of mask
+# Domain separation of the two kinds of mask.
+OWN = b"fedbucket/1 mask b"
+PAIR = b"fedbucket/1 mask k"
 
 _CIPHER_BLOCK = 16  # bytes per counter value
 _ZEROS = bytes(2**18)  # 256 KiB of keystream at a time fit the L2 cache
@@ -31,13 +33,15 @@ def add_mask(words: Words, kind: bytes, secret: int, first: int, sign: int) -> N
         sign: +1 adds, −1 subtracts.
     """
     key = hashlib.sha256(kind + secret.to_bytes(32)).digest()
-    count, skipped = divmod(first * words.itemsize, _CIPHER_BLOCK)
-    stream = Cipher(AES256(key), CTR(count.to_bytes(_CIPHER_BLOCK))).encryptor()
-    stream.update(bytes(skipped))
-    change = np.add if sign > 0 else np.subtract
+    counter, offset_in_block = divmod(first * words.itemsize, _CIPHER_BLOCK)
+    stream = Cipher(AES256(key), CTR(counter.to_bytes(_CIPHER_BLOCK))).encryptor()
+    stream.update(bytes(offset_in_block))  # skip to the first word
+
+    apply_mask = np.add if sign > 0 else np.subtract
     keystream = bytearray(len(_ZEROS) + _CIPHER_BLOCK - 1)  # the library requires space for a partial block
     size = len(_ZEROS) // words.itemsize
     for start in range(0, len(words), size):
         block = words[start : start + size]
         stream.update_into(_ZEROS[: block.nbytes], keystream)
-        change(block, np.frombuffer(keystream, words.dtype, len(block)), out=block)
+        mask = np.frombuffer(keystream, words.dtype, len(block))
+        apply_mask(block, mask, out=block)

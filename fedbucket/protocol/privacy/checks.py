@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 
@@ -40,10 +41,9 @@ def one_of(name: str, value: Any, choices: tuple[str, ...]) -> None:
 
 def _within(name: str, value: Any, expectation: str, holds: Callable[[float], bool]) -> float:
     # NaN fails every comparison, so it is rejected. A bool or a string is not accepted as a number.
-    try:
-        sound = not isinstance(value, bool | str | bytes) and holds(number := float(value))
-    except (TypeError, ValueError, OverflowError):
-        sound = False
-    if not sound:
-        raise ValueError(f"{name}: expected {expectation}, got {value!r}")
-    return number
+    if not isinstance(value, bool | str | bytes):
+        with suppress(TypeError, ValueError, OverflowError):
+            number = float(value)
+            if holds(number):
+                return number
+    raise ValueError(f"{name}: expected {expectation}, got {value!r}")

@@ -17,9 +17,10 @@ from functools import lru_cache
 from fedbucket.protocol.privacy.checks import count, inside_unit_interval, non_negative, positive
 
 # The supported range of ε; outside it, rounding could exceed the target, and neither extreme is useful.
-_TARGETS = (1e-3, 1e12)
+_MIN_EPSILON = 1e-3
+_MAX_EPSILON = 1e12
 _LOG_ZERO = -800.0  # e^−800 is below every positive float64
-_FAR_OUT = -35.0  # below this, erfc nears underflow, and the asymptotic series is accurate to the last bits
+_FAR_TAIL = -35.0  # below this, erfc nears underflow, and the asymptotic series is accurate to the last bits
 _HALVINGS = 2000  # more steps than any bisection of float64 needs
 
 
@@ -62,8 +63,8 @@ def gaussian_mu(epsilon: float, delta: float) -> float:
     Raises:
         ValueError: ε is not a number from 0.001 to 1e12, or δ is not inside (0, 1).
     """
-    if not _TARGETS[0] <= positive("epsilon", epsilon) <= _TARGETS[1]:
-        raise ValueError(f"epsilon: expected a number from {_TARGETS[0]:g} to {_TARGETS[1]:g}, got {epsilon!r}")
+    if not _MIN_EPSILON <= positive("epsilon", epsilon) <= _MAX_EPSILON:
+        raise ValueError(f"epsilon: expected a number from {_MIN_EPSILON:g} to {_MAX_EPSILON:g}, got {epsilon!r}")
     log_delta = math.log(inside_unit_interval("delta", delta))
     tail = math.sqrt(-2 * log_delta)
     lower = 2 * epsilon / (tail + math.sqrt(tail * tail + 2 * epsilon))  # ε = μ²/2 + μ·tail
@@ -83,31 +84,32 @@ def release_multiplier(mu: float, rounds: int, metric_multiplier: float | None =
     Raises:
         ValueError: the metrics alone would use all of μ, or a number is out of range.
     """
-    alone = math.sqrt(count("rounds", rounds)) / positive("mu", mu)
+    multiplier_without_metric = math.sqrt(count("rounds", rounds)) / positive("mu", mu)
     if metric_multiplier is None:
-        return alone
-    room = (1 / alone) ** 2 - (1 / metric_multiplier) ** 2
-    if room <= 0:
+        return multiplier_without_metric
+    remaining_mu_squared = (1 / multiplier_without_metric) ** 2 - (1 / metric_multiplier) ** 2
+    if remaining_mu_squared <= 0:
         raise ValueError(
             f"metrics.noise_multiplier: {rounds} metrics at {metric_multiplier:g} cost more than the whole of "
-            f"privacy.epsilon; expected more than {alone:.3g}"
+            f"privacy.epsilon; expected more than {multiplier_without_metric:.3g}"
         )
-    return 1 / math.sqrt(room)
+    return 1 / math.sqrt(remaining_mu_squared)
 
 
 def _log_delta(mu: float, epsilon: float) -> float:
-    log_above = _log_normal(mu / 2 - epsilon / mu)
-    log_ratio = epsilon + _log_normal(-mu / 2 - epsilon / mu) - log_above
+    """Return log δ(ε). The curve is a difference A − B, which is computed as A·(1 − B/A) to avoid cancellation."""
+    log_first_term = _log_normal_cdf(mu / 2 - epsilon / mu)
+    log_ratio = epsilon + _log_normal_cdf(-mu / 2 - epsilon / mu) - log_first_term
     if log_ratio < 0:
-        return log_above + math.log(-math.expm1(log_ratio))
+        return log_first_term + math.log(-math.expm1(log_ratio))
     return _LOG_ZERO
 
 
-def _log_normal(value: float) -> float:
+def _log_normal_cdf(value: float) -> float:
     """Return log Φ(value), Φ the distribution function of the standard normal."""
     if value > 0:
         return math.log1p(-math.erfc(value / math.sqrt(2)) / 2)
-    if value > _FAR_OUT:
+    if value > _FAR_TAIL:
         return math.log(math.erfc(-value / math.sqrt(2)) / 2)
     square = value * value  # Abramowitz and Stegun, 26.2.12
     series = (((105 / square - 15) / square + 3) / square - 1) / square
@@ -120,5 +122,8 @@ def _bisect(below: Callable[[float], bool], lower: float, upper: float) -> float
         middle = lower + (upper - lower) / 2
         if not lower < middle < upper:
             break
-        lower, upper = (middle, upper) if below(middle) else (lower, middle)
+        if below(middle):
+            lower = middle
+        else:
+            upper = middle
     return lower

@@ -18,4 +18,5 @@ def noise_sd(settings: FederationSettings, num_examples: int) -> float:
     else:
         mu = gaussian_mu(guarantee.epsilon, guarantee.delta)
         multiplier = release_multiplier(mu, settings.rounds, settings.metrics.noise_multiplier)
-    return float(f"{multiplier * guarantee.sensitivity(settings.train, num_examples):.9g}")
+    sd = multiplier * guarantee.sensitivity(settings.train, num_examples)
+    return float(f"{sd:.9g}")

@@ -10,7 +10,7 @@ from fedbucket.protocol.settings.sampling import find_sampled_privacy
 
 
 class TotalEpsilon(NamedTuple):
-    """What all rounds of one study cost a client, at one δ. `if_masks_fail` is None unless noise is shared."""
+    """A client's privacy cost for all rounds of a study, at one δ. `if_masks_fail` is None unless noise is shared."""
 
     epsilon: float
     if_masks_fail: float | None
@@ -22,8 +22,8 @@ def promise(settings: FederationSettings) -> str | None:
     guarantee = settings.guarantee
     if guarantee is None:
         return None
-    alone = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
-    return f"ε = {guarantee.epsilon:g} ({guarantee.in_words}){alone}"
+    fallback = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
+    return f"ε = {guarantee.epsilon:g} ({guarantee.in_words}){fallback}"
 
 
 def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
@@ -32,26 +32,30 @@ def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
     h shares together have the noise multiplier z, and a single one has z/√h. The noise of a metric is never shared.
     """
     guarantee = settings.guarantee
-    metric = settings.metrics.noise_multiplier
     if guarantee is None or not settings.shares_noise:
         return None
     sampled = find_sampled_privacy(settings)
     if sampled is not None:
         return sampled.epsilon_if_masks_fail
+
+    mu = gaussian_mu(guarantee.epsilon, guarantee.delta)
     if settings.uses_sums:  # the shares of all rounds add up to μ²
-        return gaussian_epsilon(
-            math.sqrt(noises(settings)) * gaussian_mu(guarantee.epsilon, guarantee.delta), guarantee.delta
-        )
-    multiplier = release_multiplier(gaussian_mu(guarantee.epsilon, guarantee.delta), settings.rounds, metric)
-    squares = noises(settings) / multiplier**2 + (1 / metric**2 if metric else 0.0)
-    return gaussian_epsilon(math.sqrt(settings.rounds * squares), guarantee.delta)
+        return gaussian_epsilon(math.sqrt(noises(settings)) * mu, guarantee.delta)
+
+    metric_multiplier = settings.metrics.noise_multiplier
+    multiplier = release_multiplier(mu, settings.rounds, metric_multiplier)
+    mu_squared_per_round = noises(settings) / multiplier**2
+    if metric_multiplier:
+        mu_squared_per_round += 1 / metric_multiplier**2
+    return gaussian_epsilon(math.sqrt(settings.rounds * mu_squared_per_round), guarantee.delta)
 
 
 def can_cost_both_totals(settings: FederationSettings) -> bool:
-    """Return whether a row that arrives, or gets its outcome, during a private study can be in both kinds of sums.
+    """Return whether one row of a private study can be in both the training sums and the evaluation sums.
 
-    That holds for the hold-out rules before "secret": if the fitting rounds count left-out rows at full weight, or if
-    a row's set depends on how many identical rows there are.
+    Under the hold-out rules before "secret", that can happen to a row that arrives, or gets its outcome, during the
+    study: if the fitting rounds count left-out rows at full weight, or if a row's set depends on how many identical
+    rows there are.
     """
     table = settings.table
     if settings.guarantee is None or table is None or not table.uses_sums or table.holdout == "secret":

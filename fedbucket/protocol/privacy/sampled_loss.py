@@ -7,7 +7,7 @@ replace-one mode would double again. The parent's functions never run the accoun
 
 import math
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,7 +24,10 @@ _SHARE_OF_LOSS = 0.028
 _TOLERANCE = 1.001  # relative precision of a sampled step's z; about 0.2 % of ε
 # Bound on the probability that a step samples more examples than it has slots (`client.privacy.secret_slots`).
 OVERFLOW = 1e-12
-_SMALLEST_MULTIPLIER, _LARGEST_MULTIPLIER = 0.2, 1e6  # the size of a PLD grows as 1/z²
+_SMALLEST_MULTIPLIER = 0.2  # the size of a PLD grows as 1/z²
+_LARGEST_MULTIPLIER = 1e6
+_COARSE_STRIDE = 1.05  # the first factor by which the coarse search moves z
+_MAX_EXPONENT = 700.0  # exp overflows slightly above this
 _COARSE_INTERVAL = 1e-2  # for the weak noise of a single client, whose losses are large
 _INTERVAL_PER_PRECISION = 4e-4  # times 1/z²: keeps a step's PLD to a few thousand points, however small z is
 
@@ -50,46 +53,64 @@ def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float,
     """
     if sampling_probability == 1:
         return calibrate_multiplier(epsilon, delta, steps)
-    relative_mu = 1 / (
-        calibrate_multiplier(epsilon, delta, steps) * probability("sampling_probability", sampling_probability)
-    )
-    multiplier = max(1 / math.sqrt(math.log1p(relative_mu**2)), _SMALLEST_MULTIPLIER)
-    for interval, stride in ((_INTERVALS[0], 1.05), (None, _TOLERANCE)):
 
-        def sound(multiplier: float, interval: float | None = interval) -> bool:
-            return pld_epsilon(0.0, ((sampling_probability, multiplier, steps),), delta, interval) <= epsilon
+    unsampled_multiplier = calibrate_multiplier(epsilon, delta, steps)
+    relative_mu = 1 / (unsampled_multiplier * probability("sampling_probability", sampling_probability))
+    guess = max(1 / math.sqrt(math.log1p(relative_mu**2)), _SMALLEST_MULTIPLIER)
 
-        multiplier = _smallest(sound, multiplier, stride)
+    def is_enough(multiplier: float, interval: float | None = None) -> bool:
+        sampled = ((sampling_probability, multiplier, steps),)
+        return pld_epsilon(0.0, sampled, delta, interval) <= epsilon
+
+    guess = _find_smallest_multiplier(partial(is_enough, interval=_INTERVALS[0]), guess, _COARSE_STRIDE)
+    multiplier = _find_smallest_multiplier(is_enough, guess, _TOLERANCE)
     if multiplier == _LARGEST_MULTIPLIER:
         raise ValueError(f"epsilon: expected a value that the accountant can reach in {steps} steps, got {epsilon!r}")
     return multiplier
 
 
-def _smallest(sound: Callable[[float], bool], guess: float, stride: float) -> float:
-    # `sound` holds above some threshold. Bracket the threshold with growing strides from the guess, then bisect.
-    if sound(guess):
-        upper = guess
-        while upper > _SMALLEST_MULTIPLIER and sound(lower := max(upper / stride, _SMALLEST_MULTIPLIER)):
-            upper = lower
-            stride = stride**2
-        if upper == _SMALLEST_MULTIPLIER:
-            return upper
+def _find_smallest_multiplier(is_enough: Callable[[float], bool], guess: float, stride: float) -> float:
+    """Return the smallest z that `is_enough`, within `_TOLERANCE`; or a limit of z, if the search reaches it."""
+    if is_enough(guess):
+        lower, upper = _bracket_downwards(is_enough, guess, stride)
     else:
-        lower = guess
-        while not sound(upper := min(lower * stride, _LARGEST_MULTIPLIER)):
-            if upper == _LARGEST_MULTIPLIER:
-                return upper
-            lower = upper
-            stride = stride**2
+        lower, upper = _bracket_upwards(is_enough, guess, stride)
     while upper / lower > _TOLERANCE:
         middle = math.sqrt(lower * upper)
-        lower, upper = (lower, middle) if sound(middle) else (middle, upper)
+        if is_enough(middle):
+            upper = middle
+        else:
+            lower = middle
     return upper
+
+
+def _bracket_downwards(is_enough: Callable[[float], bool], upper: float, stride: float) -> tuple[float, float]:
+    """Lower a sufficient z in growing strides, and return an interval that contains the smallest sufficient z."""
+    while upper > _SMALLEST_MULTIPLIER:
+        lower = max(upper / stride, _SMALLEST_MULTIPLIER)
+        if not is_enough(lower):
+            return lower, upper
+        upper = lower
+        stride = stride**2
+    return upper, upper
+
+
+def _bracket_upwards(is_enough: Callable[[float], bool], lower: float, stride: float) -> tuple[float, float]:
+    """Raise an insufficient z in growing strides, and return an interval that contains the smallest sufficient z."""
+    while True:
+        upper = min(lower * stride, _LARGEST_MULTIPLIER)
+        if is_enough(upper):
+            return lower, upper
+        if upper == _LARGEST_MULTIPLIER:
+            return upper, upper
+        lower = upper
+        stride = stride**2
 
 
 def _step_loss(sampling_probability: float, noise_multiplier: float) -> float:
     """Return the standard deviation of a sampled step's privacy loss."""
-    return sampling_probability * math.sqrt(math.expm1(min(noise_multiplier**-2, 700.0)))  # exp overflows above 700
+    exponent = min(noise_multiplier**-2, _MAX_EXPONENT)
+    return sampling_probability * math.sqrt(math.expm1(exponent))
 
 
 def choose_coarse_interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -> float:
@@ -99,21 +120,30 @@ def choose_coarse_interval(mu: float, sampled: tuple[tuple[float, float, int], .
         mu: μ of the Gaussian releases that are composed with the steps; 0 for none.
         sampled: the sampling probability, the noise multiplier and the number of each kind of step.
     """
-    smallest_loss = min(_step_loss(rate, multiplier) for rate, multiplier, _ in sampled)
+    accurate_interval = min(_accurate_interval(mu, sampled), _COARSE_INTERVAL)
     smallest_multiplier = min(multiplier for _, multiplier, _ in sampled)
-    accurate = min(_SHARE_OF_LOSS * smallest_loss, _SHARE_OF_LOSS * (mu or math.inf), _COARSE_INTERVAL)
-    affordable = _INTERVAL_PER_PRECISION / smallest_multiplier**2
-    return max(accurate, affordable)
+    affordable_interval = _INTERVAL_PER_PRECISION / smallest_multiplier**2
+    return max(accurate_interval, affordable_interval)
 
 
-def _interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -> float:
+def _accurate_interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -> float:
+    """Return an interval that is small beside the privacy loss of every step, and of the Gaussian releases."""
+    losses = [_step_loss(rate, multiplier) for rate, multiplier, _ in sampled]
+    if mu:
+        losses.append(mu)
+    return _SHARE_OF_LOSS * min(losses)
+
+
+def _choose_interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -> float:
     """Return the coarsest discretisation interval that adds little to ε.
 
     It must not depend on the number of steps, or an additional step could lower ε.
     """
-    least = min(_step_loss(rate, multiplier) for rate, multiplier, _ in sampled)
-    needed = _SHARE_OF_LOSS * min(least, mu or math.inf)
-    return next((each for each in _INTERVALS if each <= needed), _INTERVALS[-1])
+    accurate_interval = _accurate_interval(mu, sampled)
+    for interval in _INTERVALS:
+        if interval <= accurate_interval:
+            return interval
+    return _INTERVALS[-1]
 
 
 @lru_cache(maxsize=4096)  # a call takes up to a second, and all clients repeat the same calls in each round
@@ -121,13 +151,13 @@ def pld_epsilon(
     mu: float, sampled: tuple[tuple[float, float, int], ...], delta: float, interval: float | None = None
 ) -> float:
     """Return the ε of Gaussian releases and sampled steps together. See `choose_coarse_interval` for the arguments."""
-    interval = interval or _interval(mu, sampled)
-    question = f"{mu!r} {sampled!r} {delta!r} {interval!r}"
-    known = _file_cache.find(question)
-    if known is None:
-        known = _composed(mu, sampled, delta, interval)
-        _file_cache.add(question, known)
-    return known
+    interval = interval or _choose_interval(mu, sampled)
+    query = f"{mu!r} {sampled!r} {delta!r} {interval!r}"
+    epsilon = _file_cache.find(query)
+    if epsilon is None:
+        epsilon = _composed(mu, sampled, delta, interval)
+        _file_cache.add(query, epsilon)
+    return epsilon
 
 
 class _FileCache:
@@ -136,16 +166,19 @@ class _FileCache:
     def __init__(self) -> None:
         self.path: Path | None = None
 
-    def find(self, question: str) -> float | None:
+    def find(self, query: str) -> float | None:
         if self.path is None or not self.path.exists():
             return None
-        answers = (line.rpartition("\t") for line in self.path.read_text("utf-8").splitlines(keepends=True))
-        return next((float(value) for asked, _, value in answers if asked == question and value.endswith("\n")), None)
+        for line in self.path.read_text("utf-8").splitlines(keepends=True):
+            stored_query, _, value = line.rpartition("\t")
+            if stored_query == query and value.endswith("\n"):  # without a newline, it is still being written
+                return float(value)
+        return None
 
-    def add(self, question: str, value: float) -> None:
+    def add(self, query: str, value: float) -> None:
         if self.path is not None and self.path.parent.is_dir():  # the run folder may have been removed already
             with self.path.open("a", encoding="utf-8") as file:
-                file.write(f"{question}\t{value!r}\n")
+                file.write(f"{query}\t{value!r}\n")
 
 
 _file_cache = _FileCache()
@@ -158,8 +191,8 @@ def share_accountant_cache(path: Path | None) -> None:
 
 def _composed(mu: float, sampled: tuple[tuple[float, float, int], ...], delta: float, interval: float) -> float:
     """Return the ε of dp-accounting's PLDAccountant, but build each step's distribution only once for all rounds."""
-    left = delta - OVERFLOW * sum(steps for _, _, steps in sampled)
-    if left <= 0:
+    remaining_delta = delta - OVERFLOW * sum(steps for _, _, steps in sampled)
+    if remaining_delta <= 0:
         return math.inf
     from dp_accounting.pld import privacy_loss_distribution  # imported lazily: it takes a second
 
@@ -168,7 +201,7 @@ def _composed(mu: float, sampled: tuple[tuple[float, float, int], ...], delta: f
         total = total.compose(_loss_distribution(1 / mu, 1.0, interval))
     for rate, multiplier, steps in sampled:
         total = total.compose(_loss_distribution(multiplier, rate, interval).self_compose(steps))
-    return float(total.get_epsilon_for_delta(left))
+    return float(total.get_epsilon_for_delta(remaining_delta))
 
 
 @lru_cache(maxsize=8)  # several megabytes each

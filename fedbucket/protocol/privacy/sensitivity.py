@@ -30,7 +30,10 @@ def example_sensitivity(clip_norm: float, adjacency: Adjacency) -> float:
     It is C where one example is added or removed, and 2C where one is replaced.
     """
     one_of("adjacency", adjacency, ("add-or-remove", "replace-one"))
-    return positive("clip_norm", clip_norm) * (2 if adjacency == "replace-one" else 1)
+    bound = positive("clip_norm", clip_norm)
+    if adjacency == "replace-one":
+        return 2 * bound
+    return bound
 
 
 def one_step_sensitivity(learning_rate: float, clip_norm: float, declared_examples: int, adjacency: Adjacency) -> float:
@@ -80,7 +83,7 @@ def softmax_sensitivity(learning_rate: float, steps: int, declared_examples: int
     """Return `output_perturbation_sensitivity` for softmax regression, with an allowance for floating-point error.
 
     Raises:
-        ValueError: as that function, or there are too many examples for float64 arithmetic.
+        ValueError: η > 2/β, a number is out of range, or there are too many examples for float64 arithmetic.
     """
     if declared_examples > _MOST_EXAMPLES:
         raise ValueError(

@@ -31,7 +31,7 @@ SCRIPT_DUTIES = (
     "ε holds only if the script prepares each example by itself (no scaling by the site's own statistics, no "
     "oversampling), never fails because of a value, and keeps the examples out of everything else that it publishes"
 )
-_SHOWN = 3  # column names in a sentence
+_MAX_NAMES = 3  # column names in a sentence
 
 
 @dataclass(frozen=True)
@@ -60,24 +60,26 @@ def list_subjects(outside: Iterable[str]) -> str:
 
 def privacy_statement(settings: FederationSettings) -> Statement:
     """Return the statement of a federation."""
-    promised = promise(settings)
-    if promised is not None:
-        if settings.guarantee is not None and can_cost_both_totals(settings):
-            promised += (
-                f"; under its outdated hold-out rule (table.holdout), the true bound is ε = "
-                f"{epsilon_of_both_totals(settings.guarantee):.4g} for the same unit and δ"
-            )
-        return Statement(promised, tuple(_outside(settings)))
-    criteria = ""
-    if settings.table:
-        criteria = describe_criteria(settings.table.include)
-    return Statement(f"{NO_PRIVACY} Inclusion criteria: {criteria}." if criteria else NO_PRIVACY)
+    guarantee_text = promise(settings)
+    if guarantee_text is None:
+        if settings.table and settings.table.include:
+            return Statement(f"{NO_PRIVACY} Inclusion criteria: {describe_criteria(settings.table.include)}.")
+        return Statement(NO_PRIVACY)
+
+    if settings.guarantee is not None and can_cost_both_totals(settings):
+        true_bound = epsilon_of_both_totals(settings.guarantee)
+        guarantee_text += (
+            f"; under its outdated hold-out rule (table.holdout), the true bound is ε = {true_bound:.4g} for the same "
+            "unit and δ"
+        )
+    return Statement(guarantee_text, tuple(_list_exceptions(settings)))
 
 
-def _outside(settings: FederationSettings) -> Iterator[tuple[str, str]]:
+def _list_exceptions(settings: FederationSettings) -> Iterator[tuple[str, str]]:
+    """Yield the subject and the explanation of everything that ε does not cover."""
     assert settings.guarantee is not None, "only a guarantee has exceptions"
     if settings.table is not None:
-        yield from _outside_table(settings.table, settings.guarantee, can_cost_both_totals(settings))
+        yield from _list_table_exceptions(settings.table, settings.guarantee, can_cost_both_totals(settings))
     else:
         yield "Declared example counts", "they are part of the public settings"
     if settings.is_external:
@@ -92,13 +94,15 @@ def _outside(settings: FederationSettings) -> Iterator[tuple[str, str]]:
     yield from ALWAYS_OUTSIDE
 
 
-def _outside_table(table: Table, guarantee: Guarantee, states_both_totals: bool) -> Iterator[tuple[str, str]]:
+def _list_table_exceptions(table: Table, guarantee: Guarantee, states_both_totals: bool) -> Iterator[tuple[str, str]]:
     names = table.learned
     if names:
-        shown = ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")
+        columns = ", ".join(names[:_MAX_NAMES])
+        if len(names) > _MAX_NAMES:
+            columns += f" and {len(names) - _MAX_NAMES} more"
         yield (
             "Ranges and levels taken from data (table.learned)",
-            f"those of {shown} reveal rows, and one row can change how all others are encoded",
+            f"those of {columns} reveal rows, and one row can change how all others are encoded",
         )
     yield "The schema", "column names, kinds, categories, classes and declared counts are public by agreement"
     if table.include:
@@ -116,9 +120,8 @@ def _outside_table(table: Table, guarantee: Guarantee, states_both_totals: bool)
 
 def _describe_moved_rows(table: Table, guarantee: Guarantee) -> tuple[str, str]:
     """Return the condition under which one row can reach both the training and the held-out set."""
-    cost = (
-        f"a row can then be both trained on and held out, which costs up to ε = {epsilon_of_both_totals(guarantee):.4g}"
-    )
+    epsilon = epsilon_of_both_totals(guarantee)
+    cost = f"a row can then be both trained on and held out, which costs up to ε = {epsilon:.4g}"
     if table.divides_identical_rows:
         return "A file that changes during the study", cost
     if table.holdout == "secret" and table.person is None and table.encoder is None:
@@ -126,6 +129,8 @@ def _describe_moved_rows(table: Table, guarantee: Guarantee) -> tuple[str, str]:
         return subject, f"{cost}; other added and erased rows, and late outcomes, are covered"
     if table.person:
         cells = "Identifiers"
+    elif table.version == 1:
+        cells = "Cells"
     else:
-        cells = "Cells" if table.version == 1 else "Inputs"
+        cells = "Inputs"
     return f"{cells} corrected during the study", f"{cost}; added and erased rows are covered"

@@ -200,17 +200,19 @@ class ClientSettings(Document):
             data=self.data, person=self.person, dataset=self.dataset, budget=self.budget, file=self.file
         )
         tables = {DEFAULT_TABLE: default} | self.tables
-        shared = tables[DEFAULT_TABLE]
-        budgets = {None: shared.budget, shared.dataset: shared.budget}
+        default = tables[DEFAULT_TABLE]  # after `with_table`, this is the original default table
+
+        # A ledger has the budget of the first table that states one. The default ledger has the default table's.
+        budgets = {default.dataset: default.budget}
         for table in tables.values():
             if table.budget is not None:
-                budgets.setdefault(table.dataset, table.budget)
-        return {
-            name: table.model_copy(
-                update={"dataset": table.dataset or shared.dataset, "budget": budgets.get(table.dataset)}
-            )
-            for name, table in tables.items()
-        }
+                budgets.setdefault(table.dataset or default.dataset, table.budget)
+
+        resolved_tables = {}
+        for name, table in tables.items():
+            dataset = table.dataset or default.dataset
+            resolved_tables[name] = table.model_copy(update={"dataset": dataset, "budget": budgets.get(dataset)})
+        return resolved_tables
 
     def with_table(self, name: str) -> Self:
         """Return the settings as if that table were the default one, for code that reads one table.
@@ -225,11 +227,11 @@ class ClientSettings(Document):
         return selected
 
     @model_validator(mode="after")
-    def _agrees_once(self) -> Self:
+    def _check_agreements(self) -> Self:
         names = Counter(agreement.federation for agreement in self.agreement)
-        twice = [name for name, count in names.items() if count > 1]
-        if twice:
-            raise ValueError(f"agreement: expected one per federation, got several for {', '.join(twice)}")
+        duplicates = [name for name, count in names.items() if count > 1]
+        if duplicates:
+            raise ValueError(f"agreement: expected one per federation, got several for {', '.join(duplicates)}")
         if len({membership.name for membership in self.consortium}) < len(self.consortium):
             raise ValueError("consortium: expected every name once")
         studies = [name for name in names if consortium_of(name)]
@@ -239,8 +241,14 @@ class ClientSettings(Document):
 
     def membership_of(self, consortium: str | None) -> Membership | None:
         """Return the membership of `consortium`; None if the client has not joined it."""
-        return next((membership for membership in self.consortium if membership.name == consortium), None)
+        for membership in self.consortium:
+            if membership.name == consortium:
+                return membership
+        return None
 
     def agreement_on(self, federation: str) -> Agreement | None:
         """Return the agreement on `federation`; None if there is none."""
-        return next((agreement for agreement in self.agreement if agreement.federation == federation), None)
+        for agreement in self.agreement:
+            if agreement.federation == federation:
+                return agreement
+        return None

@@ -28,18 +28,12 @@ class DaskSettings(Document):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if (self.workers is None) == (self.scheduler is None):
+        has_neither = self.workers is None and self.scheduler is None
+        has_both = self.workers is not None and self.scheduler is not None
+        if has_neither or has_both:
             raise ValueError("expected either `workers` or `scheduler`")
         if self.scheduler is not None:
-            address = urlsplit(self.scheduler)
-            is_plain = self.scheduler == f"{address.scheme}://{address.netloc}" and "@" not in address.netloc
-            if address.scheme not in ("tcp", "tls") or not (address.hostname and address.port and is_plain):
-                raise ValueError(f"scheduler: expected tls://HOST:PORT or tcp://127.0.0.1:PORT, got {self.scheduler!r}")
-            if not is_protected(self.scheduler):
-                raise ValueError(
-                    "scheduler: partial sums have no noise, so an address beyond loopback needs TLS: use "
-                    f"tls://{address.netloc}, with tls_ca_file, tls_cert and tls_key"
-                )
+            _check_scheduler(self.scheduler)
         if self.uses_tls and not (self.tls_ca_file and self.tls_cert):
             raise ValueError("a scheduler at tls:// needs tls_ca_file and tls_cert")
         if not self.uses_tls and (self.tls_ca_file or self.tls_cert or self.tls_key):
@@ -52,10 +46,25 @@ class DaskSettings(Document):
         return (self.scheduler or "").startswith("tls://")
 
 
+def _check_scheduler(scheduler: str) -> None:
+    address = urlsplit(scheduler)
+    has_host_and_port = address.scheme in ("tcp", "tls") and address.hostname and address.port
+    has_nothing_else = scheduler == f"{address.scheme}://{address.netloc}" and "@" not in address.netloc
+    if not (has_host_and_port and has_nothing_else):
+        raise ValueError(f"scheduler: expected tls://HOST:PORT or tcp://127.0.0.1:PORT, got {scheduler!r}")
+    if not is_protected(scheduler):
+        raise ValueError(
+            "scheduler: partial sums have no noise, so an address beyond loopback needs TLS: use "
+            f"tls://{address.netloc}, with tls_ca_file, tls_cert and tls_key"
+        )
+
+
 def is_protected(address: str) -> bool:
     """Return whether traffic to a Dask address is encrypted or stays on this machine. No name is looked up."""
     parts = urlsplit(address)
+    if parts.scheme == "tls" or parts.hostname == "localhost":
+        return True
     try:
-        return parts.scheme == "tls" or parts.hostname == "localhost" or ip_address(parts.hostname or "").is_loopback
-    except ValueError:
+        return ip_address(parts.hostname or "").is_loopback
+    except ValueError:  # a host name
         return False

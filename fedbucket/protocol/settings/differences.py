@@ -9,22 +9,23 @@ from fedbucket.protocol.settings.federation import FederationSettings
 
 def differences(these: FederationSettings, others: FederationSettings) -> list[str]:
     """Return a line for each setting that differs: what it is in `these`, and in `others`."""
-    here, there = (by_path(json.loads(settings.to_bytes())) for settings in (these, others))
+    here = by_path(json.loads(these.to_bytes()))
+    there = by_path(json.loads(others.to_bytes()))
     names = sorted(name for name in {*here, *there} if here.get(name) != there.get(name))
     return [f"{name}: {json.dumps(here.get(name))} here, {json.dumps(there.get(name))} there" for name in names]
 
 
 def by_path(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return each setting of a federation's JSON by its path: train.learning_rate, client.hospital-a.examples."""
-    return dict(_flat(settings))
+    return dict(_flatten(settings))
 
 
-def _flat(value: Any, name: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten(value: Any, name: str = "") -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict):
         for key, inner in value.items():
-            yield from _flat(inner, f"{name}.{key}".lstrip("."))
+            yield from _flatten(inner, f"{name}.{key}".lstrip("."))
     elif name == "client":
         for entry in value:
-            yield from _flat(entry, f"client.{entry['id']}")
+            yield from _flatten(entry, f"client.{entry['id']}")
     else:
         yield name, value

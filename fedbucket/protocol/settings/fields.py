@@ -9,6 +9,7 @@ from fedbucket.protocol.keys import ACCOUNT, FEDERATION, FEDERATION_OR_STUDY, ID
 from fedbucket.protocol.stores import urls
 from fedbucket.protocol.visible import is_visible
 
+_CURVE_PRIME = 2**255 - 19
 # Points of X25519 that give the same secret with every private key (RFC 7748, section 6.1).
 _LOW_ORDER = {
     0,
@@ -17,15 +18,16 @@ _LOW_ORDER = {
     0x00B8495F16056286FDB1329CEB8D09DA6AC49FF1FAE35616AEB8413B7C7AEBE0,
     0x57119FD0DD4E22D8868E1C58C45C44045BEF839C55B1D0B1248C50A3BC959C5F,
 }
-_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
-def _duration(value: Any) -> Any:
+def _parse_duration(value: Any) -> Any:
     if not isinstance(value, str):
         return value
     match = re.fullmatch(r"(\d+)\s*([smhd])", value)
     if match:
-        return int(match[1]) * _SECONDS[match[2]]
+        amount, unit = match.groups()
+        return int(amount) * _SECONDS_PER_UNIT[unit]
     raise ValueError("expected a duration such as '90s', '30m', '2h' or '1d'")
 
 
@@ -40,12 +42,13 @@ def _matching(pattern: str, expectation: str) -> AfterValidator:
     return AfterValidator(check)
 
 
-def _public_key(value: str) -> str:
+def _check_public_key(value: str) -> str:
     match = re.fullmatch(r"x25519:([0-9a-f]{64})", value, re.ASCII)
-    point = int.from_bytes(bytes.fromhex(match[1]), "little") if match else 0
-    if point >= 2**255 - 19 or point in _LOW_ORDER:
-        raise ValueError("expected the line that `fedbucket keygen` prints: x25519: and 64 hexadecimal digits")
-    return value
+    if match:
+        point = int.from_bytes(bytes.fromhex(match[1]), "little")
+        if point < _CURVE_PRIME and point not in _LOW_ORDER:
+            return value
+    raise ValueError("expected the line that `fedbucket keygen` prints: x25519: and 64 hexadecimal digits")
 
 
 def absent_unless_used(value: Any) -> bool:
@@ -63,9 +66,8 @@ FederationName = Annotated[str, _matching(FEDERATION_OR_STUDY, _NAME)]
 VerifyingKey = Annotated[str, _matching("ed25519:[0-9a-f]{64}", "ed25519: and 64 hexadecimal digits")]
 AccountName = Annotated[str, _matching(ACCOUNT, "the name of a data set, or a federation's followed by .masks")]
 Sha256 = Annotated[str, _matching("[0-9a-f]{64}", "a SHA-256: 64 hexadecimal digits")]
-StoreUrl = Annotated[
-    str, _matching(urls.any_bucket(), f"a bucket: {urls.examples(lambda scheme: f'{scheme.name}://…')}")
-]
+_SCHEME_EXAMPLES = urls.examples(lambda scheme: f"{scheme.name}://…")
+StoreUrl = Annotated[str, _matching(urls.any_bucket(), f"a bucket: {_SCHEME_EXAMPLES}")]
 WatchedUrl = Annotated[
     str,
     _matching(urls.whole_bucket(), f"a whole bucket (objects under a prefix trigger no function): {urls.examples()}"),
@@ -74,17 +76,18 @@ AzureUrl = Annotated[
     str, _matching(f"{urls.AZURE.name}://.+", "a bucket in Azure: az://account/container, or az://account for all")
 ]
 GoogleUrl = Annotated[str, _matching(f"{urls.GOOGLE.name}://.+", "a bucket in Google Cloud: gs://…")]
-PublicKey = Annotated[str, AfterValidator(_public_key)]
+PublicKey = Annotated[str, AfterValidator(_check_public_key)]
 MetricName = Annotated[str, _matching(".{1,100}", "a metric's name: 1 to 100 printable characters on one line")]
 Label = Annotated[str, _matching(".{1,100}", "a label: 1 to 100 printable characters on one line")]
 Noun = Annotated[str, _matching("[^/\\n]{1,40}(/[^/\\n]{1,40})?", 'a noun such as "patient" or "child/children"')]
 Text = Annotated[str, Field(min_length=1)]
-Seconds = Annotated[int, BeforeValidator(_duration), Field(ge=1)]
+Seconds = Annotated[int, BeforeValidator(_parse_duration), Field(ge=1)]
 Positive = Annotated[float, Field(gt=0)]
 Share = Annotated[float, Field(gt=0, lt=1)]
 Count = Annotated[int, Field(ge=1)]
 
-LARGEST, SMALLEST = 1e30, 1e-30
-"""The magnitudes of a schema's numbers. Their products and quotients with a few others stay finite."""
+# The limits on the magnitudes of a schema's numbers. Their products and quotients with a few others stay finite.
+LARGEST = 1e30
+SMALLEST = 1e-30
 Number = Annotated[float, Field(ge=-LARGEST, le=LARGEST)]
 Magnitude = Annotated[float, Field(ge=SMALLEST, le=LARGEST)]

@@ -56,9 +56,10 @@ class FileFormat(Document):
     @field_validator("encoding")
     @classmethod
     def _check_encoding(cls, name: str | None) -> str | None:
+        if name is None:
+            return None
         try:
-            if name is not None:
-                io.TextIOWrapper(io.BytesIO(), codecs.lookup(name).name)
+            io.TextIOWrapper(io.BytesIO(), codecs.lookup(name).name)  # also refuses codecs that are not for text
         except LookupError:
             raise ValueError('expected a text encoding, such as "utf-8", "cp1252" or "shift_jis"') from None
         return name

@@ -1,6 +1,7 @@
 """Hints for errors in a settings file: the line number, the intended name, or the missing section."""
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any
@@ -34,9 +35,12 @@ def add_hints(problem: str, kind: type[BaseModel], text: str | None) -> str:
     Args:
         text: the TOML file; None for settings that do not come from a file.
     """
-    path = _path(problem.partition(":")[0])
-    if _UNKNOWN in problem and (hint := _hint(kind.model_json_schema(), path)):
-        problem += f"; {hint}"
+    setting, _, _ = problem.partition(":")
+    path = _parse_path(setting)
+    if _UNKNOWN in problem:
+        hint = _hint(kind.model_json_schema(), path)
+        if hint:
+            problem += f"; {hint}"
     if text is None:
         return problem
     if problem == "privacy: is missing":
@@ -50,37 +54,45 @@ def line_of(text: str, path: Path) -> int | None:
 
     It handles the usual layout, one setting per line under its section header. Other layouts may be missed.
     """
+    targets = (path, path[:-1])  # the setting itself, or the section or inline table that holds it
     section: Path = ()
-    entries: dict[str, int] = {}
+    section_counts = Counter[str]()
     section_line = None
     for number, line in enumerate(text.splitlines(), start=1):
-        found = _SECTION.match(line)
-        if found:
-            name = found[2]
-            entries[name] = entries.get(name, -1) + 1
-            section = (*name.split("."), *([entries[name]] if found[1] == "[[" else []))
-            section_line = number if section in (path, path[:-1]) else section_line
-        elif (found := _KEY.match(line)) and (*section, *found[1].split(".")) in (path, path[:-1]):
-            return number  # path[:-1] matches a setting in an inline table
+        header = _SECTION.match(line)
+        assignment = _KEY.match(line)
+        if header:
+            brackets, name = header.groups()
+            section = tuple(name.split("."))
+            if brackets == "[[":  # an entry of a list, such as [[client]]
+                section += (section_counts[name],)
+            section_counts[name] += 1
+            if section in targets:
+                section_line = number
+        elif assignment:
+            key = tuple(assignment[1].split("."))
+            if section + key in targets:
+                return number
     return section_line
 
 
-def _path(written: str) -> Path:
-    """`client[1].examples` → ("client", 1, "examples")."""
-    return tuple(int(part) if part.isdigit() else part for part in re.findall(r"[\w-]+", written))
+def _parse_path(setting: str) -> Path:
+    """Parse a setting's path: `client[1].examples` gives ("client", 1, "examples")."""
+    parts = re.findall(r"[\w-]+", setting)
+    return tuple(int(part) if part.isdigit() else part for part in parts)
 
 
 def _hint(schema: Mapping[str, Any], path: Path) -> str | None:
     """Return a hint for an unknown name: where it belongs, or the most similar name in the same section."""
     name = str(path[-1])
-    known = set(_names(schema, path[:-1]))
-    if name in known:  # from another variant of the section: [privacy] has different settings per mechanism
+    valid_names = set(_names(schema, path[:-1]))
+    if name in valid_names:  # from another variant of the section: [privacy] has different settings per mechanism
         return f'"{name}" belongs to a different choice in [{path[0]}]'
     if path[:-1] and name in _names(schema, ()):
         return f'"{name}" belongs at the top of the file, above the first section'
-    alike = get_close_matches(name, known, n=1)
-    if alike:
-        return f'did you mean "{alike[0]}"?'
+    similar_names = get_close_matches(name, valid_names, n=1)
+    if similar_names:
+        return f'did you mean "{similar_names[0]}"?'
     sections = [section for section in _names(schema, ()) if name in _names(schema, (section,))]
     if sections:
         return f'did you mean "{name}" in [{sections[0]}]?'
@@ -89,24 +101,33 @@ def _hint(schema: Mapping[str, Any], path: Path) -> str | None:
 
 def _names(schema: Mapping[str, Any], path: Sequence[str | int]) -> list[str]:
     """Return the names that a section may have, over all its variants."""
-    nodes = [schema]
+    variants = list(_list_variants(schema, schema))
     for part in path:
-        inside = [node for each in nodes for node in _forms(schema, each)]
-        nodes = [found for node in inside if (found := _inside(node, part))]
-    return [name for each in nodes for node in _forms(schema, each) for name in node.get("properties", {})]
+        children = [_child_schema(variant, part) for variant in variants]
+        variants = []
+        for child in children:
+            if child:
+                variants.extend(_list_variants(schema, child))
+
+    names: list[str] = []
+    for variant in variants:
+        names.extend(variant.get("properties", {}))
+    return names
 
 
-def _inside(node: Mapping[str, Any], part: str | int) -> Any:
+def _child_schema(node: Mapping[str, Any], part: str | int) -> Any:
     """Return the schema of an item of a list, or of a name in a table; None if there is none."""
     if isinstance(part, int):
         return node.get("items")
     return node.get("properties", {}).get(part) or node.get("additionalProperties")
 
 
-def _forms(schema: Mapping[str, Any], node: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+def _list_variants(schema: Mapping[str, Any], node: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    """Yield the objects and lists that a node of the JSON Schema allows, following references and unions."""
     if "$ref" in node:
-        yield from _forms(schema, schema["$defs"][node["$ref"].rpartition("/")[2]])
+        _, _, name = node["$ref"].rpartition("/")
+        yield from _list_variants(schema, schema["$defs"][name])
     for choice in node.get("oneOf", node.get("anyOf", ())):
-        yield from _forms(schema, choice)
+        yield from _list_variants(schema, choice)
     if {"properties", "items", "additionalProperties"} & set(node):
         yield node

@@ -1,6 +1,7 @@
-"""Secure aggregation that `new` has only proposed, and that gives way to settings which exclude it.
+"""Optional secure aggregation: `fedbucket new` proposes it, and a conflicting `--set` turns it off with a warning.
 
-Its two keys belong to a federation.toml alone. They are never published, and change no digest.
+The keys `optional` and `fallback_quorum` exist only in a federation.toml. They are never published, and change no
+digest.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -15,7 +16,7 @@ _FALLBACK = "fallback_quorum"
 
 
 def without_markers(content: Mapping[str, Any], source: str) -> Mapping[str, Any]:
-    """Return the content of a federation.toml without the two keys; raises SettingsError if one is invalid."""
+    """Return a federation.toml's content without `optional` and `fallback_quorum`; raises SettingsError."""
     section = content.get(SECTION)
     if not isinstance(section, dict):
         return content
@@ -30,7 +31,7 @@ def without_markers(content: Mapping[str, Any], source: str) -> Mapping[str, Any
 
 
 def are_masks_optional(content: Mapping[str, Any], changed: Collection[str]) -> bool:
-    """Return whether a file's masks may give way. A person who sets any of their settings has chosen them."""
+    """Return whether secure aggregation may be turned off. A user who sets any of its settings has chosen it."""
     section = content.get(SECTION)
     if not isinstance(section, dict) or any(path.startswith(SECTION) for path in changed):
         return False
@@ -39,13 +40,16 @@ def are_masks_optional(content: Mapping[str, Any], changed: Collection[str]) -> 
 
 def find_fallback_quorum(content: Mapping[str, Any]) -> int | None:
     """Return the quorum that a file would have without masks; None if it names none."""
-    section, round_, clients = (content.get(name) for name in (SECTION, "round", "client"))
+    section = content.get(SECTION)
+    round_ = content.get("round")
+    clients = content.get("client")
     if not (isinstance(section, dict) and isinstance(round_, dict) and isinstance(clients, list)):
         return None
     if section.get(_OPTIONAL) is not True or _FALLBACK not in section:
         return None
-    is_edited = round_.get("quorum") != len(clients)
-    quorum = round_.get("quorum") if is_edited else section[_FALLBACK]
+    quorum = round_.get("quorum")
+    if quorum == len(clients):  # as `new` wrote it; a quorum that the user has edited is kept
+        quorum = section[_FALLBACK]
     return quorum if isinstance(quorum, int) else None
 
 
@@ -53,15 +57,21 @@ def without_masks(content: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of a file with optional masks as it would be without them."""
     unmasked = {name: value for name, value in content.items() if name != SECTION}
     if isinstance(content.get("client"), list):
-        unmasked["client"] = [each | {"key": None} if isinstance(each, dict) else each for each in content["client"]]
+        unmasked["client"] = [_without_key(entry) for entry in content["client"]]
     quorum = find_fallback_quorum(content)
     if quorum is not None:
         unmasked["round"] = content["round"] | {"quorum": quorum}
     return unmasked
 
 
+def _without_key(entry: Any) -> Any:
+    if isinstance(entry, dict):
+        return entry | {"key": None}
+    return entry  # validation reports it
+
+
 def warn_of_dropped_masks(reasons: Sequence[str], is_private: bool) -> Notice:
-    """Return the notice that optional masks gave way."""
+    """Return the notice that optional secure aggregation was turned off."""
     if is_private:
         effect = "Each site adds the full noise."
     else:

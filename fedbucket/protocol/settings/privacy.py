@@ -25,9 +25,9 @@ from fedbucket.protocol.settings.train import TrainSettings
 
 Unit = Literal["example", "person", "client"]
 
-_NOISE_DEVIATIONS = 12.0  # by which the norm of d standard normals practically never exceeds √d
+_NOISE_DEVIATIONS = 12.0  # the norm of d standard normals practically never exceeds √d plus this margin
 _LONGEST_ADAM_STEP = 8.0  # per weight, in learning rates: (1 − β₁)/√((1 − β₂)(1 − β₁²/β₂)) = 7.3
-_LARGE_WEIGHT = 100.0  # bounds what weight decay moves
+_LARGE_WEIGHT = 100.0  # an assumed bound on a weight's magnitude, which bounds the effect of weight decay
 
 
 class Guarantee(Document, ABC):
@@ -64,7 +64,7 @@ class Guarantee(Document, ABC):
 
     @property
     def noises_sums(self) -> bool:
-        """Whether it can protect a sum of bounded per-row contributions (`exchange.sums`)."""
+        """Whether it can protect a sum of bounded per-row contributions (`protocol.sums`)."""
         return False
 
     @property
@@ -166,10 +166,12 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
 
     @model_validator(mode="before")
     @classmethod
-    def _adjacency_of_the_unit(cls, values: Any) -> Any:
-        if isinstance(values, dict) and "adjacency" not in values:
-            return values | {"adjacency": "replace-one" if values.get("unit") == "client" else "add-or-remove"}
-        return values
+    def _fill_default_adjacency(cls, values: Any) -> Any:
+        if not isinstance(values, dict) or "adjacency" in values:
+            return values
+        if values.get("unit") == "client":
+            return values | {"adjacency": "replace-one"}
+        return values | {"adjacency": "add-or-remove"}
 
     @property
     def round_share(self) -> float:
@@ -214,17 +216,16 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
             if self.adjacency == "add-or-remove":
                 return 'privacy.adjacency: unit "client" replaces all of a client\'s data: expected "replace-one"'
             return None
-        plain = train.optimizer == "sgd" and not train.momentum and not train.proximal_mu
-        if plain and train.batch_size is None and train.gradient_clip is None:
-            if train.weight_decay or train.has_schedule:
-                return (
-                    'train: weight_decay, schedule and warmup_rounds need privacy.mechanism = "dp-sgd" or unit "client"'
-                )
-            return None
-        return (
-            'train: unit "example" of this mechanism takes full-batch steps of plain sgd: leave out batch_size, '
-            'momentum, gradient_clip and proximal_mu, or set privacy.mechanism = "dp-sgd"'
-        )
+
+        is_plain_sgd = train.optimizer == "sgd" and not train.momentum and not train.proximal_mu
+        if not is_plain_sgd or train.batch_size is not None or train.gradient_clip is not None:
+            return (
+                'train: unit "example" of this mechanism takes full-batch steps of plain sgd: leave out batch_size, '
+                'momentum, gradient_clip and proximal_mu, or set privacy.mechanism = "dp-sgd"'
+            )
+        if train.weight_decay or train.has_schedule:
+            return 'train: weight_decay, schedule and warmup_rounds need privacy.mechanism = "dp-sgd" or unit "client"'
+        return None
 
     def masking_conflict(self, train: TrainSettings, weights: str | None) -> str | None:
         expected = "uniform" if self.unit == "client" else "examples"
@@ -241,11 +242,9 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
             return self.clip_norm
         if self.sampling_probability is not None:  # the sum is divided by q·n, and a sample may hold all n examples
             return train.learning_rate * self.clip_norm / self.sampling_probability
-        return (
-            train.learning_rate
-            * train.local_epochs
-            * (self.clip_norm if train.local_epochs == 1 else SOFTMAX_LIPSCHITZ)
-        )
+        if train.local_epochs == 1:
+            return train.learning_rate * self.clip_norm
+        return train.learning_rate * train.local_epochs * SOFTMAX_LIPSCHITZ
 
     def sensitivity(self, train: TrainSettings, num_examples: int) -> float:
         if self.unit == "client":
@@ -296,15 +295,17 @@ class DpSgdPrivacy(Guarantee):
         which is larger than the real one and needs no accountant.
         """
         steps = count_steps(train.local_epochs, self.sampling_probability)
-        root = sqrt(dimension)
-        decay = train.weight_decay * _LARGE_WEIGHT * root
+        root_dimension = sqrt(dimension)
+        decay = train.weight_decay * _LARGE_WEIGHT * root_dimension
         if train.optimizer == "sgd":
             multiplier = release_multiplier(gaussian_mu(self.epsilon, self.delta), steps * rounds)
-            total = self.clip_norm * (num_examples + multiplier * (root + _NOISE_DEVIATIONS))
-            step = (total / (self.sampling_probability * num_examples) + decay) / (1 - train.momentum)
+            noised_sum = self.clip_norm * (num_examples + multiplier * (root_dimension + _NOISE_DEVIATIONS))
+            gradient = noised_sum / (self.sampling_probability * num_examples)
+            step = (gradient + decay) / (1 - train.momentum)
         else:
-            step = _LONGEST_ADAM_STEP * root + decay
-        return float(f"{steps * train.learning_rate * step:.9g}")  # nine digits, which all parties compute alike
+            step = _LONGEST_ADAM_STEP * root_dimension + decay
+        bound = steps * train.learning_rate * step
+        return float(f"{bound:.9g}")  # nine digits are the same on every machine
 
     def sensitivity(self, train: TrainSettings, num_examples: int) -> float:
         return self.clip_norm
@@ -316,9 +317,17 @@ def count_steps(local_epochs: int, sampling_probability: float) -> int:
 
 
 Privacy = Annotated[NoPrivacy | OrnsteinUhlenbeckPrivacy | DpSgdPrivacy, Field(discriminator="mechanism")]
-TITLES: Mapping[str, str] = {
-    get_args(kind.model_fields["mechanism"].annotation)[0]: kind.title
-    for kind in get_args(get_args(Privacy)[0])
-    if issubclass(kind, Guarantee)
-}
+
+
+def _collect_titles() -> dict[str, str]:
+    union, _ = get_args(Privacy)
+    titles = {}
+    for settings_class in get_args(union):
+        if issubclass(settings_class, Guarantee):
+            (name,) = get_args(settings_class.model_fields["mechanism"].annotation)
+            titles[name] = settings_class.title
+    return titles
+
+
+TITLES: Mapping[str, str] = _collect_titles()
 """The report's title of each DP mechanism, by its name in the settings."""

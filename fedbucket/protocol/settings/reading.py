@@ -51,23 +51,26 @@ def read_federation(path: Path, changes: Mapping[str, Any] | None = None) -> Fed
     Args:
         changes: overrides of the file's settings, by path: {"train.learning_rate": 0.1}.
     """
-    return read_changed_federation(path, changes or {})[0]
+    settings, _ = read_changed_federation(path, changes or {})
+    return settings
 
 
 def read_changed_federation(path: Path, changes: Mapping[str, Any]) -> tuple[FederationSettings, tuple[Notice, ...]]:
-    """Return what `read_federation` does, with a notice if optional secure aggregation gave way to the changes."""
+    """Return the settings with `changes` applied, and a notice if these turned optional secure aggregation off."""
     if not changes:
         return read_settings_file(FederationSettings, path), ()
     content = read_toml(path)
-    source = f"{path} with {', '.join(f'{name}={value}' for name, value in changes.items())}"
+    assignments = ", ".join(f"{name}={value}" for name, value in changes.items())
+    source = f"{path} with {assignments}"
     try:
         return _validate_changed(content, changes, source), ()
     except SettingsError as conflict:
         if not are_masks_optional(content, changes):
             raise
         settings = _validate_changed(without_masks(content), changes, source)
-        read_settings_file(FederationSettings, path)  # a mistake in the file itself is no reason to drop them
-        return settings, (warn_of_dropped_masks(conflict.problems, settings.guarantee is not None),)
+        read_settings_file(FederationSettings, path)  # raises if the mistake is in the file, and not in the changes
+        notice = warn_of_dropped_masks(conflict.problems, is_private=settings.guarantee is not None)
+        return settings, (notice,)
 
 
 def _validate_changed(content: dict[str, Any], changes: Mapping[str, Any], source: str) -> FederationSettings:
@@ -96,9 +99,12 @@ def apply_change(content: dict[str, Any], name: str, value: Any, source: str) ->
 
 def _split_path(path: str, section: Mapping[str, Any]) -> tuple[str, str | None]:
     """Return a path's first key, and the rest if there is one. A key that exists, such as a column, may hold dots."""
-    existing = [key for key in section if f"{path}.".startswith(f"{key}.")]
-    key = max(existing, key=len, default=path.partition(".")[0])
-    return key, None if key == path else path[len(key) + 1 :]
+    existing = [key for key in section if path == key or path.startswith(f"{key}.")]
+    first_name, _, _ = path.partition(".")
+    key = max(existing, key=len, default=first_name)
+    if key == path:
+        return key, None
+    return key, path.removeprefix(f"{key}.")
 
 
 def read_client(path: Path) -> ClientSettings:
@@ -124,8 +130,12 @@ def validate(kind: type[_Settings], content: Mapping[str, Any], source: str, tex
     """
     if kind is not FederationSettings:
         return _validate_document(kind, content, source, text)
-    content = resolve_site_effects(with_unused_training(without_markers(content, source)))
-    settings = _validate_document(FederationSettings, _with_calibration(content, source, text), source, text)
+
+    content = without_markers(content, source)
+    content = with_unused_training(content)
+    content = resolve_site_effects(content)
+    content = _with_calibration(content, source, text)
+    settings = _validate_document(FederationSettings, content, source, text)
     _check_calibration(settings, source)
     return cast(_Settings, settings)
 
@@ -140,6 +150,8 @@ def _with_calibration(content: Mapping[str, Any], source: str, text: str | None)
         return content
     if share == 1:  # all examples, which the settings express by leaving it out
         return {**content, "privacy": privacy | {"sampling_probability": None}}
+
+    # The calibration needs valid settings, so validate them with placeholders first.
     placeholders = dict.fromkeys(CALIBRATED, 1.0)
     draft = _validate_document(FederationSettings, {**content, "privacy": privacy | placeholders}, source, text)
     if find_spec("dp_accounting") is None:
@@ -164,16 +176,17 @@ def _check_calibration(settings: FederationSettings, source: str) -> None:
 def _validate_document(kind: type[_Settings], content: Mapping[str, Any], source: str, text: str | None) -> _Settings:
     try:
         # Go through JSON, so that TOML and JSON settings get the same strict type checks.
-        as_json = json.dumps(content, default=_plain)
+        as_json = json.dumps(content, default=_to_json_value)
     except (ValueError, RecursionError) as error:
         raise SettingsError(source, [f"a number too long, or tables nested too deep: {error}"]) from error
     try:
         return kind.model_validate_json(as_json)
     except ValidationError as error:
-        raise SettingsError(source, [add_hints(each, kind, text) for each in problems(error, content)]) from error
+        messages = [add_hints(problem, kind, text) for problem in problems(error, content)]
+        raise SettingsError(source, messages) from error
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     """Convert a NumPy number to a Python one, and any other non-JSON value, such as a date, to text."""
     if hasattr(value, "item"):
         return value.item()
@@ -182,16 +195,16 @@ def _plain(value: Any) -> Any:
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Return the content of a TOML file; raises SettingsError."""
-    return _parse_toml(_text(path), str(path))
+    return _parse_toml(_read_text(path), str(path))
 
 
 def read_settings_file(kind: type[_Settings], path: Path) -> _Settings:
     """Return the settings in a TOML file; raises SettingsError with every mistake and its line."""
-    text = _text(path)
+    text = _read_text(path)
     return validate(kind, _parse_toml(text, str(path)), str(path), text)
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return path.read_text(encoding="utf-8")
     except UnicodeDecodeError as error:

@@ -92,18 +92,24 @@ def required_version(settings: FederationSettings, carried: Sequence[Table] = ()
         `required_version(settings)` is "0.2.0", and "0.3.0" once `table.noun` is set.
     """
     for release, schema in read_schemas().items():
-        documents = [(settings, schema), *((table, schema["$defs"]["Table"]) for table in carried)]
-        fits = all(_satisfies(json.loads(each.to_bytes()), part, schema["$defs"]) for each, part in documents)
-        if fits and not any(is_refused(settings) for is_refused in RELAXED_RULES.get(release, ())):
+        definitions = schema["$defs"]
+        if not _satisfies(json.loads(settings.to_bytes()), schema, definitions):
+            continue
+        if not all(_satisfies(json.loads(table.to_bytes()), definitions["Table"], definitions) for table in carried):
+            continue
+        if not any(is_refused(settings) for is_refused in RELAXED_RULES.get(release, ())):
             return release
     return __version__
 
 
 def _satisfies(value: Any, schema: Schema | bool, definitions: Mapping[str, Schema]) -> bool:
+    """Return whether a JSON value satisfies a JSON Schema. The schema True accepts any value, and False none."""
     if isinstance(schema, bool):
         return schema
     if "$ref" in schema:
-        return _satisfies(value, definitions[schema["$ref"].rpartition("/")[2]], definitions)
+        _, _, name = schema["$ref"].rpartition("/")
+        return _satisfies(value, definitions[name], definitions)
+
     options = schema.get("anyOf", schema.get("oneOf", [True]))
     if not any(_satisfies(value, option, definitions) for option in options):
         return False
@@ -115,10 +121,13 @@ def _satisfies(value: Any, schema: Schema | bool, definitions: Mapping[str, Sche
 def _list_parts(value: Any, schema: Schema) -> Iterator[tuple[Any, Schema | bool]]:
     """Yield each name and value of an object, or each item of an array, with the schema that it must satisfy."""
     if isinstance(value, dict):
+        properties = schema.get("properties", {})
+        other_properties = schema.get("additionalProperties", True)
         for name, part in value.items():
             yield name, schema.get("propertyNames", True)
-            yield part, schema.get("properties", {}).get(name, schema.get("additionalProperties", True))
+            yield part, properties.get(name, other_properties)
     elif isinstance(value, list):
-        leading = schema.get("prefixItems", [])
-        for index, item in enumerate(value):
-            yield item, leading[index] if index < len(leading) else schema.get("items", True)
+        leading_schemas = schema.get("prefixItems", [])
+        yield from zip(value, leading_schemas, strict=False)
+        for part in value[len(leading_schemas) :]:
+            yield part, schema.get("items", True)

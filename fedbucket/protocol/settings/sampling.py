@@ -1,7 +1,7 @@
 """The settings of sampled rounds, in which the one step of a round takes a secret Poisson sample of the examples.
 
 Their ε has no closed form, and the parent has no accountant. So the settings state the noise multiplier and the ε if
-secure aggregation fails. Whoever writes the settings computes both, and each client checks them before any charge.
+secure aggregation fails. The author of the settings computes both, and each client checks them before any charge.
 """
 
 import math

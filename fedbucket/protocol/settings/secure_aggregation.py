@@ -28,17 +28,18 @@ class SecureAggregation(Document):
         if self.threshold is not None:
             return self.threshold
         f = self.colluding
-        fewer = min(quorum, clients - 2 * f)
-        allows_one_cohort = 2 * fewer > clients + f
-        adds_no_noise = honest_noises(clients, quorum, f, fewer) == honest_noises(clients, quorum, f, quorum)
+        lower = min(quorum, clients - 2 * f)
+        allows_one_cohort = 2 * lower > clients + f
+        adds_no_noise = honest_noises(clients, quorum, f, lower) == honest_noises(clients, quorum, f, quorum)
         if allows_one_cohort and adds_no_noise:
-            return fewer
+            return lower
         return quorum
 
     def contradictions(self, clients: int, quorum: int) -> Iterator[str]:
         """Yield the conflicts with this number of clients and this quorum."""
         f = self.colluding
         t = self.best_threshold(clients, quorum)
+        noises = honest_noises(clients, quorum, f, t)
         if t > quorum:
             yield f"secure_aggregation.threshold: expected at most {quorum}, the quorum, got {t}"
         elif 2 * t <= clients + f:
@@ -47,7 +48,7 @@ class SecureAggregation(Document):
                 f"{(clients + f) // 2}, or two cohorts of one round could be unmasked, got {t}: raise round.quorum, or "
                 "lower secure_aggregation.colluding"
             )
-        elif (noises := honest_noises(clients, quorum, f, t)) < _FEWEST_NOISES:
+        elif noises < _FEWEST_NOISES:
             yield (
                 f"round.quorum: with {quorum} of {clients} clients and {f} colluding, a sum may hold the updates of "
                 f"{max(0, noises)} honest clients; expected a quorum that leaves at least {_FEWEST_NOISES}"
@@ -64,8 +65,9 @@ def honest_noises(clients: int, quorum: int, colluding: int, threshold: int) -> 
 
         h = (K − f) − ⌊(K − f)(K − q)/(t − f)⌋
     """
-    honest = clients - colluding
-    heard = threshold - colluding
-    if heard > 0:
-        return honest - honest * (clients - quorum) // heard
-    return 0
+    honest_clients = clients - colluding
+    honest_answers = threshold - colluding
+    if honest_answers <= 0:
+        return 0
+    most_missing = honest_clients * (clients - quorum) // honest_answers
+    return honest_clients - most_missing

@@ -62,9 +62,15 @@ class TrainSettings(Document):
 
     def for_round(self, round_: int, rounds: int) -> Self:
         """Return the settings with the learning rate of one of `rounds` rounds, counted from 0. It is never 0."""
+        learning_rate = self.learning_rate * self._schedule_factor(round_, rounds)
+        return self.model_copy(update={"learning_rate": learning_rate})
+
+    def _schedule_factor(self, round_: int, rounds: int) -> float:
         if round_ < self.warmup_rounds:
-            factor = (round_ + 1) / (self.warmup_rounds + 1)
-        else:
-            done = (round_ - self.warmup_rounds) / max(1, rounds - self.warmup_rounds)
-            factor = {"constant": 1.0, "linear": 1 - done, "cosine": (1 + cos(pi * done)) / 2}[self.schedule]
-        return self.model_copy(update={"learning_rate": self.learning_rate * factor})
+            return (round_ + 1) / (self.warmup_rounds + 1)
+        progress = (round_ - self.warmup_rounds) / max(1, rounds - self.warmup_rounds)
+        if self.schedule == "linear":
+            return 1 - progress
+        if self.schedule == "cosine":
+            return (1 + cos(pi * progress)) / 2
+        return 1.0

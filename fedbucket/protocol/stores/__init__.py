@@ -42,16 +42,16 @@ __all__ = [
 def open_store(url: str, identities: "Sequence[Identity]" = ()) -> PrunableStore:
     """Return the bucket at `url`; raises SettingsError for an unknown scheme or an invalid bucket name.
 
-    `exchange.stores.urls` lists the schemes. A cloud URL may end with a prefix, which is then prepended to every key. A
+    `protocol.stores.urls` lists the schemes. A cloud URL may end with a prefix, which is then prepended to every key. A
     memory URL gives the same bucket each time it is opened in this process. Each SDK finds its own credentials and
     endpoint, as its module describes. An identity is used instead if its `bucket` is the URL, or a prefix of it up to a
     slash. The longest match wins.
     """
-    expected = urls.examples(lambda scheme: f"{scheme.example}[/prefix]" if scheme.extra else scheme.example)
-    found = urls.split(url)
-    if found is None:
+    expected = urls.examples(_example_with_prefix)
+    url_parts = urls.split(url)
+    if url_parts is None:
         raise SettingsError("store", [f"{url!r}: expected {expected}"])
-    scheme, bucket, prefix = found
+    scheme, bucket, prefix = url_parts
     try:
         # Imported lazily: an SDK is a large part of a function's cold start, and is installed only where needed.
         module: Any = import_module(f"{__name__}.{scheme.module}")
@@ -64,12 +64,21 @@ def open_store(url: str, identities: "Sequence[Identity]" = ()) -> PrunableStore
     return store
 
 
+def _example_with_prefix(scheme: urls.Scheme) -> str:
+    if scheme.extra:  # a cloud bucket
+        return f"{scheme.example}[/prefix]"
+    return scheme.example
+
+
 def _find_identity(url: str, scheme: urls.Scheme, identities: "Sequence[Identity]") -> "Identity | None":
-    path = f"{url.rstrip('/')}/"
-    fitting = [
-        each for each in identities if each.trust in scheme.trusts and path.startswith(f"{each.bucket.rstrip('/')}/")
-    ]
-    return max(fitting, key=lambda each: len(each.bucket), default=None)
+    """Return the identity whose `bucket` is the longest prefix of `url`; None if no identity applies."""
+    path = url.rstrip("/") + "/"
+    candidates = []
+    for identity in identities:
+        prefix = identity.bucket.rstrip("/") + "/"
+        if identity.trust in scheme.trusts and path.startswith(prefix):
+            candidates.append(identity)
+    return max(candidates, key=lambda identity: len(identity.bucket), default=None)
 
 
 def put(store: Store, key: str, data: bytes) -> None:

@@ -40,7 +40,7 @@ from fedbucket.protocol.settings.identity import AzureInAzure, GoogleInAzure
 from fedbucket.protocol.stores import azure_in_azure
 from fedbucket.protocol.stores.cloud import CloudStore, Entry, Page, Protection
 from fedbucket.protocol.stores.parts import PART, Ranged, Upload
-from fedbucket.protocol.stores.retries import CONNECT, READ, WRONG_CLOCK, Fault, date_of
+from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, WRONG_CLOCK, Fault, date_of
 from fedbucket.protocol.stores.spool import Spool
 from fedbucket.protocol.stores.transport import stream_uploads
 from fedbucket.protocol.stores.urls import EMULATED_BUCKET, describe_missing_emulator
@@ -75,10 +75,10 @@ def clear_queue(url: str) -> None:
     Raises:
         StoreError: the URL is invalid, the queue is missing or unreachable, or the permission is missing.
     """
-    found = _QUEUE.fullmatch(url)
-    if found is None:
+    match = _QUEUE.fullmatch(url)
+    if match is None:
         raise StoreError(f"{url}: expected the URL of a queue, such as https://account.queue.core.windows.net/queue")
-    account, queue = found.groups()
+    account, queue = match.groups()
     try:
         AzureStore(account, queue).clear_queue(url)
     except NotFound as error:
@@ -96,12 +96,14 @@ class AzureStore(CloudStore):
         super().__init__(f"az://{account}/{container}", prefix)
         client = self._call("", lambda: _connect(account, _credential(identity)), StoreError)
         self._container = client.get_container_client(container)
-        self._reader = _reader(self._container.credential)
+        self._pipeline = _make_pipeline(self._container.credential)
 
     def _fault(self, error: Exception) -> Fault:
         if not isinstance(error, HttpResponseError):
-            dropped = isinstance(error, ServiceRequestError | ServiceResponseError | HTTPError | OSError)
-            return Fault(0 if dropped else 400, type(error).__name__)
+            if isinstance(error, ServiceRequestError | ServiceResponseError | HTTPError | OSError):
+                return Fault(NO_RESPONSE, type(error).__name__)
+            return Fault(400, type(error).__name__)
+
         response: Any = error.response
         header_code = response.headers.get("x-ms-error-code") if response else None
         code = getattr(error, "error_code", None) or header_code or type(error).__name__
@@ -109,17 +111,23 @@ class AzureStore(CloudStore):
             return Fault(404, code)
         if code == "AuthenticationFailed" and _is_clock_wrong(response):
             return Fault(403, WRONG_CLOCK)
-        without_login = isinstance(error, ClientAuthenticationError) and error.status_code != 403
-        status = 401 if without_login else error.status_code
+
+        status = error.status_code or NO_RESPONSE
+        if isinstance(error, ClientAuthenticationError) and status != 403:
+            status = 401
         # Without a response or an error code (which our own identity errors have), no credentials were found.
-        found_none = code == ClientAuthenticationError.__name__ and not response
-        return Fault(status or 0, str(getattr(code, "value", code)), "az login" if found_none else None)
+        login = None
+        if code == ClientAuthenticationError.__name__ and not response:
+            login = "az login"
+        code_text = str(getattr(code, "value", code))  # the SDK's own codes are members of an enum
+        return Fault(status, code_text, login)
 
     def _put(self, name: str, data: bytes, mark: str) -> str:
         blob = self._container.get_blob_client(name)
         try:
             with _taken_before_denied(blob):
-                return _version(blob.upload_blob(data, metadata={"mark": mark}, **_ONLY_NEW)["etag"])
+                response = blob.upload_blob(data, metadata={"mark": mark}, **_ONLY_NEW)
+                return _version(response["etag"])
         except ResourceExistsError:
             if blob.exists():
                 raise
@@ -132,31 +140,32 @@ class AzureStore(CloudStore):
         blob = self._container.get_blob_client(name)
         blocks = []
         for _ in range(0, size, PART):
-            block = base64.b64encode(uuid.uuid4().bytes).decode()
+            block = _new_block_id()
             blob.stage_block(block, file.read(PART))
             blocks.append(BlobBlock(block))
         blob.commit_block_list(blocks)
 
     def _head(self, name: str) -> Entry:
         clock = _Clock()
-        found = self._container.get_blob_client(name).get_blob_properties(raw_response_hook=clock)
-        return _entry(found, clock.now, (found.metadata or {}).get("mark", ""))
+        properties = self._container.get_blob_client(name).get_blob_properties(raw_response_hook=clock)
+        metadata = properties.metadata or {}
+        return _entry(properties, clock.now, metadata.get("mark", ""))
 
     @contextmanager
-    def _range(self, name: str, wanted: str, version: str | None) -> Iterator[Ranged]:
+    def _range(self, name: str, byte_range: str, version: str | None) -> Iterator[Ranged]:
         headers = {
-            "x-ms-range": wanted,
+            "x-ms-range": byte_range,
             "x-ms-version": self._container.api_version,
             "x-ms-date": formatdate(usegmt=True),
         }
         if version is not None:
             headers["If-Match"] = f'"{version}"'
         request = HttpRequest("GET", self._container.get_blob_client(name).url, headers)
-        answer = self._reader.run(request, stream=True).http_response
-        with answer.internal_response as response:  # the underlying `requests` response
-            if answer.status_code >= 400:
-                raise HttpResponseError(response=answer)
-            yield Ranged(answer.headers.get("Content-Range", ""), response.raw)
+        sdk_response = self._pipeline.run(request, stream=True).http_response
+        with sdk_response.internal_response as response:  # the underlying `requests` response
+            if sdk_response.status_code >= 400:
+                raise HttpResponseError(response=sdk_response)
+            yield Ranged(sdk_response.headers.get("Content-Range", ""), response.raw)
 
     def _page(self, prefix: str, delimiter: str, token: str | None) -> Page:
         clock = _Clock()
@@ -166,9 +175,14 @@ class AzureStore(CloudStore):
         else:
             listing = self._container.list_blobs(prefix, raw_response_hook=clock)
         pages = listing.by_page(token)
-        found = list(next(pages, ()))
-        entries = [_entry(item, clock.now) for item in found if not isinstance(item, BlobPrefix)]
-        return Page(entries, [item.name for item in found if isinstance(item, BlobPrefix)], pages.continuation_token)
+        entries = []
+        folders = []
+        for blob in next(pages, ()):
+            if isinstance(blob, BlobPrefix):
+                folders.append(blob.name)
+            else:
+                entries.append(_entry(blob, clock.now))
+        return Page(entries, folders, pages.continuation_token)
 
     def _remove(self, name: str) -> None:
         self._container.delete_blob(name)
@@ -178,9 +192,9 @@ class AzureStore(CloudStore):
 
         def clear() -> None:
             headers = {"x-ms-version": self._container.api_version, "x-ms-date": formatdate(usegmt=True)}
-            answer = self._reader.run(HttpRequest("DELETE", f"{url}/messages", headers)).http_response
-            if answer.status_code >= 400:
-                raise HttpResponseError(response=answer)
+            response = self._pipeline.run(HttpRequest("DELETE", f"{url}/messages", headers)).http_response
+            if response.status_code >= 400:
+                raise HttpResponseError(response=response)
 
         self._retry("", clear)
 
@@ -188,18 +202,20 @@ class AzureStore(CloudStore):
         credential = self._container.credential
         if not hasattr(credential, "get_token"):
             return "whoever has the account's key"
-        payload = self._call("", lambda: credential.get_token(_SCOPE).token, StoreError).split(".")[1]
-        claims = json.loads(base64.urlsafe_b64decode(payload + "=" * (-len(payload) % 4)))
+        token = self._call("", lambda: credential.get_token(_SCOPE).token, StoreError)
+        payload = token.split(".")[1]  # a JWT is header.payload.signature
+        padding = "=" * (-len(payload) % 4)
+        claims = json.loads(base64.urlsafe_b64decode(payload + padding))
         return str(claims.get("upn") or claims.get("oid") or claims.get("sub"))
 
     def _protection(self, name: str) -> Protection:
-        found: Any = self._container.get_blob_client(name).get_blob_properties()
-        return Protection(found.version_id is not None)
+        properties: Any = self._container.get_blob_client(name).get_blob_properties()
+        return Protection(versions=properties.version_id is not None)
 
     def _upload(self, name: str, size: int, mark: str) -> Upload:
         blob = self._container.get_blob_client(name)
         if size <= PUT_BLOB_LIMIT:
-            return _PutBlob(blob, self._reader, mark)
+            return _PutBlob(blob, self._pipeline, mark)
         return _Blocks(blob, mark)
 
 
@@ -230,15 +246,15 @@ class _PutBlob:
         }
         request = HttpRequest("PUT", self._blob.url, headers)
         request.set_streamed_data_body(self._spool.rewind())
-        answer = self._pipeline.run(request).http_response
-        if answer.status_code == 409 and not self._blob.exists():  # uncommitted blocks hold the name, as in `_put`
+        response = self._pipeline.run(request).http_response
+        if response.status_code == 409 and not self._blob.exists():  # uncommitted blocks hold the name, as in `_put`
             blocks = _Blocks(self._blob, self._mark)
             for part in self._spool.read_parts(PART):
                 blocks.send(part)
             blocks.finish()
-        elif answer.status_code != 201:
+        elif response.status_code != 201:
             with _taken_before_denied(self._blob):
-                raise HttpResponseError(response=answer)
+                raise HttpResponseError(response=response)
 
     def abort(self) -> None:
         """Nothing to do: an incomplete Put Blob leaves nothing."""
@@ -253,24 +269,29 @@ class _Blocks:
     def __init__(self, blob: Any, mark: str) -> None:
         self._blob = blob
         self._mark = mark
-        self._ids = list[str]()
+        self._block_ids = list[str]()
 
     def send(self, part: bytes) -> None:
-        block = base64.b64encode(uuid.uuid4().bytes).decode()
+        block = _new_block_id()
         with _taken_before_denied(self._blob, otherwise="StagedBlocksDenied"):
             self._blob.stage_block(block, part)
-        self._ids.append(block)
+        self._block_ids.append(block)
 
     def finish(self) -> str:
-        blocks = [BlobBlock(each) for each in self._ids]
+        blocks = [BlobBlock(block_id) for block_id in self._block_ids]
         with _taken_before_denied(self._blob):
-            return _version(self._blob.commit_block_list(blocks, metadata={"mark": self._mark}, **_ONLY_NEW)["etag"])
+            response = self._blob.commit_block_list(blocks, metadata={"mark": self._mark}, **_ONLY_NEW)
+        return _version(response["etag"])
 
     def abort(self) -> None:
         """Nothing to do: only a commit could remove uncommitted blocks."""
 
     def close(self) -> None:
         """Nothing to release."""
+
+
+def _new_block_id() -> str:
+    return base64.b64encode(uuid.uuid4().bytes).decode()
 
 
 @contextmanager
@@ -298,8 +319,8 @@ class _Clock:
 
     headers: Mapping[str, str]
 
-    def __call__(self, answer: Any) -> None:
-        self.headers = answer.http_response.headers
+    def __call__(self, response: Any) -> None:
+        self.headers = response.http_response.headers
 
     @property
     def now(self) -> float:
@@ -327,11 +348,16 @@ def _credential(identity: _Identity | None) -> TokenCredential | None:
 
 def _connect(account: str, credential: TokenCredential | None) -> BlobServiceClient:
     text = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "")  # noqa: TID251 - read as the SDKs do
-    settings = dict(part.partition("=")[::2] for part in text.split(";"))
+    settings = {}
+    for part in text.split(";"):
+        name, _, value = part.partition("=")
+        settings[name] = value
+
     if settings.get("AccountName") != account:
         url = f"https://{account}.blob.core.windows.net"
         return BlobServiceClient(url, credential or _default_credential(), session=stream_uploads(Session()), **_CLIENT)
-    if not credential and not {"AccountKey", "SharedAccessSignature"} & set(settings):
+    has_secret = "AccountKey" in settings or "SharedAccessSignature" in settings
+    if not credential and not has_secret:
         credential = _default_credential()
     return BlobServiceClient.from_connection_string(text, credential, session=stream_uploads(Session()), **_CLIENT)
 
@@ -342,16 +368,19 @@ def _default_credential() -> DefaultAzureCredential:
     return DefaultAzureCredential(**_TIMEOUTS)
 
 
-def _reader(credential: Any) -> Pipeline[HttpRequest, Any]:
+def _make_pipeline(credential: Any) -> Pipeline[HttpRequest, Any]:
     """Return a pipeline that authorises requests as the SDK does. A signature in the URL needs no policy."""
+    policies: list[Any] = []
     if hasattr(credential, "get_token"):
-        credential = BearerTokenCredentialPolicy(credential, _SCOPE)
+        policies.append(BearerTokenCredentialPolicy(credential, _SCOPE))
+    elif credential:
+        policies.append(credential)  # the SDK's credential for an account key is itself a policy
     transport = RequestsTransport(session=stream_uploads(Session()), **_TIMEOUTS)
-    return Pipeline(transport, [credential] if credential else [])
+    return Pipeline(transport, policies)
 
 
-def _entry(found: Any, now: float, mark: str = "") -> Entry:
-    return Entry(found.name, found.size, _version(found.etag), found.last_modified.timestamp(), now, mark)
+def _entry(blob: Any, now: float, mark: str = "") -> Entry:
+    return Entry(blob.name, blob.size, _version(blob.etag), blob.last_modified.timestamp(), now, mark)
 
 
 def _version(etag: str) -> str:

@@ -41,9 +41,9 @@ class _ManagedIdentity(SubjectTokenSupplier):
     """Supplies the managed identity's token, which is cached until shortly before it expires."""
 
     def __init__(self, scope: str) -> None:
-        which = os.environ.get("AZURE_CLIENT_ID")  # noqa: TID251 - read as Azure's default chain does
+        identity_id = os.environ.get("AZURE_CLIENT_ID")  # noqa: TID251 - read as Azure's default chain does
         self._scope = scope
-        self._azure = ManagedIdentityCredential(client_id=which, connection_timeout=CONNECT, read_timeout=READ)
+        self._azure = ManagedIdentityCredential(client_id=identity_id, connection_timeout=CONNECT, read_timeout=READ)
 
     def get_subject_token(self, context: Any, request: Any) -> str:
         with suppress(AzureError, ValueError):

@@ -82,7 +82,7 @@ class StepView:
         self._this_step = object()  # stands for the unknown version of an object that was read without one
 
     def locate(self, key: str) -> Located:
-        """See the function `locate`."""
+        """Return an object's size and version, without a request if this step has seen it; raises NotFound."""
         info = self._confirmed.get(key) or self.stat(key)
         return Located(info.size, info.version, info.forgeable)
 
@@ -147,6 +147,7 @@ class StepView:
         if end > length:
             return None
 
+        address: Hashable
         if is_small:
             address = (self.url, key, version)
         else:

@@ -33,9 +33,10 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True)
 class Entry:
-    """An object's metadata, by its full name. `mark` is the random token that its creator stored with it.
+    """An object's metadata, by its full name in the bucket. The other fields are those of `ObjectInfo`.
 
-    `forgeable` is as in `ObjectInfo`.
+    Attributes:
+        mark: a random token that the creator stored with the object, by which it recognises its own write.
     """
 
     name: str
@@ -97,32 +98,40 @@ class CloudStore(ABC):
         return view
 
     @abstractmethod
-    def _fault(self, error: Exception) -> Fault: ...
+    def _fault(self, error: Exception) -> Fault:
+        """Reduce an error of the SDK to its HTTP status and error code."""
 
     @abstractmethod
-    def _put(self, name: str, data: bytes, mark: str) -> str: ...
+    def _put(self, name: str, data: bytes, mark: str) -> str:
+        """Create an object in one conditional request, and return its version."""
 
     @abstractmethod
-    def _head(self, name: str) -> Entry: ...
+    def _head(self, name: str) -> Entry:
+        """Read an object's metadata."""
 
     @abstractmethod
-    def _range(self, name: str, wanted: str, version: str | None) -> AbstractContextManager[Ranged]: ...
+    def _range(self, name: str, byte_range: str, version: str | None) -> AbstractContextManager[Ranged]:
+        """Request a range of an object, such as "bytes=0-99", at `version` if that is given."""
 
     @abstractmethod
-    def _page(self, prefix: str, delimiter: str, token: str | None) -> Page: ...
+    def _page(self, prefix: str, delimiter: str, token: str | None) -> Page:
+        """Request one page of a listing."""
 
     @abstractmethod
-    def _remove(self, name: str) -> object: ...
+    def _remove(self, name: str) -> object:
+        """Delete an object."""
 
     @abstractmethod
-    def _upload(self, name: str, size: int, mark: str) -> Upload: ...
+    def _upload(self, name: str, size: int, mark: str) -> Upload:
+        """Start a conditional multipart upload."""
 
     @abstractmethod
     def caller(self) -> str:
         """Return the caller's identity in the cloud. It may be unknown before the first request."""
 
     @abstractmethod
-    def _protection(self, name: str) -> Protection: ...
+    def _protection(self, name: str) -> Protection:
+        """Read the bucket's protection against loss. `name` is a newly created object."""
 
     def _overwrite(self, name: str, file: BinaryIO, size: int) -> None:
         raise StoreError(f"{self.url}: this store cannot replace an object: write a local file, and upload it")
@@ -167,7 +176,8 @@ class CloudStore(ABC):
     def create(self, key: str, data: bytes) -> str:
         name = self._name(key)
         mark = uuid.uuid4().hex
-        return self._create_once(key, mark, lambda: self._put(name, bytes(data), mark)) or self.stat(key).version
+        version = self._create_once(key, mark, lambda: self._put(name, bytes(data), mark))
+        return version or self.stat(key).version
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
         with suppress(Refused, VersionMismatch):
@@ -175,20 +185,20 @@ class CloudStore(ABC):
             if content is not None:
                 return content
         # An empty object has no range, and S3 may deny a read of a missing key. The metadata tell these cases apart.
-        info = self._pinned(key, version)
+        info = self._stat_version(key, version)
         self._check_size(key, info.size, limit)
         data = bytearray(info.size)
         self.read_into(key, 0, memoryview(data), info.version)
         return bytes(data)
 
     def stat(self, key: str) -> ObjectInfo:
-        return self._info(self._retry(key, partial(self._head, self._name(key))))
+        return self._info(self._read_entry(key))
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
         if len(buffer):
             self._fill(key, offset, buffer, version)
         else:
-            self._pinned(key, version)
+            self._stat_version(key, version)
 
     @contextmanager
     def writer(self, key: str, size: int) -> Iterator[Writer]:
@@ -223,15 +233,17 @@ class CloudStore(ABC):
             upload.close()
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        if not self._takes_any_name:
+            check_prefix(prefix)
         # Sort here, because an Azure account with a hierarchical namespace lists in another order.
-        yield from sorted(
-            self._listed(prefix if self._takes_any_name else check_prefix(prefix)), key=lambda info: info.key
-        )
+        yield from sorted(self._list_unsorted(prefix), key=lambda info: info.key)
 
     def folders(self) -> Iterator[str]:
-        names = {self._key(folder).rstrip("/") for page in self._pages(self._root, "/") for folder in page.folders}
+        names: set[str] = set()
+        for page in self._pages(self._root, delimiter="/"):
+            names.update(self._key(folder).rstrip("/") for folder in page.folders)
         for name in sorted(filter(is_key, names)):
-            if name in self._real_folders or next(self._listed(f"{name}/"), None):
+            if name in self._real_folders or any(self._list_unsorted(f"{name}/")):
                 self._real_folders.add(name)
                 yield name
 
@@ -239,26 +251,39 @@ class CloudStore(ABC):
         with suppress(NotFound):  # possibly by our own request, whose response was lost
             self._retry(key, partial(self._remove, self._name(key)))
 
-    def _listed(self, prefix: str) -> Iterator[ObjectInfo]:
-        for page in self._pages(self._root + prefix, ""):
-            yield from (info for info in map(self._info, page.entries) if self._takes_any_name or is_key(info.key))
+    def _list_unsorted(self, prefix: str) -> Iterator[ObjectInfo]:
+        for page in self._pages(self._root + prefix, delimiter=""):
+            for entry in page.entries:
+                info = self._info(entry)
+                if self._takes_any_name or is_key(info.key):
+                    yield info
 
     def _pages(self, prefix: str, delimiter: str) -> Iterator[Page]:
-        page: Page | None = None
-        while page is None or page.token:
-            page = self._retry(prefix, partial(self._page, prefix, delimiter, page.token if page else None))
+        token = None
+        while True:
+            page = self._retry(prefix, partial(self._page, prefix, delimiter, token))
             yield page
+            token = page.token
+            if not token:
+                return
+
+    def _read_entry(self, key: str) -> Entry:
+        return self._retry(key, partial(self._head, self._name(key)))
 
     def _name(self, key: str) -> str:
-        return self._root + (key if self._takes_any_name else check_key(key))
+        """Return an object's full name in the bucket, including the prefix of the store's URL."""
+        if not self._takes_any_name:
+            check_key(key)
+        return self._root + key
 
     def _key(self, name: str) -> str:
         return name.removeprefix(self._root)
 
-    def _info(self, each: Entry) -> ObjectInfo:
-        return ObjectInfo(self._key(each.name), each.size, each.version, each.created, each.now, each.forgeable)
+    def _info(self, entry: Entry) -> ObjectInfo:
+        return ObjectInfo(self._key(entry.name), entry.size, entry.version, entry.created, entry.now, entry.forgeable)
 
-    def _pinned(self, key: str, version: str | None) -> ObjectInfo:
+    def _stat_version(self, key: str, version: str | None) -> ObjectInfo:
+        """Return an object's metadata; raises VersionMismatch if it no longer has `version`."""
         info = self.stat(key)
         # An S3 listing gives only the part of the version before the colon.
         if version is not None and not f"{info.version}:".startswith(f"{version}:"):
@@ -269,15 +294,15 @@ class CloudStore(ABC):
         try:
             count = self._retry(key, partial(self._fetch, key, offset, buffer, version))
         except VersionMismatch:
-            self._pinned(key, version)  # raises a more precise error: the current version, or NotFound
+            self._stat_version(key, version)  # raises a more precise error: the current version, or NotFound
             raise
         if count != len(buffer):
             raise StoreError(f"{key} in {self.url}: ends before byte {offset + len(buffer)}")
 
     def _fetch_whole(self, key: str, version: str | None, limit: int) -> bytes | None:
         """Return an object in one request; None if the response does not state its size."""
-        wanted = "bytes=0-" if limit >= ANY_SIZE else f"bytes=0-{limit}"
-        with self._range(self._name(key), wanted, version) as response:
+        byte_range = "bytes=0-" if limit >= ANY_SIZE else f"bytes=0-{limit}"
+        with self._range(self._name(key), byte_range, version) as response:
             _, _, size = response.content_range.partition("/")
             if not size.isdecimal() or int(size) == 0:
                 return None
@@ -293,21 +318,23 @@ class CloudStore(ABC):
             raise ObjectTooLarge(f"{key} in {self.url}: {size} bytes, the limit is {limit}")
 
     def _fetch(self, key: str, offset: int, buffer: memoryview, version: str | None) -> int:
-        wanted = f"{offset}-{offset + len(buffer) - 1}"
-        with self._range(self._name(key), f"bytes={wanted}", version) as response:
-            return fill(buffer, offset, response, f"bytes {wanted} of {key} in {self.url}")
+        byte_range = f"{offset}-{offset + len(buffer) - 1}"
+        with self._range(self._name(key), f"bytes={byte_range}", version) as response:
+            return fill(buffer, offset, response, f"bytes {byte_range} of {key} in {self.url}")
 
     def _retry(self, key: str, call: Callable[[], _T], taken: type[StoreError] = VersionMismatch) -> _T:
         return with_retries(lambda: self._call(key, call, taken))
 
     def _call(self, key: str, call: Callable[[], _T], taken: type[StoreError]) -> _T:
+        """Run one SDK call, and translate its error. A failed precondition raises `taken`."""
         try:
             return call()
         except self.faults as error:
             fault = self._fault(error)
             fault = replace(fault, network=explain_network_fault(error, fault.status, fault.code))
-            failed = failure(f"{key} in {self.url}" if key else self.url, fault, taken, self.taken)
-        raise failed  # outside the handler, to drop the SDK's error: its text may hold a signed URL
+            subject = f"{key} in {self.url}" if key else self.url
+            store_error = failure(subject, fault, taken, self.taken)
+        raise store_error  # outside the handler, to drop the SDK's error: its text may hold a signed URL
 
     def _create_once(self, key: str, mark: str, call: Callable[[], _T]) -> _T | None:
         """Run the call that creates the object, with retries. Return None if an earlier attempt already created it.
@@ -324,19 +351,19 @@ class CloudStore(ABC):
         try:
             return self._retry(key, attempt, AlreadyExists)
         except AlreadyExists:
-            if tries > 1 and self._retry(key, partial(self._head, self._name(key))).mark == mark:
+            if tries > 1 and self._read_entry(key).mark == mark:
                 return None
             raise
         except NotFound:  # the upload is gone: we or another writer finished, or the bucket is missing
-            self._check_ours(key, mark)
+            self._require_own_write(key, mark)
             return None
 
-    def _check_ours(self, key: str, mark: str) -> None:
+    def _require_own_write(self, key: str, mark: str) -> None:
         try:
-            found = self._retry(key, partial(self._head, self._name(key)))
+            entry = self._read_entry(key)
         except NotFound:
             raise StoreUnavailable(
                 f"{key} in {self.url}: no such bucket, or the upload is gone; retry the upload"
             ) from None
-        if found.mark != mark:
+        if entry.mark != mark:
             raise AlreadyExists(f"{key} in {self.url}")

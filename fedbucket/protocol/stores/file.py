@@ -136,11 +136,11 @@ class FileStore:
 
     def _keys(self, folder: str, name_prefix: str = "") -> Iterator[str]:
         """Yield the keys below a folder. Of its own entries, only those that start with `name_prefix` are visited."""
-        above = len(f"{self.root}/")
+        root_length = len(f"{self.root}/")
         for entry in self._entries(folder):
             if not entry.name.startswith(name_prefix):
                 continue
-            key = entry.path[above:]
+            key = entry.path[root_length:]
             if entry.is_dir(follow_symlinks=False):
                 yield from self._keys(entry.path)
             elif (self._lists_any_name or is_key(key)) and entry.is_file():
@@ -164,20 +164,22 @@ class FileStore:
             raise AccessDenied(f"{key} in {self.url}: {error.strerror}; ask its owner for read permission") from error
         with file:
             read_status = partial(os.fstat, file.fileno())
-            found = _version(_status(read_status))
-            if version not in (None, found):
-                raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {found}")
+            current_version = _version(_status(read_status))
+            if version not in (None, current_version):
+                raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {current_version}")
             yield file
-            if found != _version(_status(read_status)):  # another tool, such as cp, may overwrite in place
+            if current_version != _version(_status(read_status)):  # another tool, such as cp, may overwrite in place
                 raise VersionMismatch(f"{key} in {self.url}: overwritten while it was read")
 
     def _finish(self, file: BinaryIO) -> None:
+        """Stamp a completely written file with the store's time, and flush it to disk."""
         file.flush()
         now = self._clock()
         os.utime(file.fileno(), (now, now))
         self._sync(file.fileno())
 
     def _name(self, temporary: Path, path: Path) -> None:
+        """Give a temporary file its final name atomically; raises AlreadyExists if the name is taken."""
         try:
             self._make_folder(path.parent)
         except (FileExistsError, NotADirectoryError) as error:
@@ -212,7 +214,7 @@ class FileStore:
 
 
 def _mark(key: str) -> str:
-    """Return how the names of the temporary files of `key` begin."""
+    """Return the prefix of the names of the temporary files of `key`."""
     return hashlib.sha256(check_key(key).encode()).hexdigest()[:16]
 
 

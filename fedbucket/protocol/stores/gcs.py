@@ -22,7 +22,7 @@ from fedbucket.protocol.errors import StoreError, StoreUnavailable, VersionMisma
 from fedbucket.protocol.settings import AzureInGoogle
 from fedbucket.protocol.stores.cloud import CloudStore, Entry, Page, Protection
 from fedbucket.protocol.stores.parts import PART, Ranged, Upload
-from fedbucket.protocol.stores.retries import CONNECT, READ, REMEDIES, WRONG_CLOCK, Fault, date_of
+from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, REMEDIES, WRONG_CLOCK, Fault, date_of
 from fedbucket.protocol.stores.transport import stream_uploads
 from fedbucket.protocol.stores.urls import EMULATED_BUCKET, describe_missing_emulator
 
@@ -53,25 +53,26 @@ class GcsStore(CloudStore):
         self._http = self._client._http  # the SDK hides response headers, and we need `Date`
         stream_uploads(self._http)
         self._http.hooks["response"].append(self._note)
-        self._last = threading.local()
+        self._last_response = threading.local()
 
     def _note(self, response: Any, **_: object) -> None:
-        self._last.headers = response.headers
+        self._last_response.headers = response.headers
 
     def _fault(self, error: Exception) -> Fault:
         response = getattr(error, "response", None)
         status = getattr(error, "code", None) or getattr(response, "status_code", None)
         # Of a token service's error, only the code is repeated.
-        reason = re.match(r"Error code (\w+)", str(next(iter(error.args), "")))
+        token_error = re.match(r"Error code (\w+)", _first_argument(error))
         if not status:
-            dropped = isinstance(error, _DROPPED) or (isinstance(error, OAuthError) and not reason)
-            refusal = 401 if isinstance(error, GoogleAuthError) else 400
-            status = 0 if dropped else refusal
+            status = _infer_status(error, has_error_code=token_error is not None)
         if status == 403 and response is not None and _would_replace(response):
             status = 412
-        found_none = type(error) is DefaultCredentialsError  # its subclasses mean that credentials were refused
-        login = "gcloud auth application-default login" if found_none else None
-        return Fault(int(status), reason[1] if reason else _error_code(error, response), login)
+
+        code = token_error[1] if token_error else _error_code(error, response)
+        login = None
+        if type(error) is DefaultCredentialsError:  # its subclasses mean that credentials were refused
+            login = "gcloud auth application-default login"
+        return Fault(int(status), code, login)
 
     def _put(self, name: str, data: bytes, mark: str) -> str:
         blob = self._bucket.blob(name)
@@ -90,26 +91,27 @@ class GcsStore(CloudStore):
 
     def _entry(self, blob: Any) -> Entry:
         mark = (blob.metadata or {}).get("mark", "")
-        # Google's test server reports no size for an empty object.
         return Entry(
-            blob.name,
-            blob.size or 0,
-            _generation(blob),
-            blob.time_created.timestamp(),
-            date_of(self._last.headers),
-            mark,
+            name=blob.name,
+            size=blob.size or 0,  # Google's test server reports no size for an empty object
+            version=_generation(blob),
+            created=blob.time_created.timestamp(),
+            now=date_of(self._last_response.headers),
+            mark=mark,
         )
 
     @contextmanager
-    def _range(self, name: str, wanted: str, version: str | None) -> Iterator[Ranged]:
+    def _range(self, name: str, byte_range: str, version: str | None) -> Iterator[Ranged]:
         if version is not None and not version.isdecimal():
             raise VersionMismatch(f"{self._key(name)} in {self.url}: {version!r} is not a generation number")
         url = f"{self._client.api_endpoint}/download/storage/v1{self._bucket.blob(name).path}"
-        query = {"alt": "media"} | ({} if version is None else {"ifGenerationMatch": version})
-        asked: dict[str, Any] = {"timeout": _ONCE["timeout"], "allow_redirects": False, "stream": True}
-        with self._http.get(url, params=query, headers={"Range": wanted}, **asked) as answer:
-            answer.raise_for_status()
-            yield Ranged(answer.headers.get("Content-Range", ""), answer.raw)
+        query = {"alt": "media"}
+        if version is not None:
+            query["ifGenerationMatch"] = version
+        options: dict[str, Any] = {"timeout": _ONCE["timeout"], "allow_redirects": False, "stream": True}
+        with self._http.get(url, params=query, headers={"Range": byte_range}, **options) as response:
+            response.raise_for_status()
+            yield Ranged(response.headers.get("Content-Range", ""), response.raw)
 
     def _page(self, prefix: str, delimiter: str, token: str | None) -> Page:
         listing = self._client.list_blobs(
@@ -122,33 +124,36 @@ class GcsStore(CloudStore):
         self._bucket.blob(name).delete(**_ONCE)
 
     def caller(self) -> str:
-        mine = self._client._credentials
-        found = (getattr(mine, name, None) for name in ("service_account_email", "account", "_audience"))
-        return next(filter(None, found), type(mine).__name__)
+        credentials = self._client._credentials
+        for attribute in ("service_account_email", "account", "_audience"):
+            identity = getattr(credentials, attribute, None)
+            if identity:
+                return str(identity)
+        return type(credentials).__name__
 
     def find_missing_trigger(self, key: str) -> str | None:
         notifications = self._retry("", lambda: list(self._bucket.list_notifications(**_ONCE)))
-        topics = {
-            f"projects/{each.topic_project}/topics/{each.topic_name}"
-            for each in notifications
-            if self._name(key).startswith(each.blob_name_prefix or "")
-        }
+        topics = set()
+        for notification in notifications:
+            if self._name(key).startswith(notification.blob_name_prefix or ""):
+                topics.add(f"projects/{notification.topic_project}/topics/{notification.topic_name}")
         if not topics:
             return "the bucket has no notification for new objects under that prefix"
-        subscribed = [self._retry("", partial(self._subscribed, topic)) for topic in topics]
+        subscribed = [self._retry("", partial(self._has_subscription, topic)) for topic in topics]
         if any(subscribed):
             return ""
         return f"no subscription to {' or '.join(sorted(topics))}, which the bucket notifies"
 
-    def _subscribed(self, topic: str) -> bool:
-        answer = self._http.get(f"{_PUBSUB}/{topic}/subscriptions", timeout=_ONCE["timeout"])
-        answer.raise_for_status()
-        return bool(answer.json().get("subscriptions"))
+    def _has_subscription(self, topic: str) -> bool:
+        response = self._http.get(f"{_PUBSUB}/{topic}/subscriptions", timeout=_ONCE["timeout"])
+        response.raise_for_status()
+        return bool(response.json().get("subscriptions"))
 
     def _protection(self, name: str) -> Protection:
         bucket = self._client.get_bucket(self._bucket.name, **_ONCE)
-        kept = (bucket.soft_delete_policy.retention_duration_seconds, bucket.retention_period)
-        return Protection(bool(bucket.versioning_enabled), *(int(seconds or 0) // _DAY for seconds in kept))
+        soft_delete_days = int(bucket.soft_delete_policy.retention_duration_seconds or 0) // _DAY
+        retention_days = int(bucket.retention_period or 0) // _DAY
+        return Protection(bool(bucket.versioning_enabled), soft_delete_days, retention_days)
 
     def _upload(self, name: str, size: int, mark: str) -> Upload:
         blob = self._bucket.blob(name)
@@ -159,22 +164,37 @@ class GcsStore(CloudStore):
         return _Session(self._http, url, size)
 
 
-def _error_code(error: Exception, answer: Any) -> str:
+def _first_argument(error: Exception) -> str:
+    return str(error.args[0]) if error.args else ""
+
+
+def _infer_status(error: Exception, *, has_error_code: bool) -> int:
+    """Return the HTTP status that stands for an error without one."""
+    if isinstance(error, _DROPPED):
+        return NO_RESPONSE
+    if isinstance(error, OAuthError) and not has_error_code:
+        return NO_RESPONSE
+    if isinstance(error, GoogleAuthError):
+        return 401
+    return 400
+
+
+def _error_code(error: Exception, response: Any) -> str:
     """Return Google's code for a refusal that no permission would fix; otherwise the name of the SDK's error."""
     if isinstance(error, RefreshError) and re.search(r"invalid_grant.*\biat\b", str(error)):
         return WRONG_CLOCK  # "iat" is the time at which this machine signed its request for a token
-    if isinstance(error, RefreshError) and re.match("invalid_grant|Reauthentication", str(next(iter(error.args), ""))):
+    if isinstance(error, RefreshError) and _first_argument(error).startswith(("invalid_grant", "Reauthentication")):
         return "ExpiredLogin"  # a user's login
-    if answer is not None and answer.status_code == 403:
-        said = answer.content
-    else:
-        said = b""
-    return next((word for word in REMEDIES if f'"{word}"'.encode() in said), type(error).__name__)
+    if response is not None and response.status_code == 403:
+        for code in REMEDIES:
+            if f'"{code}"'.encode() in response.content:
+                return code
+    return type(error).__name__
 
 
-def _would_replace(answer: Any) -> bool:
+def _would_replace(response: Any) -> bool:
     """Return whether a create was denied because the object exists: replacing it needs the delete permission."""
-    return answer.request.method != "DELETE" and b"storage.objects.delete" in answer.content
+    return response.request.method != "DELETE" and b"storage.objects.delete" in response.content
 
 
 class _Session:
@@ -188,17 +208,18 @@ class _Session:
         self._url = url
         self._size = size
         self._sent = 0
-        self._there: int | None = 0  # bytes that the store has; None after a lost response
+        self._stored: int | None = 0  # bytes that the store has; None after a lost response
 
     def send(self, part: bytes) -> None:
         end = self._sent + len(part)
-        if self._there is None:
-            self._there = self._request(f"bytes */{self._size}", b"")
-        while (begin := self._there) < end:
-            self._there = None
-            self._there = self._request(f"bytes {begin}-{end - 1}/{self._size}", part[begin - self._sent :])
-            if self._there <= begin:  # a partial write is normal, but without progress this would loop for ever
-                raise StoreUnavailable(f"an upload of {self._size} bytes: the store kept {self._there} of {end}")
+        if self._stored is None:
+            self._stored = self._request(f"bytes */{self._size}", b"")
+        while self._stored < end:
+            begin = self._stored
+            self._stored = None  # stays unknown if the request fails
+            self._stored = self._request(f"bytes {begin}-{end - 1}/{self._size}", part[begin - self._sent :])
+            if self._stored <= begin:  # a partial write is normal, but without progress this would loop for ever
+                raise StoreUnavailable(f"an upload of {self._size} bytes: the store kept {self._stored} of {end}")
         self._sent = end
 
     def finish(self) -> None:
@@ -212,27 +233,28 @@ class _Session:
 
     def _request(self, content_range: str, data: bytes) -> int:
         """Return how many bytes the store has; all of them once it has created the object."""
-        answer = self._http.put(
+        response = self._http.put(
             self._url,
             data=data,
             headers={"Content-Range": content_range},
             timeout=(CONNECT, READ),
             allow_redirects=False,
         )
-        if answer.status_code != 308:
-            answer.raise_for_status()
+        if response.status_code != 308:  # 308 means that the upload is incomplete
+            response.raise_for_status()
             return self._size
-        if "Range" in answer.headers:
-            return int(answer.headers["Range"].rpartition("-")[2]) + 1
+        if "Range" in response.headers:
+            _, _, last_byte = response.headers["Range"].rpartition("-")
+            return int(last_byte) + 1
         return 0
 
 
 def connect(identity: AzureInGoogle | None = None) -> Any:
     """Return the SDK's client, as this identity or else by Application Default Credentials."""
     endpoint = _emulator()
-    client = storage.Client(  # no call needs a project
-        project=None, credentials=_credential(identity), client_options={"api_endpoint": endpoint} if endpoint else None
-    )
+    options = {"api_endpoint": endpoint} if endpoint else None
+    # No call needs a project.
+    client = storage.Client(project=None, credentials=_credential(identity), client_options=options)
     # Otherwise a thread fetches the bucket's metadata for tracing, which needs a permission that no function has.
     client._bucket_metadata_cache = None
     return client

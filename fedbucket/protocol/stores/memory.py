@@ -57,10 +57,10 @@ class MemoryStore:
             self._put(key, data)
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
-        found = self._get(key, version)
-        if len(found.data) > limit:
-            raise ObjectTooLarge(f"{key}: {len(found.data)} bytes, the limit is {limit}")
-        return found.data
+        stored = self._get(key, version)
+        if len(stored.data) > limit:
+            raise ObjectTooLarge(f"{key}: {len(stored.data)} bytes, the limit is {limit}")
+        return stored.data
 
     def stat(self, key: str) -> ObjectInfo:
         stored = self._get(key, None)
@@ -85,18 +85,15 @@ class MemoryStore:
         """Return the sorted keys that start with `prefix`, and the version of each."""
         check_prefix(prefix)
         with self._lock:
-            start = bisect_left(self._keys, prefix)
-            end = bisect_left(self._keys, prefix + _LAST)
-            keys = self._keys[start:end]
+            keys = self._keys[self._find_range(prefix)]
             return keys, [self._objects[key].version for key in keys]
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         check_prefix(prefix)
         with self._lock:
-            start, end = (bisect_left(self._keys, edge) for edge in (prefix, prefix + _LAST))
-            found = [(key, self._objects[key]) for key in self._keys[start:end]]
+            objects = [(key, self._objects[key]) for key in self._keys[self._find_range(prefix)]]
         now = self._clock()
-        for key, stored in found:
+        for key, stored in objects:
             yield ObjectInfo(key, len(stored.data), stored.version, stored.created, now)
 
     def folders(self) -> Iterator[str]:
@@ -118,6 +115,12 @@ class MemoryStore:
             if self._objects.pop(check_key(key), None) is not None:
                 del self._keys[bisect_left(self._keys, key)]
 
+    def _find_range(self, prefix: str) -> slice:
+        """Return the positions of the keys that start with `prefix`. The caller holds the lock."""
+        start = bisect_left(self._keys, prefix)
+        end = bisect_left(self._keys, prefix + _LAST)
+        return slice(start, end)
+
     def _put(self, key: str, data: bytes) -> str:
         self._versions += 1
         version = str(self._versions)
@@ -128,9 +131,9 @@ class MemoryStore:
 
     def _get(self, key: str, version: str | None) -> _Object:
         with self._lock:
-            found = self._objects.get(check_key(key))
-            if found is None:
+            stored = self._objects.get(check_key(key))
+            if stored is None:
                 raise NotFound(key)
-        if version not in (None, found.version):
-            raise VersionMismatch(f"{key}: expected version {version}, found {found.version}")
-        return found
+        if version not in (None, stored.version):
+            raise VersionMismatch(f"{key}: expected version {version}, found {stored.version}")
+        return stored

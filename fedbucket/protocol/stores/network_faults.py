@@ -31,7 +31,9 @@ _CERTIFICATE = (
     "the server's TLS certificate is not trusted ({reason}): if your network inspects TLS, set REQUESTS_CA_BUNDLE and "
     "AWS_CA_BUNDLE to a file that includes its root certificate. Otherwise check the endpoint and this machine's clock"
 )
-_NAME = "the host name was not found in DNS: check the bucket's URL, and set HTTPS_PROXY if your network needs a proxy"
+_UNKNOWN_HOST = (
+    "the host name was not found in DNS: check the bucket's URL, and set HTTPS_PROXY if your network needs a proxy"
+)
 _NO_ROUTE = (
     "no connection was accepted: check that your own server or emulator is running, check the endpoint and the "
     "firewall, or set HTTPS_PROXY if you need a proxy"
@@ -49,7 +51,8 @@ def explain_network_fault(error: BaseException, status: int, code: str) -> str |
     """Return the cause and the remedy if the network stopped a request; None for any other error.
 
     Args:
-        status, code: as in `retries.Fault`.
+        status: the HTTP status; 0 without a response.
+        code: the store's error code.
     """
     if status == 407:
         return _PROXY_LOGIN
@@ -62,8 +65,10 @@ def explain_network_fault(error: BaseException, status: int, code: str) -> str |
 
 def _explain_denial(error: BaseException, code: str) -> str | None:
     identifier = _PERIMETER_ID.search(str(error))
-    if identifier or code == "vpcServiceControls":
-        return _PERIMETER.format(identifier=f" (unique identifier {identifier[1]})" if identifier else "")
+    if identifier:
+        return _PERIMETER.format(identifier=f" (unique identifier {identifier[1]})")
+    if code == "vpcServiceControls":
+        return _PERIMETER.format(identifier="")
     if code == "AuthorizationFailure":  # a missing role is AuthorizationPermissionMismatch
         return _FIREWALL
     if _is_foreign_page(_read_headers(error)):
@@ -91,12 +96,14 @@ def _explain_connection(causes: list[BaseException]) -> str | None:
             return _CERTIFICATE.format(reason=getattr(cause, "verify_message", "verification failed"))
         tunnel = _TUNNEL_STATUS.search(str(cause))
         if tunnel:
-            return {"407": _PROXY_LOGIN, "403": _PROXY_BLOCK}.get(tunnel[1], _PROXY_DOWN)
+            explanations = {"407": _PROXY_LOGIN, "403": _PROXY_BLOCK}
+            return explanations.get(tunnel[1], _PROXY_DOWN)
+
     names = {type(cause).__name__ for cause in causes}
     if names & _PROXY_ERRORS:
         return _PROXY_DOWN
     if any(isinstance(cause, socket.gaierror) for cause in causes):
-        return _NAME
+        return _UNKNOWN_HOST
     is_refused = any(isinstance(cause, ConnectionRefusedError) for cause in causes)
     if is_refused or names & _CONNECT_TIMEOUTS:
         return _NO_ROUTE
@@ -113,4 +120,4 @@ def _list_causes(error: BaseException) -> Iterator[BaseException]:
             seen.add(id(cause))
             yield cause
             wrapped = (cause.__cause__, cause.__context__, getattr(cause, "inner_exception", None), *cause.args)
-            pending += [each for each in wrapped if isinstance(each, BaseException)]
+            pending += [inner for inner in wrapped if isinstance(inner, BaseException)]

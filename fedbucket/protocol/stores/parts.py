@@ -38,22 +38,22 @@ class Parts:
         self._size = size
         self._send = send
         self._count = 0
-        self._held = bytearray()
+        self._buffer = bytearray()
 
     def write(self, data: bytes | bytearray | memoryview, /) -> None:
         self._count += len(data)
         if self._count > self._size:  # finish() will raise, so do not buffer the excess
             return
-        self._held += data
-        while self._send and len(self._held) > PART:
-            self._send(bytes(self._held[:PART]))
-            del self._held[:PART]
+        self._buffer += data
+        while self._send and len(self._buffer) > PART:
+            self._send(bytes(self._buffer[:PART]))
+            del self._buffer[:PART]
 
     def finish(self, what: str) -> bytes:
         """Return the last part; raises StoreError unless as many bytes were written as announced."""
         if self._count != self._size:
             raise StoreError(f"{what}: {self._size} bytes announced, {self._count} written")
-        return bytes(self._held)
+        return bytes(self._buffer)
 
 
 class Body(Protocol):
@@ -79,18 +79,26 @@ def fill(buffer: memoryview, offset: int, response: Ranged, what: str) -> int:
         StoreError: the response is not the requested range.
         ProtocolError: the body ends before the range does.
     """
-    match = re.fullmatch(r"bytes (\d+)-(\d+)/\d+", response.content_range)
-    if not match or int(match[1]) != offset or not offset <= int(match[2]) < offset + len(buffer):
+    length = _length_of_range(response.content_range, offset)
+    if not 0 < length <= len(buffer):
         raise StoreError(
             f"{what}: received {response.content_range or 'no range'}; check for a proxy that changes Range headers"
         )
-    rest = buffer[: int(match[2]) + 1 - offset]
-    length = len(rest)
-    while rest:
-        count = response.body.readinto(rest[:_PIECE])
+
+    unfilled = buffer[:length]
+    while unfilled:
+        count = response.body.readinto(unfilled[:_PIECE])
         if not count:
             from urllib3.exceptions import ProtocolError  # imported lazily: only the cloud SDKs install it
 
-            raise ProtocolError(f"{what}: {len(rest)} bytes were not received")
-        rest = rest[count:]
+            raise ProtocolError(f"{what}: {len(unfilled)} bytes were not received")
+        unfilled = unfilled[count:]
     return length
+
+
+def _length_of_range(content_range: str, offset: int) -> int:
+    """Return the number of bytes in a `Content-Range`; 0 if it is malformed or does not start at `offset`."""
+    match = re.fullmatch(r"bytes (?P<first>\d+)-(?P<last>\d+)/\d+", content_range)
+    if match is None or int(match["first"]) != offset:
+        return 0
+    return int(match["last"]) + 1 - offset

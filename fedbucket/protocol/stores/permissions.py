@@ -31,8 +31,8 @@ def _create(store: Store, prefix: str, name: str) -> None:
 
 
 def _delete(store: Store, prefix: str, name: str) -> None:
-    removing = cast(PrunableStore, store)  # every backend implements it, though no step uses it
-    removing.remove(keys.probe(prefix, name))
+    prunable_store = cast(PrunableStore, store)  # every backend implements it, though no step uses it
+    prunable_store.remove(keys.probe(prefix, name))
 
 
 _ACTIONS: Mapping[Action, Callable[[Store, str, str], None]] = {

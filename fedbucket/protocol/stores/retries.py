@@ -11,11 +11,13 @@ from typing import TypeVar
 
 from fedbucket.protocol.errors import AccessDenied, NotFound, Refused, StoreError, StoreUnavailable
 
-CONNECT, READ = 10.0, 60.0  # timeouts in seconds: to connect, and between bytes of a response
+CONNECT = 10.0  # the timeout for connecting, in seconds
+READ = 60.0  # the timeout between two bytes of a response, in seconds
 # A larger request body may fill the socket's buffer. It is sent in blocks, each of which may stall for READ seconds.
 SMALL_BODY = 2**14
 PAUSES = (0.2, 0.5, 1.0, 2.0, 4.0)  # seconds between attempts; close to the backoff that GCS and S3 recommend
-TRANSIENT = {0, 408, 429, 500, 502, 503, 504}
+NO_RESPONSE = 0  # in place of an HTTP status
+TRANSIENT = {NO_RESPONSE, 408, 429, 500, 502, 503, 504}
 _T = TypeVar("_T")
 
 WRONG_CLOCK = "RequestTimeTooSkewed"  # S3's code, which the other stores adopt
@@ -38,8 +40,8 @@ REMEDIES: Mapping[str, str] = {
 """The explanation and remedy for each cloud error code that no permission would fix."""
 
 # These libraries log tokens, signatures and signed URLs at DEBUG, and some log every request at INFO.
-for _each in ("azure.core", "azure.storage", "boto3", "botocore", "google", "msal", "urllib3"):
-    logging.getLogger(_each).setLevel(logging.WARNING)
+for _library in ("azure.core", "azure.storage", "boto3", "botocore", "google", "msal", "urllib3"):
+    logging.getLogger(_library).setLevel(logging.WARNING)
 # This one warns about every failed login method, in a dozen lines. `failure` reports the same in one.
 logging.getLogger("azure.identity").setLevel(logging.ERROR)
 
@@ -69,25 +71,34 @@ def with_retries(call: Callable[[], _T]) -> _T:
 
 
 def failure(what: str, fault: Fault, taken: type[StoreError], taken_words: Set[int | str]) -> StoreError:
-    """Return the fedbucket error for a fault. `taken` is the error class for a failed precondition."""
+    """Return the fedbucket error for a fault.
+
+    Args:
+        what: the object or bucket, for the message.
+        taken: the error class for a failed precondition.
+        taken_words: the statuses and codes with which this store reports a failed precondition.
+    """
     if fault.network is not None:  # it says nothing of the object or of the caller's permissions
         return StoreUnavailable(f"{what}: the store did not answer: {fault.network}")
     if fault.status in TRANSIENT:
         return StoreUnavailable(f"{what}: the store did not answer: {fault.code}")
-    if taken_words & {fault.status, fault.code}:
+    if fault.status in taken_words or fault.code in taken_words:
         return taken(what)
     if fault.status == 404:
         return NotFound(f"{what}: there is no such object, or no such bucket")
     if fault.login is not None:
-        way = f"run `{fault.login}`, or give this machine an identity with the IAM permissions"
-        return StoreError(f"{what}: found no credentials: {way}")
+        remedy = f"run `{fault.login}`, or give this machine an identity with the IAM permissions"
+        return StoreError(f"{what}: found no credentials: {remedy}")
     if fault.code in REMEDIES:
         return StoreError(f"{what}: {REMEDIES[fault.code]}")
-    denied = ""
-    if fault.status in (401, 403):
-        denied = "; check the credentials and their IAM permissions"
-    kind = {401: StoreError, 403: AccessDenied}.get(fault.status, Refused)  # a 401 concerns the caller, not the object
-    return kind(f"{what}: refused with {fault.status} {fault.code}{denied}")
+
+    message = f"{what}: refused with {fault.status} {fault.code}"
+    remedy = "check the credentials and their IAM permissions"
+    if fault.status == 401:  # it concerns the caller, and not the object
+        return StoreError(f"{message}; {remedy}")
+    if fault.status == 403:
+        return AccessDenied(f"{message}; {remedy}")
+    return Refused(message)
 
 
 def date_of(headers: Mapping[str, str]) -> float:

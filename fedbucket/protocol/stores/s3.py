@@ -33,7 +33,7 @@ from fedbucket.protocol.errors import AccessDenied, AlreadyExists, StoreError, V
 from fedbucket.protocol.stores.cloud import CloudStore, Entry, Page, Protection
 from fedbucket.protocol.stores.network_faults import refuse_foreign_page
 from fedbucket.protocol.stores.parts import Ranged, Upload
-from fedbucket.protocol.stores.retries import CONNECT, READ, SMALL_BODY, Fault, date_of
+from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, SMALL_BODY, Fault, date_of
 from fedbucket.protocol.stores.spool import Spool
 
 _SETTINGS = Config(
@@ -84,70 +84,84 @@ class S3Store(CloudStore):
             status = _status(error)
             # Retry these. 409: another upload of this key is in progress. 400 RequestTimeout: the connection stalled.
             # 400 BadDigest: the body was damaged in transit.
-            return Fault(0 if status == 409 or code in (_CONFLICT, "RequestTimeout", "BadDigest") else status, code)
+            if status == 409 or code in (_CONFLICT, "RequestTimeout", "BadDigest"):
+                return Fault(NO_RESPONSE, code)
+            return Fault(status, code)
         if isinstance(error, NoCredentialsError):
             return Fault(401, type(error).__name__, "aws configure")
-        return Fault(0 if isinstance(error, _DROPPED) else 400, type(error).__name__)
+        if isinstance(error, _DROPPED):
+            return Fault(NO_RESPONSE, type(error).__name__)
+        return Fault(400, type(error).__name__)
 
     def _put(self, name: str, data: bytes, mark: str) -> str:
         client = self._uploader if len(data) > SMALL_BODY else self._client
-        answer = client.put_object(
+        response = client.put_object(
             Bucket=self._bucket, Key=name, Body=data, ContentMD5=_md5(data), IfNoneMatch="*", Metadata={"mark": mark}
         )
-        return _version(answer)
+        return _version(response)
 
     def _overwrite(self, name: str, file: BinaryIO, size: int) -> None:
         self._uploader.upload_fileobj(file, self._bucket, name, Config=TransferConfig(use_threads=False))
 
     def _head(self, name: str) -> Entry:
         try:
-            answer = self._client.head_object(Bucket=self._bucket, Key=name)
+            response = self._client.head_object(Bucket=self._bucket, Key=name)
         except ClientError as error:
             if _status(error) == 403 and not self._is_listed(name):
                 error.response["ResponseMetadata"]["HTTPStatusCode"] = 404
             raise
-        mark = answer["Metadata"].get("mark", "")
-        version = _version(answer)
+        mark = response["Metadata"].get("mark", "")
+        version = _version(response)
         return Entry(
-            name, answer["ContentLength"], version, _seconds(answer), _now(answer), mark, forgeable=":" not in version
+            name=name,
+            size=response["ContentLength"],
+            version=version,
+            created=_creation_time(response),
+            now=_now(response),
+            mark=mark,
+            forgeable=":" not in version,  # an ETag without a version id
         )
 
     def _is_listed(self, name: str) -> bool:
-        """Return whether a listing has the object. S3 may answer 403 for a missing key under a prefix-scoped policy."""
-        answer = self._client.list_objects_v2(Bucket=self._bucket, Prefix=name, MaxKeys=1)
-        return any(item["Key"] == name for item in answer.get("Contents", []))
+        """Return whether a listing has the object. S3 may return 403 for a missing key under a prefix-scoped policy."""
+        response = self._client.list_objects_v2(Bucket=self._bucket, Prefix=name, MaxKeys=1)
+        return any(item["Key"] == name for item in response.get("Contents", []))
 
     @contextmanager
-    def _range(self, name: str, wanted: str, version: str | None) -> Iterator[Ranged]:
-        pinned = {} if version is None else {"IfMatch": f'"{version.partition(":")[0]}"'}
-        answer = self._client.get_object(Bucket=self._bucket, Key=name, Range=wanted, **pinned)
-        with answer["Body"] as body:
-            if version is not None and ":" in version and version != _version(answer):
+    def _range(self, name: str, byte_range: str, version: str | None) -> Iterator[Ranged]:
+        condition = {}
+        if version is not None:
+            etag, _, _ = version.partition(":")
+            condition["IfMatch"] = f'"{etag}"'
+        response = self._client.get_object(Bucket=self._bucket, Key=name, Range=byte_range, **condition)
+        with response["Body"] as body:
+            if version is not None and ":" in version and version != _version(response):
                 raise VersionMismatch(f"{self._key(name)} in {self.url}: replaced by another object of the same ETag")
-            yield Ranged(answer.get("ContentRange", ""), body)
+            yield Ranged(response.get("ContentRange", ""), body)
 
     def _page(self, prefix: str, delimiter: str, token: str | None) -> Page:
-        going_on = {"ContinuationToken": token} if token else {}
-        answer = self._client.list_objects_v2(Bucket=self._bucket, Prefix=prefix, Delimiter=delimiter, **going_on)
-        now = _now(answer)
+        continuation = {"ContinuationToken": token} if token else {}
+        response = self._client.list_objects_v2(Bucket=self._bucket, Prefix=prefix, Delimiter=delimiter, **continuation)
+        now = _now(response)
         entries = [
-            Entry(item["Key"], item["Size"], _version(item), _seconds(item), now, forgeable=True)
-            for item in answer.get("Contents", [])
+            Entry(item["Key"], item["Size"], _version(item), _creation_time(item), now, forgeable=True)
+            for item in response.get("Contents", [])
         ]
-        folders = [item["Prefix"] for item in answer.get("CommonPrefixes", [])]
-        return Page(entries, folders, answer.get("NextContinuationToken"))
+        folders = [item["Prefix"] for item in response.get("CommonPrefixes", [])]
+        return Page(entries, folders, response.get("NextContinuationToken"))
 
     def _remove(self, name: str) -> None:
         self._client.delete_object(Bucket=self._bucket, Key=name)
 
     def caller(self) -> str:
-        found = _session.get_credentials()
-        if found:
-            return f"access key {found.access_key}"
+        credentials = _session.get_credentials()
+        if credentials:
+            return f"access key {credentials.access_key}"
         return "nobody"
 
     def _protection(self, name: str) -> Protection:
-        return Protection(self._client.get_bucket_versioning(Bucket=self._bucket).get("Status") == "Enabled")
+        versioning = self._client.get_bucket_versioning(Bucket=self._bucket)
+        return Protection(versions=versioning.get("Status") == "Enabled")
 
     def _upload(self, name: str, size: int, mark: str) -> Upload:
         return _Multipart(self._uploader, {"Bucket": self._bucket, "Key": name}, mark)
@@ -159,9 +173,9 @@ class _Multipart:
     After a 409 on completion S3 requires a new upload with every part sent again, so the parts are also spooled.
     """
 
-    def __init__(self, client: Any, where: dict[str, str], mark: str) -> None:
+    def __init__(self, client: Any, bucket_and_key: dict[str, str], mark: str) -> None:
         self._client = client
-        self._object = where
+        self._bucket_and_key = bucket_and_key
         self._mark = mark
         self._begin()
         self._spool = Spool()
@@ -178,27 +192,29 @@ class _Multipart:
             self._restart()
         parts = {"Parts": self._parts}
         try:
-            self._client.complete_multipart_upload(**self._where, MultipartUpload=parts, IfNoneMatch="*")
+            self._client.complete_multipart_upload(**self._upload_arguments, MultipartUpload=parts, IfNoneMatch="*")
         except ClientError as error:
             # S3 may also report the conflict in the body of a 200 response.
             self._must_restart = _status(error) == 409 or error.response["Error"]["Code"] == _CONFLICT
             raise
 
     def abort(self) -> None:
-        self._client.abort_multipart_upload(**self._where)
+        self._client.abort_multipart_upload(**self._upload_arguments)
 
     def close(self) -> None:
         self._spool.close()
 
     def _begin(self) -> None:
-        upload = self._client.create_multipart_upload(**self._object, Metadata={"mark": self._mark})["UploadId"]
-        self._where = {**self._object, "UploadId": upload}
+        upload = self._client.create_multipart_upload(**self._bucket_and_key, Metadata={"mark": self._mark})["UploadId"]
+        self._upload_arguments = {**self._bucket_and_key, "UploadId": upload}
         self._parts: list[dict[str, object]] = []
 
     def _send_part(self, part: bytes) -> None:
         number = len(self._parts) + 1
-        answer = self._client.upload_part(**self._where, PartNumber=number, Body=part, ContentMD5=_md5(part))
-        self._parts.append({"PartNumber": number, "ETag": answer["ETag"]})
+        response = self._client.upload_part(
+            **self._upload_arguments, PartNumber=number, Body=part, ContentMD5=_md5(part)
+        )
+        self._parts.append({"PartNumber": number, "ETag": response["ETag"]})
 
     def _restart(self) -> None:
         with suppress(ClientError):  # the store may have dropped it already
@@ -229,15 +245,17 @@ def _md5(data: bytes) -> str:
     return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
 
 
-def _version(answer: dict[str, Any]) -> str:
-    etag = str(answer["ETag"]).strip('"')
-    version = answer.get("VersionId", "null")
-    return etag if version == "null" else f"{etag}:{version}"  # "null": created while versioning was off
+def _version(response: dict[str, Any]) -> str:
+    etag = str(response["ETag"]).strip('"')
+    version = response.get("VersionId", "null")
+    if version == "null":  # created while versioning was off
+        return etag
+    return f"{etag}:{version}"
 
 
-def _seconds(answer: dict[str, Any]) -> float:
-    return float(int(answer["LastModified"].timestamp()))  # whole seconds: a listing is more precise than a HEAD
+def _creation_time(response: dict[str, Any]) -> float:
+    return float(int(response["LastModified"].timestamp()))  # whole seconds: a listing is more precise than a HEAD
 
 
-def _now(answer: dict[str, Any]) -> float:
-    return date_of(answer["ResponseMetadata"]["HTTPHeaders"])
+def _now(response: dict[str, Any]) -> float:
+    return date_of(response["ResponseMetadata"]["HTTPHeaders"])

@@ -24,8 +24,10 @@ class StreamingAdapter(HTTPAdapter):
                 body: Any = BytesIO(request.body)  # shares the bytes: no copy
                 request = request.copy()
                 request.body = body
-            if isinstance(timeouts := options.get("timeout"), tuple):
-                options["timeout"] = timeouts[1]
+            if isinstance(options.get("timeout"), tuple):
+                _, read_timeout = options["timeout"]
+                options["timeout"] = read_timeout
+
         response = super().send(request, *arguments, **options)
         try:
             refuse_foreign_page(response.status_code, response.headers)

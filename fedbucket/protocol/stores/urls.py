@@ -45,23 +45,23 @@ class Scheme:
         return tuple(kind for kind in (self.trust, self.tenant_trust) if kind is not None)
 
 
-GOOGLE = Scheme("gs", "[^/]+", "gs://bucket", "gcs", "gcp", "google", "azure-to-gcp")
+GOOGLE = Scheme("gs", "[^/]+", "gs://bucket", module="gcs", extra="gcp", library="google", trust="azure-to-gcp")
 AZURE = Scheme(
     "az",
     "[^/]+/[^/]+",
     "az://account/container",
-    "azure",
-    "azure",
-    "azure",
-    "gcp-to-azure",
+    module="azure",
+    extra="azure",
+    library="azure",
+    trust="gcp-to-azure",
     tenant_trust="azure-to-azure",
 )
 SCHEMES: tuple[Scheme, ...] = (
-    Scheme("file", ".+", "file:///folder", "file"),
+    Scheme("file", ".+", "file:///folder", module="file"),
     GOOGLE,
     AZURE,
-    Scheme("s3", "[^/]+", "s3://bucket", "s3", "s3", "boto3"),
-    Scheme("memory", ".*", "memory://name", "memory", shared=False),
+    Scheme("s3", "[^/]+", "s3://bucket", module="s3", extra="s3", library="boto3"),
+    Scheme("memory", ".*", "memory://name", module="memory", shared=False),
 )
 
 _NAME = r"[A-Za-z0-9_-][A-Za-z0-9._-]*"
@@ -70,8 +70,10 @@ _PATH = re.compile(rf"{_NAME}(?:/{_NAME})*/?", re.ASCII)
 
 def scheme_of(url: str) -> Scheme | None:
     """Return the scheme of a URL; None if it is unknown."""
-    name, separator, _ = url.partition("://")
-    return next((scheme for scheme in SCHEMES if separator and scheme.name == name), None)
+    for scheme in SCHEMES:
+        if url.startswith(f"{scheme.name}://"):
+            return scheme
+    return None
 
 
 def split(url: str) -> tuple[Scheme, str, str] | None:
@@ -79,33 +81,40 @@ def split(url: str) -> tuple[Scheme, str, str] | None:
     scheme = scheme_of(url)
     if scheme is None:
         return None
-    path = url.partition("://")[2]
+    path = url.removeprefix(f"{scheme.name}://")
     if scheme.extra is None:
         return scheme, path, ""
-    found = re.fullmatch(f"({scheme.bucket})(?:/(.*))?", path.rstrip("/"), re.DOTALL)
-    if found is None or not _PATH.fullmatch(path):
+    match = re.fullmatch(f"(?P<bucket>{scheme.bucket})(?:/(?P<prefix>.*))?", path.rstrip("/"), re.DOTALL)
+    if match is None or not _PATH.fullmatch(path):
         return None
-    return scheme, found[1], found[2] or ""
+    return scheme, match["bucket"], match["prefix"] or ""
 
 
 def in_bucket(url: str) -> tuple[str, str] | None:
     """Split the URL of an object or prefix in a cloud bucket into (bucket URL, name); None for any other text."""
-    for scheme in SCHEMES:
-        if scheme.extra and (found := re.fullmatch(f"({scheme.name}://{scheme.bucket})/(.+)", url)):
-            return found[1], found[2]
-    return None
+    scheme = scheme_of(url)
+    if scheme is None or scheme.extra is None:
+        return None
+    match = re.fullmatch(f"(?P<bucket>{scheme.name}://{scheme.bucket})/(?P<name>.+)", url)
+    if match is None:
+        return None
+    return match["bucket"], match["name"]
 
 
 def any_bucket() -> str:
     """Return the pattern of a bucket URL in settings. It checks only the scheme; `open_store` checks the rest."""
-    return f"({'|'.join(scheme.name for scheme in SCHEMES if scheme.shared)})://.+"
+    names = "|".join(scheme.name for scheme in SCHEMES if scheme.shared)
+    return f"({names})://.+"
 
 
 def whole_bucket() -> str:
     """Return the pattern of the URL of a bucket without a prefix."""
-    slash = {True: "/?", False: ""}
-    shared = (scheme for scheme in SCHEMES if scheme.shared)
-    return "|".join(f"{scheme.name}://{scheme.bucket}{slash[scheme.extra is not None]}" for scheme in shared)
+    patterns = []
+    for scheme in SCHEMES:
+        if scheme.shared:
+            optional_slash = "/?" if scheme.extra else ""
+            patterns.append(f"{scheme.name}://{scheme.bucket}{optional_slash}")
+    return "|".join(patterns)
 
 
 def examples(describe: Callable[[Scheme], str] = lambda scheme: scheme.example) -> str:
@@ -116,8 +125,11 @@ def examples(describe: Callable[[Scheme], str] = lambda scheme: scheme.example) 
 
 def extra_of(library: str) -> str | None:
     """Return the extra that installs the library with this module; None if no store needs it."""
-    top = library.partition(".")[0]
-    return next((scheme.extra for scheme in SCHEMES if scheme.library == top), None)
+    package, _, _ = library.partition(".")
+    for scheme in SCHEMES:
+        if scheme.library == package:
+            return scheme.extra
+    return None
 
 
 def describe_missing_emulator(url: str) -> str:

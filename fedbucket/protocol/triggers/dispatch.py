@@ -76,15 +76,7 @@ def on_object(
         log.error("InvalidEvent: acknowledged without a retry, because it can never be handled: %s", error)
         return
     for event in events:
-        key = keys.parse(event.key)
-        if key is not None and (step := steps().get(type(key))) is not None:
-            with _logged(step.name, event=event.id, attempt=event.attempt, **asdict(key)):
-                _handle(f"{scheme}://{event.bucket}", event, _opened(side))
-        elif (probe := keys.asked(event.key)) is not None:
-            with _logged("probe", event=event.id, attempt=event.attempt):
-                _answer(f"{scheme}://{event.bucket}", probe, _opened(side))
-        elif keys.is_unknown_upload(event.key) and _is_ours(f"{scheme}://{event.bucket}", side()):
-            side().report_stray(event.key)
+        _dispatch(f"{scheme}://{event.bucket}", event, steps, side)
 
 
 def on_timer(side: Callable[[], Side]) -> None:
@@ -93,17 +85,35 @@ def on_timer(side: Callable[[], Side]) -> None:
     Raises:
         TrainingPaused: not a failure. The next sweep resumes the training.
     """
-    firing = f"timer:{uuid.uuid4().hex}"
-    with _logged("sweep", event=firing), _merge_pauses():
-        opened = _opened(side)
-        opened.send_heartbeats()
-        if opened.responder is not None:
-            opened.responder.answer_waiting()
-        opened.sweep(firing)
+    event_id = f"timer:{uuid.uuid4().hex}"
+    with _logged("sweep", event=event_id), _merge_pauses():
+        party = _open_side(side)
+        party.send_heartbeats()
+        if party.responder is not None:
+            party.responder.answer_waiting()
+        party.sweep(event_id)
+
+
+def _dispatch(bucket: str, event: ObjectCreated, steps: Callable[[], Steps[Any]], side: Callable[[], Side]) -> None:
+    """Run the step that an object triggers, answer it if it is a probe, or report it if it is a misnamed upload."""
+    key = keys.parse(event.key)
+    if key is not None:
+        step = steps().get(type(key))
+        if step is not None:
+            with _logged(step.name, event=event.id, attempt=event.attempt, **asdict(key)):
+                _handle(bucket, event, _open_side(side))
+            return
+
+    probe = keys.asked(event.key)
+    if probe is not None:
+        with _logged("probe", event=event.id, attempt=event.attempt):
+            _answer_probe(bucket, probe, _open_side(side))
+    elif keys.is_unknown_upload(event.key) and _serves_bucket(bucket, side()):
+        side().report_stray(event.key)
 
 
 def _handle(bucket: str, event: ObjectCreated, side: Side) -> None:
-    if not _is_ours(bucket, side):
+    if not _serves_bucket(bucket, side):
         return
     try:
         side.handle(event)
@@ -114,24 +124,25 @@ def _handle(bucket: str, event: ObjectCreated, side: Side) -> None:
         log.error("%s: acknowledged without a retry, because it can never be handled: %s", type(error).__name__, error)
 
 
-def _answer(bucket: str, probe: str, side: Side) -> None:
-    if _is_ours(bucket, side) and side.responder is not None:
+def _answer_probe(bucket: str, probe: str, side: Side) -> None:
+    if _serves_bucket(bucket, side) and side.responder is not None:
         side.responder.answer(probe, "event")
 
 
-def _is_ours(bucket: str, side: Side) -> bool:
+def _serves_bucket(bucket: str, side: Side) -> bool:
     if side.bucket is not None and bucket == side.bucket.rstrip("/"):  # open_store also ignores a final slash
         return True
     log.error("acknowledged and ignored: the object is in %s, but this function serves %s", bucket, side.bucket)
     return False
 
 
-def _opened(side: Callable[[], Side]) -> Side:
+def _open_side(side: Callable[[], Side]) -> Side:
     """Open the party's stores, and add the client's id to the log context."""
-    opened = side()
-    if opened.client is not None:
-        context.set({**(context.get() or {}), "client": opened.client})
-    return opened
+    party = side()
+    if party.client is not None:
+        fields = context.get() or {}
+        context.set(fields | {"client": party.client})
+    return party
 
 
 @contextmanager
@@ -140,32 +151,33 @@ def _merge_pauses() -> Iterator[None]:
     try:
         yield
     except ExceptionGroup as group:
-        if group.split(TrainingPaused)[1] is not None:
+        _, other_errors = group.split(TrainingPaused)
+        if other_errors is not None:
             raise
         raise TrainingPaused("; ".join(map(str, group.exceptions))) from group
 
 
 @contextmanager
-def _logged(step: str, **known: Any) -> Iterator[None]:
+def _logged(step: str, **fields: Any) -> Iterator[None]:
     """Add the step's fields to every log line in this context, and finally log its outcome and duration."""
-    token = context.set({"step": step, **known})
-    began = time.monotonic()  # noqa: TID251 - only for the log
+    token = context.set({"step": step, **fields})
+    started_at = time.monotonic()  # noqa: TID251 - only for the log
     try:
         yield
     except TrainingPaused as pause:
-        _log_end(logging.INFO, began, "paused", f"{step} paused: {pause}")
+        _log_end(logging.INFO, started_at, "paused", f"{step} paused: {pause}")
         raise
     except Exception as error:
-        _log_end(logging.ERROR, began, "failed", f"{step} failed: {_describe_error(error)}")
+        _log_end(logging.ERROR, started_at, "failed", f"{step} failed: {_describe_error(error)}")
         raise
     else:
-        _log_end(logging.INFO, began, "done", f"{step} done")
+        _log_end(logging.INFO, started_at, "done", f"{step} done")
     finally:
         context.reset(token)
 
 
-def _log_end(level: int, began: float, outcome: str, message: str) -> None:
-    seconds = round(time.monotonic() - began, 3)  # noqa: TID251
+def _log_end(level: int, started_at: float, outcome: str, message: str) -> None:
+    seconds = round(time.monotonic() - started_at, 3)  # noqa: TID251
     log.log(level, "%s", message, extra={"fields": {"seconds": seconds, "outcome": outcome}})
 
 

@@ -4,7 +4,7 @@ A payload is a plain mapping that the function has parsed from JSON. If it does 
 version, parsing raises an error. All other fields are ignored, because the platforms add new ones.
 
 Notifications arrive at least once, and may be late or out of order. A bucket may hold unrelated objects, so a key can
-be any text here, and `exchange.keys.parse` identifies it.
+be any text here, and `protocol.keys.parse` identifies it.
 """
 
 import json
@@ -21,6 +21,7 @@ _EVENTARC_CREATED = "google.cloud.storage.object.v1.finalized"
 _AZURE_CREATED = "Microsoft.Storage.BlobCreated"
 _S3_CREATED = "ObjectCreated:"
 _S3_TEST = "s3:TestEvent"  # sent once, when a notification is configured
+_MAX_QUOTED = 80  # characters of a value in a message
 
 _AZURE_ACCOUNT = re.compile(r".*/storageAccounts/([a-z0-9]{3,24})", re.IGNORECASE | re.ASCII)
 _AZURE_BLOB = re.compile(r"/blobServices/default/containers/([^/]+)/blobs/(.+)", re.DOTALL)
@@ -50,7 +51,7 @@ def parse_json(body: bytes | str) -> Any:
     try:
         return json.loads(body)
     except (ValueError, RecursionError) as error:
-        raise InvalidEvent(f"a message: expected JSON, got {_shown(body)}") from error
+        raise InvalidEvent(f"a message: expected JSON, got {_quote(body)}") from error
 
 
 def from_gcs(headers: Mapping[str, Any], body: Any) -> list[ObjectCreated]:
@@ -67,14 +68,14 @@ def from_gcs(headers: Mapping[str, Any], body: Any) -> list[ObjectCreated]:
     if isinstance(body, Mapping) and "message" in body:
         return _from_notification(body)
     attributes = {name.lower(): value for name, value in headers.items()}
-    attributes |= {name[3:]: value for name, value in attributes.items() if name.startswith("ce-")}
-    if _text(attributes, "type", "a GCS event") != _EVENTARC_CREATED:
+    attributes |= {name.removeprefix("ce-"): value for name, value in attributes.items() if name.startswith("ce-")}
+    if _read_text(attributes, "type", "a GCS event") != _EVENTARC_CREATED:
         return []
     created = ObjectCreated(
-        bucket=_text(body, "bucket", "a GCS object"),
-        key=_text(body, "name", "a GCS object"),
-        id=_text(attributes, "id", "a GCS event"),
-        version=_text(body, "generation", "a GCS object"),
+        bucket=_read_text(body, "bucket", "a GCS object"),
+        key=_read_text(body, "name", "a GCS object"),
+        id=_read_text(attributes, "id", "a GCS event"),
+        version=_read_text(body, "generation", "a GCS object"),
     )
     return [created]
 
@@ -89,7 +90,9 @@ def from_event_grid(events: Any) -> list[ObjectCreated]:
     Raises:
         InvalidEvent: it is neither, or a creation event lacks its id, account, container, name or eTag.
     """
-    return list(_from_event_grid([events] if isinstance(events, Mapping) else events))
+    if isinstance(events, Mapping):
+        events = [events]
+    return list(_from_event_grid(events))
 
 
 def from_s3(event: Any) -> list[ObjectCreated]:
@@ -105,33 +108,34 @@ def from_s3(event: Any) -> list[ObjectCreated]:
 
 def _from_notification(push: Mapping[str, Any]) -> list[ObjectCreated]:
     """Parse a Pub/Sub push. The message's attributes are enough, so its data, the object resource, are ignored."""
-    attributes = _mapping(push["message"], "a Pub/Sub message").get("attributes")
-    if _text(attributes, "eventType", "a GCS notification") != _GCS_CREATED:
+    attributes = _require_mapping(push["message"], "a Pub/Sub message").get("attributes")
+    if _read_text(attributes, "eventType", "a GCS notification") != _GCS_CREATED:
         return []
     attempt = push.get("deliveryAttempt")  # set only if the subscription has a dead-letter topic
     created = ObjectCreated(
-        bucket=_text(attributes, "bucketId", "a GCS notification"),
-        key=_text(attributes, "objectId", "a GCS notification"),
-        id=_text(push["message"], "messageId", "a Pub/Sub message"),
-        version=_text(attributes, "objectGeneration", "a GCS notification"),
+        bucket=_read_text(attributes, "bucketId", "a GCS notification"),
+        key=_read_text(attributes, "objectId", "a GCS notification"),
+        id=_read_text(push["message"], "messageId", "a Pub/Sub message"),
+        version=_read_text(attributes, "objectGeneration", "a GCS notification"),
         attempt=attempt if isinstance(attempt, int) else 1,
     )
     return [created]
 
 
 def _from_event_grid(events: Any) -> Iterator[ObjectCreated]:
-    for event in _items(events, "an Event Grid delivery"):
-        cloud_event = isinstance(event, Mapping) and "specversion" in event
-        kind, source = ("type", "source") if cloud_event else ("eventType", "topic")
-        if _text(event, kind, "an Event Grid event") != _AZURE_CREATED:
+    for event in _require_list(events, "an Event Grid delivery"):
+        is_cloud_event = isinstance(event, Mapping) and "specversion" in event
+        type_field = "type" if is_cloud_event else "eventType"
+        source_field = "source" if is_cloud_event else "topic"
+        if _read_text(event, type_field, "an Event Grid event") != _AZURE_CREATED:
             continue
-        account = _match(_AZURE_ACCOUNT, event, source)
+        account = _match(_AZURE_ACCOUNT, event, source_field).group(1)
         container, key = _match(_AZURE_BLOB, event, "subject").groups()
         yield ObjectCreated(
-            bucket=f"{account[1].lower()}/{container}",
+            bucket=f"{account.lower()}/{container}",
             key=key,
-            id=_text(event, "id", "an Event Grid event"),
-            version=_etag(event.get("data"), "data of an Event Grid event"),
+            id=_read_text(event, "id", "an Event Grid event"),
+            version=_read_etag(event.get("data"), "data of an Event Grid event"),
         )
 
 
@@ -139,45 +143,46 @@ def _from_s3(event: Any) -> Iterator[ObjectCreated]:
     if isinstance(event, Mapping) and event.get("Event") == _S3_TEST:
         return
     records = event.get("Records") if isinstance(event, Mapping) else None
-    for record in _items(records, "Records of an S3 event"):
-        if not _text(record, "eventName", "an S3 record").removeprefix("s3:").startswith(_S3_CREATED):
+    for record in _require_list(records, "Records of an S3 event"):
+        event_name = _read_text(record, "eventName", "an S3 record").removeprefix("s3:")
+        if not event_name.startswith(_S3_CREATED):
             continue
-        s3 = _mapping(record.get("s3"), "s3 of an S3 record")
-        bucket = _text(s3.get("bucket"), "name", "an S3 bucket")
-        key = _unquoted(_text(s3.get("object"), "key", "an S3 object"))
-        version = _etag(s3.get("object"), "an S3 object")
+        s3 = _require_mapping(record.get("s3"), "s3 of an S3 record")
+        bucket = _read_text(s3.get("bucket"), "name", "an S3 bucket")
+        key = _unquoted(_read_text(s3.get("object"), "key", "an S3 object"))
+        version = _read_etag(s3.get("object"), "an S3 object")
         yield ObjectCreated(bucket, key, f"{bucket}/{key}@{version}", version)
 
 
-def _mapping(value: Any, what: str) -> Mapping[str, Any]:
+def _require_mapping(value: Any, what: str) -> Mapping[str, Any]:
     if not isinstance(value, Mapping):
-        raise InvalidEvent(f"{what}: expected an object, got {_shown(value)}")
+        raise InvalidEvent(f"{what}: expected an object, got {_quote(value)}")
     return value
 
 
-def _items(value: Any, what: str) -> Sequence[Any]:
+def _require_list(value: Any, what: str) -> Sequence[Any]:
     if not isinstance(value, Sequence) or isinstance(value, (str, bytes)):
-        raise InvalidEvent(f"{what}: expected a list, got {_shown(value)}")
+        raise InvalidEvent(f"{what}: expected a list, got {_quote(value)}")
     return value
 
 
-def _text(container: Any, field: str, what: str) -> str:
-    value = _mapping(container, what).get(field)
+def _read_text(container: Any, field: str, what: str) -> str:
+    value = _require_mapping(container, what).get(field)
     if not isinstance(value, str) or not value:
-        raise InvalidEvent(f"{what}: expected text in {field!r}, got {_shown(value)}")
+        raise InvalidEvent(f"{what}: expected text in {field!r}, got {_quote(value)}")
     return value
 
 
 def _match(pattern: re.Pattern[str], event: Mapping[str, Any], field: str) -> re.Match[str]:
-    text = _text(event, field, "an Event Grid event")
+    text = _read_text(event, field, "an Event Grid event")
     match = pattern.fullmatch(text)
     if match is None:
-        raise InvalidEvent(f"an Event Grid event: expected {field!r} like {pattern.pattern}, got {_shown(text)}")
+        raise InvalidEvent(f"an Event Grid event: expected {field!r} like {pattern.pattern}, got {_quote(text)}")
     return match
 
 
-def _etag(container: Any, what: str) -> str:
-    etag = _text(container, "eTag", what).strip('"')
+def _read_etag(container: Any, what: str) -> str:
+    etag = _read_text(container, "eTag", what).strip('"')
     if not etag:
         raise InvalidEvent(f"{what}: the eTag is empty")
     return etag
@@ -187,9 +192,11 @@ def _unquoted(key: str) -> str:
     try:
         return unquote_plus(key, errors="strict")
     except UnicodeDecodeError as error:
-        raise InvalidEvent(f"an S3 object: the key {_shown(key)} is not UTF-8") from error
+        raise InvalidEvent(f"an S3 object: the key {_quote(key)} is not UTF-8") from error
 
 
-def _shown(value: Any) -> str:
+def _quote(value: Any) -> str:
     text = repr(value)
-    return text if len(text) <= 80 else text[:77] + "…"
+    if len(text) <= _MAX_QUOTED:
+        return text
+    return text[: _MAX_QUOTED - 3] + "…"

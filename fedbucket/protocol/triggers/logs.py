@@ -23,21 +23,23 @@ def log_as_json() -> None:
     for handler in root.handlers:
         handler.setFormatter(JsonLines())
     root.setLevel(logging.INFO)
-    for chatty in ("azure", "google", "urllib3", "botocore"):  # they log every request, with headers
-        logging.getLogger(chatty).setLevel(logging.WARNING)
+    for library in ("azure", "google", "urllib3", "botocore"):  # they log every request, with headers
+        logging.getLogger(library).setLevel(logging.WARNING)
 
 
 class JsonLines(logging.Formatter):
     """Formats a record as one JSON object, with the context of the current step."""
 
     def format(self, record: logging.LogRecord) -> str:
+        timestamp = self.formatTime(record, "%Y-%m-%dT%H:%M:%S")
         line: dict[str, Any] = {
             "severity": record.levelname,
             "message": record.getMessage(),
-            "time": f"{self.formatTime(record, '%Y-%m-%dT%H:%M:%S')}.{int(record.msecs):03d}Z",
+            "time": f"{timestamp}.{int(record.msecs):03d}Z",
             "logger": record.name,
         }
-        line |= (context.get() or {}) | getattr(record, "fields", {})
+        line.update(context.get() or {})
+        line.update(getattr(record, "fields", {}))
         if record.exc_info:
             line["stack_trace"] = self.formatException(record.exc_info)
         return json.dumps(line, ensure_ascii=False, default=str)

@@ -34,5 +34,8 @@ Steps = Mapping[type[keys.Key], Step[Party]]
 def take_step(steps: Steps[Party], party: Party, event: ObjectCreated) -> None:
     """Run the step that a new object triggers. Most objects trigger none."""
     key = keys.parse(event.key)
-    if key is not None and (step := steps.get(type(key))) is not None:
+    if key is None:
+        return
+    step = steps.get(type(key))
+    if step is not None:
         step.take(party, key, event)

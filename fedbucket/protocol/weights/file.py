@@ -30,7 +30,11 @@ _DIGEST_BLOCK = 2**23  # bytes per request: a compromise between the number of r
 
 @dataclass(frozen=True)
 class WeightFile:
-    """A weight file in a store, pinned to the version whose layout was read. `forgeable` is as in `ObjectInfo`."""
+    """A weight file in a store, pinned to the version whose layout was read.
+
+    Attributes:
+        forgeable: whether a party with write access could change the bytes without changing the version.
+    """
 
     store: Readable
     key: str
@@ -39,7 +43,7 @@ class WeightFile:
     forgeable: bool = False
 
     def read_head(self) -> bytes:
-        """Return the bytes before the tensor data; raises as `read_raw`."""
+        """Return the bytes before the tensor data; raises VersionMismatch if the file was replaced."""
         data = bytearray(self.layout.data_begin)
         self.store.read_into(self.key, 0, memoryview(data), self.version)
         return bytes(data)
@@ -63,7 +67,7 @@ class WeightFile:
             yield dtype, data
 
     def read(self, pieces: Iterable["Piece"], buffer: memoryview | None = None) -> Iterator[NDArray[Any]]:
-        """Yield the elements of `pieces` in order, 1-D. Arguments and errors are as for `read_raw`."""
+        """Yield each run of `read_raw`, decoded to a 1-D array."""
         for dtype, data in self.read_raw(pieces, buffer):
             yield decode(dtype, data)
 
@@ -84,7 +88,10 @@ def open_weights(
     max_header_bytes: int = MAX_HEADER_BYTES,
     alike: TensorCache | None = None,
 ) -> WeightFile:
-    """Open the file at `key`, at `version` or else its current one. `alike` is as for `read_layout`.
+    """Open the file at `key`, at `version` or else its current one.
+
+    Args:
+        alike: a cache through which files with the same tensors share their parsed headers.
 
     Raises:
         NotFound, VersionMismatch: from the store.
@@ -99,7 +106,8 @@ def open_weights(
         return bytes(data)
 
     forgeable = info.forgeable or pinned != info.version  # the store may now report a more precise version
-    return WeightFile(store, key, pinned, read_layout(read, info.size, max_header_bytes, alike), forgeable)
+    layout = read_layout(read, info.size, max_header_bytes, alike)
+    return WeightFile(store, key, pinned, layout, forgeable=forgeable)
 
 
 def digest(file: WeightFile) -> str:
@@ -109,16 +117,16 @@ def digest(file: WeightFile) -> str:
 
 def digest_object(store: Readable, key: str, version: str, size: int) -> str:
     """Return the SHA-256 of an object of `size` bytes, whatever it holds; raises NotFound, VersionMismatch."""
-    found = hashlib.sha256()
+    object_hash = hashlib.sha256()
     for begin in range(0, size, _DIGEST_BLOCK):
         data = bytearray(min(_DIGEST_BLOCK, size - begin))
         store.read_into(key, begin, memoryview(data), version)
-        found.update(data)
-    return found.hexdigest()
+        object_hash.update(data)
+    return object_hash.hexdigest()
 
 
 def stripes(found: Sequence[Tensor], elements: int) -> Iterator[list[Piece]]:
-    """Yield the tensors' elements, in order, in stripes of at most `elements`; empty tensors are left out."""
+    """Yield the elements of the tensors `found`, in order, in stripes of at most `elements`. Skip empty tensors."""
     stripe: list[Piece] = []
     room = elements
     for tensor in found:
@@ -126,8 +134,8 @@ def stripes(found: Sequence[Tensor], elements: int) -> Iterator[list[Piece]]:
         while start < tensor.count:
             count = min(room, tensor.count - start)
             stripe.append(Piece(tensor.name, start, count))
-            start = start + count
-            room = room - count
+            start += count
+            room -= count
             if room == 0:
                 yield stripe
                 stripe = []
@@ -145,7 +153,8 @@ def _runs(pieces: Iterable[Piece], layout: Layout) -> Iterator[tuple[str, int, i
         tensor = layout.tensors[piece.name]
         itemsize = NUMPY_DTYPES[tensor.dtype].itemsize
         start = tensor.begin + piece.start * itemsize
-        if (dtype, end) != (tensor.dtype, start):
+        continues_run = tensor.dtype == dtype and start == end
+        if not continues_run:
             if end > begin:
                 yield dtype, begin, end
             dtype = tensor.dtype
@@ -170,7 +179,10 @@ def weights_differ(first: WeightFile, last: WeightFile) -> bool:
     for tensor in last.layout.floating:
         for start in range(0, tensor.count, _COMPARED):
             pieces = [Piece(tensor.name, start, min(_COMPARED, tensor.count - start))]
-            before, after = (b"".join(data for _, data in model.read_raw(pieces)) for model in (first, last))
-            if before != after:
+            if _read_bytes(first, pieces) != _read_bytes(last, pieces):
                 return True
     return False
+
+
+def _read_bytes(file: WeightFile, pieces: Sequence[Piece]) -> bytes:
+    return b"".join(data for _, data in file.read_raw(pieces))

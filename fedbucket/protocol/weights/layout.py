@@ -24,6 +24,7 @@ MAX_TENSORS = 50_000  # far more than any real checkpoint, which has a few per m
 MAX_HEADER_BYTES = 16 * 2**20  # about 300 per tensor at that limit; the format itself allows 100 MB
 MAX_METADATA = 1000  # entries; fedbucket writes a dozen, and reading a model with a million took 15 s
 METADATA = "__metadata__"
+_LENGTH_BYTES = 8  # the header's length, at the start of a file
 _SHORT = 16_384  # headers up to this many bytes are cached, which includes most table models'
 _METADATA_FIRST = f'{{"{METADATA}":'.encode()
 _MAX_DIMENSIONS = 32  # the limit of NumPy 1
@@ -47,7 +48,7 @@ NUMPY_DTYPES: dict[str, np.dtype[Any]] = {
 FLOATING = frozenset({"F64", "F32", "F16", "BF16"})
 LARGEST = {"F64": 1.7976931348623157e308, "F32": 3.4028234663852886e38, "F16": 65504.0, "BF16": 3.3895313892515355e38}
 _MEAN_ERROR = 2.0**-40  # a bound on the relative float64 error of a mean of 4,000 updates
-_NAMES = {dtype: name for name, dtype in NUMPY_DTYPES.items() if name != "BF16"}
+_DTYPE_NAMES = {dtype: name for name, dtype in NUMPY_DTYPES.items() if name != "BF16"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,19 +106,24 @@ def read_layout(
     Raises:
         InvalidTensorFile: the file is invalid. The message says why.
     """
-    if size < 8:
+    if size < _LENGTH_BYTES:
         raise InvalidTensorFile(f"expected a safetensors file, at least 8 bytes; this one has {size}")
-    length = int.from_bytes(read(0, 8), "little")
-    limit = min(max_header_bytes, size - 8)
+    length = int.from_bytes(read(0, _LENGTH_BYTES), "little")
+    limit = min(max_header_bytes, size - _LENGTH_BYTES)
     if not 2 <= length <= limit:
         raise InvalidTensorFile(f"header of {length} bytes, expected 2…{limit}: not a safetensors file, or truncated")
-    header = read(8, length)
-    if alike is None and length <= _SHORT:
+
+    header = read(_LENGTH_BYTES, length)
+    if alike is not None:
+        metadata, tensors = _parse_header(header, alike)
+    elif length <= _SHORT:
         metadata, tensors = _parse_short(header)
     else:
-        metadata, tensors = _parse_header(header, {} if alike is None else alike)
-    _check_contiguous(tensors.values(), size - 8 - length)
-    return Layout(tensors, dict(metadata), 8 + length, size)
+        metadata, tensors = _parse_header(header, {})
+
+    data_begin = _LENGTH_BYTES + length
+    _check_contiguous(tensors.values(), size - data_begin)
+    return Layout(tensors, dict(metadata), data_begin, size)
 
 
 def layout_of(data: bytes) -> Layout:
@@ -132,7 +138,9 @@ def encode_header(
 
     The tensors' bytes follow in `order`, by default that of `file_order`. The same arguments give the same bytes.
     """
-    entries: dict[str, Any] = {METADATA: dict(sorted(metadata.items()))} if metadata else {}
+    entries: dict[str, Any] = {}
+    if metadata:
+        entries[METADATA] = dict(sorted(metadata.items()))
     offset = 0
     for name in order or file_order(tensors):
         dtype, shape = tensors[name]
@@ -141,20 +149,21 @@ def encode_header(
         offset = end
     header = json.dumps(entries, separators=(",", ":"), ensure_ascii=False).encode()
     header += b" " * (-len(header) % 8)  # aligns the data, as the format recommends
-    return len(header).to_bytes(8, "little") + header
+    return len(header).to_bytes(_LENGTH_BYTES, "little") + header
 
 
 def size_of(header: bytes) -> int:
     """Return the size of the whole file that starts with this result of `encode_header`."""
-    entries = json.loads(header[8:])
-    return len(header) + max(
-        (entry["data_offsets"][1] for name, entry in entries.items() if name != METADATA), default=0
-    )
+    entries = json.loads(header[_LENGTH_BYTES:])
+    offsets = [entry["data_offsets"] for name, entry in entries.items() if name != METADATA]
+    data_size = max((end for _, end in offsets), default=0)
+    return len(header) + data_size
 
 
 def file_order(tensors: Mapping[str, tuple[str, tuple[int, ...]]]) -> list[str]:
     """Return the names in the order in which their bytes are written. Wide dtypes come first, for alignment."""
-    return sorted(tensors, key=lambda name: (-NUMPY_DTYPES[tensors[name][0]].itemsize, name))
+    item_sizes = {name: NUMPY_DTYPES[dtype].itemsize for name, (dtype, _) in tensors.items()}
+    return sorted(tensors, key=lambda name: (-item_sizes[name], name))
 
 
 def written_order(layout: Layout) -> list[Tensor]:
@@ -176,23 +185,27 @@ def parts(arrays: Mapping[str, NDArray[Any]], metadata: Mapping[str, str]) -> It
             f"tensor {METADATA!r}: the format keeps this name for itself; give the parameter another"
         )
     for name, array in arrays.items():
-        dtype = _NAMES.get(array.dtype.newbyteorder("<"))
+        dtype = _DTYPE_NAMES.get(array.dtype.newbyteorder("<"))
         if dtype is None:
             raise InvalidTensorFile(f"tensor {name!r}: dtype {array.dtype} has no place in a weight file")
         shapes[name] = (dtype, array.shape)
+
     yield encode_header(shapes, metadata)
     for name in file_order(shapes):
-        yield np.ascontiguousarray(arrays[name], NUMPY_DTYPES[shapes[name][0]]).reshape(-1).view(np.uint8).data
+        dtype, _ = shapes[name]
+        array = np.ascontiguousarray(arrays[name], NUMPY_DTYPES[dtype])
+        yield array.reshape(-1).view(np.uint8).data
 
 
 def load(data: bytes) -> dict[str, NDArray[Any]]:
     """Return the tensors of a file by name, BF16 widened to float32; raises InvalidTensorFile."""
     layout = layout_of(data)
-    inside = memoryview(data)[layout.data_begin :]
-    return {
-        tensor.name: decode(tensor.dtype, inside[tensor.begin : tensor.end]).reshape(tensor.shape)
-        for tensor in layout.tensors.values()
-    }
+    tensor_data = memoryview(data)[layout.data_begin :]
+    arrays = {}
+    for name, tensor in layout.tensors.items():
+        values = decode(tensor.dtype, tensor_data[tensor.begin : tensor.end])
+        arrays[name] = values.reshape(tensor.shape)
+    return arrays
 
 
 def count_floating(arrays: Mapping[str, NDArray[Any]]) -> int:
@@ -214,20 +227,27 @@ def encode(dtype: str, values: NDArray[np.float64]) -> NDArray[Any]:
     A value that is too large for the dtype becomes infinite, and NaN stays NaN.
     """
     with np.errstate(over="ignore"):
-        rounded: NDArray[Any] = values.astype("<f4" if dtype == "BF16" else NUMPY_DTYPES[dtype])
-    if dtype != "BF16":
-        return rounded
-    bits: NDArray[np.uint32] = rounded.view("<u4")
-    upper: NDArray[np.uint16] = ((bits + 0x7FFF + ((bits >> 16) & 1)) >> 16).astype("<u2")
-    upper[np.isnan(rounded)] = 0x7FC0  # rounding up would turn some NaNs into -0.0
+        if dtype == "BF16":
+            return _round_to_bfloat16(values.astype("<f4"))
+        return values.astype(NUMPY_DTYPES[dtype])
+
+
+def _round_to_bfloat16(values: NDArray[np.float32]) -> NDArray[np.uint16]:
+    """Return the upper 16 bits of each float32, rounded to nearest with ties to even."""
+    bits: NDArray[np.uint32] = values.view("<u4")
+    is_odd = (bits >> 16) & 1  # adding this bit makes a tie round up only from an odd value
+    upper: NDArray[np.uint16] = ((bits + 0x7FFF + is_odd) >> 16).astype("<u2")
+    upper[np.isnan(values)] = 0x7FC0  # the standard NaN; rounding up would turn some NaNs into -0.0
     return upper
 
 
 def fits(dtype: str, value: float) -> bool:
     """Return whether `value`, and any mean of values up to it, is finite in `dtype`; False for NaN."""
+    margin = 1.0 if dtype == "F64" else 1 + _MEAN_ERROR
     with np.errstate(over="ignore"):
-        greatest = np.array([value]) * (1.0 if dtype == "F64" else 1 + _MEAN_ERROR)
-    return bool(np.isfinite(decode(dtype, encode(dtype, greatest).data))[0])
+        largest_mean = np.array([value]) * margin
+    (stored_value,) = decode(dtype, encode(dtype, largest_mean).data)
+    return bool(np.isfinite(stored_value))
 
 
 @lru_cache(maxsize=64)  # a model's header is read several times for each client
@@ -236,18 +256,18 @@ def _parse_short(header: bytes) -> tuple[Mapping[str, str], Mapping[str, Tensor]
     return MappingProxyType(metadata), MappingProxyType(tensors)
 
 
-def _parse_header(header: bytes, alike: TensorCache) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
-    parts = _split(header)
+def _parse_header(header: bytes, cache: TensorCache) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
+    parts = _split_header(header)
     if parts is None:
         entries = _parse_json(header)
         return _parse_metadata(entries.pop(METADATA, {})), _parse_tensors(entries)
-    metadata, described = parts
-    if described not in alike:
-        alike[described] = _parse_tensors(_parse_json(described))
-    return _parse_metadata(metadata), alike[described]
+    metadata, tensors_json = parts
+    if tensors_json not in cache:
+        cache[tensors_json] = _parse_tensors(_parse_json(tensors_json))
+    return _parse_metadata(metadata), cache[tensors_json]
 
 
-def _split(header: bytes) -> tuple[Any, bytes] | None:
+def _split_header(header: bytes) -> tuple[Any, bytes] | None:
     """Return the metadata, and the JSON object of the tensors alone; None where the metadata do not come first."""
     if not header.startswith(_METADATA_FIRST):
         return None
@@ -256,10 +276,10 @@ def _split(header: bytes) -> tuple[Any, bytes] | None:
         metadata, end = strict_json.first(text, len(_METADATA_FIRST))
     except ValueError:
         return None  # the whole header is not JSON either, and is rejected later
-    # Strip the padding, whose length depends on the metadata.
-    if text.startswith(',"', end):
-        return (metadata, b"{" + text[end + 1 :].rstrip(" ").encode())
-    return None
+    if not text.startswith(',"', end):
+        return None
+    tensor_entries = text[end + 1 :].rstrip(" ")  # without the padding, whose length depends on the metadata
+    return metadata, b"{" + tensor_entries.encode()
 
 
 def _parse_json(data: bytes) -> dict[str, Any]:
@@ -277,9 +297,8 @@ def _parse_tensors(entries: dict[str, Any]) -> dict[str, Tensor]:
         raise InvalidTensorFile(f"{METADATA} occurs twice")
     if len(entries) > MAX_TENSORS:
         raise InvalidTensorFile(f"the header describes {len(entries)} tensors, expected at most {MAX_TENSORS}")
-    tensors = sorted(
-        (_parse_tensor(*entry) for entry in entries.items()), key=lambda tensor: (tensor.begin, tensor.end)
-    )
+    tensors = [_parse_tensor(name, entry) for name, entry in entries.items()]
+    tensors.sort(key=lambda tensor: (tensor.begin, tensor.end))
     return {tensor.name: tensor for tensor in tensors}
 
 
@@ -299,18 +318,19 @@ def _parse_tensor(name: str, entry: Any) -> Tensor:
     offsets = entry["data_offsets"]
     if not isinstance(dtype, str) or dtype not in NUMPY_DTYPES:
         raise InvalidTensorFile(f"tensor {name!r}: unknown dtype {dtype!r}")
-    if not _sizes(shape) or not _sizes(offsets) or len(offsets) != 2:
+    if not _is_list_of_sizes(shape) or not _is_list_of_sizes(offsets) or len(offsets) != 2:
         raise InvalidTensorFile(f"tensor {name!r}: shape and data_offsets must be lists of whole numbers ≥ 0")
     itemsize = NUMPY_DTYPES[dtype].itemsize
     if len(shape) > _MAX_DIMENSIONS or prod(size or 1 for size in shape) * itemsize >= 2**63:
         raise InvalidTensorFile(f"tensor {name!r}: a shape of {len(shape)} dimensions that no array can have")
     length = prod(shape) * itemsize
-    if offsets[1] - offsets[0] != length:
+    begin, end = offsets
+    if end - begin != length:
         raise InvalidTensorFile(f"tensor {name!r}: {dtype} of shape {shape} takes {length} bytes, not {offsets}")
-    return Tensor(name, dtype, tuple(shape), offsets[0], offsets[1])
+    return Tensor(name, dtype, tuple(shape), begin, end)
 
 
-def _sizes(values: Any) -> bool:
+def _is_list_of_sizes(values: Any) -> bool:
     return isinstance(values, list) and all(type(value) is int and 0 <= value < 2**63 for value in values)
 
 

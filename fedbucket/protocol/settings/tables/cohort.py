@@ -27,35 +27,47 @@ class Criterion(Document):
     @property
     def bounds(self) -> dict[str, float | date]:
         """The bounds that are set, by their name in `COMPARISONS`."""
-        return {name: bound for name in COMPARISONS if (bound := getattr(self, name)) is not None}
+        return {name: getattr(self, name) for name in COMPARISONS if getattr(self, name) is not None}
 
     def describe(self, column: str) -> str:
         """Return the criterion as a condition, such as `age ≥ 18`."""
         if self.one_of is not None:
-            return f"{column} is {' or '.join(map(repr, self.one_of))}"
-        return " and ".join(
-            f"{column} {_SIGNS[name]} {str(bound).removesuffix('.0')}" for name, bound in self.bounds.items()
-        )
+            levels = " or ".join(map(repr, self.one_of))
+            return f"{column} is {levels}"
+        conditions = []
+        for name, bound in self.bounds.items():
+            value = str(bound).removesuffix(".0")
+            conditions.append(f"{column} {_SIGNS[name]} {value}")
+        return " and ".join(conditions)
 
     def contradictions(self, kind: str, levels: tuple[str, ...]) -> Iterator[str]:
         """Yield why the criterion does not fit a column of this kind, or why no value can meet it."""
-        expected = date if kind == "date" else float
         if kind == "category":
-            if self.bounds or not self.one_of:
-                yield "expected one_of with at least one level, and no bounds: the column is a category"
-            elif unknown := [level for level in self.one_of if level not in levels]:
-                yield f"expected levels of the column ({', '.join(map(repr, levels))}), got {unknown[0]!r}"
-        elif self.one_of is not None or not all(isinstance(bound, expected) for bound in self.bounds.values()):
+            yield from self._level_conflicts(levels)
+        else:
+            yield from self._bound_conflicts(kind)
+
+    def _level_conflicts(self, levels: tuple[str, ...]) -> Iterator[str]:
+        if self.bounds or not self.one_of:
+            yield "expected one_of with at least one level, and no bounds: the column is a category"
+            return
+        unknown = [level for level in self.one_of if level not in levels]
+        if unknown:
+            yield f"expected levels of the column ({', '.join(map(repr, levels))}), got {unknown[0]!r}"
+
+    def _bound_conflicts(self, kind: str) -> Iterator[str]:
+        bound_type = date if kind == "date" else float
+        if self.one_of is not None or not all(isinstance(bound, bound_type) for bound in self.bounds.values()):
             values = 'dates such as "2026-12-31"' if kind == "date" else "numbers"
             yield f"expected at_least, above, at_most or below, with {values}"
         elif {"at_least", "above"} <= self.bounds.keys() or {"at_most", "below"} <= self.bounds.keys():
             yield "expected at most one lower and one upper bound"
         elif len(self.bounds) == 2:
             low, high = map(bound_value, self.bounds.values())
-            strict = len({"above", "below"} & self.bounds.keys())
-            is_empty = low > high or (low == high and strict > 0)
+            num_strict_bounds = len({"above", "below"} & self.bounds.keys())
+            is_empty = low > high or (low == high and num_strict_bounds > 0)
             if kind == "date":  # dates are whole days, so each strict bound excludes one
-                is_empty = high - low < strict
+                is_empty = high - low < num_strict_bounds
             if is_empty:
                 yield f"no value meets {self.describe('it')}: expected the lower bound below the upper one"
 
@@ -74,7 +86,7 @@ def describe_criteria(criteria: Mapping[str, Criterion]) -> str:
 
 def _drop_empty(criteria: dict[str, Criterion]) -> dict[str, Criterion]:
     """Leave out criteria without a condition, so that `--set table.include.age={}` removes one."""
-    return {name: each for name, each in criteria.items() if each.bounds or each.one_of is not None}
+    return {name: criterion for name, criterion in criteria.items() if criterion.bounds or criterion.one_of is not None}
 
 
 Criteria = Annotated[dict[Text, Criterion], AfterValidator(_drop_empty)]

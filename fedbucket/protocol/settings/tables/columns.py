@@ -12,16 +12,17 @@ from fedbucket.protocol.settings.fields import Label, Magnitude, Number, Text, a
 _LONGEST_FORMAT = 100  # characters
 
 
-def _check_date_format(form: str) -> str:
+def _check_date_format(date_format: str) -> str:
     """Refuse a format that cannot read what it writes. It would fail only at a site that has a date to read."""
     try:
-        if len(form) > _LONGEST_FORMAT:
+        if len(date_format) > _LONGEST_FORMAT:
             raise ValueError("too long")
-        if form != "excel":
-            datetime.strptime(datetime(2001, 12, 31, tzinfo=UTC).strftime(form), form)
+        if date_format != "excel":
+            example = datetime(2001, 12, 31, tzinfo=UTC).strftime(date_format)
+            datetime.strptime(example, date_format)
     except (ValueError, re.error):
         raise ValueError('expected a date format such as "%d.%m.%Y", with each directive once') from None
-    return form
+    return date_format
 
 
 class Numeric(Document):
@@ -69,7 +70,7 @@ class Date(Document):
     format: Annotated[Text, AfterValidator(_check_date_format)] | None = None
     """How the dates are written, as in Python: "%d.%m.%Y"; None is 2026-12-31, with or without a time."""
     missing: Literal["column"] | None = None
-    """As for a numeric column."""
+    """With "column", a missing date gets its own indicator; None encodes it as the middle of the range."""
 
 
 Column = Annotated[Numeric | Category | Date, Field(discriminator="kind")]
@@ -77,4 +78,6 @@ Column = Annotated[Numeric | Category | Date, Field(discriminator="kind")]
 
 def without_labels(column: Numeric | Category | Date) -> Numeric | Category | Date:
     """Return a column without its label and its unit, which no computation reads."""
-    return column.model_copy(update={"label": None, "unit": None} if isinstance(column, Numeric) else {"label": None})
+    if isinstance(column, Numeric):
+        return column.model_copy(update={"label": None, "unit": None})
+    return column.model_copy(update={"label": None})

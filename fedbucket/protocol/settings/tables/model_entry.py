@@ -1,4 +1,4 @@
-"""What the settings know of one value of `table.model`: its section, its rules and its number of rounds."""
+"""The description of one value of `table.model`: its section, its rules and its number of rounds."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 RANGE_ROUNDS = 3  # histograms that zoom in on the numeric columns
 EVALUATION_ROUNDS = 2
-MODEL_EPSILON = 4.0  # of a study that fits a model, by default
+MODEL_EPSILON = 4.0  # the default ε of a study that fits a model
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,9 @@ _FEWEST_ROWS_PER_NOISE = {"classification": 150.0, "regression": 50.0}
 
 def can_have_pairs(table: Table) -> bool:
     """Return whether the table's model, target and inputs allow interactions."""
-    return table.model == "additive" and len(table.classes) <= 2 <= len(table.features) <= MOST_INPUTS
+    if table.model != "additive" or len(table.classes) > 2:
+        return False
+    return 2 <= len(table.features) <= MOST_INPUTS
 
 
 def count_pair_rounds(settings: FederationSettings) -> int:
@@ -31,10 +33,14 @@ def count_pair_rounds(settings: FederationSettings) -> int:
     if table is None or not table.pairs or not can_have_pairs(table):
         return 0
     rows = sum(entry.examples for entry in settings.client)
-    noise_sd = _estimate_noise(settings) * math.sqrt(math.comb(len(table.features), 2))
-    if table.pairs == "auto" and rows < max(_FEWEST_ROWS, _FEWEST_ROWS_PER_NOISE[table.task] * noise_sd):
+    num_pairs = math.comb(len(table.features), 2)
+    noise_sd = _estimate_noise(settings) * math.sqrt(num_pairs)
+    rows_needed = max(_FEWEST_ROWS, _FEWEST_ROWS_PER_NOISE[table.task] * noise_sd)
+    if table.pairs == "auto" and rows < rows_needed:
         return 0
-    return SCREENING_ROUNDS + settings.rounds * (2 if rows >= MANY_ROWS else 1)
+    if rows >= MANY_ROWS:
+        return SCREENING_ROUNDS + 2 * settings.rounds
+    return SCREENING_ROUNDS + settings.rounds
 
 
 def find_pair_conflicts(table: Table) -> Iterator[str]:

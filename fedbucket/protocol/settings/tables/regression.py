@@ -51,9 +51,15 @@ class Regression(Document):
 
     def contradictions(self) -> Iterator[str]:
         """Yield the conflicts within the section, each starting with the name of its setting."""
-        newer = {"inputs": self.inputs is not None, "site_effects": self.site_effects, "robust": self.robust}
         if self.version == 1:
-            yield from (f"{name}: needs version = 2 in this section" for name, is_used in newer.items() if is_used)
+            newer_settings = {
+                "inputs": self.inputs is not None,
+                "site_effects": self.site_effects,
+                "robust": self.robust,
+            }
+            for name, is_used in newer_settings.items():
+                if is_used:
+                    yield f"{name}: needs version = 2 in this section"
         for name, entries in (("inputs", self.inputs or ()), ("site_effects", self.site_effects)):
             if len(set(entries)) < len(entries):
                 yield f"{name}: expected every name once"
@@ -88,31 +94,43 @@ class Survival(Regression):
 def source_column(name: str, columns: Collection[str]) -> str:
     """Return the column that an input is computed from: "age" for "age" and for "log(age)"."""
     is_logarithm = name not in columns and name.startswith("log(") and name.endswith(")")
-    return name[len("log(") : -1] if is_logarithm else name
+    if is_logarithm:
+        return name.removeprefix("log(").removesuffix(")")
+    return name
 
 
 def order_sites(examples: Mapping[str, int]) -> tuple[str, ...]:
     """Return `site_effects` for clients with these declared examples. The largest is the reference."""
-    reference = max(sorted(examples), key=examples.__getitem__)
+    reference = max(sorted(examples), key=lambda client: examples[client])
     return (reference, *sorted(examples.keys() - {reference}))
 
 
 def resolve_site_effects(content: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return unvalidated settings with the clients instead of `site_effects = "auto"`, or none if they cannot apply.
+    """Replace `site_effects = "auto"` in unvalidated settings by the list of clients, or by none if they cannot apply.
 
-    So a draft stays valid when its roster or its privacy changes, and published settings never have that value.
+    A draft therefore stays valid when its roster or its privacy changes, and published settings never have "auto".
     """
-    table, clients, privacy = (content.get(name) for name in ("table", "client", "privacy"))
+    table = content.get("table")
+    clients = content.get("client")
+    privacy = content.get("privacy")
     if not isinstance(table, dict) or not isinstance(clients, list):
         return content
-    entries = [each for each in clients if isinstance(each, dict) and isinstance(each.get("examples"), int)]
-    examples = {str(each.get("id")): each["examples"] for each in entries}
+
+    examples = {}
+    for entry in clients:
+        if isinstance(entry, dict) and isinstance(entry.get("examples"), int):
+            examples[str(entry.get("id"))] = entry["examples"]
     is_exact = isinstance(privacy, dict) and privacy.get("mechanism") == "none"
+
     for model in ("glm", "survival"):
         section = table.get(model)
-        if isinstance(section, dict) and section.get("site_effects") == AUTO:
-            is_fitted = table.get("model") == model and section.get("inputs") != [] and section.get("version", 1) != 1
-            is_stratified = model == "survival" and is_exact
-            sites = order_sites(examples) if is_fitted and not is_stratified and len(examples) > 1 else ()
-            table = table | {model: section | {"site_effects": sites}}
+        if not isinstance(section, dict) or section.get("site_effects") != AUTO:
+            continue
+        is_fitted = table.get("model") == model and section.get("inputs") != []
+        is_supported = section.get("version", 1) != 1
+        is_stratified = model == "survival" and is_exact  # an exact Cox model is stratified by site instead
+        sites: tuple[str, ...] = ()
+        if is_fitted and is_supported and not is_stratified and len(examples) > 1:
+            sites = order_sites(examples)
+        table = table | {model: section | {"site_effects": sites}}
     return {**content, "table": table}

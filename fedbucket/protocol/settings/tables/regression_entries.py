@@ -26,7 +26,7 @@ _CURVE_ROUNDS = 1
 
 
 class RegressionEntry(ModelEntry):
-    """What generalised linear models and survival models share."""
+    """The rules and rounds that generalised linear models and survival models share."""
 
     def count_range_rounds(self, table: Table) -> int:
         return RANGE_ROUNDS if table.unscaled else 0
@@ -106,7 +106,8 @@ def _find_term_conflicts(table: Table, section: Regression, model: str) -> Itera
         yield from _find_per_site_conflicts(section, inputs, model)
     for name in sorted(inputs):
         source = source_column(name, table.columns)
-        if source not in table.features or source == table.exposure == name:
+        is_exposure = source == name and name == table.exposure  # its logarithm may be an input
+        if source not in table.features or is_exposure:
             yield f"table.{model}.inputs: expected names of [table.columns] other than the outcome's, got {name!r}"
         elif source != name and not isinstance(table.columns[source], Numeric):
             yield f"table.{model}.inputs: {name} expects a numeric column, which {source!r} is not"
@@ -129,11 +130,13 @@ def _find_per_site_conflicts(section: Regression, inputs: set[str], model: str) 
 
 
 def _find_family_conflicts(table: Table, glm: Glm) -> Iterator[str]:
-    if len(table.classes) != (2 if glm.family == "binomial" else 0):
-        if glm.family == "binomial":
-            expected = "a target with two levels"
-        else:
-            expected = "a numeric target"
+    if glm.family == "binomial":
+        is_valid_target = len(table.classes) == 2
+        expected = "a target with two levels"
+    else:
+        is_valid_target = not table.classes
+        expected = "a numeric target"
+    if not is_valid_target:
         yield f'table.glm.family: "{glm.family}" expects {expected}, which {table.target!r} is not'
     if glm.exposure is not None and glm.family != "poisson":
         yield 'table.glm.exposure: needs family = "poisson"'
@@ -149,7 +152,9 @@ def _find_privacy_conflicts(settings: FederationSettings, table: Table) -> Itera
     if table.person is not None and not settings.protects_persons:
         yield 'privacy.unit: expected "person" with table.person, or the intervals would take its rows as independent'
     target = table.columns.get(table.target)
-    if isinstance(target, Numeric) and (target.range is None or (table.family == "poisson" and target.range[1] <= 0)):
+    if not isinstance(target, Numeric):
+        return
+    if target.range is None or (table.family == "poisson" and target.range[1] <= 0):
         yield (
             f"table.columns.{table.target}.range: differential privacy needs an agreed bound on the response, such as "
             "range = [0, 30]. Choose it wide enough: values beyond it are clipped, which biases the estimates"

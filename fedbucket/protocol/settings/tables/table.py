@@ -52,8 +52,8 @@ class Table(ModelSections):
     """What a model that is fitted from sums measures about its rows. Method 2 counts the rows that are left out, places
     the bins of evaluations and statistics more robustly, and computes statistics on all rows."""
     holdout: Literal["divided", "inputs", "secret"] = Field("divided", exclude_if=lambda rule: rule == "divided")
-    """Which rows version 2 holds out (`tables.holdout`). "secret" decides by a hash with each site's own key, and is
-    the rule of new studies. The two others are kept for started ones."""
+    """Which rows version 2 holds out (`tables.rows.holdout`). "secret" decides by a hash with each site's own key, and
+    is the rule of new studies. The two others are kept for started ones."""
     task: Literal["classification", "regression"]
     target: Text
     """The column that the model predicts."""
@@ -115,11 +115,13 @@ class Table(ModelSections):
         """The columns that the model sees, by name, in the order of their names. An encoder's model sees none."""
         if self.encoder is not None:
             return {}
-        outcomes = (self.target, self.survival.time if self.survival else None)
-        names = self.columns.keys() - outcomes
+        names = self.columns.keys() - {self.target}
+        if self.survival:
+            names.discard(self.survival.time)
         section = self.glm or self.survival
         if self.is_regression and section is not None and section.inputs is not None:
-            names &= {self.exposure, *(source_column(name, self.columns) for name in section.inputs)}
+            source_columns = [source_column(name, self.columns) for name in section.inputs]
+            names &= {self.exposure, *source_columns}
         return {name: self.columns[name] for name in sorted(names)}
 
     @property
@@ -203,13 +205,21 @@ class Table(ModelSections):
         reference = getattr(self.columns[self.target], "reference", None)
         if self.survival:
             return self.survival.event
-        return self.classes[0 if reference == self.classes[1] else 1]
+        if reference == self.classes[1]:
+            return self.classes[0]
+        return self.classes[1]
 
     @property
     def non_negative(self) -> list[str]:
         """The columns of times, exposures and counts."""
-        names = (self.survival and self.survival.time, self.exposure, self.family == "poisson" and self.target)
-        return [name for name in names if isinstance(name, str)]
+        names = []
+        if self.survival:
+            names.append(self.survival.time)
+        if self.exposure is not None:
+            names.append(self.exposure)
+        if self.family == "poisson":
+            names.append(self.target)
+        return names
 
     @property
     def risk_column(self) -> str | None:
@@ -247,11 +257,14 @@ class Table(ModelSections):
     @property
     def read_columns(self) -> list[str]:
         """The columns that a client's file must have."""
-        return sorted(self.columns) + self.embedded + ([self.person] if self.person else [])
+        names = sorted(self.columns) + self.embedded
+        if self.person:
+            names.append(self.person)
+        return names
 
     @property
     def uses_sums(self) -> bool:
-        """Whether clients upload bounded sums over their rows (`exchange.sums`) instead of trained weights."""
+        """Whether clients upload bounded sums over their rows (`protocol.sums`) instead of trained weights."""
         return self.entry.uses_sums
 
     @property
@@ -266,7 +279,7 @@ class Table(ModelSections):
 
     @property
     def exact_extra_rounds(self) -> int:
-        """The same without privacy."""
+        """How many rounds a federation without privacy has besides those of the setting `rounds`."""
         return self.entry.count_extra_rounds(self, is_private=False)
 
     def has_site_effects(self, sites: int) -> bool:
@@ -288,9 +301,12 @@ class Table(ModelSections):
         return [index for index, level in enumerate(column.levels) if admitted is None or level in admitted]
 
     def possible_levels(self, name: str) -> list[int]:
-        """Return the `included_levels`, and the index of all other texts if a used row can have one."""
-        other = len(getattr(self.columns[name], "levels", ()))
-        return self.included_levels(name) + ([] if name == self.outcome or name in self.include else [other])
+        """Return the `included_levels`, and the index that stands for unlisted values if a used row can have one."""
+        indices = self.included_levels(name)
+        if name != self.outcome and name not in self.include:
+            unlisted_index = len(getattr(self.columns[name], "levels", ()))
+            indices.append(unlisted_index)
+        return indices
 
     def contradictions(self) -> Iterator[str]:
         """Yield the conflicts within the section. The properties above assume that there are none."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fedbucket.protocol.settings.fields import SMALLEST
 from fedbucket.protocol.settings.tables.amounts import find_amount_conflicts
 from fedbucket.protocol.settings.tables.cohort import MAX_GROUPS
-from fedbucket.protocol.settings.tables.columns import Category, Numeric
+from fedbucket.protocol.settings.tables.columns import Category, Date, Numeric
 from fedbucket.protocol.settings.tables.models import MODELS, NEWEST_METHOD, REGRESSIONS, REPORTS, allows_section
 from fedbucket.protocol.settings.tables.pairs import find_pair_conflicts
 
@@ -19,36 +19,16 @@ if TYPE_CHECKING:
 def find_conflicts(table: Table) -> Iterator[str]:
     """Yield each conflict, with the name of its setting first."""
     for name, column in table.columns.items():
-        if isinstance(column, Numeric) and column.plausible and not _rises(*column.plausible):
-            yield f"table.columns.{name}.plausible: expected the minimum first, then a larger maximum"
+        setting = f"table.columns.{name}"
         if isinstance(column, Category):
-            if len(set(column.levels)) < len(column.levels):
-                yield f"table.columns.{name}.levels: expected every level once"
-            if column.reference not in (None, *column.levels):
-                yield f"table.columns.{name}.reference: expected one of its levels, got {column.reference!r}"
-        elif column.range is None:
-            if not table.uses_sums:
-                yield f'table.columns.{name}.range: is missing: "{table.model}" does not learn it'
-        elif not _rises(*column.range):
-            yield f"table.columns.{name}.range: expected the minimum first, then a larger maximum"
-        elif isinstance(column, Numeric) and column.range[1] - column.range[0] < SMALLEST:
-            yield f"table.columns.{name}.range: expected a width of at least {SMALLEST:g}"
-        if isinstance(column, Numeric) and column.duration and table.version == 1:
-            yield f"table.columns.{name}.duration: needs table.version = 2"
-        if isinstance(column, Numeric) and (column.centre is None) != (column.scale is None):
-            yield f"table.columns.{name}: expected both centre and scale, or neither"
-    unknown = [name for name in table.learned if name not in table.columns]
-    if unknown:
-        yield f"table.learned: expected names of [table.columns], got {', '.join(unknown)}"
-    twice = [name for name in table.ignore if name in table.columns]
-    if twice:
-        yield f"table.ignore: expected names that are not in [table.columns], got {', '.join(twice)}"
-    if table.person is not None and table.person in table.columns:
-        yield f"table.person: {table.person!r} identifies persons and cannot be an input: remove it from the columns"
-    if table.holdout != "divided" and table.version == 1:
-        yield "table.holdout: needs table.version = 2"
-    if table.person is not None and table.version == 1:
-        yield "table.person: needs table.version = 2"
+            yield from _category_conflicts(setting, column)
+        elif isinstance(column, Numeric):
+            yield from _numeric_conflicts(table, setting, column)
+        else:
+            yield from _range_conflicts(table, setting, column)
+
+    yield from _name_conflicts(table)
+    yield from _version_conflicts(table)
     yield from _criteria_conflicts(table)
     yield from _baseline_conflicts(table)
     yield from _section_conflicts(table)
@@ -65,15 +45,65 @@ def find_conflicts(table: Table) -> Iterator[str]:
             yield from MODELS[name].find_section_conflicts(table)
 
 
+def _category_conflicts(setting: str, column: Category) -> Iterator[str]:
+    if len(set(column.levels)) < len(column.levels):
+        yield f"{setting}.levels: expected every level once"
+    if column.reference is not None and column.reference not in column.levels:
+        yield f"{setting}.reference: expected one of its levels, got {column.reference!r}"
+
+
+def _numeric_conflicts(table: Table, setting: str, column: Numeric) -> Iterator[str]:
+    if column.plausible and not _is_increasing(*column.plausible):
+        yield f"{setting}.plausible: expected the minimum first, then a larger maximum"
+    yield from _range_conflicts(table, setting, column)
+    if column.duration and table.version == 1:
+        yield f"{setting}.duration: needs table.version = 2"
+    has_centre = column.centre is not None
+    has_scale = column.scale is not None
+    if has_centre != has_scale:
+        yield f"{setting}: expected both centre and scale, or neither"
+
+
+def _range_conflicts(table: Table, setting: str, column: Numeric | Date) -> Iterator[str]:
+    if column.range is None:
+        if not table.uses_sums:
+            yield f'{setting}.range: is missing: "{table.model}" does not learn it'
+    elif not _is_increasing(*column.range):
+        yield f"{setting}.range: expected the minimum first, then a larger maximum"
+    elif isinstance(column, Numeric):
+        low, high = column.range
+        if high - low < SMALLEST:
+            yield f"{setting}.range: expected a width of at least {SMALLEST:g}"
+
+
+def _name_conflicts(table: Table) -> Iterator[str]:
+    unknown = [name for name in table.learned if name not in table.columns]
+    if unknown:
+        yield f"table.learned: expected names of [table.columns], got {', '.join(unknown)}"
+    ignored_columns = [name for name in table.ignore if name in table.columns]
+    if ignored_columns:
+        yield f"table.ignore: expected names that are not in [table.columns], got {', '.join(ignored_columns)}"
+    if table.person is not None and table.person in table.columns:
+        yield f"table.person: {table.person!r} identifies persons and cannot be an input: remove it from the columns"
+
+
+def _version_conflicts(table: Table) -> Iterator[str]:
+    if table.holdout != "divided" and table.version == 1:
+        yield "table.holdout: needs table.version = 2"
+    if table.person is not None and table.version == 1:
+        yield "table.person: needs table.version = 2"
+
+
 def _task_conflicts(table: Table) -> Iterator[str]:
     kind = table.columns[table.target].kind
-    if kind != (expected := "category" if table.task == "classification" else "numeric"):
+    expected = "category" if table.task == "classification" else "numeric"
+    if kind != expected:
         yield f'table.target: a {table.task} takes a column of kind "{expected}", {table.target!r} is of "{kind}"'
     elif table.classes and len(table.classes) < 2:
         yield f"table.columns.{table.target}.levels: expected two classes or more, got only {table.classes[0]!r}"
     if table.task not in table.entry.tasks:
-        fitting = (name for name, entry in MODELS.items() if table.task in entry.tasks and not entry.is_report)
-        yield f"table.model: expected one of {', '.join(fitting)} for a {table.task}, got {table.model!r}"
+        suitable_models = (name for name, entry in MODELS.items() if table.task in entry.tasks and not entry.is_report)
+        yield f"table.model: expected one of {', '.join(suitable_models)} for a {table.task}, got {table.model!r}"
 
 
 def _criteria_conflicts(table: Table) -> Iterator[str]:
@@ -81,7 +111,9 @@ def _criteria_conflicts(table: Table) -> Iterator[str]:
         column = table.columns.get(name)
         if column is None:
             yield f"table.include: expected names of [table.columns], got {name!r}"
-        elif mistakes := list(criterion.contradictions(column.kind, getattr(column, "levels", ()))):
+            continue
+        mistakes = list(criterion.contradictions(column.kind, getattr(column, "levels", ())))
+        if mistakes:
             yield from (f"table.include.{name}: {mistake}" for mistake in mistakes)
         elif isinstance(column, Category) and criterion.one_of and not table.entry.is_descriptive:
             if name == table.target and len(set(criterion.one_of)) < 2:
@@ -91,12 +123,16 @@ def _criteria_conflicts(table: Table) -> Iterator[str]:
 
 
 def _baseline_conflicts(table: Table) -> Iterator[str]:
-    if table.baseline is None or (name := table.baseline.by) is None:
+    if table.baseline is None or table.baseline.by is None:
         return
-    categories = [each for each, column in table.columns.items() if isinstance(column, Category)]
+    categories = [name for name, column in table.columns.items() if isinstance(column, Category)]
+    name = table.baseline.by
     if name not in categories:
-        yield f"table.baseline.by: expected a category ({', '.join(categories) or 'there is none'}), got {name!r}"
-    elif (groups := len(table.included_levels(name))) > MAX_GROUPS:
+        choices = ", ".join(categories) or "there is none"
+        yield f"table.baseline.by: expected a category ({choices}), got {name!r}"
+        return
+    groups = len(table.included_levels(name))
+    if groups > MAX_GROUPS:
         yield f"table.baseline.by: expected at most {MAX_GROUPS} levels, and {name!r} has {groups}"
 
 
@@ -117,5 +153,5 @@ def _section_conflicts(table: Table) -> Iterator[str]:
             yield f'table.{name}: belongs to table.model = "{name}": remove it'
 
 
-def _rises(low: Any, high: Any) -> bool:
+def _is_increasing(low: Any, high: Any) -> bool:
     return bool(low < high)

@@ -52,24 +52,34 @@ class Score(Document):
     @property
     def kinds(self) -> dict[str, str]:
         """The kind that each of its columns must have."""
-        slopes = {name: "category" if isinstance(own, dict) else "numeric" for name, own in self.coefficients.items()}
-        return dict.fromkeys(self.points, "numeric") | slopes
+        kinds = dict.fromkeys(self.points, "numeric")
+        for name, coefficient in self.coefficients.items():
+            kinds[name] = "category" if isinstance(coefficient, dict) else "numeric"
+        return kinds
 
     def contradictions(self) -> Iterator[str]:
-        """Yield what does not fit together, each with the name of its setting first."""
+        """Yield the conflicts within the score, each with the name of its setting first."""
         if not self.kinds:
             yield "coefficients: expected at least one column here or in points"
         for name, link in (("baseline_survival", "cox"), ("risks", "table")):
-            if (getattr(self, name) is None) == (self.link == link):
+            is_set = getattr(self, name) is not None
+            is_required = self.link == link
+            if is_set != is_required:
                 yield f'{name}: is required with link = "{link}", and not allowed otherwise'
-        for name, steps in {
-            **{f"points.{name}": own for name, own in self.points.items()},
-            "risks": self.risks,
-        }.items():
-            if any(first[0] >= second[0] for first, second in pairwise(steps or ())):
-                yield f"{name}: expected increasing bounds"
-        for name in self.points.keys() & {name for name, kind in self.kinds.items() if kind == "category"}:
-            yield f"points.{name}: expected a numeric column: give a category's points as coefficients"
+
+        for name, steps in self.points.items():
+            if not _has_increasing_bounds(steps):
+                yield f"points.{name}: expected increasing bounds"
+        if self.risks and not _has_increasing_bounds(self.risks):
+            yield "risks: expected increasing bounds"
+        for name in self.points:
+            if self.kinds[name] == "category":
+                yield f"points.{name}: expected a numeric column: give a category's points as coefficients"
+
+
+def _has_increasing_bounds(steps: Steps) -> bool:
+    bounds = [bound for bound, _ in steps]
+    return all(lower < upper for lower, upper in pairwise(bounds))
 
 
 class Validation(Document):
@@ -93,41 +103,67 @@ class Validation(Document):
     @property
     def kinds(self) -> dict[str, str]:
         """The kind that each named column must have. A pinned model's inputs are checked when it is loaded."""
-        numbers = dict.fromkeys(filter(None, (self.column, self.time)), "numeric")
-        return numbers | ({self.by: "category"} if self.by else {}) | (self.score.kinds if self.score else {})
+        kinds = {name: "numeric" for name in (self.column, self.time) if name}
+        if self.by:
+            kinds[self.by] = "category"
+        if self.score:
+            kinds.update(self.score.kinds)
+        return kinds
 
     def contradictions(self, columns: Mapping[str, Any], target: str) -> Iterator[str]:
-        """Yield what does not fit the table's columns, each with the name of its setting first."""
+        """Yield the conflicts with the table's columns, each with the name of its setting first."""
         classes = getattr(columns[target], "levels", ())
-        if sum(each is not None for each in (self.model, self.column, self.score)) != 1:
+        sources = [source for source in (self.model, self.column, self.score) if source is not None]
+        if len(sources) != 1:
             yield "model: expected exactly one of model, column and score"
-        for name, kind in self.kinds.items():
-            if name == target or getattr(columns.get(name), "kind", None) != kind:
-                yield f'{self._setting_of(name)}: expected a column of kind "{kind}" beside the target, got {name!r}'
-        unknown = [name for name in (self.model.required if self.model else ()) if name not in columns]
-        if unknown:
-            yield f"model.required: expected names of [table.columns], got {unknown[0]!r}"
-        if len(getattr(columns.get(self.by or ""), "levels", ())) > MAX_GROUPS:
-            yield f"by: expected at most {MAX_GROUPS} levels in {self.by!r}"
-        if (self.time is None) != (self.horizon is None):
-            yield "horizon: expected both time and horizon, or neither"
-        if len(classes) != 2 and (self.time or self.event or (classes and self.model is None)):
-            yield f"event: a predicted risk needs a target with two classes, and {target!r} has {len(classes)}"
-        elif self.event not in (None, *classes):
-            yield f"event: expected one of {', '.join(map(repr, classes))}, got {self.event!r}"
+        yield from self._column_conflicts(columns, target)
+        yield from self._outcome_conflicts(target, classes)
         if list(self.thresholds) != sorted(set(self.thresholds)):
             yield "thresholds: expected increasing risks"
         if self.score is not None:
             yield from (f"score.{mistake}" for mistake in self.score.contradictions())
             yield from self._unknown_levels(self.score, columns)
 
+    def _column_conflicts(self, columns: Mapping[str, Any], target: str) -> Iterator[str]:
+        for name, kind in self.kinds.items():
+            if name == target or getattr(columns.get(name), "kind", None) != kind:
+                yield f'{self._setting_of(name)}: expected a column of kind "{kind}" beside the target, got {name!r}'
+        if self.model:
+            unknown = [name for name in self.model.required if name not in columns]
+            if unknown:
+                yield f"model.required: expected names of [table.columns], got {unknown[0]!r}"
+        if self.by:
+            groups = getattr(columns.get(self.by), "levels", ())
+            if len(groups) > MAX_GROUPS:
+                yield f"by: expected at most {MAX_GROUPS} levels in {self.by!r}"
+
+    def _outcome_conflicts(self, target: str, classes: tuple[str, ...]) -> Iterator[str]:
+        has_time = self.time is not None
+        has_horizon = self.horizon is not None
+        if has_time != has_horizon:
+            yield "horizon: expected both time and horizon, or neither"
+
+        # A column or a score gives one number per row. Only a model file can predict more than two classes.
+        predicts_one_risk = self.time or self.event or (classes and self.model is None)
+        if predicts_one_risk and len(classes) != 2:
+            yield f"event: a predicted risk needs a target with two classes, and {target!r} has {len(classes)}"
+        elif self.event not in (None, *classes):
+            yield f"event: expected one of {', '.join(map(repr, classes))}, got {self.event!r}"
+
     def _setting_of(self, column: str) -> str:
-        return next((name for name in ("column", "time", "by") if getattr(self, name) == column), "score")
+        """Return the name of the setting that names a column."""
+        for name in ("column", "time", "by"):
+            if getattr(self, name) == column:
+                return name
+        return "score"
 
     def _unknown_levels(self, score: Score, columns: Mapping[str, Any]) -> Iterator[str]:
-        for name, own in score.coefficients.items():
+        for name, coefficient in score.coefficients.items():
             levels = getattr(columns.get(name), "levels", None)
-            if isinstance(own, dict) and levels and (unknown := sorted(own.keys() - set(levels))):
+            if not isinstance(coefficient, dict) or not levels:
+                continue
+            unknown = sorted(coefficient.keys() - set(levels))
+            if unknown:
                 yield f"score.coefficients.{name}: expected one of {', '.join(levels)}, got {unknown[0]!r}"
 
 
@@ -141,8 +177,11 @@ class ValidationEntry(ModelEntry):
 
     def count_extra_rounds(self, table: "Table", is_private: bool) -> int:
         is_survival = table.validation is not None and table.validation.time is not None
-        return self.count_range_rounds(table) + (0 if is_survival else _LOCATING_ROUNDS)
+        if is_survival:
+            return self.count_range_rounds(table)
+        return self.count_range_rounds(table) + _LOCATING_ROUNDS
 
     def find_section_conflicts(self, table: "Table") -> Iterator[str]:
         assert table.validation is not None, "the table has this section"
-        yield from (f"table.validation.{each}" for each in table.validation.contradictions(table.columns, table.target))
+        for conflict in table.validation.contradictions(table.columns, table.target):
+            yield f"table.validation.{conflict}"

@@ -1,0 +1,235 @@
+"""Find the settings of a federation that contradict each other. Each message starts with the name of a setting."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.settings.external import list_external_conflicts
+from fedbucket.protocol.settings.sampling import list_sampling_conflicts
+from fedbucket.protocol.settings.tables.models import MODELS, SUM_MODELS
+from fedbucket.protocol.settings.tables.table import Table
+
+if TYPE_CHECKING:
+    from fedbucket.protocol.settings.federation import FederationSettings
+
+
+def list_conflicts(settings: FederationSettings) -> Iterator[str]:
+    """Yield all conflicts. One about the trainer or the unit of privacy ends the list, as the rest depends on both."""
+    yield from _roster_conflicts(settings)
+    yield from _study_conflicts(settings)
+    yield from list_sampling_conflicts(settings)
+
+    if settings.is_external:
+        external_conflicts = list(list_external_conflicts(settings))
+        if external_conflicts:
+            yield from external_conflicts
+            return
+    elif settings.train.tied:
+        yield 'train.tied: applies only with trainer = "external", since a task\'s model shows its ties: remove it'
+
+    person_conflict = _person_conflict(settings)
+    if person_conflict:
+        yield person_conflict
+    elif settings.uses_sums:
+        yield from _sum_conflicts(settings)
+        yield from _masking_conflicts(settings)
+    else:
+        yield from _trained_model_conflicts(settings)
+
+
+def _roster_conflicts(settings: FederationSettings) -> Iterator[str]:
+    id_counts = Counter(entry.id for entry in settings.client)
+    duplicates = sorted(client for client, count in id_counts.items() if count > 1)
+    if duplicates:
+        yield f"client: expected every id once, got more than one {', '.join(duplicates)}"
+
+    num_clients = len(settings.client)
+    quorum = settings.round.quorum
+    if quorum > num_clients:
+        yield f"round.quorum: expected at most {num_clients}, the number of clients, got {quorum}"
+    sample = settings.round.sample
+    if sample is not None and not quorum <= sample <= num_clients:
+        yield f"round.sample: expected from {quorum}, the quorum, to {num_clients}, the number of clients, got {sample}"
+
+
+def _trained_model_conflicts(settings: FederationSettings) -> Iterator[str]:
+    """Yield the conflicts of a federation whose clients upload trained weights."""
+    table = settings.table
+    if settings.guarantee:
+        if table is not None and table.include:
+            yield (
+                f'table.include: a client without included rows cannot train table.model = "{table.model}", and its '
+                f"silence would reveal that. Filter the files, or use {_list_private_sum_models()}"
+            )
+        training_conflict = settings.guarantee.training_conflict(settings.train)
+        if training_conflict:
+            yield training_conflict
+
+    metrics_conflict = _metrics_conflict(settings)
+    if metrics_conflict:
+        yield metrics_conflict
+    yield from _strategy_conflicts(settings)
+    yield from _masking_conflicts(settings)
+    if table:
+        yield from table.contradictions()
+    yield from _training_conflicts(settings)
+
+
+def _training_conflicts(settings: FederationSettings) -> Iterator[str]:
+    """Yield the conflicts of `[train]` and `[stop]`."""
+    train = settings.train
+    if train.momentum and train.optimizer != "sgd":
+        yield f"train.momentum: applies only to sgd, expected 0 with {train.optimizer}, got {train.momentum:g}"
+    unit = settings.guarantee.unit if settings.guarantee else None
+    yield from train.list_conflicts(unit)
+    if train.warmup_rounds >= settings.rounds:
+        yield f"train.warmup_rounds: expected fewer than the {settings.rounds} rounds, got {train.warmup_rounds}"
+    if settings.stop.patience is not None and settings.metrics.share == "none":
+        yield (
+            'stop.patience: expected none, or metrics.share other than "none", because early stopping needs a '
+            "shared metric"
+        )
+
+
+def _study_conflicts(settings: FederationSettings) -> Iterator[str]:
+    """Yield the conflicts between the settings and being a consortium's study, or a stand-alone federation."""
+    if settings.study is None:
+        if consortium_of(settings.name):
+            yield f"name: expected no dot, which only the study of a consortium has, got {settings.name!r}"
+        return
+    if not consortium_of(settings.name):
+        yield f"name: expected CONSORTIUM.STUDY with a [study] section, got {settings.name!r}"
+    if any(entry.key for entry in settings.client):
+        yield "client.key: the members of a consortium create their keys for each study: leave it out"
+    if settings.uses_sums and settings.study.task_sha256:
+        yield "study.task_sha256: this table model is built in and runs no task code: leave it out"
+    if settings.table is None and not settings.study.task_sha256 and not settings.is_external:
+        yield "study.task_sha256: is missing: a study without a [table] needs a task"
+
+
+def _person_conflict(settings: FederationSettings) -> str | None:
+    """Return why a person cannot be the unit of this federation; None if it can, or is not."""
+    if settings.guarantee is None or settings.guarantee.unit != "person":
+        return None
+    if not settings.uses_sums:
+        return (
+            f'privacy.unit: "person" needs table.model = {_list_private_sum_models()}. In a PyTorch task, make '
+            'one example per person and use "example": collate() may turn it into several rows (slices or crops), '
+            'which are clipped together. Or use "client"'
+        )
+    if settings.table is not None and settings.table.person is None:
+        return 'table.person: is missing: privacy.unit = "person" needs the column that identifies a person'
+    return None
+
+
+def _list_private_sum_models() -> str:
+    names = [f'"{name}"' for name in SUM_MODELS if MODELS[name].has_privacy and not MODELS[name].is_report]
+    return f"{', '.join(names[:-1])} or {names[-1]}"
+
+
+def _sum_conflicts(settings: FederationSettings) -> Iterator[str]:
+    """Yield the conflicts of a table model that is fitted from bounded sums. Settings that it ignores are allowed."""
+    assert settings.table is not None
+    yield from settings.table.contradictions()
+    guarantee = settings.guarantee
+    model = f'table.model = "{settings.table.model}"'
+    instead = "or propose another model with `fedbucket new --model`"
+    if guarantee is not None and not settings.table.entry.has_privacy:
+        yield f'privacy: {model} has no differential privacy: set mechanism = "none", {instead}'
+    elif guarantee is not None and not guarantee.noises_sums:
+        needed = 'mechanism = "ornstein-uhlenbeck" and unit = "example" or "person"'
+        yield f"privacy: {model} needs {needed}: set these, {instead}"
+    if not settings.strategy.takes_sums:
+        yield f"strategy: {model} adds up sums and cannot use {settings.strategy.name}: remove it, {instead}"
+    yield from _entry_conflicts(settings, settings.table)
+    if settings.table.per_site and settings.secure_aggregation is not None:
+        yield "table.per_site: publishes each site's own figures, which secure aggregation would hide"
+
+
+def _entry_conflicts(settings: FederationSettings, table: Table) -> Iterator[str]:
+    """Yield the conflicts with the rules of the table's own model."""
+    if table.entry.section is not None and table.model not in table.sections:
+        return  # the table reports that
+    fixed = table.entry.fixed_rounds(table)
+    if fixed is not None and settings.rounds != fixed:
+        yield f'rounds: expected {fixed}, as this "{table.model}" study fits nothing, got {settings.rounds}'
+    yield from table.entry.find_study_conflicts(settings, table)
+
+
+def _metrics_conflict(settings: FederationSettings) -> str | None:
+    """Return the conflict between `[metrics]` and the other settings; None if there is none."""
+    guarantee = settings.guarantee
+    is_noised = settings.metrics.share == "noised"
+    has_multiplier = settings.metrics.noise_multiplier is not None
+    if has_multiplier != is_noised:
+        return 'metrics.noise_multiplier: is required with share = "noised", and not allowed otherwise'
+    if not is_noised:
+        return None
+    if guarantee is None or not guarantee.noises_accuracy:
+        return 'metrics.share: "noised" works with mechanism "ornstein-uhlenbeck" and unit "example" only'
+    if settings.stop.patience is not None and settings.stop.metric != "accuracy":
+        return f'stop.metric: "noised" shares the accuracy only, expected "accuracy", got "{settings.stop.metric}"'
+    undeclared = [entry.id for entry in settings.client if entry.validation_examples is None]
+    if undeclared:
+        return f'metrics.share: "noised" needs validation_examples of every client; missing for {undeclared}'
+    return None
+
+
+def _strategy_conflicts(settings: FederationSettings) -> Iterator[str]:
+    """Yield the conflicts between `[strategy]` and the other settings."""
+    strategy = settings.strategy
+    guarantee = settings.guarantee
+    quorum = settings.round.quorum
+    if getattr(strategy, "weights", None) == "precision" and not (guarantee and guarantee.weighs_releases):
+        yield (
+            'strategy.weights: "precision" weights by the known noise of each release: expected privacy.mechanism = '
+            '"ornstein-uhlenbeck" with debias = "exact"'
+        )
+    yield from strategy.contradictions(quorum)
+
+
+def _masking_conflicts(settings: FederationSettings) -> Iterator[str]:
+    """Yield the conflicts with secure aggregation, which hides individual updates from the parent."""
+    secure = settings.secure_aggregation
+    if secure is None:
+        if any(entry.key for entry in settings.client):
+            yield "client.key: needs [secure_aggregation], which is missing"
+        return
+
+    yield from _key_conflicts(settings)
+    yield from secure.contradictions(len(settings.client), settings.round.quorum)
+    if settings.round.max_update_norm is not None:
+        yield (
+            "round.max_update_norm: the norm of a masked update cannot be checked under secure aggregation: remove "
+            "this setting"
+        )
+    if settings.guarantee and not settings.shares_noise and secure.lattice is not None:
+        yield f"secure_aggregation.lattice: applies to shared noise, not to {settings.guarantee.mechanism}: remove it"
+    if settings.uses_sums:
+        return
+
+    weights = getattr(settings.strategy, "weights", None)
+    if not settings.strategy.takes_sums or weights == "precision":
+        yield (
+            f"strategy: {settings.strategy.name} with weights {weights!r} needs individual updates, which secure "
+            "aggregation hides"
+        )
+    elif settings.guarantee:
+        conflict = settings.guarantee.masking_conflict(settings.train, weights)
+        if conflict:
+            yield f"secure_aggregation: {conflict}"
+
+
+def _key_conflicts(settings: FederationSettings) -> Iterator[str]:
+    """Yield the missing and the duplicate public keys. A consortium's members create theirs later."""
+    keys = {entry.id: entry.key for entry in settings.client}
+    missing = sorted(client for client, key in keys.items() if key is None)
+    if missing and settings.study is None:
+        yield f"client.key: is missing for {', '.join(missing)}: each runs `fedbucket keygen` and sends the line"
+    key_counts = Counter(keys.values())
+    duplicates = [client for client, key in keys.items() if key and key_counts[key] > 1]
+    if duplicates:
+        yield f"client.key: expected a different key for each client, got the same one for {', '.join(duplicates)}"
