@@ -1,4 +1,4 @@
-"""The code under test, broken on purpose: each way of breaking it must be found by the laws."""
+"""Deliberate faults in the code under test. The invariants of the simulation must detect every one of them."""
 
 import inspect
 import textwrap
@@ -11,12 +11,12 @@ from typing import Any
 
 
 class StaleMutant(Exception):
-    """The code is no longer what the mutant changes: it must be written anew."""
+    """The source no longer contains the text that a mutant replaces, so the mutant must be updated."""
 
 
 @dataclass(frozen=True)
 class Edit:
-    """One change: in the function `where` (module:name), `old`, which stands there once, becomes `new`."""
+    """Replaces `old` by `new` in the function `where` (module:name), in which `old` must occur exactly once."""
 
     where: str
     old: str
@@ -51,10 +51,10 @@ class Mutant:
 
 def _function(where: str) -> FunctionType:
     module, _, path = where.partition(":")
-    found: Any = import_module(module)
+    target: Any = import_module(module)
     for name in path.split("."):
-        found = getattr(found, name)
-    function = inspect.unwrap(found)
+        target = getattr(target, name)
+    function = inspect.unwrap(target)
     assert isinstance(function, FunctionType)
     return function
 
@@ -100,7 +100,7 @@ _UNMASK = "fedbucket.client.masking.unmasking"
 _SHARES = "fedbucket.aggregator.shares:Unmasking"
 _STREAM = "fedbucket.protocol.masking.streams:add_mask"
 _LATE_CHARGE = """\
-made = masks({**difference, **again}, model, metadata)
+made = masks(full_difference, model, metadata)
         if account is not None:
             account.charge(sha256(model))
         return made"""
@@ -108,21 +108,21 @@ made = masks({**difference, **again}, model, metadata)
 _MASKED = (
     _mutant(
         "a second cohort answered",
-        (f"{_UNMASK}:answer", "!= decided:", "is None:"),
-        (f"{_LEDGER}.note_unmasked", "if known not in (None, cohort_sha256):", "if False:"),
+        (f"{_UNMASK}:answer", "!= decision:", "is None:"),
+        (f"{_LEDGER}.note_unmasked", "if recorded != cohort_sha256:", "if False:"),
     ),
     _mutant(
         "a share given of the own mask of an absent client, for a cohort that has grown",
-        (f"{_UNMASK}:answer", "!= decided:", "!= decided and len(request.members) < len(settings.roster):"),
-        (f"{_LEDGER}.note_unmasked", "if known not in (None, cohort_sha256):", "if False:"),
+        (f"{_UNMASK}:answer", "!= decision:", "!= decision and len(request.members) < len(settings.roster):"),
+        (f"{_LEDGER}.note_unmasked", "if recorded != cohort_sha256:", "if False:"),
     ),
     _mutant(
         "a share given of the mask of a pair inside the cohort",
-        ("fedbucket.client.masking.answer:_shares", "for client in missing}", "for client in roster}"),
+        ("fedbucket.client.masking.answer:_reveal_shares", "for client in absent_clients}", "for client in roster}"),
     ),
     _mutant(
         "a lost note of the cohort taken for none, though the account has it",
-        (f"{_LEDGER}.note_unmasked", "if known not in (None, cohort_sha256):", "if False:"),
+        (f"{_LEDGER}.note_unmasked", "if recorded != cohort_sha256:", "if False:"),
     ),
     _mutant(
         "a pad reused at a tensor's start",
@@ -142,27 +142,28 @@ _MASKED = (
         (
             "fedbucket.client.update:update_file",
             "account.charge(sha256(model))",
-            "(lambda due: due if isinstance(due, str) else sha256(due.to_bytes()))(account._ledger._next("
+            "(lambda due: due if isinstance(due, str) else sha256(due.to_bytes()))(account._ledger._plan_charge("
             "account._ledger.chain(), account._budget, __import__('dataclasses').replace("
             "account._spending, model_sha256=sha256(model)))) if masks else account.charge(sha256(model))",
         ),
-        ("fedbucket.client.update:update_file", "return masks({**difference, **again}, model, metadata)", _LATE_CHARGE),
+        ("fedbucket.client.update:update_file", "return masks(full_difference, model, metadata)", _LATE_CHARGE),
     ),
     _mutant(
         "shares given before it is noted for which cohort",
         (
             f"{_CLIENT}:unmask",
-            "    put(parent, str(given), answer(client, parent, agreement, settings, request))\n",
+            "    shares = answer(client, parent, agreement, settings, request)\n"
+            "    put(parent, str(answer_key), shares)\n",
             "    from fedbucket.client.masking.answer import answer_for\n"
             "    from fedbucket.client.masking.unmasking import _party\n"
             "    party = _party(client, agreement, settings, round_, request.model_sha256)\n"
-            "    put(parent, str(given), answer_for(party, request).to_bytes())\n"
+            "    put(parent, str(answer_key), answer_for(party, request).to_bytes())\n"
             "    answer(client, parent, agreement, settings, request)\n",
         ),
     ),
     _mutant(
         "the hash of a share unchecked",
-        (f"{_SHARES}.accepts", "shares is None or self._are_dealt(dealer, place, shares)", "True"),
+        (f"{_SHARES}.accepts", "shares is None or self._are_dealt(dealer, point, shares)", "True"),
     ),
     _mutant(
         "an outcome before t clients have answered",
@@ -204,7 +205,7 @@ _STALE = (
     ),
     _mutant(
         "content cached without its version",
-        (f"{_VIEW}._find_head", "(self.url, key, version) if", "(self.url, key) if"),
+        (f"{_VIEW}._find_head", "address = (self.url, key, version)", "address = (self.url, key)"),
     ),
     _mutant(
         "a version of an earlier step taken for the current one",
@@ -240,7 +241,7 @@ MUTANTS = (
             "cohort = frozen.record",
             "cohort = frozen.record\n"
             "    again = close(settings, round_, participants(parent.store, settings, round_), "
-            "_receipts(parent, settings, round_), 1e9, event_id)\n"
+            "_read_receipts(parent, settings, round_), 1e9, event_id)\n"
             "    cohort = cohort if cohort.void else cohort.model_copy(update={'members': again.members})",
         ),
     ),
@@ -256,8 +257,8 @@ MUTANTS = (
         "time in the output",
         (
             "fedbucket.aggregator.next_model:_metadata",
-            '"round": str(cohort.round + 1)}',
-            '"round": str(cohort.round + 1), "made": str(__import__("time").time())}',
+            "return metadata",
+            'return metadata | {"made": str(__import__("time").time())}',
         ),
     ),
     _mutant(
@@ -279,9 +280,9 @@ MUTANTS = (
     _mutant(
         'budget checked before "already released"',
         (
-            f"{_LEDGER}._next",
-            "    if (hash_ :=",
-            f"    check_budget(budget, [*chain.charges.values(), {_THE_CHARGE}])\n    if (hash_ :=",
+            f"{_LEDGER}._plan_charge",
+            "    charge_sha256 =",
+            f"    check_budget(budget, [*chain.charges.values(), {_THE_CHARGE}])\n    charge_sha256 =",
         ),
     ),
     _mutant(
@@ -309,11 +310,11 @@ MUTANTS = (
     ),
     _mutant(
         "the digest of a release not chained",
-        (f"{_RELEASE}:compute_release", "account.record_release(*kept)", "pass"),
+        (f"{_RELEASE}:compute_release", "account.record_release(release, data)", "pass"),
     ),
     _mutant(
         "a release chained after it has left",
-        (f"{_RELEASE}:compute_release", "account.record_release(*kept)", "pass"),
+        (f"{_RELEASE}:compute_release", "account.record_release(release, data)", "pass"),
         (
             f"{_CLIENT}:train",
             "    put(parent, str(update), data)\n",
@@ -326,7 +327,7 @@ MUTANTS = (
     _mutant(
         "a lost release drawn again",
         (f"{_ACCOUNT}._check_history", "refuse_second_release(", "(lambda *_: None)("),
-        (f"{_LEDGER}.note_released", "if known not in (None, sha256):", "if False:"),
+        (f"{_LEDGER}.note_released", "if recorded != sha256:", "if False:"),
     ),
     _mutant(
         "private state that was set back not held against what was uploaded",
@@ -338,9 +339,9 @@ MUTANTS = (
             "fedbucket.client.update:update_file",
             "account.charge(sha256(model))",
             "(lambda due: due if isinstance(due, str) else sha256(due.to_bytes()))"
-            "(account._ledger._next(account._ledger.chain(), account._budget, account._spending))",
+            "(account._ledger._plan_charge(account._ledger.chain(), account._budget, account._spending))",
         ),
-        (f"{_RELEASE}:compute_release", "account.record_release(*kept)", "pass"),
+        (f"{_RELEASE}:compute_release", "account.record_release(release, data)", "pass"),
         (
             f"{_CLIENT}:train",
             "    put(parent, str(update), data)\n",
@@ -352,7 +353,7 @@ MUTANTS = (
     ),
     _mutant(
         "train on an old model",
-        (f"{_CLIENT}:train", "if not is_round_open(client, parent, settings, round_) or", "if"),
+        (f"{_CLIENT}:train", "if not is_round_open(client, parent, settings, round_):", "if False:"),
     ),
     _mutant(
         "train from the model before",
@@ -365,7 +366,11 @@ MUTANTS = (
     ),
     _mutant(
         "charge for a round that closed meanwhile",
-        (f"{_RELEASE}:compute_release", "if not is_round_open(client, parent, settings, round_):", "if False:"),
+        (
+            f"{_RELEASE}:_Training.require_still_valid",
+            "if not is_round_open(self.client, self.parent, self.settings, self.round):",
+            "if False:",
+        ),
     ),
     _mutant(
         "train though the round did not ask",
@@ -377,15 +382,11 @@ MUTANTS = (
     ),
     _mutant(
         "train in spite of an answer by another tool",
-        (
-            f"{_CLIENT}:train",
-            "if kept is None and not has_answered(client, parent, federation, round_, is_likely=False):",
-            "if kept is None:",
-        ),
+        (f"{_CLIENT}:train", " and not has_answered(client, parent, federation, round_, is_likely=False):", ":"),
     ),
     _mutant(
         "no attempt marker",
-        ("fedbucket.client.attempts:attempting", "    begin_attempt(state, federation, round_)\n    over", "    over"),
+        ("fedbucket.client.attempts:attempting", "    begin_attempt(state, federation, round_)\n", ""),
     ),
     _mutant(
         "rejection without a receipt",
@@ -401,7 +402,7 @@ MUTANTS = (
     ),
     _mutant(
         "void rounds without an end",
-        ("fedbucket.aggregator.summary:_finished", "if void_rounds >= VOID_ROUNDS:", "if False:"),
+        ("fedbucket.aggregator.summary:_find_ending", "if void_rounds >= VOID_ROUNDS:", "if False:"),
     ),
     _mutant(
         "withdrawal ignored",
@@ -429,7 +430,7 @@ MUTANTS = (
     ),
     _mutant(
         "sweep of the parent absent",
-        (f"{_PARENT}:sweep", "list(parent.store.folders() if only is None else only)", "[]"),
+        (f"{_PARENT}:sweep", "    failures: list", "    federations = []\n    failures: list"),
     ),
     _mutant(
         "sweep of the client absent",
@@ -451,39 +452,34 @@ MUTANTS = (
         "deadline by the function's clock",
         (
             f"{_PARENT}:_choose_cohort",
-            "else opened.age",
-            "else __import__('time').time() - opened.created",
+            "else model_info.age",
+            "else __import__('time').time() - model_info.created",
         ),
     ),
     _mutant("quorum off by one: more than it", (_CLOSE, "len(accepted) >= quorum", "len(accepted) > quorum")),
-    _mutant("quorum off by one: less than it", (_CLOSE, "len(accepted) >= quorum", "len(accepted) >= quorum - 1")),
+    _mutant(
+        "quorum off by one: less than it",
+        (_CLOSE, "len(accepted) >= quorum", "len(accepted) >= quorum - 1 and len(accepted) + len(absent) >= quorum"),
+    ),
     _mutant(
         "a cohort below quorum when all have answered",
-        (_CLOSE, "void = len(accepted) + len(absent) < quorum or (", "void = ("),
-        (
-            _CLOSE,
-            "(has_quorum and (not absent or age >= deadline))",
-            "(not absent or (has_quorum and age >= deadline))",
-        ),
+        (_CLOSE, "len(accepted) >= quorum", "len(accepted) >= quorum or (not absent and age < settings.longest_wait)"),
+        (_CLOSE, "is_quorum_unreachable or ", ""),
     ),
     _mutant(
         "a round opened after the final model",
-        (
-            f"{_PARENT}:publish",
-            "finished.to_bytes())\n        return\n",
-            "finished.to_bytes())\n",
-        ),
+        (f"{_PARENT}:publish", "model, round_)\n        return\n", "model, round_)\n"),
     ),
     _mutant(
         "a receipt overwritten in effect by a second answer",
         (
-            f"{_PARENT}:_receipts",
+            f"{_PARENT}:_read_receipts",
             "return {",
             "second = {client: keys.Answer(settings.name, client, round_, True) for client in settings.roster}\n"
             "    return {client: Receipt(federation=settings.name, round=round_, client=client, outcome='withdrawn')"
             " if exists(parent.store, str(second[client])) else receipt for client, receipt in {",
         ),
-        (f"{_PARENT}:_receipts", "round_).items()}", "round_).items()}.items()}"),
+        (f"{_PARENT}:_read_receipts", "listing.items()}", "listing.items()}.items()}"),
     ),
     _mutant(
         "publish stopping at the first failing inbox",
@@ -506,14 +502,14 @@ MUTANTS = (
             "        entry = settings.client[0]\n",
         ),
         (f"{_PARENT}:record", "if key.client not in participants(parent.store, settings, key.round):", "if False:"),
-        (f"{_PARENT}:_recorded", "if isinstance(key, keys.Receipt) and key.client in roster:", "if key:"),
+        (f"{_PARENT}:_list_receipts", " if key.client in roster}", "}"),
     ),
     _mutant(
         "a ticket that tells of another round",
         (
             f"{_PARENT}:publish",
-            "before = read_summary(parent.store, federation, round_ - 1)",
-            "before = read_summary(parent.store, federation, max(0, round_ - 2))",
+            "previous_summary = read_summary(parent.store, federation, round_ - 1)",
+            "previous_summary = read_summary(parent.store, federation, max(0, round_ - 2))",
         ),
     ),
     *_MASKED,

@@ -212,7 +212,11 @@ MUTANTS = {
     "a partial approval runs on": (
         "beyond the approval",
         Edit(f"{STUDIES}.relay:_sign_decision", "rounds=approval.rounds if", "rounds=None if"),
-        Edit(f"{STUDIES}.terms:study_client", "min(limit for limit in limits if limit is not None)", "with_quorum"),
+        Edit(
+            f"{STUDIES}.terms:_count_approved_rounds",
+            "min(limit for limit in limits if limit is not None)",
+            "with_quorum",
+        ),
     ),
     "an expired approval pays": (
         "beyond the approval|outlives",
@@ -220,7 +224,7 @@ MUTANTS = {
     ),
     "reservations are overlooked and the budget is not enforced": (
         "beyond the budget",
-        Edit("fedbucket.client.ledger.chain:Chain.reserved_charges", "self.reservations.items()", "()"),
+        Edit("fedbucket.client.ledger.chain:Chain.reserved_charges", "self.reservations.values()", "()"),
         Edit("fedbucket.client.ledger.rules:check_budget", "> budget.epsilon:", "> 99:"),
         Edit("fedbucket.client.ledger.rules:_can_pay", "<= budget.epsilon", "<= 99"),
     ),

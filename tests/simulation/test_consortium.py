@@ -84,7 +84,9 @@ def test_a_study_ends_soundly_under_crashes(accident):
 
 
 MUTANTS = {
-    "absence": Edit("fedbucket.aggregator.cohort:close", "age >= settings.longest_wait", "age >= 2 * deadline"),
+    "absence": Edit(
+        "fedbucket.aggregator.cohort:close", "age >= settings.longest_wait", "age >= 2 * settings.round.deadline"
+    ),
     "stop": Edit("fedbucket.client.round_status:is_round_open", ", str(keys.Stop(settings.name))", ""),
     "withdrawal": Edit("fedbucket.client.consortium.approvals:departure_reason", 'return "withdrawn"', "pass"),
 }
