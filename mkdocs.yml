@@ -96,6 +96,7 @@ nav:
   - Specification:
       - docs/specification/architecture.md
       - docs/specification/format.md
+      - docs/specification/trusted-core.md
       - docs/specification/privacy-proofs.md
       - docs/specification/threat-model.md
       - docs/specification/vulnerabilities.md
