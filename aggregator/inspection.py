@@ -9,7 +9,7 @@ from fedbucket.aggregator.next_model import compute, is_result, open_member, ope
 from fedbucket.aggregator.verify_cohort import find_discrepancies, find_ending_discrepancy
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.liveness import Liveness
-from fedbucket.protocol.endings import DISCARDING, VOID_REASONS, Outcome
+from fedbucket.protocol.endings import DISCARDING, VOID_REASONS, RunOutcome
 from fedbucket.protocol.errors import CohortUnreadable, FedbucketError, NotFound, Refused
 from fedbucket.protocol.kinds import find_kind
 from fedbucket.protocol.public import final_reason, is_stopped, newest_model, open_model, participants, read_settings
@@ -20,7 +20,7 @@ from fedbucket.protocol.weights.file import digest
 
 
 @dataclass(frozen=True)
-class Answer:
+class AnswerStatus:
     """One client's state in the open round.
 
     Attributes:
@@ -99,8 +99,8 @@ class Status:
     deadline: int
     settings_sha256: str
     finished: str | None
-    answers: list[Answer]
-    outcome: Outcome | None
+    answers: list[AnswerStatus]
+    outcome: RunOutcome | None
     last_void: str | None
     stopping: bool = False
     limited: bool = False
@@ -170,7 +170,7 @@ def _explain_last_void(store: Store, settings: FederationSettings, round_: int, 
     return VOID_REASONS[summary.void_because]
 
 
-def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str) -> Outcome:
+def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str) -> RunOutcome:
     """Return the result of a federation that ended after `rounds` rounds.
 
     Summaries are read newest first. The last one is usually enough, because it averaged every client and changed the
@@ -206,7 +206,7 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
     void_at_last = last_summary.void_rounds if last_summary else 0
     if reason in DISCARDING:  # the discarded round is not a failure
         void_at_last = max(0, void_at_last - 1)
-    return Outcome(
+    return RunOutcome(
         rounds=rounds,
         reason=reason,
         clients=sorted(asked_clients),
@@ -303,25 +303,25 @@ def _count_pruned(store: Store, cohort: Cohort) -> int:
     return num_pruned
 
 
-def _read_answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> Answer:
+def _read_answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> AnswerStatus:
     key = str(keys.Receipt(settings.name, round_, client))
     since = _read_age(store, key)
     if since is not None:
         receipt = Receipt.from_bytes(store.read(key), key)
         detail = f"{receipt.code}: {receipt.detail}" if receipt.code else None
-        return Answer(client, receipt.outcome, detail, since)
+        return AnswerStatus(client, receipt.outcome, detail, since)
 
     for withdrawn in (False, True):
         answer_key = str(keys.Answer(settings.name, client, round_, withdrawn))
         try:
             since = _read_age(store, answer_key)
             if since is not None:
-                return Answer(client, "uploaded", since=since)
+                return AnswerStatus(client, "uploaded", since=since)
         except Refused as error:  # not even its age is readable
-            return Answer(client, "uploaded", f"cannot be read: {error}")
+            return AnswerStatus(client, "uploaded", f"cannot be read: {error}")
     if overdue >= 0:
-        return Answer(client, "late", since=overdue)
-    return Answer(client, "waiting")
+        return AnswerStatus(client, "late", since=overdue)
+    return AnswerStatus(client, "waiting")
 
 
 def _read_age(store: Store, key: str) -> float | None:

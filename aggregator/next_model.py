@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from fedbucket.aggregator.faults import excluded
 from fedbucket.aggregator.hashed import HashedObject
 from fedbucket.aggregator.solved_model import SolvedModel, add_sums, solve
-from fedbucket.aggregator.strategies.decision import Decision, Inputs, Member, decide
+from fedbucket.aggregator.strategies.decision import AggregationPlan, CohortMember, Inputs, decide
 from fedbucket.aggregator.strategies.stripes import Change, Out, discard, model_header, write_data
 from fedbucket.aggregator.summary import summarise
 from fedbucket.protocol import keys
@@ -55,7 +55,7 @@ class NextModel:
     header: bytes
     state_header: bytes | None
     model: WeightFile
-    decision: Decision
+    decision: AggregationPlan
     before: Summary | None
     outcome: Outcome | None = None
     too_long: bool = False
@@ -184,7 +184,7 @@ def plan(
     previous_summary = _read_previous_summary(store, settings.name, cohort.round)
     open_update = partial(open_member, store, alike=tensor_cache, by_digest=by_digest)
     files = request_together(store, open_update, cohort.members)
-    members = [Member(record, file) for record, file in zip(cohort.members, files, strict=True)]
+    members = [CohortMember(record, file) for record, file in zip(cohort.members, files, strict=True)]
     optimizer_state = _open_last_state(store, settings, cohort.round, previous_summary)
 
     outcome = None

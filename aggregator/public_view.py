@@ -3,9 +3,9 @@
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
-from fedbucket.aggregator.inspection import Answer, Status
+from fedbucket.aggregator.inspection import AnswerStatus, Status
 from fedbucket.protocol import keys
-from fedbucket.protocol.endings import DISCARDING, Outcome
+from fedbucket.protocol.endings import DISCARDING, RunOutcome
 from fedbucket.protocol.errors import AccessDenied, NotFound
 from fedbucket.protocol.kinds import find_kind
 from fedbucket.protocol.listing import list_keys
@@ -81,7 +81,7 @@ def readable_clients(store: Store, settings: FederationSettings) -> list[str]:
 
 def public_outcome(
     store: Store, settings: FederationSettings, rounds: int, reason: str, clients: Collection[str]
-) -> Outcome:
+) -> RunOutcome:
     """Return the outcome of a finished federation. `never_averaged` covers only `clients`.
 
     An update that was late, or left out by a robust strategy, is not seen here: only the parent records that.
@@ -91,7 +91,7 @@ def public_outcome(
     kind = find_kind(settings)
     fitted = kind.is_fitted(store, rounds)
     problem = kind.find_problem(store, rounds)
-    return Outcome(rounds, reason, settings.roster, never_averaged, fitted=fitted, problem=problem)
+    return RunOutcome(rounds, reason, settings.roster, never_averaged, fitted=fitted, problem=problem)
 
 
 def _try_listing(store: Store, prefix: str) -> None:
@@ -103,18 +103,18 @@ def _list_answers(store: Store, federation: str, client: str) -> dict[keys.Answe
     return list_keys(store, keys.updates(federation, client), keys.Answer)
 
 
-def _read_answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> Answer:
+def _read_answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> AnswerStatus:
     code = read_rejections(store, settings.name, client).get(round_ - 1)
     detail = f"its previous update was rejected: {code}" if code else None
     for key, info in _list_answers(store, settings.name, client).items():
         if key.round != round_:
             continue
         if key.withdrawn:
-            return Answer(client, "withdrawn", detail, info.age)
-        return Answer(client, "uploaded", detail, info.age)
+            return AnswerStatus(client, "withdrawn", detail, info.age)
+        return AnswerStatus(client, "uploaded", detail, info.age)
     if overdue >= 0:
-        return Answer(client, "late", detail, overdue)
-    return Answer(client, "waiting", detail)
+        return AnswerStatus(client, "late", detail, overdue)
+    return AnswerStatus(client, "waiting", detail)
 
 
 def _why_never_averaged(

@@ -3,14 +3,14 @@
 from collections.abc import Collection
 from dataclasses import replace
 
-from fedbucket.aggregator.inspection import Answer, Standing, Status, status
+from fedbucket.aggregator.inspection import AnswerStatus, Standing, Status, status
 from fedbucket.aggregator.public_view import can_read_rounds, explain_unused_answers, public_status, readable_clients
 from fedbucket.aggregator.studies import departure_reason, read_decisions
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.liveness import read_liveness
 from fedbucket.protocol.consortium.records import Decision, Opening, proposal_key
 from fedbucket.protocol.documents import find
-from fedbucket.protocol.endings import DISCARDING, Outcome
+from fedbucket.protocol.endings import DISCARDING, RunOutcome
 from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.kinds import find_kind
 from fedbucket.protocol.listing import list_keys
@@ -71,7 +71,7 @@ def _status_before_rounds(store: Store, settings: FederationSettings, opening: O
     outcome = None
     if opening is not None and opening.outcome != "started":
         ending = opening.outcome
-        outcome = Outcome(rounds=0, reason=ending, clients=settings.roster, never_averaged={})
+        outcome = RunOutcome(rounds=0, reason=ending, clients=settings.roster, never_averaged={})
     quorum = settings.round.quorum
     if settings.secure_aggregation and opening is None:
         quorum = len(settings.client)  # the masks need every client's key
@@ -155,10 +155,10 @@ def _copied_status(state: Store, settings: FederationSettings) -> Status:
     )
 
 
-def _release_as_answer(client: str, release: keys.Release, age: float) -> Answer:
+def _release_as_answer(client: str, release: keys.Release, age: float) -> AnswerStatus:
     if release.withdrawn:
-        return Answer(client, "withdrawn", since=age)
-    return Answer(client, "uploaded", since=age)
+        return AnswerStatus(client, "withdrawn", since=age)
+    return AnswerStatus(client, "uploaded", since=age)
 
 
 def _copied_outcome(
@@ -167,7 +167,7 @@ def _copied_outcome(
     finished: Finished,
     own_decision: Decision | None,
     releases: dict[keys.Release, ObjectInfo],
-) -> Outcome:
+) -> RunOutcome:
     rounds = finished.round
     if finished.reason in DISCARDING:
         rounds -= 1
@@ -182,7 +182,7 @@ def _copied_outcome(
             never_averaged[own_decision.client] = cause
 
     kind = find_kind(settings)
-    return Outcome(
+    return RunOutcome(
         finished.round,
         finished.reason,
         settings.roster,

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Member:
+class CohortMember:
     """A member of the cohort: the record of its update, and the opened file."""
 
     record: StoredUpdate
@@ -38,7 +38,7 @@ class Inputs:
 
     settings: FederationSettings
     model: WeightFile
-    members: Sequence[Member]
+    members: Sequence[CohortMember]
     before: WeightFile | None
     workers: int
     masks: "Sequence[Mask] | None" = None
@@ -50,7 +50,7 @@ class Inputs:
 
 
 @dataclass(frozen=True)
-class Decision:
+class AggregationPlan:
     """How the next model is computed.
 
     Attributes:
@@ -67,17 +67,17 @@ class Decision:
 class StrategyModule(Protocol):
     """A module in this folder that is named after a strategy."""
 
-    def decide(self, strategy: Any, inputs: Inputs, /) -> Decision:
+    def decide(self, strategy: Any, inputs: Inputs, /) -> AggregationPlan:
         """Return the decision for a round, given the strategy's settings. It must be a pure function."""
 
 
-def decide(inputs: Inputs) -> Decision:
+def decide(inputs: Inputs) -> AggregationPlan:
     """Return the agreed strategy's decision for a round: a pure function of the cohort, the model and the state.
 
     A void round has no members, and keeps its model.
     """
     if not inputs.members:
-        return Decision(rule=None)
+        return AggregationPlan(rule=None)
     strategy = inputs.settings.strategy
     # Settings validation restricts the name to a closed list.
     module_name = strategy.name.replace("-", "_")

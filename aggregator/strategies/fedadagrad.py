@@ -1,6 +1,6 @@
 """FedAdagrad: v ← v + Δ² (Reddi et al. 2021; the rest is `server_optimizers.adaptive`)."""
 
-from fedbucket.aggregator.strategies.decision import Decision, Inputs
+from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
 from fedbucket.aggregator.strategies.mean import stepped_mean
 from fedbucket.aggregator.strategies.server_optimizers import Optimizer, adaptive
 from fedbucket.aggregator.strategies.stripes import Values
@@ -8,7 +8,7 @@ from fedbucket.protocol.settings import FedAdagrad
 from fedbucket.protocol.weights.file import WeightFile
 
 
-def decide(strategy: FedAdagrad, inputs: Inputs) -> Decision:
+def decide(strategy: FedAdagrad, inputs: Inputs) -> AggregationPlan:
     """Return an adaptive step along the mean."""
     return stepped_mean(inputs, strategy.weights, optimizer(strategy, inputs.model, inputs.before))
 

@@ -1,6 +1,6 @@
 """FedAdam: v ← β₂v + (1 − β₂)Δ² (Reddi et al. 2021; the rest is `server_optimizers.adaptive`)."""
 
-from fedbucket.aggregator.strategies.decision import Decision, Inputs
+from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
 from fedbucket.aggregator.strategies.mean import stepped_mean
 from fedbucket.aggregator.strategies.server_optimizers import Optimizer, adaptive
 from fedbucket.aggregator.strategies.stripes import Values
@@ -8,7 +8,7 @@ from fedbucket.protocol.settings import FedAdaptive
 from fedbucket.protocol.weights.file import WeightFile
 
 
-def decide(strategy: FedAdaptive, inputs: Inputs) -> Decision:
+def decide(strategy: FedAdaptive, inputs: Inputs) -> AggregationPlan:
     """Return an adaptive step along the mean."""
     return stepped_mean(inputs, strategy.weights, optimizer(strategy, inputs.model, inputs.before))
 

@@ -4,7 +4,7 @@ Federated Visual Classification" (2019).
     m ← βm + Δ        x ← x + η·m
 """
 
-from fedbucket.aggregator.strategies.decision import Decision, Inputs
+from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
 from fedbucket.aggregator.strategies.mean import stepped_mean
 from fedbucket.aggregator.strategies.server_optimizers import Moments, Optimizer
 from fedbucket.aggregator.strategies.stripes import Values
@@ -12,7 +12,7 @@ from fedbucket.protocol.settings import FedAvgM
 from fedbucket.protocol.weights.file import WeightFile
 
 
-def decide(strategy: FedAvgM, inputs: Inputs) -> Decision:
+def decide(strategy: FedAvgM, inputs: Inputs) -> AggregationPlan:
     """Return a momentum step along the mean."""
     return stepped_mean(inputs, strategy.weights, optimizer(strategy, inputs.model, inputs.before))
 

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fedbucket.aggregator.strategies.decision import Decision, Inputs
+from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
 from fedbucket.aggregator.strategies.mean import stepped_mean
 from fedbucket.aggregator.strategies.server_optimizers import Optimizer, adaptive
 from fedbucket.aggregator.strategies.stripes import Values
@@ -10,7 +10,7 @@ from fedbucket.protocol.settings import FedAdaptive
 from fedbucket.protocol.weights.file import WeightFile
 
 
-def decide(strategy: FedAdaptive, inputs: Inputs) -> Decision:
+def decide(strategy: FedAdaptive, inputs: Inputs) -> AggregationPlan:
     """Return an adaptive step along the mean."""
     return stepped_mean(inputs, strategy.weights, optimizer(strategy, inputs.model, inputs.before))
 

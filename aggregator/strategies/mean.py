@@ -10,7 +10,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from fedbucket.aggregator.strategies.decision import Decision, Inputs
+from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
 from fedbucket.aggregator.strategies.precision import weights as by_precision
 from fedbucket.aggregator.strategies.server_optimizers import Optimizer
 from fedbucket.aggregator.strategies.stripes import BLOCK, Rule, Values, Workspace, discard, write_data
@@ -46,11 +46,11 @@ def weighted_mean(inputs: Inputs, weights: str) -> Rule:
     return mean_of(list(zip(inputs.files, precision_weights, strict=True)))
 
 
-def stepped_mean(inputs: Inputs, weights: str, optimizer: Optimizer) -> Decision:
+def stepped_mean(inputs: Inputs, weights: str, optimizer: Optimizer) -> AggregationPlan:
     """Return a step of `optimizer` along the weighted mean of the cohort."""
     mean = weighted_mean(inputs, weights)
     rule = Rule(mean.combine, mean.elements // _STEP_SHARE, optimizer.step, mean.reach)
-    return Decision(rule, optimizer=optimizer)
+    return AggregationPlan(rule, optimizer=optimizer)
 
 
 def _average_stripe(members: Sequence[Weighted], pieces: Sequence[Piece], work: Workspace) -> Values:

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.aggregator.strategies.decision import Decision, Inputs
+from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
 from fedbucket.aggregator.strategies.mean import mean_of
 from fedbucket.aggregator.strategies.robust import gather, stripe_elements
 from fedbucket.aggregator.strategies.stripes import Values, in_order, run_in_order
@@ -34,7 +34,7 @@ _MAX_EXPONENT = 500  # bound on the scale's exponent, so that its products with 
 ExactMatrix = NDArray[np.object_]  # Python integers, which do not overflow
 
 
-def decide(strategy: MultiKrum, inputs: Inputs) -> Decision:
+def decide(strategy: MultiKrum, inputs: Inputs) -> AggregationPlan:
     """Return the mean of the updates with the lowest scores; the others are left out."""
     members = inputs.members
     select = strategy.select or len(members) - strategy.byzantine
@@ -46,7 +46,7 @@ def decide(strategy: MultiKrum, inputs: Inputs) -> Decision:
         weighted_updates = [(member.file, member.record.num_examples) for member in chosen]
     else:
         weighted_updates = [(member.file, 1) for member in chosen]
-    return Decision(mean_of(weighted_updates), left_out)
+    return AggregationPlan(mean_of(weighted_updates), left_out)
 
 
 def nearest(

@@ -7,7 +7,7 @@ from threading import Event, Thread
 
 from pydantic import Field
 
-from fedbucket.client.checkpoints import has_ended
+from fedbucket.client.checkpoints import is_shutdown_checkpoint
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document, find
 from fedbucket.protocol.errors import AlreadyExists, InvalidDocument, PrivacyError, SettingsError, StoreError, TaskError
@@ -107,4 +107,4 @@ def is_attempt_running(state: Store, federation: str, round_: int, time_limit: f
     if not any(info.is_younger_than(time_limit) for info in marks):
         return False
     newest_mark = max(marks, key=lambda info: info.created)
-    return not has_ended(state, newest_mark.key)
+    return not is_shutdown_checkpoint(state, newest_mark.key)

@@ -63,7 +63,7 @@ def pace_of_machine(clock: Callable[[], float], time_limit: float) -> Pace:
     return Pace(clock, save_every=_SAVE_EVERY * time_limit)
 
 
-def has_ended(state: Store, mark: str) -> bool:
+def is_shutdown_checkpoint(state: Store, mark: str) -> bool:
     """Return whether the key `mark` is the last checkpoint of a process that shut down on request."""
     if not isinstance(keys.parse(mark), keys.Checkpoint):
         return False

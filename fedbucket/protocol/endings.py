@@ -45,7 +45,7 @@ _MOST_NAMED = 5  # clients named in a sentence; `status` and summary.json list a
 
 
 @dataclass(frozen=True)
-class Outcome:
+class RunOutcome:
     """The result of a finished run.
 
     Attributes:

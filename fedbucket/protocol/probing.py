@@ -51,7 +51,7 @@ class Finding(Document):
     todo: str = ""
 
 
-class Answer(Document):
+class ProbeAnswer(Document):
     """A function's answer to a probe.
 
     Attributes:
@@ -177,7 +177,7 @@ class ProbeResponder:
                 with suppress(AlreadyExists):
                     self.home.create(keys.probe("", f"{name}-{trigger}-begun"), b"")
                     findings = tuple(self.examine(f"{name}-{trigger}-right"))
-                    answer = Answer(
+                    answer = ProbeAnswer(
                         package=self.package,
                         time=self.clock(),
                         alerts=self.alerts,
@@ -196,7 +196,7 @@ class ProbeResponder:
             log.error("could not answer the probe of `fedbucket doctor`: %s", error)
             return
         for key in recent_keys:
-            name = keys.asked(key)
+            name = keys.parse_probe_name(key)
             if name and answer_key(name, self.polled_by) not in recent_keys:
                 self.answer(name, self.polled_by)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import AccessDenied, NotFound, SettingsError, StoreError
-from fedbucket.protocol.probing import Answer, Finding, ProbeResponder, Trigger, answer_key
+from fedbucket.protocol.probing import Finding, ProbeAnswer, ProbeResponder, Trigger, answer_key
 from fedbucket.protocol.settings import ClientSettings, ParentSettings, read_toml, validate
 from fedbucket.protocol.stores import Store, exists, open_store
 from fedbucket.protocol.stores.cloud import CloudStore
@@ -68,7 +68,7 @@ class Visit:
     package: str
     wait: float
     probe: str = field(default_factory=lambda: secrets.token_hex(6))
-    answers: dict[Trigger, Answer] = field(default_factory=dict)
+    answers: dict[Trigger, ProbeAnswer] = field(default_factory=dict)
 
     def look(self, check: str) -> str:
         """Return what a person types to look closer."""
@@ -171,7 +171,7 @@ def _wait(visit: Visit, announce: Callable[[str], None]) -> None:
     while wanted - set(visit.answers) and time.monotonic() < until:
         for trigger in wanted - set(visit.answers):
             if exists(visit.home, key := answer_key(visit.probe, trigger)):
-                visit.answers[trigger] = Answer.from_bytes(visit.home.read(key), key)
+                visit.answers[trigger] = ProbeAnswer.from_bytes(visit.home.read(key), key)
                 wanted -= {"event"} if visit.answers[trigger].by_schedule else set()
         time.sleep(_LOOK if wanted - set(visit.answers) else 0)
 

@@ -15,7 +15,7 @@ from fedbucket.deployment.self_hosted.polling import Pacing
 from fedbucket.extras import own_errors
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import list_member_lists, list_studies
-from fedbucket.protocol.endings import AS_INTENDED, Outcome, ending
+from fedbucket.protocol.endings import AS_INTENDED, RunOutcome, ending
 from fedbucket.protocol.errors import FedbucketError, SettingsError, StoreUnavailable, VersionMismatch
 from fedbucket.protocol.public import final_reason, list_federations, newest_model, open_model, read_settings
 from fedbucket.protocol.stores import Store, exists
@@ -173,7 +173,7 @@ def report_federations(store: Store, names: Collection[str]) -> int:
     return worst
 
 
-def _describe_failure(outcome: Outcome) -> str:
+def _describe_failure(outcome: RunOutcome) -> str:
     if outcome.warning and outcome.rounds:
         return outcome.warning
     return ". ".join(filter(None, [ending(outcome.rounds, outcome.reason), outcome.warning]))

@@ -25,7 +25,7 @@ def probe(prefix: str, name: str) -> str:
     return f"{prefix}{PROBES}.{name}.unmask.json"
 
 
-def asked(key: str) -> str | None:
+def parse_probe_name(key: str) -> str | None:
     """Return the name of a probe that asks a function for its self-check; None for any other object.
 
     Such a probe is placed where objects trigger functions. No client can put one into the parent bucket. A parent can

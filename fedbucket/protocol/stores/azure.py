@@ -38,7 +38,7 @@ from urllib3.exceptions import HTTPError
 from fedbucket.protocol.errors import NotFound, StoreError
 from fedbucket.protocol.settings.identity import AzureInAzure, GoogleInAzure
 from fedbucket.protocol.stores import azure_in_azure
-from fedbucket.protocol.stores.cloud import CloudStore, Entry, Page, Protection
+from fedbucket.protocol.stores.cloud import CloudObject, CloudStore, Page, Protection
 from fedbucket.protocol.stores.parts import PART, Ranged, Upload
 from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, WRONG_CLOCK, Fault, date_of
 from fedbucket.protocol.stores.spool import Spool
@@ -145,7 +145,7 @@ class AzureStore(CloudStore):
             blocks.append(BlobBlock(block))
         blob.commit_block_list(blocks)
 
-    def _head(self, name: str) -> Entry:
+    def _head(self, name: str) -> CloudObject:
         clock = _Clock()
         properties = self._container.get_blob_client(name).get_blob_properties(raw_response_hook=clock)
         metadata = properties.metadata or {}
@@ -379,8 +379,8 @@ def _make_pipeline(credential: Any) -> Pipeline[HttpRequest, Any]:
     return Pipeline(transport, policies)
 
 
-def _entry(blob: Any, now: float, mark: str = "") -> Entry:
-    return Entry(blob.name, blob.size, _version(blob.etag), blob.last_modified.timestamp(), now, mark)
+def _entry(blob: Any, now: float, mark: str = "") -> CloudObject:
+    return CloudObject(blob.name, blob.size, _version(blob.etag), blob.last_modified.timestamp(), now, mark)
 
 
 def _version(etag: str) -> str:

@@ -32,7 +32,7 @@ _T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
-class Entry:
+class CloudObject:
     """An object's metadata, by its full name in the bucket. The other fields are those of `ObjectInfo`.
 
     Attributes:
@@ -67,7 +67,7 @@ class Protection:
 class Page:
     """One page of a listing. `token` requests the next page, if there is one."""
 
-    entries: list[Entry]
+    entries: list[CloudObject]
     folders: list[str]
     token: str | None
 
@@ -106,7 +106,7 @@ class CloudStore(ABC):
         """Create an object in one conditional request, and return its version."""
 
     @abstractmethod
-    def _head(self, name: str) -> Entry:
+    def _head(self, name: str) -> CloudObject:
         """Read an object's metadata."""
 
     @abstractmethod
@@ -267,7 +267,7 @@ class CloudStore(ABC):
             if not token:
                 return
 
-    def _read_entry(self, key: str) -> Entry:
+    def _read_entry(self, key: str) -> CloudObject:
         return self._retry(key, partial(self._head, self._name(key)))
 
     def _name(self, key: str) -> str:
@@ -279,7 +279,7 @@ class CloudStore(ABC):
     def _key(self, name: str) -> str:
         return name.removeprefix(self._root)
 
-    def _info(self, entry: Entry) -> ObjectInfo:
+    def _info(self, entry: CloudObject) -> ObjectInfo:
         return ObjectInfo(self._key(entry.name), entry.size, entry.version, entry.created, entry.now, entry.forgeable)
 
     def _stat_version(self, key: str, version: str | None) -> ObjectInfo:

@@ -20,7 +20,7 @@ from urllib3.exceptions import HTTPError
 
 from fedbucket.protocol.errors import StoreError, StoreUnavailable, VersionMismatch
 from fedbucket.protocol.settings import AzureInGoogle
-from fedbucket.protocol.stores.cloud import CloudStore, Entry, Page, Protection
+from fedbucket.protocol.stores.cloud import CloudObject, CloudStore, Page, Protection
 from fedbucket.protocol.stores.parts import PART, Ranged, Upload
 from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, REMEDIES, WRONG_CLOCK, Fault, date_of
 from fedbucket.protocol.stores.transport import stream_uploads
@@ -84,14 +84,14 @@ class GcsStore(CloudStore):
         blob = self._bucket.blob(name, chunk_size=PART)
         blob.upload_from_file(file, size=size, content_type="application/octet-stream", checksum="crc32c", **_ONCE)
 
-    def _head(self, name: str) -> Entry:
+    def _head(self, name: str) -> CloudObject:
         blob = self._bucket.blob(name)
         blob.reload(**_ONCE)
         return self._entry(blob)
 
-    def _entry(self, blob: Any) -> Entry:
+    def _entry(self, blob: Any) -> CloudObject:
         mark = (blob.metadata or {}).get("mark", "")
-        return Entry(
+        return CloudObject(
             name=blob.name,
             size=blob.size or 0,  # Google's test server reports no size for an empty object
             version=_generation(blob),

@@ -30,7 +30,7 @@ from botocore.exceptions import (
 from urllib3.exceptions import HTTPError
 
 from fedbucket.protocol.errors import AccessDenied, AlreadyExists, StoreError, VersionMismatch
-from fedbucket.protocol.stores.cloud import CloudStore, Entry, Page, Protection
+from fedbucket.protocol.stores.cloud import CloudObject, CloudStore, Page, Protection
 from fedbucket.protocol.stores.network_faults import refuse_foreign_page
 from fedbucket.protocol.stores.parts import Ranged, Upload
 from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, SMALL_BODY, Fault, date_of
@@ -103,7 +103,7 @@ class S3Store(CloudStore):
     def _overwrite(self, name: str, file: BinaryIO, size: int) -> None:
         self._uploader.upload_fileobj(file, self._bucket, name, Config=TransferConfig(use_threads=False))
 
-    def _head(self, name: str) -> Entry:
+    def _head(self, name: str) -> CloudObject:
         try:
             response = self._client.head_object(Bucket=self._bucket, Key=name)
         except ClientError as error:
@@ -112,7 +112,7 @@ class S3Store(CloudStore):
             raise
         mark = response["Metadata"].get("mark", "")
         version = _version(response)
-        return Entry(
+        return CloudObject(
             name=name,
             size=response["ContentLength"],
             version=version,
@@ -144,7 +144,7 @@ class S3Store(CloudStore):
         response = self._client.list_objects_v2(Bucket=self._bucket, Prefix=prefix, Delimiter=delimiter, **continuation)
         now = _now(response)
         entries = [
-            Entry(item["Key"], item["Size"], _version(item), _creation_time(item), now, forgeable=True)
+            CloudObject(item["Key"], item["Size"], _version(item), _creation_time(item), now, forgeable=True)
             for item in response.get("Contents", [])
         ]
         folders = [item["Prefix"] for item in response.get("CommonPrefixes", [])]

@@ -104,7 +104,7 @@ def _dispatch(bucket: str, event: ObjectCreated, steps: Callable[[], Steps[Any]]
                 _handle(bucket, event, _open_side(side))
             return
 
-    probe = keys.asked(event.key)
+    probe = keys.parse_probe_name(event.key)
     if probe is not None:
         with _logged("probe", event=event.id, attempt=event.attempt):
             _answer_probe(bucket, probe, _open_side(side))

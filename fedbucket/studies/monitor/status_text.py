@@ -83,7 +83,7 @@ def format_wait(seconds: float) -> str:
     return duration(seconds)
 
 
-def _rounds(found: inspection.Status, table: Callable[[Sequence[inspection.Answer]], Iterable[str]]) -> str:
+def _rounds(found: inspection.Status, table: Callable[[Sequence[inspection.AnswerStatus]], Iterable[str]]) -> str:
     if found.outcome:
         told = f"{found.federation}: {ending(found.outcome.rounds, found.outcome.reason)}"
         if found.outcome.warning:
@@ -100,12 +100,12 @@ def _rounds(found: inspection.Status, table: Callable[[Sequence[inspection.Answe
     return "\n".join([head, *table(found.answers)])
 
 
-def _clients(answers: Sequence[inspection.Answer]) -> Iterable[str]:
+def _clients(answers: Sequence[inspection.AnswerStatus]) -> Iterable[str]:
     width = max((len(answer.client) for answer in answers), default=0)
     return (f"  {answer.client:<{width}}  {_told(answer)}" for answer in answers)
 
 
-def _states(answers: Sequence[inspection.Answer]) -> Iterable[str]:
+def _states(answers: Sequence[inspection.AnswerStatus]) -> Iterable[str]:
     """Say how many clients are in each state, and who; what may need a person comes first."""
     for state in ("rejected", "withdrawn", "late", "waiting", "uploaded", "accepted"):
         clients = [answer.client for answer in answers if answer.state == state]
@@ -118,7 +118,7 @@ def name_state(state: str) -> str:
     return "skipped" if state == "withdrawn" else state
 
 
-def _told(answer: inspection.Answer) -> str:
+def _told(answer: inspection.AnswerStatus) -> str:
     state = name_state(answer.state)
     if answer.since is None:
         if answer.detail:

@@ -65,9 +65,11 @@ def test_a_federation_full_of_probes_makes_the_same_models() -> None:
 
 
 def test_no_client_can_create_in_the_parents_bucket_what_asks_a_function() -> None:
-    asking = [folder for folder in FOLDERS if keys.asked(keys.probe(folder, PROBE))]
+    asking = [folder for folder in FOLDERS if keys.parse_probe_name(keys.probe(folder, PROBE))]
     assert asking == ["", "orchard/inbox/", "orchard/public/models/"]
-    assert keys.asked(keys.probe("", f"{PROBE}-event")) is None, "an answer that asks would be answered for ever"
+    assert keys.parse_probe_name(keys.probe("", f"{PROBE}-event")) is None, (
+        "an answer that asks would be answered for ever"
+    )
 
 
 def test_a_probe_of_yesterday_takes_none_of_the_timers_time() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from fedbucket.client.data import fetch
 from fedbucket.protocol.errors import SettingsError
-from fedbucket.protocol.stores.cloud import CloudStore, Entry, Page
+from fedbucket.protocol.stores.cloud import CloudObject, CloudStore, Page
 from fedbucket.protocol.stores.s3 import S3Store
 from tests.support.stores.backends import BACKENDS
 
@@ -32,7 +32,7 @@ def test_a_name_that_would_leave_the_local_copy_is_refused(tmp_path, name):
             CloudStore.__init__(self, "s3://own", "")
 
         def _page(self, prefix, delimiter, token):
-            return Page([Entry(f"lake/{name}", 1, "1", 0, 0)], [], None)
+            return Page([CloudObject(f"lake/{name}", 1, "1", 0, 0)], [], None)
 
     with pytest.raises(SettingsError, match="cannot be a local path"):
         fetch(Listing(), "lake/", tmp_path / "copies")

@@ -25,13 +25,13 @@ SETTINGS_CLASS = '''class FirstOnly(StrategySettings):
 
 STRATEGY = '''"""The update of the first client alone."""
 
-from fedbucket.aggregator.strategies.decision import Decision
+from fedbucket.aggregator.strategies.decision import AggregationPlan
 from fedbucket.aggregator.strategies.mean import mean_of
 
 
 def decide(strategy, inputs):
     first, *others = inputs.members
-    return Decision(mean_of([(first.file, 1)]), tuple(member.record.client for member in others))
+    return AggregationPlan(mean_of([(first.file, 1)]), tuple(member.record.client for member in others))
 '''
 
 PROGRAM = """
