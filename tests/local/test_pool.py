@@ -51,10 +51,10 @@ def test_workers_start_wherever_temporary_files_lie(tmp_path: Path, monkeypatch:
     federation = read_folder(new_federation(tmp_path))
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         monkeypatch.setattr(tempfile, "tempdir", folder)
-        assert pool._context(federation).get_start_method() == "forkserver"
+        assert pool._choose_context(federation).get_start_method() == "forkserver"
         (long := Path(folder, "long" * 30)).mkdir()
         monkeypatch.setattr(tempfile, "tempdir", str(long))
-        assert pool._context(federation).get_start_method() == "spawn"
+        assert pool._choose_context(federation).get_start_method() == "spawn"
 
 
 @pytest.mark.lengthy

@@ -25,6 +25,7 @@ from fedbucket.tables.schema.persons import hash_identifiers, names_person
 # A stray is a text that is not an agreed level, a number or a date.
 _REPORTED_STRAYS = 10  # distinct strays that are reported per column
 _MAX_STRAYS = 10_000  # distinct strays per column, beyond which counting stops
+_MAX_STRAY_LENGTH = 80  # characters
 _DECADE = 3653  # days
 
 
@@ -109,13 +110,14 @@ def check(
     """Compare a file with the schema; raises TaskError if it is not a table.
 
     Args:
-        observe: as in `read_blocks`.
-        holdout_key: as in `Splitter`.
+        observe: called with each block of raw cells before it is parsed.
+        holdout_key: the secret that decides which rows are held out.
     """
     missing, unknown, unused = _match_header(path, table)
     if missing:
         return Checked(missing_columns=missing, unknown_columns=unknown)
-    identifier_columns = [*filter(None, [table.person]), *(name for name in unused if _may_identify(table, name))]
+    identifier_columns = [table.person] if table.person else []
+    identifier_columns += [name for name in unused if _may_identify(table, name)]
     is_streamed = needs_streaming(path, table)
     skipped = list[Skipped]()
     cells = _CellCounts(path, table)
@@ -128,21 +130,25 @@ def check(
         for name, tally in identifiers.items():
             tally.add(hash_identifiers(block[name]))
     people = {name: tally.summarise() for name, tally in identifiers.items()}
-    identified = [each.total for name, each in people.items() if name == table.person or names_person(name)]
     counts = cells.summarise() | groups.summarise()
+
+    person_columns = [name for name in people if name == table.person or names_person(name)]
+    unidentified = None
+    if person_columns:
+        unidentified = counts["rows"] - max(people[name].total for name in person_columns)
     return Checked(
         missing_columns=missing,
         unknown_columns=unknown,
         **counts,
-        people={name: each.largest for name, each in people.items()},
-        skipped_lines=tuple(each.line for each in skipped),
+        people={name: repeats.largest for name, repeats in people.items()},
+        skipped_lines=tuple(malformed.line for malformed in skipped),
         persons=people[table.person].distinct if table.person else None,
-        unidentified=counts["rows"] - max(identified) if identified else None,
+        unidentified=unidentified,
     )
 
 
 class _CellCounts:
-    """The counts to which each row adds by itself."""
+    """Counts rows and cells. Unlike `RowGroups`, it never compares one row with another."""
 
     def __init__(self, path: str | Path, table: Table) -> None:
         self._path = path
@@ -163,20 +169,22 @@ class _CellCounts:
         for name, column in self._table.columns.items():
             possible = _find_possible_range(self._table, name)
             is_amount = name == self._table.target and (self._table.has_log_link or self._table.never_negative)
-            self._invalid[name].update(
-                _count_invalid_cells(column, block[name], self._strays[name], possible, is_amount)
-            )
+            invalid = _count_invalid_cells(column, block[name], self._strays[name], possible, is_amount=is_amount)
+            self._invalid[name].update(invalid)
             if isinstance(column, Category):
                 indices = parse_level_indices(column, block[name])
                 self._levels[name] += np.bincount(indices, minlength=len(column.levels) + 1)
 
     def summarise(self) -> dict[str, Any]:
         """Return the counts as fields of `Checked`."""
+        strays = {name: dict(texts.most_common(_REPORTED_STRAYS)) for name, texts in self._strays.items() if texts}
         return {
-            **{name: self._totals[name] for name in ("rows", "without_target", "excluded")},
+            "rows": self._totals["rows"],
+            "without_target": self._totals["without_target"],
+            "excluded": self._totals["excluded"],
             "columns": {name: CheckedColumn(**counts) for name, counts in self._invalid.items()},
             "classes": {level: self._totals[f"class {level}"] for level in self._table.classes},
-            "strays": {name: dict(each.most_common(_REPORTED_STRAYS)) for name, each in self._strays.items() if each},
+            "strays": strays,
             "levels": {name: tuple(counts[:-1].tolist()) for name, counts in self._levels.items()},
             "raw_durations": tuple(sorted(self._raw_durations)),
         }
@@ -192,21 +200,29 @@ def _find_raw_durations(path: str | Path, table: Table, block: Block) -> Iterabl
 
 def _match_header(path: str | Path, table: Table) -> tuple[tuple[str, ...], tuple[str, ...], list[str]]:
     """Return the agreed columns that a file lacks, its columns that the schema does not name, and its unused ones."""
-    needed = [*table.columns, *table.embedded, *filter(None, [table.person])]
+    needed = [*table.columns, *table.embedded]
+    if table.person:
+        needed.append(table.person)
+    in_schema = [*needed, *table.ignore]
     if table.version == 1:
-        names = read_column_names(Path(path))
-        positions = {name: [names.index(name)] if name in names else [] for name in (*needed, *table.ignore)}
+        header = read_column_names(Path(path))
+        positions = {name: [header.index(name)] for name in in_schema if name in header}
     else:
-        names = read_names(path)
-        positions = locate_columns(names, [*needed, *table.ignore], declaration_of(path))
-    used = {place for name in needed for place in positions[name]}
-    named = {place for name in positions for place in positions[name]}
-    counts = Counter(names)
-    return (
-        tuple(name for name in needed if not positions[name]),
-        tuple(name for place, name in enumerate(names) if place not in named),
-        [name for place, name in enumerate(names) if place not in used and counts[name] == 1 and name not in needed],
-    )
+        header = read_names(path)
+        positions = locate_columns(header, in_schema, declaration_of(path))
+    missing = tuple(name for name in needed if not positions.get(name))
+
+    used_positions = {index for name in needed for index in positions.get(name, ())}
+    known_positions = {index for indices in positions.values() for index in indices}
+    occurrences = Counter(header)
+    unknown = []
+    unused = []
+    for index, name in enumerate(header):
+        if index not in known_positions:
+            unknown.append(name)
+        if index not in used_positions and occurrences[name] == 1 and name not in needed:
+            unused.append(name)
+    return missing, tuple(unknown), unused
 
 
 def _may_identify(table: Table, name: str) -> bool:
@@ -224,7 +240,8 @@ def _count_rows(table: Table, block: Block) -> Mapping[str, int]:
     }
     target = table.columns[table.target]
     if isinstance(target, Category):
-        counts = np.bincount(parse_level_indices(target, block[table.target])[included], minlength=len(target.levels))
+        class_indices = parse_level_indices(target, block[table.target])[included]
+        counts = np.bincount(class_indices, minlength=len(target.levels))
         totals |= {f"class {level}": int(count) for level, count in zip(target.levels, counts, strict=False)}
     return totals
 
@@ -239,6 +256,7 @@ def _count_invalid_cells(
     """Count the missing, outside and unreadable cells, and add the unrecognised texts to `strays`.
 
     Args:
+        possible: the range that the column's role allows, which replaces its agreed range.
         is_amount: whether negative numbers are counted apart, so that they never make the table unfit.
     """
     if isinstance(cells, ParsedCells):
@@ -263,7 +281,8 @@ def _count_invalid_cells(
         counts["far_outside"] = int(((numbers < wide_low) | (numbers > wide_high)).sum())
     if is_stray.any() and len(strays) < _MAX_STRAYS:
         raw = cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells)
-        strays.update(text.strip()[:80] for text in raw.take(np.flatnonzero(is_stray)).texts())
+        stray_texts = raw.take(np.flatnonzero(is_stray)).texts()
+        strays.update(text.strip()[:_MAX_STRAY_LENGTH] for text in stray_texts)
     return counts | {"missing": int(missing.sum())}
 
 

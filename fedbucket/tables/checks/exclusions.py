@@ -13,8 +13,8 @@ from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import SPACE, some
 
-MANY = 0.1  # share of the included rows
-_STRONG = 0.1  # difference between two outcomes' shares of left-out rows
+MANY = 0.1  # losing a larger share of the included rows gets a warning
+_STRONG = 0.1  # the smallest difference between two outcomes' shares of left-out rows that gets a warning
 _SIGNIFICANT = 3.3  # standard errors: one false alarm in a thousand tables
 _REMEDY = "Fill in or declare these cells, or choose other columns."
 
@@ -26,18 +26,20 @@ def warn_of_many(table: Table, checked: Sequence[Checked], incomplete: int, wher
         incomplete: how many rows have an outcome, and lack something else that the model needs.
         where: words that name the site, such as " at lyon".
     """
-    included = sum(each.rows - each.excluded for each in checked)
-    lost = incomplete + sum(each.without_target for each in checked)
+    included = sum(file.rows - file.excluded for file in checked)
+    lost = incomplete + sum(file.without_target for file in checked)
     if not MANY * included < lost < included:
         return
     gaps = Counter[str]()
-    for name in table.columns if incomplete else [table.target]:
-        for cells in (each.columns[name] for each in checked):
-            gaps[name] += (
-                cells.missing + cells.unreadable + (cells.outside if table.columns[name].kind == "category" else 0)
-            )
+    causes = list(table.columns) if incomplete else [table.target]
+    for name in causes:
+        for file in checked:
+            cells = file.columns[name]
+            gaps[name] += cells.missing + cells.unreadable
+            if table.columns[name].kind == "category":  # a number outside its range is clipped, and so still usable
+                gaps[name] += cells.outside
     if table.person is not None:
-        gaps[table.person] = sum(each.unidentified or 0 for each in checked)
+        gaps[table.person] = sum(file.unidentified or 0 for file in checked)
     detail = f"That is {lost:,} of {included:,} ({_percent(lost / included)}){_name_causes(gaps, lost)}."
     yield Notice("biased-exclusion", f"Many rows are left out{where}, which can bias the result.", detail, _REMEDY)
 
@@ -58,7 +60,7 @@ class OutcomeLosses:
 
     @property
     def lost(self) -> int:
-        """The number of the others."""
+        """The number of rows that are left out."""
         return self._all.total - self.usable
 
     def add(self, rows: Columns, usable: Columns) -> None:
@@ -70,13 +72,13 @@ class OutcomeLosses:
 
     def warn(self, where: str = "") -> Iterator[Notice]:
         """Yield a notice if the share of rows that are left out differs strongly between outcomes."""
-        contrast = None
-        if self.usable and self.lost:
-            contrast = max(self._list_contrasts(), default=None)
+        if not self.usable or not self.lost:
+            return
+        contrast = max(self._list_contrasts(), default=None)
         if contrast is None:
             return
-        own, others, outcome = contrast
-        detail = f"{_percent(own)} of the rows with {outcome} are left out, and {_percent(others)} of the others"
+        loss, other_loss, outcome = contrast
+        detail = f"{_percent(loss)} of the rows with {outcome} are left out, and {_percent(other_loss)} of the others"
         table = self._table
         remedy = _REMEDY
         if table.survival or (table.validation and table.validation.time):
@@ -85,17 +87,21 @@ class OutcomeLosses:
         yield Notice("biased-exclusion", sentence, f"{detail}{_name_causes(self._gaps, self.lost)}.", remedy)
 
     def _list_contrasts(self) -> Iterator[tuple[float, float, str]]:
-        """Yield the shares that an outcome and all others lose, where the first is clearly larger."""
-        rows = self._all.total
-        overall = self.lost / rows
+        """Yield (its loss, the other rows' loss, outcome) for each outcome that loses a clearly larger share."""
+        total = self._all.total
+        overall_loss = self.lost / total
         for outcome, low, high in self._list_outcomes():
-            before, after = (each.count_between(low, high) for each in (self._all, self._usable))
-            if 0 < before < rows:
-                own = 1 - after / before
-                others = 1 - (self.usable - after) / (rows - before)
-                error = math.sqrt(overall * (1 - overall) * (1 / before + 1 / (rows - before)))
-                if own - others > max(_STRONG, _SIGNIFICANT * error) and before - after > 2:
-                    yield own, others, outcome
+            rows = self._all.count_between(low, high)
+            usable = self._usable.count_between(low, high)
+            if not 0 < rows < total:
+                continue
+            other_rows = total - rows
+            loss = 1 - usable / rows
+            other_loss = 1 - (self.usable - usable) / other_rows
+            # The standard error of the difference between two proportions.
+            error = math.sqrt(overall_loss * (1 - overall_loss) * (1 / rows + 1 / other_rows))
+            if loss - other_loss > max(_STRONG, _SIGNIFICANT * error) and rows - usable > 2:
+                yield loss, other_loss, outcome
 
     def _list_outcomes(self) -> Iterator[tuple[str, float, float]]:
         """Yield each class, or both ends of a numeric outcome, with its bounds for `Tally.count_between`."""
@@ -103,18 +109,22 @@ class OutcomeLosses:
         for index, level in enumerate(self._table.classes):
             yield f"{name!r} = {level!r}", index - 1, index
         if not self._table.classes:
-            low, high = find_ranked(self._all, np.floor(np.array([0.25, 0.75]) * (self._all.total - 1)))
+            quartile_ranks = np.floor(np.array([0.25, 0.75]) * (self._all.total - 1))
+            low, high = find_ranked(self._all, quartile_ranks)
             yield f"a low {name!r}", -math.inf, low
             yield f"a high {name!r}", high, math.inf
 
 
 def _count_gaps(table: Table, rows: Columns) -> Counter[str]:
+    """Count each column's cells that have no usable value."""
     gaps = Counter[str]()
     for name, column in table.columns.items():
         cells = rows.values[name]
-        gaps[name] = int(
-            np.count_nonzero(cells == len(column.levels) if isinstance(column, Category) else np.isnan(cells))
-        )
+        if isinstance(column, Category):
+            is_gap = cells == len(column.levels)
+        else:
+            is_gap = np.isnan(cells)
+        gaps[name] = int(np.count_nonzero(is_gap))
     return gaps
 
 

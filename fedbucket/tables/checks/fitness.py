@@ -33,7 +33,8 @@ class Fitness:
         problems: why the table must not be used as it is.
         notes: what a person should check.
         proposed: a declaration that differs from the given one.
-        warnings: of a `verdict`, what `check` refuses, but what single rows could decide; otherwise None.
+        warnings: the problems that `verdict.judge_table` does not refuse, because a single row could decide them.
+            None in the result of `assess`.
     """
 
     checked: Checked
@@ -50,39 +51,49 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
         is_private: whether the study has differential privacy. The inclusion criteria are then ignored, and the loss
             of a few cells is only a note.
     """
-    given = declaration_of(source)
+    declared = declaration_of(source)
     if table.version == 1:
-        unused = ["[file] in client.toml has no effect: it needs `version = 2` in [table]"]
-        return Fitness(check(source, table), notes=unused if given.model_fields_set else [])
-    detection, checked = detect_and_check(Source.of(source, given), table, holdout_key=holdout_key)
+        notes = []
+        if declared.model_fields_set:
+            notes.append("[file] in client.toml has no effect: it needs `version = 2` in [table]")
+        return Fitness(check(source, table), notes=notes)
+
+    detection, checked = detect_and_check(Source.of(source, declared), table, holdout_key=holdout_key)
     problems = list_format_problems(detection, checked)
     notes = [f"{name!r} {note} in {column_heading(name)}" for name, note in detection.notes.items()]
     if table.target in checked.columns:
         notes += describe_negative_amounts(table, checked.columns[table.target].negative)
+
     losses = dict(list_losses(checked, table))
     refused = losses
     if is_private:
-        has_selection = bool(table.include) and not checked.missing_columns
-        if has_selection:
-            unfiltered = check(detection.source, table.model_copy(update={"include": {}}))
-        else:
-            unfiltered = checked
-        refused = dict(_list_broad_losses(unfiltered, table, losses))
+        unfiltered = _check_without_criteria(detection.source, table, checked)
+        refused = _find_broad_losses(unfiltered, table, losses)
     for name, loss in (losses | refused).items():
-        if name not in detection.ambiguous and not given.column(name).accept:
-            text = f"{name!r}: {loss} in {column_heading(name)}, or `accept = true` to use it as it is"
-            (problems if name in refused else notes).append(text)
-    notes += [
-        f"{column_heading(name)} has no effect: {name!r} is not an agreed column"
-        for name in given.columns
-        if name not in table.read_columns
-    ]
-    is_new = detection.declared.model_dump() != given.model_dump()
-    return Fitness(checked, problems, notes, detection.declared if is_new else None)
+        if name in detection.ambiguous or declared.column(name).accept:
+            continue
+        text = f"{name!r}: {loss} in {column_heading(name)}, or `accept = true` to use it as it is"
+        if name in refused:
+            problems.append(text)
+        else:
+            notes.append(text)
+
+    unagreed = [name for name in declared.columns if name not in table.read_columns]
+    notes += [f"{column_heading(name)} has no effect: {name!r} is not an agreed column" for name in unagreed]
+    is_new = detection.declared.model_dump() != declared.model_dump()
+    proposed = detection.declared if is_new else None
+    return Fitness(checked, problems, notes, proposed)
+
+
+def _check_without_criteria(source: Source, table: Table, checked: Checked) -> Checked:
+    """Return the counts over all rows, given those under the inclusion criteria."""
+    if not table.include or checked.missing_columns:
+        return checked
+    return check(source, table.model_copy(update={"include": {}}))
 
 
 def describe_negative_amounts(table: Table, rows: int) -> list[str]:
-    """Return a note for the site's own people on so many negative targets; none if there are none."""
+    """Return a note for the site if `rows` rows have a negative target, which the model never predicts."""
     if not rows:
         return []
     if table.has_log_link:
@@ -94,16 +105,15 @@ def describe_negative_amounts(table: Table, rows: int) -> list[str]:
 
 def list_format_problems(detection: Detection, checked: Checked) -> list[str]:
     """Return the ambiguous columns, a declaration that misreads the file, and the missing columns."""
-    problems = [
-        f"{name!r} {reason}: declare `{setting} = {toml_value(guess)}`, or the other reading, in {column_heading(name)}"
-        for name, (reason, setting, guess) in detection.ambiguous.items()
-    ]
+    problems = []
+    for name, (reason, setting, guess) in detection.ambiguous.items():
+        remedy = f"declare `{setting} = {toml_value(guess)}`, or the other reading, in {column_heading(name)}"
+        problems.append(f"{name!r} {reason}: {remedy}")
     if detection.is_needed:
         problems.append("the file is not written as client.toml declares: `fedbucket check --fix` updates [file]")
-    problems += [
-        f'{name!r} is missing: if the file calls it otherwise, declare `name = "…"` in {column_heading(name)}'
-        for name in checked.missing_columns
-    ]
+    for name in checked.missing_columns:
+        remedy = f'if the file calls it otherwise, declare `name = "…"` in {column_heading(name)}'
+        problems.append(f"{name!r} is missing: {remedy}")
     return problems
 
 
@@ -120,78 +130,129 @@ def detect_and_check(
         raise
     except TaskError:
         pass  # another declaration may read it; otherwise the error recurs below
-    detection = detect(source, table, survey if checked and not checked.missing_columns else None, least_cells)
-    if checked is None or detection.is_needed:
-        checked = check(detection.source if detection.is_needed else source, table, holdout_key=holdout_key)
+    is_surveyed = checked is not None and not checked.missing_columns
+    detection = detect(source, table, survey if is_surveyed else None, least_cells)
+    if detection.is_needed:
+        checked = check(detection.source, table, holdout_key=holdout_key)
+    elif checked is None:
+        checked = check(source, table, holdout_key=holdout_key)
     return detection, checked
 
 
 def refuse_unfit(source: str | Path, table: Table) -> None:
     """Raise TaskError if a table of version 2 is not fit to train on."""
-    if table.version > 1 and (problems := assess(source, table).problems):
+    if table.version == 1:
+        return
+    problems = assess(source, table).problems
+    if problems:
         raise TaskError(visible("\n  ".join([f"{source} does not fit the agreed table:", *problems])))
 
 
 def list_losses(checked: Checked, table: Table) -> Iterator[tuple[str, str]]:
     """Yield each column that loses a class or most of its values, with the cause and the setting that corrects it."""
-    for name, counts in checked.columns.items():
-        column = table.columns[name]
-        strays = checked.strays.get(name, {})
-        examples = ", ".join(map(repr, list(strays)[:3]))
-        present = checked.rows - counts.missing
-        invalid = counts.outside + counts.unreadable
-        if name in table.non_negative and invalid:
-            yield name, f"{invalid} values are negative or not numbers: correct them, or declare `missing` codes"
-        elif name == table.risk_column and (counts.outside >= FREQUENT or 2 * counts.outside > present):
-            yield name, f"{counts.outside} values are no risks from 0 to 1: for percentages, declare `factor = 0.01`"
-        elif table.survival is not None and name == table.outcome and strays:
-            yield name, f"has unknown event codes, such as {examples}: correct them, or declare their `levels`"
-        elif isinstance(column, Category):
-            if not strays:
-                continue
-            advice = f'declare `levels = {{ {toml_value(next(iter(strays)))} = "…" }}`'
-            empty = [level for level, rows in checked.classes.items() if not rows and name == table.outcome]
-            if name in table.include:  # a class that the criteria exclude is not lost
-                empty = [level for level in empty if level in (table.include[name].one_of or ())]
-            frequent = sum(rows for rows in strays.values() if rows >= FREQUENT or name == table.outcome)
-            if empty and max(strays.values()) >= min(5, present / 10):
-                yield name, f"no row has the class {empty[0]!r}, and rows with {examples} would be left out: {advice}"
-            elif (2 * frequent > present and name not in table.include) or counts.outside == present:
-                yield name, f"most values, such as {examples}, are not among {list(column.levels[:8])}: {advice}"
-        elif counts.is_mostly_unfit(checked.rows):
-            yield name, _describe_unfit(column, examples if counts.unreadable > counts.outside else "")
+    for name in checked.columns:
+        loss = _describe_loss(checked, table, name)
+        if loss is not None:
+            yield name, loss
 
 
-def _list_broad_losses(checked: Checked, table: Table, losses: dict[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield the columns that lose many rows. Whether some value occurs at all never decides that.
+def _describe_loss(checked: Checked, table: Table, name: str) -> str | None:
+    column = table.columns[name]
+    counts = checked.columns[name]
+    strays = checked.strays.get(name, {})
+    present = checked.rows - counts.missing
+    invalid = counts.outside + counts.unreadable
+    if name in table.non_negative and invalid:
+        return f"{invalid} values are negative or not numbers: correct them, or declare `missing` codes"
+    if name == table.risk_column and (counts.outside >= FREQUENT or 2 * counts.outside > present):
+        return f"{counts.outside} values are no risks from 0 to 1: for percentages, declare `factor = 0.01`"
+    if table.survival is not None and name == table.outcome and strays:
+        return f"has unknown event codes, such as {_quote_strays(strays)}: correct them, or declare their `levels`"
+    if isinstance(column, Category):
+        return _describe_lost_levels(checked, table, name, column)
+    if not counts.is_mostly_unfit(checked.rows):
+        return None
+    if counts.unreadable > counts.outside:
+        return _describe_unfit(column, unreadable=_quote_strays(strays))
+    return _describe_unfit(column, unreadable="")
+
+
+def _describe_lost_levels(checked: Checked, table: Table, name: str, column: Category) -> str | None:
+    """Return how unlisted values cost a category one of its classes, or most of its cells; None if they do not."""
+    strays = checked.strays.get(name, {})
+    if not strays:
+        return None
+    counts = checked.columns[name]
+    present = checked.rows - counts.missing
+    examples = _quote_strays(strays)
+    most_frequent = next(iter(strays))
+    advice = f'declare `levels = {{ {toml_value(most_frequent)} = "…" }}`'
+
+    if name == table.outcome:
+        empty_classes = [level for level, rows in checked.classes.items() if not rows]
+        if name in table.include:  # a class that the criteria exclude is not lost
+            included = table.include[name].one_of or ()
+            empty_classes = [level for level in empty_classes if level in included]
+        could_be_a_class = max(strays.values()) >= min(5, present / 10)
+        if empty_classes and could_be_a_class:
+            return f"no row has the class {empty_classes[0]!r}, and rows with {examples} would be left out: {advice}"
+        lost_rows = sum(strays.values())
+    else:
+        lost_rows = _count_frequent(strays)
+
+    loses_most = 2 * lost_rows > present and name not in table.include
+    if loses_most or counts.outside == present:
+        return f"most values, such as {examples}, are not among {list(column.levels[:8])}: {advice}"
+    return None
+
+
+def _quote_strays(strays: dict[str, int]) -> str:
+    return ", ".join(repr(text) for text in list(strays)[:3])
+
+
+def _count_frequent(strays: dict[str, int]) -> int:
+    """Return how many rows have an unlisted value that is not rare."""
+    return sum(rows for rows in strays.values() if rows >= FREQUENT)
+
+
+def _find_broad_losses(checked: Checked, table: Table, losses: dict[str, str]) -> dict[str, str]:
+    """Describe the columns that lose many rows. Whether some value occurs at all never decides that.
 
     Args:
         checked: the counts without inclusion criteria.
         losses: the descriptions of `list_losses`, by column.
     """
+    broad_losses = {}
     for name, counts in checked.columns.items():
-        column = table.columns[name]
-        strays = checked.strays.get(name, {})
-        if name in table.non_negative:
-            is_broad = counts.outside + counts.unreadable >= FREQUENT
-        elif name == table.risk_column and counts.outside >= FREQUENT:
-            is_broad = True
-        elif not isinstance(column, Category):
-            is_broad = counts.is_mostly_unfit(checked.rows) and counts.outside + counts.unreadable >= FREQUENT
-        elif name == table.outcome:
-            admitted = [checked.classes[column.levels[index]] for index in table.included_levels(name)]
-            lacks_class = max(strays.values(), default=0) > _OUTNUMBERED * min(admitted)
-            loses_most = counts.is_mostly_unfit(checked.rows) and name not in table.include
-            is_broad = counts.outside >= FREQUENT and (lacks_class or loses_most or table.survival is not None)
-        else:
-            frequent = sum(rows for rows in strays.values() if rows >= FREQUENT)
-            is_broad = 2 * frequent > checked.rows - counts.missing and name not in table.include
-        if is_broad:
+        if _loses_many_rows(checked, table, name):
             fallback = f"{counts.outside + counts.unreadable} values are not as agreed: correct or declare them"
-            yield name, losses.get(name, fallback)
+            broad_losses[name] = losses.get(name, fallback)
+    return broad_losses
+
+
+def _loses_many_rows(checked: Checked, table: Table, name: str) -> bool:
+    column = table.columns[name]
+    counts = checked.columns[name]
+    strays = checked.strays.get(name, {})
+    invalid = counts.outside + counts.unreadable
+    if name in table.non_negative:
+        return invalid >= FREQUENT
+    if name == table.risk_column and counts.outside >= FREQUENT:
+        return True
+    if not isinstance(column, Category):
+        return counts.is_mostly_unfit(checked.rows) and invalid >= FREQUENT
+    if name != table.outcome:
+        present = checked.rows - counts.missing
+        return 2 * _count_frequent(strays) > present and name not in table.include
+
+    class_sizes = [checked.classes[column.levels[index]] for index in table.included_levels(name)]
+    lacks_class = max(strays.values(), default=0) > _OUTNUMBERED * min(class_sizes)
+    loses_most = counts.is_mostly_unfit(checked.rows) and name not in table.include
+    return counts.outside >= FREQUENT and (lacks_class or loses_most or table.survival is not None)
 
 
 def _describe_unfit(column: Numeric | Date, unreadable: str) -> str:
+    """Describe a mostly unusable column. `unreadable` quotes such cells, and is empty if the range is at fault."""
     if isinstance(column, Date):
         if unreadable:
             cause = f"such as {unreadable}, are not dates"
@@ -201,4 +262,5 @@ def _describe_unfit(column: Numeric | Date, unreadable: str) -> str:
     if unreadable:
         return f"most values, such as {unreadable}, are not numbers: declare `missing` codes"
     low, high = column.plausible or column.range or (0, 0)
-    return f"most values lie outside {low:g} to {high:g} {column.unit or ''}".strip() + ": declare a unit `factor`"
+    expected_range = f"{low:g} to {high:g} {column.unit or ''}".strip()
+    return f"most values lie outside {expected_range}: declare a unit `factor`"

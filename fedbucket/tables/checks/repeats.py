@@ -28,13 +28,16 @@ _RELATIVES = re.compile(
 _PLACES = re.compile(r"(?i)zip|post|plz|fips")
 _CODE = re.compile(r"(?i)[a-z][a-z_ /-]*\d[\d_/-]*")  # such as P-00417
 _TOKEN = re.compile(
-    r"(?i)(?=.*\d)(?=.*[a-z])[a-z\d+/=_-]{8,}|[\da-f]{8,}|\S+@\S+|\d{2,}(-\d{2,})+"
-)  # a hash, an address
+    r"(?i)(?=.*\d)(?=.*[a-z])[a-z\d+/=_-]{8,}"  # letters mixed with digits
+    r"|[\da-f]{8,}"  # a hash
+    r"|\S+@\S+"  # an email address
+    r"|\d{2,}(-\d{2,})+"  # groups of digits
+)
 _DATE = re.compile(r"(?i)(19|20)\d\d-?(0\d|1[0-2]|w\d\d)(-?[0-3]\d)?|\d\d?-?([a-z]{3}|\d\d?-)-?(19|20)?\d\d")
-_SAMPLE = 1000  # distinct values, by which their form is judged
-_MANY = 30  # distinct values, from which a column is no plain category
+_SAMPLED_VALUES = 1000  # the form of a column's values is judged by this many distinct ones
+_MANY = 30  # a column with this many distinct values is not a plain category
 _MOST = 0.9  # the share of values that must have one form
-_ATTRIBUTES = 50  # leading columns, among which a person's fixed attributes are sought
+_ATTRIBUTE_COLUMNS = 50  # a person's fixed attributes are sought among this many leading columns
 
 Codes = NDArray[np.integer]  # a column of the first block, with a number for each distinct value
 
@@ -47,53 +50,69 @@ class Repeat(NamedTuple):
 
 
 def find_repeats(source: str | Path, person: str | None, agreed: Collection[str] = ()) -> list[Repeat]:
-    """Return the columns of identifiers whose values occur in several units; raises TaskError for what is no table.
+    """Return the columns of identifiers whose values occur in several units; raises TaskError for an unreadable file.
 
     Args:
         person: the column that identifies a protected unit; None if each row is one.
         agreed: the study's own columns. Only their names can mark them as identifiers.
     """
-    names = read_names(source)
+    header = read_names(source)
     declared = declaration_of(source)
     source = Source.of(source, declared.model_copy(update={"columns": {}, "skip_malformed": True}))
-    own_names = {
-        name: names[places[0]]
-        for name, places in locate_columns(names, [*agreed, *filter(None, [person])], declared).items()
-        if places
-    }
-    unit = own_names.get(person or "")
-    unique = [name for name, places in locate_columns(names, names, source.declared).items() if len(places) == 1]
-    others = [name for name in unique if name != unit and (name not in own_names.values() or _is_named(name))]
-    leading = unique[:_ATTRIBUTES]
-    first = None
-    if others:
-        first = next(read_raw(source, list(dict.fromkeys([*leading, *others]))), None)
-    if first is None:
+
+    # From here on, columns go by their names in the file, which may differ from those in the study.
+    study_columns = [*agreed, person] if person else list(agreed)
+    positions = locate_columns(header, study_columns, declared)
+    name_in_file = {name: header[indices[0]] for name, indices in positions.items() if indices}
+    unit = name_in_file.get(person) if person else None
+    unique = [name for name, indices in locate_columns(header, header, source.declared).items() if len(indices) == 1]
+    study_variables = {name for name in name_in_file.values() if not _has_identifier_name(name)}
+    candidates = [name for name in unique if name != unit and name not in study_variables]
+    if not candidates:
         return []
-    is_whole = not is_large(source, len(names))
-    columns = _read_candidates(source, first, others, unit, is_whole)
+
+    leading = unique[:_ATTRIBUTE_COLUMNS]
+    inspected = list(dict.fromkeys([*leading, *candidates]))
+    first_block = next(read_raw(source, inspected), None)
+    if first_block is None:
+        return []
+    is_whole = not is_large(source, len(header))
+    columns = _read_candidates(source, first_block, candidates, unit, is_whole=is_whole)
+    units = columns.pop(unit, None) if unit else None
+    attributes = []
     if columns and unit is None:
-        attributes = [first.columns[name].distinct()[1] for name in leading]
-    else:
-        attributes = []
-    units = columns.pop(unit or "", None)
-    repeats = []
-    for name, cells in columns.items():
-        if units is None:
-            by_unit = cells
-        else:
-            by_unit = [cell for cell, _ in dict.fromkeys(zip(cells, units, strict=True))]
-        counts = Counter(filter(None, by_unit))
-        if units is not None and 2 * counts["1"] > len(set(units)):  # it numbers each person's visits
-            continue
-        most = max(counts.values(), default=0)
-        if (most > 1 or not is_whole) and _are_identifiers(name, counts, by_unit, attributes):
-            repeats.append(Repeat(name, most))
+        for name in leading:
+            _, codes = first_block.columns[name].distinct()
+            attributes.append(codes)
+
+    repeats = _find_identifiers(columns, units, attributes, only_repeated=is_whole)
     if is_whole:
         return repeats
     # The first rows of a sorted table may all be one person's, or lack the identifier.
-    named = [name for name in columns if names_person(name)]
-    return _count_repeats(source, list(dict.fromkeys([*(each.column for each in repeats), *named])), unit)
+    suspects = [repeat.column for repeat in repeats]
+    suspects += [name for name in columns if names_person(name) and name not in suspects]
+    return _count_repeats(source, suspects, unit)
+
+
+def _find_identifiers(
+    columns: dict[str, list[str]], units: list[str] | None, attributes: Sequence[Codes], *, only_repeated: bool
+) -> list[Repeat]:
+    """Return the columns whose cells look like identifiers. `units` has each row's protected unit, if there is one."""
+    repeats = []
+    for name, cells in columns.items():
+        once_per_unit = cells
+        if units is not None:
+            distinct_pairs = dict.fromkeys(zip(cells, units, strict=True))
+            once_per_unit = [cell for cell, _ in distinct_pairs]
+        counts = Counter(cell for cell in once_per_unit if cell)
+        if units is not None and 2 * counts["1"] > len(set(units)):  # it numbers each person's visits
+            continue
+        most_units = max(counts.values(), default=0)
+        if only_repeated and most_units <= 1:
+            continue
+        if _are_identifiers(name, counts, once_per_unit, attributes):
+            repeats.append(Repeat(name, most_units))
+    return repeats
 
 
 def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> list[Repeat]:
@@ -101,7 +120,8 @@ def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> li
     if not names:
         return []
     tallies = {name: Tally(source) for name in names}
-    for block in read_raw(source, [*names, *filter(None, [unit])]):
+    columns = [*names, unit] if unit else names
+    for block in read_raw(source, columns):
         units = None
         if unit:
             units = hash_texts(_list_keys(block.columns[unit], source))
@@ -110,10 +130,17 @@ def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> li
             if units is None:
                 values = codes
             else:
-                values = np.column_stack([codes, units]).view("S16").ravel()
-            tally.add(values[codes != hash("")])
-    groups = {name: (_drop_units(tally, source) if unit else tally).summarise() for name, tally in tallies.items()}
-    return [Repeat(name, each.largest) for name, each in groups.items() if each.largest > 1 and each.distinct > 2]
+                values = np.column_stack([codes, units]).view("S16").ravel()  # each pair of hashes as one value
+            is_present = codes != hash("")
+            tally.add(values[is_present])
+
+    repeats = []
+    for name, tally in tallies.items():
+        identifiers = _drop_units(tally, source) if unit else tally
+        groups = identifiers.summarise()
+        if groups.largest > 1 and groups.distinct > 2:
+            repeats.append(Repeat(name, groups.largest))
+    return repeats
 
 
 def _drop_units(pairs: Tally, source: Source) -> Tally:
@@ -124,7 +151,7 @@ def _drop_units(pairs: Tally, source: Source) -> Tally:
     return identifiers
 
 
-def _is_named(column: str) -> bool:
+def _has_identifier_name(column: str) -> bool:
     return names_person(column) or names_somebody(column) or _RELATIVES.fullmatch(column) is not None
 
 
@@ -138,7 +165,9 @@ def _read_candidates(
     candidates = [name for name in names if _may_identify(name, _list_keys(first.columns[name], source))]
     if not candidates:
         return {}
-    columns: dict[str, list[str]] = {name: [] for name in filter(None, [*candidates, unit])}
+    columns: dict[str, list[str]] = {name: [] for name in candidates}
+    if unit:
+        columns[unit] = []
     for block in read_raw(source, list(columns)):
         for name, cells in columns.items():
             cells += _list_keys(block.columns[name], source)
@@ -148,34 +177,40 @@ def _read_candidates(
 
 
 def _list_keys(column: RawColumn, source: Source) -> list[str]:
+    """Return each cell in its normalised spelling, and "" for a missing one."""
     texts, indices = column.distinct()
-    keys = ["" if is_absent(text) or text in source.declared.missing else level_key(text) for text in texts]
+    keys = []
+    for text in texts:
+        is_missing = is_absent(text) or text in source.declared.missing
+        keys.append("" if is_missing else level_key(text))
     return [keys[index] for index in indices.tolist()]
 
 
 def _may_identify(name: str, cells: Sequence[str]) -> bool:
-    counts = Counter(filter(None, cells))
+    counts = Counter(cell for cell in cells if cell)
     if are_measurements(counts):
         return False
     is_spread = 4 * max(counts.values(), default=0) <= counts.total()
     has_codes = all(len(text) <= 128 for text in counts) and not _PLACES.search(name)
-    return _is_named(name) or (is_spread and has_codes)
+    return _has_identifier_name(name) or (is_spread and has_codes)
 
 
 def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
     if names_person(name) and len(counts) > 2:
         return True
-    if len(counts) < _MANY and len(counts) ** 2 < counts.total():
+    is_plain_category = len(counts) < _MANY and len(counts) ** 2 < counts.total()
+    if is_plain_category:
         return False
-    if _is_named(name):
+    if _has_identifier_name(name):
         return True
-    sample = list(counts)[:_SAMPLE]
+    sample = list(counts)[:_SAMPLED_VALUES]
     if _are_mostly(sample, _DATE.fullmatch):
         return False
     if all(text.isdecimal() and len(text) < 30 for text in counts):
         return _are_serial_numbers(counts, cells, attributes)
     prefixes = {re.sub(r"\d+", "", text) for text in sample}  # diagnosis codes have many
-    is_series = len(prefixes) <= (4 if _repeat_evenly(counts) else 2)
+    max_prefixes = 4 if _repeat_evenly(counts) else 2
+    is_series = len(prefixes) <= max_prefixes
     return _are_mostly(sample, _TOKEN.fullmatch) or (is_series and _are_mostly(sample, _CODE.fullmatch))
 
 
@@ -184,20 +219,24 @@ def _are_mostly(texts: Sequence[str], has_form: Callable[[str], object]) -> bool
 
 
 def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
-    """Return whether whole numbers look assigned. Ages, years and amounts repeat too, and must not."""
+    """Return whether whole numbers look like assigned identifiers, unlike ages, years and amounts."""
     numbers = sorted(map(int, counts))
     low = numbers[0]
     high = numbers[-1]
-    if (low >= 1850 and high <= 2100) or 2 * sum(number % 10 == 0 for number in numbers) > len(numbers):
+    are_years = low >= 1850 and high <= 2100
+    are_mostly_round = 2 * sum(number % 10 == 0 for number in numbers) > len(numbers)
+    if are_years or are_mostly_round:
         return False
-    if len(counts) >= _MANY and _fix_an_attribute(cells, attributes):
+    if len(counts) >= _MANY and _determine_an_attribute(cells, attributes):
         return True
     is_consecutive = len(numbers) >= _MOST * (high - low + 1)
-    runs = 1 + sum(before != after for before, after in pairwise(filter(None, cells)))
+    present = [cell for cell in cells if cell]
+    runs = 1 + sum(before != after for before, after in pairwise(present))
     is_grouped = len(counts) >= _MOST * runs
     is_balanced = len(set(counts.values())) == 1 or _repeat_evenly(counts)
     if is_consecutive:
-        return low >= 1000 or (low <= 1 and (is_grouped or is_balanced))
+        counts_from_one = low <= 1 and (is_grouped or is_balanced)
+        return low >= 1000 or counts_from_one
     repeats_often = len(counts) <= _MOST * counts.total()
     is_sparse = high - low > max(20 * counts.total(), 10_000)  # so that values would rarely repeat by chance
     return repeats_often and (is_sparse or _repeat_evenly(counts) or (is_grouped and low >= 1000))
@@ -212,14 +251,15 @@ def _repeat_evenly(counts: Counter[str]) -> bool:
     return bool(repeats.sum() >= _MANY and repeats.var() < repeats.mean() / 4)
 
 
-def _fix_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
+def _determine_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
     """Return whether rows with the same whole number always agree in another column, as a person's do in their sex.
 
     That column must often return to earlier values as the number grows, unlike an age group or a converted unit.
     """
     if not attributes:
         return False
-    numbered = sorted((int(cell), row) for row, cell in enumerate(cells[: len(attributes[0])]) if cell)
+    first_block = cells[: len(attributes[0])]
+    numbered = sorted((int(cell), row) for row, cell in enumerate(first_block) if cell)
     order = [row for _, row in numbered]
     is_repeat = np.array([before == after for (before, _), (after, _) in pairwise(numbered)], dtype=bool)
     if is_repeat.sum() < _MANY:
@@ -227,6 +267,9 @@ def _fix_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool
     for codes in attributes:
         values = codes[order]
         changes = values[1:] != values[:-1]
-        if not changes[is_repeat].any() and changes.sum() - len(np.unique(values)) >= (~is_repeat).sum() / 4:
+        if changes[is_repeat].any():
+            continue
+        returns = changes.sum() - len(np.unique(values))
+        if returns >= (~is_repeat).sum() / 4:
             return True
     return False

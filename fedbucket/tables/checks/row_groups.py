@@ -30,8 +30,9 @@ class RowGroups:
         self._holdout_key = holdout_key
         self._is_streamed = is_streamed
         self._splitter = Splitter(table, source, holdout_key)
-        self._persons = [np.empty(0, np.int64)]  # of the splitter's rows
-        self._rows = self._held_out = 0
+        self._persons = [np.empty(0, np.int64)]  # by block, the hashed person of each row in the splitter
+        self._rows = 0
+        self._held_out = 0
         self._contents: Counter[bytes] = Counter()
         self._row_hashes = Tally(source)
         self._trained_persons = Tally(source)
@@ -50,7 +51,8 @@ class RowGroups:
             self._row_hashes.add(np.fromiter(map(hash, rows), np.int64))
         identifiers = block[table.person] if table.person else None
         if isinstance(identifiers, ParsedCells):
-            self._persons.append(hash_texts(identifiers.keys)[identifiers.key_indices[select_rows(table, block)]])
+            person_indices = identifiers.key_indices[select_rows(table, block)]
+            self._persons.append(hash_texts(identifiers.keys)[person_indices])
         if self._is_streamed:
             self._count_split()
 
@@ -63,17 +65,16 @@ class RowGroups:
         if alike > 1 and self._is_streamed and self._splits_identical_rows():
             with open_rows(self._source, self._table, holdout_key=self._holdout_key) as rows:
                 held_out = rows.counts.held_out
+        trained_persons = None
+        if self._table.person:
+            trained_persons = self._trained_persons.summarise().distinct
         return {
             "trained": self._rows - held_out,
             "held_out": held_out,
-            "trained_persons": self._trained_persons.summarise().distinct if self._table.person else None,
+            "trained_persons": trained_persons,
             "alike": alike,
             "contents": dict(self._contents),
-            "quartiles": {
-                name: tuple(find_ranked(numbers, np.round(_QUARTILES * (numbers.total - 1))).tolist())
-                for name, numbers in self._numbers.items()
-                if numbers.total
-            },
+            "quartiles": {name: _find_quartiles(numbers) for name, numbers in self._numbers.items() if numbers.total},
         }
 
     def _splits_identical_rows(self) -> bool:
@@ -89,7 +90,7 @@ class RowGroups:
         parsed = self._splitter.parsed()
         self._rows += len(is_held_out)
         self._held_out += int(is_held_out.sum())
-        self._contents.update(filter(None, self._splitter.contents()))
+        self._contents.update(digest for digest in self._splitter.contents() if digest)
         if table.person:
             self._trained_persons.add(np.concatenate(self._persons)[~is_held_out])
         for name in table.embedded:  # rows with an empty input are left out, so they cannot be duplicates
@@ -101,4 +102,9 @@ class RowGroups:
         for name, numbers in self._numbers.items():
             numbers.add(parsed[name][~np.isnan(parsed[name])])
         self._splitter = Splitter(table, self._source, self._holdout_key)
-        del self._persons[1:]
+        self._persons = [np.empty(0, np.int64)]
+
+
+def _find_quartiles(numbers: Tally) -> tuple[float, ...]:
+    ranks = np.round(_QUARTILES * (numbers.total - 1))
+    return tuple(find_ranked(numbers, ranks).tolist())

@@ -37,31 +37,40 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
     """Return how a table fits the schema of a private study; raises TaskError if it cannot be read at all."""
     if table.version == 1:
         checked = check(source, table)
-        return Fitness(checked, list(_list_refused_losses(checked, table, FileFormat()).values()), warnings=[])
-    given = declaration_of(source)
+        losses = _list_refused_losses(checked, table, FileFormat())
+        return Fitness(checked, problems=list(losses.values()), warnings=[])
+
+    declared = declaration_of(source)
     if table.uses_sums:
         tolerant = skipping_malformed(source)
     else:
-        tolerant = Source.of(source, given)
+        tolerant = Source.of(source, declared)
     detection, checked = detect_and_check(tolerant, table, FREQUENT, holdout_key=holdout_key)
-    losses = _list_refused_losses(checked, table, given)
+    losses = _list_refused_losses(checked, table, declared)
     problems = list_format_problems(detection, checked)
     problems += [loss for name, loss in losses.items() if name not in detection.ambiguous]
+
     strict = _assess_strictly(source, table, checked)
     warnings = [] if problems else strict.problems
-    if checked.skipped_lines and not given.skip_malformed:
+    if checked.skipped_lines and not declared.skip_malformed:
         skipped = f"{count(len(checked.skipped_lines), 'malformed line')} would be left out of the study"
         if has_too_many_malformed(len(checked.skipped_lines), checked.rows):
             problems = [*problems, skipped, *warnings]
             warnings = []
         else:
             warnings = [skipped, *warnings]
-    layout = (strict.proposed or given).model_dump(include=set(_LAYOUT), exclude_defaults=True)
-    proposed = FileFormat.model_validate(
-        detection.declared.model_dump(exclude={"skip_malformed"}, exclude_defaults=True) | layout
-    )
-    is_new = proposed.model_dump() != given.model_dump()
-    return replace(strict, checked=checked, problems=problems, proposed=proposed if is_new else None, warnings=warnings)
+    proposed = _propose_format(declared, detection.declared, strict.proposed)
+    return replace(strict, checked=checked, problems=problems, proposed=proposed, warnings=warnings)
+
+
+def _propose_format(declared: FileFormat, detected: FileFormat, strict: FileFormat | None) -> FileFormat | None:
+    """Combine the detected format with the strict check's layout of lines; None if the result is declared already."""
+    cell_format = detected.model_dump(exclude={"skip_malformed"}, exclude_defaults=True)
+    layout = (strict or declared).model_dump(include=set(_LAYOUT), exclude_defaults=True)
+    proposed = FileFormat.model_validate(cell_format | layout)
+    if proposed.model_dump() == declared.model_dump():
+        return None
+    return proposed
 
 
 def skipping_malformed(source: str | Path) -> Source:
@@ -89,11 +98,11 @@ def _list_refused_losses(checked: Checked, table: Table, declared: FileFormat) -
     remedy = ""
     if table.version > 1:
         remedy = ", or `accept = true` to use it as it is"
-    return {
-        name: f"{name!r}: {described.get(name, generic)} in {column_heading(name)}{remedy}"
-        for name in _list_lost_columns(checked, table)
-        if not declared.column(name).accept
-    }
+    losses = {}
+    for name in _list_lost_columns(checked, table):
+        if not declared.column(name).accept:
+            losses[name] = f"{name!r}: {described.get(name, generic)} in {column_heading(name)}{remedy}"
+    return losses
 
 
 def _list_lost_columns(checked: Checked, table: Table) -> Iterator[str]:
@@ -113,9 +122,12 @@ def _list_lost_columns(checked: Checked, table: Table) -> Iterator[str]:
 
 def _is_spelled_otherwise(checked: Checked, table: Table, name: str) -> bool:
     """Return whether an unlisted value is frequent, while a class of the target, or every level of an input, is not."""
-    if max(checked.strays.get(name, {}).values(), default=0) < FREQUENT:
+    strays = checked.strays.get(name, {})
+    if max(strays.values(), default=0) < FREQUENT:
         return False
     is_frequent = [rows >= FREQUENT for rows in checked.levels[name]]
     if name != table.outcome:
         return not any(is_frequent) and name not in table.include
-    return table.survival is not None or not all(is_frequent[index] for index in table.included_levels(name))
+    if table.survival is not None:  # an unknown event code is never harmless
+        return True
+    return not all(is_frequent[index] for index in table.included_levels(name))

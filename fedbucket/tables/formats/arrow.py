@@ -27,7 +27,6 @@ class ArrowColumn(RawColumn):
 
     @property
     def array(self) -> Any:
-        """The array."""
         return self._cells
 
     def has_empty(self) -> bool:
@@ -45,31 +44,38 @@ class ArrowText(ArrowColumn):
 
     def distinct(self) -> tuple[list[str], Indices]:
         encoded = self._without_oversized().dictionary_encode(null_encoding="encode")
-        return [text or "" for text in encoded.dictionary.to_pylist()], encoded.indices.to_numpy().astype(np.intp)
+        texts = [text or "" for text in encoded.dictionary.to_pylist()]
+        return texts, encoded.indices.to_numpy().astype(np.intp)
 
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
         cells = self._without_oversized()
         values = None
         if thousands != ".":
             with suppress(pa.ArrowInvalid):
-                cells[:64].cast(pa.float64())  # a cast that fails is slow
+                cells[:64].cast(pa.float64())  # try a few cells first, because a failing cast of all is slow
                 values = _to_floats(cells)
         if values is None:
-            marks = ".,".replace(thousands, "")
-            is_plain = compute.match_substring_regex(cells, f"^-?[0-9]+([{marks}][0-9]+)?$")
+            decimal_marks = ".,".replace(thousands, "")
+            is_plain = compute.match_substring_regex(cells, f"^-?[0-9]+([{decimal_marks}][0-9]+)?$")
             plain = compute.if_else(is_plain, cells, None)
-            values = _to_floats(compute.replace_substring(plain, ",", ".") if "," in marks else plain)
-        return values, np.flatnonzero(np.isnan(values) & cells.is_valid().to_numpy(zero_copy_only=False))
+            if "," in decimal_marks:
+                plain = compute.replace_substring(plain, ",", ".")
+            values = _to_floats(plain)
+        is_filled = cells.is_valid().to_numpy(zero_copy_only=False)
+        return values, np.flatnonzero(np.isnan(values) & is_filled)
 
     def without_times(self) -> RawColumn:
         cells = self._without_oversized()
         has_time = compute.match_substring_regex(cells, "^[0-9]{4}-[0-9]{2}-[0-9]{2}[ T][0-9]")
-        return ArrowText(compute.if_else(has_time, compute.utf8_slice_codeunits(cells, 0, 10), cells))
+        dates = compute.utf8_slice_codeunits(cells, 0, len("YYYY-MM-DD"))
+        return ArrowText(compute.if_else(has_time, dates, cells))
 
     def _without_oversized(self) -> Any:
-        if (compute.max(compute.binary_length(self._cells)).as_py() or 0) <= MAX_CELL:
+        longest_bytes = compute.max(compute.binary_length(self._cells)).as_py() or 0
+        if longest_bytes <= MAX_CELL:
             return self._cells
-        return compute.if_else(compute.greater(compute.utf8_length(self._cells), MAX_CELL), None, self._cells)
+        is_oversized = compute.greater(compute.utf8_length(self._cells), MAX_CELL)
+        return compute.if_else(is_oversized, None, self._cells)
 
 
 class ArrowDurations(ArrowText):
@@ -101,7 +107,8 @@ class ArrowNumbers(ArrowColumn):
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
         is_exact = pa.types.is_float64(self._cells.type) or pa.types.is_integer(self._cells.type)
         # Through text, a float32 of 1.1 becomes 1.1 and not 1.100000024.
-        return _to_floats(self._cells if is_exact else self._cells.cast(pa.string())), np.empty(0, np.intp)
+        cells = self._cells if is_exact else self._cells.cast(pa.string())
+        return _to_floats(cells), np.empty(0, np.intp)
 
 
 def _normalise_number(text: str) -> str:
@@ -123,20 +130,19 @@ def split_lines(text: str, separator: str, quoting: bool, width: int, places: Se
     if not separator.isascii() or "\0" in text or text.startswith("\ufeff"):
         return None
     data = text.encode(errors="replace")
-    if quoting and '"' in text:
-        mark = f"\\x{ord(separator):02x}"
-        cell = f'(?:"(?:[^"\\n]|"")*"|[^"\\n{mark}]*)'
-        if not compute.match_substring_regex(pa.array([data]), f"\\A(?:{cell}[{mark}\\n])*\\z")[0].as_py():
-            return None
+    if quoting and '"' in text and not _has_regular_quotes(data, separator):
+        return None
     names = [str(place) for place in range(width)]
     used = [names[place] for place in dict.fromkeys(places)]
     # Arrow refuses a row that is longer than a block. The caller then splits the lines itself.
-    block_size = max(_CACHED_BYTES, min(256 * data.find(b"\n"), len(data) + 1))
+    first_line_bytes = data.find(b"\n")
+    block_size = max(_CACHED_BYTES, min(256 * first_line_bytes, len(data) + 1))
+    quote = '"' if quoting else False
     try:
         table = csv.read_csv(
             pa.BufferReader(data),
             csv.ReadOptions(column_names=names, use_threads=False, block_size=block_size),
-            csv.ParseOptions(delimiter=separator, quote_char='"' if quoting else False),
+            csv.ParseOptions(delimiter=separator, quote_char=quote),
             csv.ConvertOptions(
                 column_types=dict.fromkeys(used, pa.string()),
                 include_columns=used,
@@ -147,8 +153,23 @@ def split_lines(text: str, separator: str, quoting: bool, width: int, places: Se
         )
     except pa.ArrowInvalid:
         return None
-    columns = [table[names[place]] for place in places]
-    return [ArrowText(each.chunk(0) if each.num_chunks == 1 else each.combine_chunks()) for each in columns]
+    return [ArrowText(_join_chunks(table[names[place]])) for place in places]
+
+
+def _has_regular_quotes(data: bytes, separator: str) -> bool:
+    """Return whether each cell either has no quotation mark, or is quoted as a whole within its line."""
+    mark = f"\\x{ord(separator):02x}"
+    quoted_cell = '"(?:[^"\\n]|"")*"'
+    bare_cell = f'[^"\\n{mark}]*'
+    pattern = f"\\A(?:(?:{quoted_cell}|{bare_cell})[{mark}\\n])*\\z"
+    (matches,) = compute.match_substring_regex(pa.array([data]), pattern).to_pylist()
+    return bool(matches)
+
+
+def _join_chunks(column: Any) -> Any:
+    if column.num_chunks == 1:
+        return column.chunk(0)
+    return column.combine_chunks()
 
 
 def open_parquet(path: Path) -> RawTable:
@@ -186,9 +207,8 @@ def open_parquet(path: Path) -> RawTable:
 def _list_categoricals(schema: Any) -> set[str]:
     """Return the columns that pandas wrote as categorical. Parquet itself keeps that only for strings."""
     try:
-        return {
-            each["field_name"] for each in schema.pandas_metadata["columns"] if each["pandas_type"] == "categorical"
-        }
+        columns = schema.pandas_metadata["columns"]
+        return {column["field_name"] for column in columns if column["pandas_type"] == "categorical"}
     except (TypeError, KeyError, ValueError):  # another program wrote the file
         return set()
 
@@ -212,7 +232,7 @@ def _choose_block_rows(metadata: Any, wanted: set[str]) -> int:
         return BLOCK_ROWS
     group = metadata.row_group(0)
     columns = map(group.column, range(group.num_columns))
-    size = sum(each.total_uncompressed_size for each in columns if each.path_in_schema in wanted)
+    size = sum(column.total_uncompressed_size for column in columns if column.path_in_schema in wanted)
     if size <= _BLOCK_BYTES:
         return BLOCK_ROWS
     return int(np.clip(group.num_rows * _BLOCK_BYTES // size, 1, BLOCK_ROWS))
@@ -233,4 +253,5 @@ def _wrap_column(cells: Any) -> RawColumn:
         text.validate(full=True)
         return ArrowText(text)
     except pa.ArrowInvalid:  # bytes that are not UTF-8
-        return RawColumn([(cell or b"").decode(errors="replace") for cell in cells.cast(pa.binary()).to_pylist()])
+        encoded = cells.cast(pa.binary()).to_pylist()
+        return RawColumn([(cell or b"").decode(errors="replace") for cell in encoded])

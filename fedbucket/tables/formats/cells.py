@@ -7,6 +7,7 @@ from functools import lru_cache
 
 _UNKNOWN = {"", "na", "n/a", "nan", "null", "<na>", "#n/a", "?"}
 _ABSENT = _UNKNOWN | {"none", "nil", "-", "."}  # missing among numbers, but a valid category: "severity: none"
+# Grouped digits: 1,234.5 or 1.234.567 or 1.234,5. A plain 1.234 is a decimal number.
 _THOUSANDS = re.compile(r"[-+]?[1-9]\d{0,2}((,\d{3})+(\.\d*)?|(\.\d{3}){2,}|(\.\d{3})+,\d*)")
 _INTEGER_AS_FLOAT = re.compile(r"(-?\d+)\.0+")
 
@@ -50,9 +51,8 @@ def word(cell: str) -> str:
     text = cell.strip()
     if text.lower() in _UNKNOWN:
         return ""
-    if whole := _INTEGER_AS_FLOAT.fullmatch(
-        text
-    ):  # pandas writes integers as floats if their column has missing values
+    whole = _INTEGER_AS_FLOAT.fullmatch(text)
+    if whole:  # pandas writes integers as floats if their column has missing values
         return whole[1]
     if text.lower() in {"true", "false"}:
         return text.lower()
@@ -62,7 +62,7 @@ def word(cell: str) -> str:
 def _parse_formatted_number(text: str) -> float:
     text = re.sub(r"[\s'_]", "", text).removesuffix("%")
     if _THOUSANDS.fullmatch(text):
-        if {",", "."} <= set(text):
+        if "," in text and "." in text:  # the later one is the decimal mark
             point = max(text.rfind(","), text.rfind("."))
         else:
             point = len(text)

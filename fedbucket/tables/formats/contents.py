@@ -12,7 +12,7 @@ from fedbucket.tables.formats.sources import remote_images_of
 
 
 def folder_of(source: str | Path) -> Path:
-    """Return what the image paths of a table are relative to: the folder that it is, or lies in."""
+    """Return the folder to which a table's image paths are relative: the table itself, or its parent."""
     if Path(source).is_dir():
         return Path(source)
     return Path(source).parent
@@ -21,7 +21,7 @@ def folder_of(source: str | Path) -> Path:
 def digest_contents(encoder: Encoder, cells: Iterable[str], source: str | Path) -> list[bytes]:
     """Return the SHA-256 of each text or image file; empty for an empty text, and for a file that cannot be read."""
     if encoder.reads == "text":
-        return [hashlib.sha256(cell.encode(errors="replace")).digest() if cell else b"" for cell in cells]
+        return [_digest_text(cell) for cell in cells]
     remote = remote_images_of(source)
     folder = folder_of(source)
     if remote is not None:
@@ -29,17 +29,25 @@ def digest_contents(encoder: Encoder, cells: Iterable[str], source: str | Path) 
     return [_digest_image(folder / cell) for cell in cells]
 
 
+def _digest_text(text: str) -> bytes:
+    if not text:
+        return b""
+    return hashlib.sha256(text.encode(errors="replace")).digest()
+
+
 def _digest_image(path: Path) -> bytes:
     try:
         status = path.stat()
         if not S_ISREG(status.st_mode) or not 0 < status.st_size <= MAX_IMAGE:
             return b""
-        return _digest_file(str(path), (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+        version = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+        return _digest_file(str(path), version)
     except (OSError, ValueError):
         return b""
 
 
 @lru_cache(maxsize=2**19)  # every round asks again
 def _digest_file(path: str, version: tuple[int, ...]) -> bytes:
+    """Return a file's SHA-256. `version` only serves as part of the cache's key."""
     with Path(path).open("rb") as file:
         return hashlib.file_digest(file, "sha256").digest()

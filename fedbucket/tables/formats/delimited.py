@@ -24,10 +24,11 @@ from fedbucket.protocol.settings import FileFormat
 from fedbucket.tables.formats.limits import MAX_ROW, MAX_TEXT
 from fedbucket.tables.formats.progress import Advance
 from fedbucket.tables.formats.raw import RawColumn, RawTable, Skipped
-from fedbucket.tables.formats.reading import WESTERN
+from fedbucket.tables.formats.reading import WESTERN, match_signature
 
 SEPARATORS = ",;\t|"
 _CHUNK_CHARACTERS = 2**23  # split at a time
+_MAX_CONTINUED_HEADER = 2**16  # characters; beyond them, an open quotation mark no longer continues the header
 _COMPRESSED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh91AY": bz2.open, b"\xfd7zXZ": lzma.open}
 _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF8: "utf-8-sig",
@@ -49,15 +50,16 @@ def open_bytes(path: Path, stored: IO[bytes] | None = None) -> Iterator[IO[bytes
     try:
         with ExitStack() as stack:
             file: IO[bytes] = stored or stack.enter_context(path.open("rb"))
-            head = re.sub(rb"^BZh\d", b"BZh9", file.read(8))
+            head = re.sub(rb"^BZh\d", b"BZh9", file.read(8))  # bzip2's signature contains its block size
             file.seek(0)
+            opener = match_signature(head, _COMPRESSED)
             if head.startswith(b"PK\x03\x04"):
                 archive = stack.enter_context(zipfile.ZipFile(file))
                 members = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
                 if len(members) != 1:
                     raise TaskError(f"{path}: expected one file in the archive, got {len(members)}: unpack it")
                 file = stack.enter_context(archive.open(members[0]))
-            elif opener := next((each for mark, each in _COMPRESSED.items() if head.startswith(mark)), None):
+            elif opener is not None:
                 file = stack.enter_context(opener(file))
             yield file
     except (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, UnicodeError, RuntimeError) as error:
@@ -70,8 +72,8 @@ def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None)
     with open_bytes(path, stored) as file:
         head = file.read(4)
         file.seek(0)
-        codec = next((name for mark, name in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), encoding)
-        if codec is None and len(head) == 4 and head.count(0) == 2:
+        codec = match_signature(head, _BYTE_ORDER_MARKS) or encoding
+        if codec is None and len(head) == 4 and head.count(0) == 2:  # ASCII characters in UTF-16
             codec = "utf-16-le" if head[0] else "utf-16-be"
         errors = WESTERN if codec in (None, "utf-8-sig") else "replace"
         with io.TextIOWrapper(file, codec or "utf-8", errors) as text:
@@ -82,7 +84,11 @@ def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None)
 def _cell_pattern(separator: str) -> re.Pattern[str]:
     mark = re.escape(separator)
     space = "" if separator == " " else " *+"
-    return re.compile(rf'{space}(?:"((?:[^"]++|"")*+)(?:"{space}(?={mark}|\Z)|(\Z))|(?!")([^{mark}]*+))')
+    content = r'(?P<quoted>(?:[^"]++|"")*+)'
+    closing_quote = rf'"{space}(?={mark}|\Z)'
+    quoted_cell = rf'"{content}(?:{closing_quote}|(?P<unclosed>\Z))'
+    bare_cell = rf'(?!")[^{mark}]*+'
+    return re.compile(rf"{space}(?:{quoted_cell}|{bare_cell})")
 
 
 def split_row(line: str, separator: str, quoting: bool = True) -> list[str] | str:
@@ -96,41 +102,53 @@ def split_row(line: str, separator: str, quoting: bool = True) -> list[str] | st
         cell = pattern.match(line, position)
         if cell is None:
             return "stray"
-        if cell[2] is not None:
+        if cell["unclosed"] is not None:
             return "open"
-        cells.append(cell[0] if cell[1] is None else cell[1].replace('""', '"'))
+        if cell["quoted"] is None:
+            cells.append(cell.group())
+        else:
+            cells.append(cell["quoted"].replace('""', '"'))
         position = cell.end() + 1
     return cells
 
 
-def _read_header(path: Path, file: IO[str], declared: FileFormat) -> tuple[list[str], str, int]:
-    """Return the names, the separator, and the number of the header's last line."""
+def _find_header_line(file: IO[str], declared: FileFormat) -> tuple[str, str | None, int]:
+    """Skip titles and blank lines. Return the header's first line, the separator if known, and the line's number."""
     separator = declared.separator
     number = 0
     while line := file.readline(MAX_ROW):
         number += 1
-        if number == 1 and (named := re.fullmatch(r'"?sep=(.)"?[,;]*\n', line)):
-            separator = separator or named[1]
+        excel_hint = re.fullmatch(r'"?sep=(.)"?[,;]*\n', line)
+        if number == 1 and excel_hint:
+            separator = separator or excel_hint[1]
         elif number > declared.title_lines and line.strip(f' \n"{SEPARATORS}'):
             break
+    return line, separator, number
+
+
+def _read_header(path: Path, file: IO[str], declared: FileFormat) -> tuple[list[str], str, int]:
+    """Return the names, the separator, and the number of the header's last line."""
+    line, separator, number = _find_header_line(file, declared)
     other_format = _name_other_format(line)
     if other_format:
         raise TaskError(f"{path}: expected a table with a header, got {other_format}: export it as CSV or Parquet")
     if len(line) == MAX_ROW:
         raise LimitExceeded(f"{path}: expected lines of at most {MAX_ROW:,} characters, got a longer header")
+
+    candidates = separator or SEPARATORS
     while True:
-        splits = {each: split_row(line.rstrip("\n"), each, declared.quoting) for each in separator or SEPARATORS}
-        if "open" not in splits.values() or len(line) > 2**16:
+        splits = {mark: split_row(line.rstrip("\n"), mark, declared.quoting) for mark in candidates}
+        if "open" not in splits.values() or len(line) > _MAX_CONTINUED_HEADER:
             break
         continuation = file.readline(MAX_ROW)  # a column name contains a line break
         if not continuation:
             break
         line += continuation
         number += 1
-    headers = {each: cells for each, cells in splits.items() if isinstance(cells, list)}
+    headers = {mark: cells for mark, cells in splits.items() if isinstance(cells, list)}
     if not headers:
         raise TaskError(f"{path}, line {number}: expected a header, got an unmatched quotation mark")
-    best = max(headers, key=lambda each: len(headers[each]))
+    best = max(headers, key=lambda mark: len(headers[mark]))
     if len(headers[best]) == 1 and separator is None:
         return headers[best], "\t", number  # so that a comma stays in its cell
     row_names = [""] if declared.row_names else []
@@ -157,7 +175,8 @@ def open_delimited(path: Path, declared: FileFormat) -> RawTable:
     def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
         skipped.clear()
         with path.open("rb") as stored, open_text(path, declared.encoding, stored) as file:
-            rows = _RowSplitter(path, declared, separator, len(names), _read_header(path, file, declared)[2], skipped)
+            _, _, header_line = _read_header(path, file, declared)
+            rows = _RowSplitter(path, declared, separator, len(names), header_line, skipped)
             for text in _read_chunks(path, file):
                 yield rows.split(text, places)
                 advance(stored.tell() / max(path.stat().st_size, 1))
@@ -177,7 +196,9 @@ def _read_chunks(path: Path, file: IO[str]) -> Iterator[str]:
         total += len(text)
         if total > MAX_TEXT:
             raise LimitExceeded(f"{path}: expected at most {MAX_TEXT:,} characters: export fewer columns, or Parquet")
-        yield text if text.endswith("\n") else text.removesuffix("\x1a") + "\n"
+        if not text.endswith("\n"):
+            text = text.removesuffix("\x1a") + "\n"  # DOS ends a file with Ctrl-Z
+        yield text
 
 
 class _RowSplitter:
@@ -204,16 +225,21 @@ class _RowSplitter:
             if columns:
                 self._line += text.count("\n")
                 return columns
-        rows = [[row[place] for place in places] for line in text.split("\n")[:-1] for row in self._parse_line(line)]
-        return [RawColumn([row[index] for row in rows]) for index in range(len(places))]
+        cells_by_column: list[list[str]] = [[] for _ in places]
+        for line in text.split("\n")[:-1]:
+            for row in self._parse_line(line):
+                for cells, place in zip(cells_by_column, places, strict=True):
+                    cells.append(row[place])
+        return [RawColumn(cells) for cells in cells_by_column]
 
     def finish(self) -> None:
+        """Raise TaskError if a quoted cell is still open."""
         if self._pending:
-            raise self._line_error(
-                self._line - len(self._pending) + 1, "a quoted cell is never closed: remove the stray quote"
-            )
+            first_line = self._line - len(self._pending) + 1
+            raise self._line_error(first_line, "a quoted cell is never closed: remove the stray quote")
 
     def _parse_line(self, line: str) -> Iterator[list[str]]:
+        """Yield the row that this line completes, after any empty rows that were waiting for it."""
         self._line += 1
         if self._pending and _INSIDE_QUOTES.fullmatch(line):
             self._continue_row(line)
@@ -231,14 +257,20 @@ class _RowSplitter:
         self._pending_size = 0
         if isinstance(cells, list) and not any(cells):
             cells = [""] * self._width
-        if isinstance(cells, list) and len(cells) >= self._width and not "".join(cells[self._width :]).strip():
-            yield from [[""]] * self._blank_lines
+        if isinstance(cells, list) and self._fits_header(cells):
+            for _ in range(self._blank_lines):
+                yield [""]
             self._blank_lines = 0
             yield cells
         elif self._declared.skip_malformed and first_line == self._line:
-            self._skipped.append(Skipped(first_line, len(cells) if isinstance(cells, list) else 0))
+            cell_count = len(cells) if isinstance(cells, list) else 0
+            self._skipped.append(Skipped(first_line, cell_count))
         else:
             raise self._line_error(first_line, self._describe_problem(cells))
+
+    def _fits_header(self, cells: list[str]) -> bool:
+        surplus = "".join(cells[self._width :])
+        return len(cells) >= self._width and not surplus.strip()
 
     def _continue_row(self, line: str) -> None:
         self._pending.append(line)

@@ -24,14 +24,12 @@ def find_images(folder: Path) -> Iterator[str]:
     """Yield the relative path of each image below a folder. Hidden files and folders are left out."""
     for parent, folders, files in os.walk(folder, followlinks=True):
         here = Path(parent)
-        visited = {each.resolve() for each in (here, *here.parents)}  # a link to one of these would be a cycle
-        folders[:] = [
-            name
-            for name in folders
-            if not name.startswith((".", "__MACOSX")) and (here / name).resolve() not in visited
-        ]
-        names = (name for name in files if not name.startswith(".") and is_image_name(name))
-        yield from ((here / name).relative_to(folder).as_posix() for name in names)
+        ancestors = {path.resolve() for path in (here, *here.parents)}  # a link to one of these would be a cycle
+        visible_folders = [name for name in folders if not name.startswith((".", "__MACOSX"))]
+        folders[:] = [name for name in visible_folders if (here / name).resolve() not in ancestors]
+        for name in files:
+            if not name.startswith(".") and is_image_name(name):
+                yield (here / name).relative_to(folder).as_posix()
 
 
 def has_images(folder: Path) -> bool:
@@ -41,14 +39,20 @@ def has_images(folder: Path) -> bool:
 
 def find_manifest(folder: Path) -> Path | None:
     """Return the table that lists the images of a folder, if it has one."""
-    return next((folder / name for name in MANIFESTS if (folder / name).is_file()), None)
+    for name in MANIFESTS:
+        if (folder / name).is_file():
+            return folder / name
+    return None
 
 
 def without_classes(paths: Sequence[str], classes: Sequence[str]) -> list[str]:
     """Return paths without a first folder that names a class, so that a relabelled image keeps its identity."""
     class_keys = set(map(level_key, classes))
-    parts = (path.partition("/") for path in paths)
-    return [rest if level_key(first) in class_keys else first + slash + rest for first, slash, rest in parts]
+    shortened = []
+    for path in paths:
+        top_folder, _, rest = path.partition("/")
+        shortened.append(rest if level_key(top_folder) in class_keys else path)
+    return shortened
 
 
 def open_image_folder(folder: Path) -> RawTable:
@@ -56,7 +60,8 @@ def open_image_folder(folder: Path) -> RawTable:
 
     def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
         paths = sorted(find_images(folder))
-        columns = (paths, [path.partition("/")[0] if "/" in path else "" for path in paths])
+        classes = [path.partition("/")[0] if "/" in path else "" for path in paths]
+        columns = (paths, classes)
         for start in range(0, len(paths), BLOCK_ROWS):
             yield [RawColumn(columns[place][start : start + BLOCK_ROWS]) for place in places]
 

@@ -1,16 +1,18 @@
 """Size limits of `[table] version = 2`."""
 
-MAX_COLUMNS = 20_000  # of a file, used or not
+MAX_COLUMNS = 20_000  # columns of a file, used or not
 MAX_CELL = 1_000  # characters; a longer cell counts as missing
 MAX_CONTENT = 20_000  # characters of an encoder's text; the rest is not read
 MAX_IMAGE = 64 * 2**20  # bytes of an image file; a larger one counts as missing
 MAX_ROW = 2**25  # characters of a row of text
 MAX_TEXT = 2**36  # characters of a text file, after decompression
 MAX_WORKBOOK = 2**30  # bytes of a workbook, after decompression: a sheet is held in memory
-MAX_VALUES = 250_000_000  # rows × used columns in memory; each takes up to 8 bytes
 MAX_ROWS = 10**8  # before inclusion criteria; the margin of `ROW_NORM` covers the rounding of a sum over so many
-LARGE_VALUES = 12_000_000  # beyond it, a table is kept in blocks on disk wherever that is possible
-CROWDED_VALUES = 18_000_000  # declared by all sites of one process; beyond it, `SAMPLE_VALUES` is large for each
-BLOCK_VALUES = 2_000_000
-SAMPLE_VALUES = 3_000_000  # of a large table, for what needs its rows in one place
-POOLED_VALUES = 6_000_000  # the same for the pooled baselines of a local run, from all its tables together
+
+# The following limits count values: rows × used columns. A value takes up to 8 bytes.
+MAX_VALUES = 250_000_000  # the largest table that is held in memory
+LARGE_VALUES = 12_000_000  # a larger table is kept in blocks on disk, wherever that is possible
+CROWDED_VALUES = 18_000_000  # if the sites of one process declare more, each table over `SAMPLE_VALUES` counts as large
+BLOCK_VALUES = 2_000_000  # the size of one block
+SAMPLE_VALUES = 3_000_000  # the sample of a large table, for computations that need all their rows in memory
+POOLED_VALUES = 6_000_000  # the sample of all tables together, for the pooled baselines of a local run

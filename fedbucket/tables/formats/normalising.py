@@ -11,18 +11,26 @@ _UNKNOWN = frozenset(
     | {"#n/a", "#null!", "#div/0!", "#value!", "#ref!", "#num!", "#name?"}
 )
 _NO_NUMBER = _UNKNOWN | {"none", "nil", "-", "--", ".", "n.a."}  # as a category, "none" is a value
-_PUNCTUATION = str.maketrans(
-    dict.fromkeys("−‐‑‒–—", "-") | dict.fromkeys("‘’ʼ", "'") | dict.fromkeys("\0\xad\u200b\u200e\u200f\u2060\ufeff")
-)
+_DASHES = "−‐‑‒–—"
+_APOSTROPHES = "‘’ʼ"
+_INVISIBLE = "\0\xad\u200b\u200e\u200f\u2060\ufeff"
+_PUNCTUATION = str.maketrans(dict.fromkeys(_DASHES, "-") | dict.fromkeys(_APOSTROPHES, "'") | dict.fromkeys(_INVISIBLE))
 _DECIMAL = re.compile(r"(-?\d+)[.,](\d+)")
 _CURRENCY = r"(?:(?:us|[acr])?[$€£¥₹₩₽₺₪]|usd|eur|gbp|chf|jpy|cad|aud|sek|nok|dkk|pln|czk|inr|kr\.?|zł)"
 _DECORATED = re.compile(
-    rf"(?:[<>]=?|[≤≥~])? ?([-+]?) ?{_CURRENCY}? ?([-+]?)([\d.,][\d.,' ]*?)(e[-+]?\d+)? ?(?:%|{_CURRENCY})?(-?)"
+    r"(?:[<>]=?|[≤≥~])? ?"  # a limit of detection, or an approximation
+    rf"(?P<outer_sign>[-+]?) ?{_CURRENCY}? ?(?P<inner_sign>[-+]?)"
+    r"(?P<digits>[\d.,][\d.,' ]*?)(?P<exponent>e[-+]?\d+)?"
+    rf" ?(?:%|{_CURRENCY})?(?P<trailing_sign>-?)"
 )
-_GROUPED = re.compile(r"[1-9]\d{0,2}([.,' ])(?:\d{2,3}\1)*\d{3}(?:(?!\1)[.,](\d*))?")
-_AMBIGUOUS = re.compile(r"[1-9]\d{0,2}([.,])\d{3}")
+_GROUPED = re.compile(
+    r"(?P<whole>[1-9]\d{0,2}(?P<mark>[.,' ])(?:\d{2,3}(?P=mark))*\d{3})"  # 1,234,567, or the Indian 12,34,567
+    r"(?:(?!(?P=mark))[.,](?P<fraction>\d*))?"
+)
+_AMBIGUOUS = re.compile(r"[1-9]\d{0,2}(?P<mark>[.,])\d{3}")  # 1,234 or 1.234
 
-_ISO = re.compile(r"(\d{4})([-/.]?)(\d\d)\2(\d\d)(?:$|[ t])")
+_ISO = re.compile(r"(?P<year>\d{4})(?P<mark>[-/.]?)(?P<month>\d\d)(?P=mark)(?P<day>\d\d)(?:$|[ t])")
+# Captures the first part of a date, the punctuation after it, and the other two parts. A part may be a month's name.
 _THREE_PARTS = re.compile(
     r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,? )?+"  # a weekday
     r"(\d{1,4}(?!\d)|[^\W\d]+)(?:st|nd|rd|th|er)?([-/., ]*)(?:de )?"
@@ -42,14 +50,21 @@ _MONTH_NAMES = (  # English, German, French, Spanish, Italian, Dutch, Portuguese
     "november novembre noviembre novembro",
     "december dezember décembre decembre diciembre dicembre dezembro",
 )
-_MONTHS = {
-    name[:length]: month
-    for month, names in enumerate(_MONTH_NAMES, start=1)
-    for name in names.split()
-    for length in range(3, 11)
-    if name[:length] != "jui"  # juin or juillet
-}
 _EXCEL_EPOCH = date(1899, 12, 30).toordinal()
+
+
+def _index_months() -> dict[str, int]:
+    """Return the number of a month by each of its names, and by their abbreviations of three letters or more."""
+    months = {}
+    for month, names in enumerate(_MONTH_NAMES, start=1):
+        for name in names.split():
+            for length in range(3, len(name) + 1):
+                months[name[:length]] = month
+    del months["jui"]  # juin or juillet
+    return months
+
+
+_MONTHS = _index_months()
 
 
 def tidy_text(cell: str) -> str:
@@ -61,11 +76,13 @@ def tidy_text(cell: str) -> str:
 
 def fold_text(cell: str) -> str:
     """Return a cell without differences of letter case, spacing and Unicode form."""
-    return tidy_text(cell if cell.isascii() else unicodedata.normalize("NFKC", cell)).casefold()
+    if not cell.isascii():
+        cell = unicodedata.normalize("NFKC", cell)
+    return tidy_text(cell).casefold()
 
 
 def name_key(name: str) -> str:
-    """Return what identifies a column name: `Base Excess` and `base_excess` are the same."""
+    """Return a column name in a normal form, in which `Base Excess` and `base_excess` are the same."""
     return re.sub(r"[ _.-]+", "_", fold_text(name))
 
 
@@ -76,7 +93,7 @@ def match_name(wanted: str, names: Collection[str]) -> str:
 
 
 def level_key(cell: str) -> str:
-    """Return what identifies a category: its folded text, with 1.0 as 1 and 1,50 as 1.5.
+    """Return a category in a normal form: its folded text, with 1.0 as 1 and 1,50 as 1.5.
 
     A missing value gives the empty string.
     """
@@ -110,10 +127,11 @@ def parse_number(cell: str, thousands: str = ",") -> float:
     sign, digits, exponent = _split_number(cell)
     ambiguous = _AMBIGUOUS.fullmatch(digits)
     grouped = _GROUPED.fullmatch(digits)
-    is_decimal = ambiguous is not None and (bool(exponent) or ambiguous[1] != thousands)
+    is_decimal = ambiguous is not None and (bool(exponent) or ambiguous["mark"] != thousands)
     if grouped and not is_decimal:
-        whole = digits if grouped[2] is None else digits[: grouped.start(2) - 1]
-        digits = f"{whole.replace(grouped[1], '')}.{grouped[2] or ''}"
+        whole = grouped["whole"].replace(grouped["mark"], "")
+        fraction = grouped["fraction"] or ""
+        digits = f"{whole}.{fraction}"
     try:
         value = float(sign + digits.replace(",", ".") + exponent)
     except ValueError:
@@ -126,11 +144,13 @@ def decimal_evidence(cell: str) -> str:
     _, digits, exponent = _split_number(cell)
     ambiguous = _AMBIGUOUS.fullmatch(digits)
     if ambiguous:
-        return ambiguous[1] if exponent else f"?{ambiguous[1]}"
+        mark = ambiguous["mark"]
+        return mark if exponent else f"?{mark}"
     grouped = _GROUPED.fullmatch(digits)
-    if grouped and grouped[2] is None:
-        return {",": ".", ".": ","}.get(grouped[1], "")
-    return next((mark for mark in reversed(digits) if mark in ".,"), "")
+    if grouped and grouped["fraction"] is None:  # the decimal mark is the one that does not group
+        return {",": ".", ".": ","}.get(grouped["mark"], "")
+    marks = [character for character in digits if character in ".,"]
+    return marks[-1] if marks else ""
 
 
 def _split_number(cell: str) -> tuple[str, str, str]:
@@ -139,15 +159,17 @@ def _split_number(cell: str) -> tuple[str, str, str]:
     if text.startswith('="') and text.endswith('"'):  # how exports keep Excel from converting a value
         text = text[2:-1]
     in_brackets = text.startswith("(") and text.endswith(")")
-    parts = _DECORATED.fullmatch(text[1:-1].strip() if in_brackets else text)
+    if in_brackets:
+        text = text[1:-1].strip()
+    parts = _DECORATED.fullmatch(text)
     if parts is None:
         return "", "", ""
-    signs = parts[1] + parts[2] + parts[5]
+    signs = parts["outer_sign"] + parts["inner_sign"] + parts["trailing_sign"]
     if in_brackets:  # accounting notation for a negative number
         signs += "-"
     if len(signs) > 1:
         return "", "", ""
-    return signs, parts[3], parts[4] or ""
+    return signs, parts["digits"], parts["exponent"] or ""
 
 
 def parse_day(cell: str, form: str | None = None) -> float:
@@ -158,26 +180,40 @@ def parse_day(cell: str, form: str | None = None) -> float:
     Args:
         form: a `strptime` format, whose order of day, month and year also applies to other punctuation; or "excel".
     """
-    text = fold_text(cell)
     try:
-        iso = _ISO.match(text)
-        if iso and (iso[2] or not form):
-            return float(date(int(iso[1]), int(iso[3]), int(iso[4])).toordinal())
-        if form == "excel":
-            return float(date.fromordinal(_EXCEL_EPOCH + int(parse_number(text, ""))).toordinal())
-        parts = _THREE_PARTS.fullmatch(text)
-        if parts and (day := _arrange_date(parts, form)):
-            return float(day.toordinal())
-        if form:
-            return float(datetime.strptime(cell.strip(), form).toordinal())
-        return math.nan
+        day = _parse_date(cell, form)
     except (ValueError, OverflowError, re.error):
         return math.nan
+    return math.nan if day is None else float(day.toordinal())
+
+
+def _parse_date(cell: str, form: str | None) -> date | None:
+    text = fold_text(cell)
+    iso = _ISO.match(text)
+    if iso and (iso["mark"] or not form):  # a declared format decides what eight bare digits mean
+        return date(int(iso["year"]), int(iso["month"]), int(iso["day"]))
+    if form == "excel":
+        return date.fromordinal(_EXCEL_EPOCH + int(parse_number(text, thousands="")))
+    parts = _THREE_PARTS.fullmatch(text)
+    if parts:
+        day = _arrange_date(parts, form)
+        if day is not None:
+            return day
+    if form:
+        return datetime.strptime(cell.strip(), form)
+    return None
+
+
+def _read_field_order(form: str) -> str:
+    """Return the order of day, month and year in a `strptime` format, such as "dmy"."""
+    simplified = re.sub("%[bB]", "%m", form).replace("%Y", "%y")
+    return "".join(re.findall("%([dmy])", simplified))
 
 
 def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
+    """Decide which of three parts are the day, the month and the year; None if their order is unknown."""
     first, mark, second, third = parts.groups()
-    declared = "".join(re.findall("%([dmy])", re.sub("%[bB]", "%m", form or "").replace("%Y", "%y")))
+    declared = _read_field_order(form or "")
     if len(first) == 4 and first.isdigit():
         order = "ymd"
     elif first in _MONTHS:
@@ -194,4 +230,5 @@ def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
     year = int(fields["y"])
     if len(fields["y"]) == 2:
         year += 1900 if year >= 69 else 2000  # as POSIX does
-    return date(year, _MONTHS.get(fields["m"]) or int(fields["m"]), int(fields["d"]))
+    month = _MONTHS.get(fields["m"]) or int(fields["m"])
+    return date(year, month, int(fields["d"]))

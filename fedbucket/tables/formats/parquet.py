@@ -27,7 +27,8 @@ def open_parquet(path: Path, wanted: Sequence[str] | None = None) -> tuple[list[
     duplicates = [name for name, count in Counter(names).items() if count > 1]
     if duplicates:
         raise TaskError(f"{path}: expected every name once, got {duplicates[0]!r} twice")
-    return names, _read_rows(path, file, names, None if wanted is None else list(wanted))
+    columns = None if wanted is None else list(wanted)
+    return names, _read_rows(path, file, names, columns)
 
 
 def _read_rows(
@@ -36,13 +37,15 @@ def _read_rows(
     for group in range(file.num_row_groups):
         table = file.read_row_group(group, columns=wanted)
         cells = {name: _cast_to_text(path, name, table[name]) for name in table.column_names}
-        yield from zip(*(cells.get(name) or [""] * table.num_rows for name in names), strict=True)
+        empty_column = [""] * table.num_rows
+        columns = [cells.get(name, empty_column) for name in names]
+        yield from zip(*columns, strict=True)
 
 
 def _cast_to_text(path: Path, name: str, column: arrow.ChunkedArray) -> list[str]:
     if arrow.types.is_dictionary(column.type):
         column = column.cast(column.type.value_type)
     try:
-        return ["" if cell is None else cell for cell in column.cast(arrow.string()).to_pylist()]
+        return [cell or "" for cell in column.cast(arrow.string()).to_pylist()]
     except arrow.ArrowException as error:
         raise TaskError(f"{path}: expected numbers, strings or dates in {name!r}, got {column.type}") from error

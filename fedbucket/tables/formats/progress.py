@@ -15,10 +15,10 @@ Advance = Callable[[float], None]
 Report = Callable[[Path, float], None]
 """Takes a table and the share of it that has been read. A share of 1 ends each pass, also one that failed."""
 
-_LARGE = 2**22  # bytes on disk, from which progress is reported
-_PAUSE = 30  # seconds before each line in a log
+_MIN_REPORTED_BYTES = 2**22  # bytes on disk, from which progress is reported
+_LOG_INTERVAL = 30  # seconds before each line in a log
 _CLEAR = "\r\x1b[K"
-_NAME = 30  # characters of a file name, so that the line fits a narrow terminal
+_MAX_NAME_LENGTH = 30  # characters of a file name, so that the line fits a narrow terminal
 
 # Not an argument of the readers, because they may be called through a task's own data().
 _report: ContextVar[Report | None] = ContextVar("report", default=None)
@@ -28,7 +28,7 @@ _report: ContextVar[Report | None] = ContextVar("report", default=None)
 def track_reading(path: Path, size: int) -> Iterator[Advance]:
     """Yield the function that a reader calls during one pass over a table of `size` bytes."""
     report = _report.get()
-    if report is None or size < _LARGE:
+    if report is None or size < _MIN_REPORTED_BYTES:
         yield lambda share: None
         return
     try:
@@ -62,22 +62,28 @@ def show_reading(out: TextIO | None, clock: Callable[[], float] = time.monotonic
         if share >= 1 and not is_drawn:
             return
         is_drawn = share < 1
-        line = _describe(path, share)[: shutil.get_terminal_size().columns - 1]
-        print(_CLEAR, line if is_drawn else "", sep="", end="", file=out, flush=True)
+        line = ""
+        if is_drawn:
+            line = _describe(path, share)[: shutil.get_terminal_size().columns - 1]
+        print(_CLEAR + line, end="", file=out, flush=True)
 
     def log(path: Path, share: float) -> None:
         nonlocal logged_at
-        if out is not None and 0 < share < 1 and (now := clock()) - logged_at >= _PAUSE:
+        if out is None or not 0 < share < 1:
+            return
+        now = clock()
+        if now - logged_at >= _LOG_INTERVAL:
             logged_at = now
             print(_describe(path, share), file=out, flush=True)
 
+    is_terminal = out is not None and out.isatty()
     try:
-        with report_reading(draw if out is not None and out.isatty() else log):
+        with report_reading(draw if is_terminal else log):
             yield
     finally:
-        draw(Path(), 1.0)
+        draw(Path(), 1.0)  # erases the live line, if there is one
 
 
 def _describe(path: Path, share: float) -> str:
-    name = " ".join(visible(path.name).split())[:_NAME]
+    name = " ".join(visible(path.name).split())[:_MAX_NAME_LENGTH]
     return f"reading {name}  {int(100 * share)} %"

@@ -45,15 +45,18 @@ def read_object_digest(store: Store, info: ObjectInfo) -> str | None:
         return _digests[key]
     if len(_digests) >= _MOST_CACHED:
         _digests.clear()
-    digest = _digests[key] = _find_digest(read, info.size)
+    digest = _find_digest(read, info.size)
+    _digests[key] = digest
     return digest
 
 
 def combine_digests(digests: set[str | None]) -> str | None:
     """Return one digest for the files of a folder, which does not depend on how many each query has made."""
     known = sorted(digest for digest in digests if digest is not None)
-    if len(known) < 2:
-        return next(iter(known), None)
+    if not known:
+        return None
+    if len(known) == 1:
+        return known[0]
     return sha256(" ".join(known).encode())
 
 
@@ -64,5 +67,8 @@ def _find_digest(read: Callable[[int, int], bytes], size: int) -> str | None:
     length = int.from_bytes(trailer[:4], "little")
     if trailer[4:] != _MAGIC or length > size - _TRAILER:
         return None
-    matches = _PAIR.findall(read(size - _TRAILER - length, length))
-    return matches[-1].decode() if matches else None  # the metadata follow the statistics, which quote cells
+    footer = read(size - _TRAILER - length, length)
+    matches: list[bytes] = _PAIR.findall(footer)
+    if not matches:
+        return None
+    return matches[-1].decode()  # the last, because the columns' statistics come earlier and may quote such a text

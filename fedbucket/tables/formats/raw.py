@@ -48,7 +48,8 @@ class RawColumn:
         """Return the distinct texts, and each cell's index among them. An oversized cell is empty."""
         indices = {text: index for index, text in enumerate(dict.fromkeys(self._cells))}
         cell_indices = np.fromiter(map(indices.__getitem__, self._cells), np.intp, len(self))
-        return [text if len(text) <= MAX_CELL else "" for text in indices], cell_indices
+        texts = [text if len(text) <= MAX_CELL else "" for text in indices]
+        return texts, cell_indices
 
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
         """Return the numbers that can be converted at once, NaN elsewhere, and the rows that are left to parse."""
@@ -102,7 +103,7 @@ class RawTable:
     Attributes:
         names: the header.
         read: yields blocks of the columns at the given positions, and reports the share of the file it has read.
-        separator: of a text file.
+        separator: the character between the cells of a text file; empty for other formats.
         skipped: the malformed lines that `read` has left out.
     """
 
@@ -133,11 +134,14 @@ def thousands_mark(declared: FileFormat, name: str, separator: str = "") -> str:
 
 def typed_text(value: Any) -> str:
     """Return a typed value as text that reads the same under every declaration."""
-    if value is None or value != value:
+    if value is None or value != value:  # NaN and NaT differ from themselves
         return ""
     if isinstance(value, float):
         text = repr(float(value)).removesuffix(".0")
-        return f"{text}0" if text[-4:-3] == "." and "e" not in text else text  # 1.234 could be read as 1234
+        has_three_decimals = text[-4:-3] == "." and "e" not in text
+        if has_three_decimals:  # 1.234 could be read as 1234
+            return f"{text}0"
+        return text
     if isinstance(value, date):
         return value.isoformat()
     return str(value)

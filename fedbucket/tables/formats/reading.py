@@ -13,18 +13,19 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple, TextIO
+from typing import NamedTuple, TextIO, TypeVar
 
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.visible import visible
 from fedbucket.tables.formats.progress import track_reading
 
+_Value = TypeVar("_Value")
 Cells = Iterable[str]
 Block = Mapping[str, Sequence[str]]
 """Consecutive rows: the text of their cells, by column."""
 
-_ROWS = 50_000  # per block to score; only one block is in memory at a time
-_CACHED_ROWS = 1024  # per block to train on, so that its cells stay in the CPU cache while each column is parsed
+_SCORING_ROWS = 50_000  # per block; only one block is in memory at a time
+_TRAINING_ROWS = 1024  # per block, so that its cells stay in the CPU cache while each column is parsed
 _SEPARATORS = ",;\t|"
 _BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
 _OTHER_FORMATS = {
@@ -47,18 +48,23 @@ class _OpenTable(NamedTuple):
 def _decode_as_western(error: UnicodeError) -> tuple[str, int]:
     """Decode bytes that are not UTF-8 as Windows-1252, or as Latin-1 where Windows-1252 is undefined."""
     assert isinstance(error, UnicodeDecodeError)
-    invalid = error.object[error.start : error.end]
-    return "".join(
-        byte.decode("cp1252", "ignore") or byte.decode("latin-1") for byte in _split_bytes(invalid)
-    ), error.end
-
-
-def _split_bytes(data: bytes) -> Iterator[bytes]:
-    return (data[place : place + 1] for place in range(len(data)))
+    characters = []
+    for index in range(error.start, error.end):
+        byte = error.object[index : index + 1]
+        characters.append(byte.decode("cp1252", "ignore") or byte.decode("latin-1"))
+    return "".join(characters), error.end
 
 
 WESTERN = "fedbucket.western"
 codecs.register_error(WESTERN, _decode_as_western)
+
+
+def match_signature(head: bytes, by_signature: Mapping[bytes, _Value]) -> _Value | None:
+    """Return the value of the first signature with which a file's first bytes start."""
+    for signature, value in by_signature.items():
+        if head.startswith(signature):
+            return value
+    return None
 
 
 def read_column_names(path: Path) -> list[str]:
@@ -75,7 +81,8 @@ def read_text_blocks(path: Path, wanted: Sequence[str] | None = None) -> Iterato
     Raises:
         TaskError: the file is not a table, lacks a column, or has a row with more or fewer cells than the header.
     """
-    return (block for block, _ in _read_blocks(path, _open_table(path, wanted), _CACHED_ROWS, wanted))
+    table = _open_table(path, wanted)
+    return (block for block, _ in _read_blocks(path, table, _TRAINING_ROWS, wanted))
 
 
 def read_text_blocks_to_score(
@@ -87,28 +94,28 @@ def read_text_blocks_to_score(
     column. There, a blank line is an empty cell, except at the end of the file.
 
     Raises:
-        TaskError: as in `read_text_blocks`.
+        TaskError: the file is not a table, lacks a column, or has a row with more or fewer cells than the header.
     """
-    return _read_blocks(
-        path, _open_table(path, list(dict.fromkeys([*wanted, *kept])), every_row=True), _ROWS, wanted, kept
-    )
+    columns = list(dict.fromkeys([*wanted, *kept]))
+    table = _open_table(path, columns, every_row=True)
+    return _read_blocks(path, table, _SCORING_ROWS, wanted, kept)
 
 
 def _read_blocks(
     path: Path, table: _OpenTable, size: int, wanted: Sequence[str] | None, kept: Sequence[str] = ()
 ) -> Iterator[tuple[Block, Block]]:
     names, rows, has_decimal_commas = table
-    places = {name: place for place, name in enumerate(names)}
+    positions = {name: index for index, name in enumerate(names)}
     wanted = names if wanted is None else wanted
-    missing = [name for name in dict.fromkeys([*wanted, *kept]) if name not in places]
+    missing = [name for name in dict.fromkeys([*wanted, *kept]) if name not in positions]
     if missing:
         raise TaskError(f"{path}: {describe_missing(missing, names)}")
     while block := list(islice(rows, size)):
         columns = list(zip(*block, strict=True))
-        read = {name: columns[places[name]] for name in wanted}
+        to_parse = {name: columns[positions[name]] for name in wanted}
         if has_decimal_commas:
-            read = {name: tuple(map(_replace_decimal_comma, cells)) for name, cells in read.items()}
-        yield read, {name: columns[places[name]] for name in kept}
+            to_parse = {name: tuple(map(_replace_decimal_comma, cells)) for name, cells in to_parse.items()}
+        yield to_parse, {name: columns[positions[name]] for name in kept}
 
 
 def unnamed(place: int) -> str:
@@ -120,10 +127,10 @@ def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:
     """Return the message for agreed columns that a header lacks."""
 
     def list_names(columns: Sequence[str]) -> str:
-        more = ""
+        remainder = ""
         if len(columns) > _MAX_LISTED_COLUMNS:
-            more = f" and {len(columns) - _MAX_LISTED_COLUMNS} more"
-        return ", ".join(visible(repr(name)) for name in columns[:_MAX_LISTED_COLUMNS]) + more
+            remainder = f" and {len(columns) - _MAX_LISTED_COLUMNS} more"
+        return ", ".join(visible(repr(name)) for name in columns[:_MAX_LISTED_COLUMNS]) + remainder
 
     return f"expected the agreed columns, and {list_names(missing)} missing; the file has {list_names(names)}"
 
@@ -139,23 +146,24 @@ def _open_table(path: Path, wanted: Sequence[str] | None = None, every_row: bool
         from fedbucket.tables.formats.parquet import open_parquet  # imported lazily, because pyarrow is optional
 
         return _OpenTable(*open_parquet(path, wanted))
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), "utf-8")
-    other = next((name for mark, name in _OTHER_FORMATS.items() if head.startswith(mark)), None)
+    encoding = match_signature(head, _BYTE_ORDER_MARKS) or "utf-8"
+    other_format = match_signature(head, _OTHER_FORMATS)
     if head.lstrip().startswith((b"{", b"[")):
-        other = "JSON"
-    if other or (b"\0" in head and encoding != "utf-16"):
-        raise TaskError(f"{path}: expected a CSV or Parquet file, got {other or 'binary data'}: save it as CSV")
+        other_format = "JSON"
+    if other_format or (b"\0" in head and encoding != "utf-16"):
+        raise TaskError(f"{path}: expected a CSV or Parquet file, got {other_format or 'binary data'}: save it as CSV")
     return _open_text(path, encoding, every_row)
 
 
 def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
     headers = {separator: _read_header(path, encoding, separator) for separator in _SEPARATORS}
-    separator = max(_SEPARATORS, key=lambda each: len(headers[each]))
+    separator = max(_SEPARATORS, key=lambda candidate: len(headers[candidate]))
     names = [name.strip() or unnamed(place) for place, name in enumerate(headers[separator], start=1)]
-    if len(names) < (1 if every_row else 2):
+    min_columns = 1 if every_row else 2
+    if len(names) < min_columns:
+        actual = visible(repr(names[0][:80])) if names else "an empty file"
         raise TaskError(
-            f"{path}: expected a table: names in the first line, with one of , ; | or a tab between them, got "
-            + (visible(repr(names[0][:80])) if names else "an empty file")
+            f"{path}: expected a table: names in the first line, with one of , ; | or a tab between them, got {actual}"
         )
     if all(_NUMBER.fullmatch(name) for name in names):
         raise TaskError(f"{path}: expected the names of the columns in the first line, got numbers: add such a line")
@@ -165,10 +173,11 @@ def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
     if len(names) == 1:
         separator = "\t"  # so that a comma stays in its cell
     rows = _read_records(path, encoding, separator, every_row, path.stat().st_size)
-    next(rows)
+    next(rows)  # the header
     if every_row:
         rows = _with_empty_rows(rows, len(names))
-    return _OpenTable(names, (_trim_row(path, line, cells, len(names)) for line, cells in rows), separator == ";")
+    trimmed_rows = (_trim_row(path, line, cells, len(names)) for line, cells in rows)
+    return _OpenTable(names, trimmed_rows, has_decimal_commas=separator == ";")
 
 
 def _with_empty_rows(rows: Iterator[tuple[int, list[str]]], width: int) -> Iterator[tuple[int, list[str]]]:
@@ -179,9 +188,12 @@ def _with_empty_rows(rows: Iterator[tuple[int, list[str]]], width: int) -> Itera
             if width == 1:
                 blank_lines += 1
             continue
-        yield from ((blank, [""]) for blank in range(line - blank_lines, line))
+        for blank_line in range(line - blank_lines, line):
+            yield blank_line, [""]
         blank_lines = 0
-        yield line, cells if any(cells) else [""] * width
+        if not any(cells):
+            cells = [""] * width
+        yield line, cells
 
 
 def _replace_decimal_comma(cell: str) -> str:
@@ -226,9 +238,10 @@ def _read_records(
                 return
             if rows.line_num > line:
                 raise _unclosed_quote_error(path, line)
-            is_separator_hint = line == 1 and re.fullmatch("sep=.?", cells[0] if cells else "")  # as Excel reads it
-            if (keeps_empty or any(cells)) and not is_separator_hint:
-                keeps_empty = every_row
+            if line == 1 and cells and re.fullmatch("sep=.?", cells[0]):  # Excel's hint at the separator
+                continue
+            if keeps_empty or any(cells):
+                keeps_empty = every_row  # from the header on
                 yield line, cells
 
 

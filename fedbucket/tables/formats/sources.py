@@ -90,18 +90,19 @@ def list_shards(path: Path) -> list[Path]:
         return [path]
     if has_images(path):
         return [find_manifest(path) or path]
-    shards = [
-        file
-        for file in sorted(path.rglob("*"))
-        if not any(part.startswith((".", "_", "~$")) and "=" not in part for part in file.relative_to(path).parts)
-        and file.suffix.lower() not in _NOT_TABLES
-        and file.is_file()
-        and file.stat().st_size
-    ]
+    shards = [file for file in sorted(path.rglob("*")) if _is_shard(path, file)]
     refuse_stale_parts(path, shards)
     if not shards:
         raise TaskError(f"{path}: expected table files in this folder, got none")
     return shards
+
+
+def _is_shard(folder: Path, file: Path) -> bool:
+    for part in file.relative_to(folder).parts:
+        is_partition = "=" in part
+        if part.startswith((".", "_", "~$")) and not is_partition:
+            return False
+    return file.suffix.lower() not in _NOT_TABLES and file.is_file() and file.stat().st_size > 0
 
 
 def fingerprint(path: Path) -> tuple[object, ...]:
@@ -140,9 +141,12 @@ def open_file(path: Path, declared: FileFormat) -> RawTable:
         from fedbucket.tables.formats.arrow import open_parquet
 
         table = open_parquet(path)
+    elif kind == "workbook":
+        table = workbooks.open_workbook(path, declared)
+    elif kind == "statistical":
+        table = workbooks.open_statistical(path, declared)
     else:
-        openers = {"workbook": workbooks.open_workbook, "statistical": workbooks.open_statistical}
-        table = openers.get(kind, open_delimited)(path, declared)
+        table = open_delimited(path, declared)
     require_readable_width(path, len(table.names))
     return replace(table, names=tidy_names(table.names))
 
@@ -158,9 +162,14 @@ def tidy_names(labels: Iterable[object]) -> list[str]:
     return [tidy_text(str(label)) or unnamed(place) for place, label in enumerate(labels, start=1)]
 
 
-def _partitions(folder: Path, shard: Path) -> dict[str, str]:
-    pairs = (part.partition("=") for part in shard.relative_to(folder).parts[:-1])
-    return {unquote(name): "" if value == _HIVE_NULL else unquote(value) for name, sign, value in pairs if sign}
+def _read_partitions(folder: Path, shard: Path) -> dict[str, str]:
+    """Return the Hive partitions in a shard's path, such as {"year": "2026"} for year=2026/part.csv."""
+    partitions = {}
+    for part in shard.relative_to(folder).parts[:-1]:
+        if "=" in part:
+            name, _, value = part.partition("=")
+            partitions[unquote(name)] = "" if value == _HIVE_NULL else unquote(value)
+    return partitions
 
 
 def read_names(source: str | Path) -> list[str]:
@@ -168,7 +177,7 @@ def read_names(source: str | Path) -> list[str]:
     path = Path(source)
     shard = list_shards(path)[0]
     names = open_file(shard, declaration_of(source)).names
-    return names + [name for name in _partitions(path, shard) if name not in names]
+    return names + [name for name in _read_partitions(path, shard) if name not in names]
 
 
 def require_header(source: str | Path, wanted: Sequence[str]) -> None:
@@ -177,7 +186,7 @@ def require_header(source: str | Path, wanted: Sequence[str]) -> None:
     declared = declaration_of(source)
     for shard in list_shards(path):
         names = open_file(shard, declared).names
-        partitions = [name for name in _partitions(path, shard) if name not in names]
+        partitions = [name for name in _read_partitions(path, shard) if name not in names]
         _require_columns(shard, [*names, *partitions], wanted, declared)
 
 
@@ -189,11 +198,15 @@ def locate_columns(names: Sequence[str], wanted: Sequence[str], declared: FileFo
         exact.setdefault(name, []).append(place)
         folded.setdefault(name_key(name), []).append(place)
     local_names = {name: tidy_text(declared.column(name).name or name) for name in wanted}
-    taken = set(local_names.values())
-    return {
-        name: exact.get(text) or [place for place in folded.get(name_key(text), []) if names[place] not in taken]
-        for name, text in local_names.items()
-    }
+    claimed_names = set(local_names.values())
+    positions = {}
+    for name, local_name in local_names.items():
+        if local_name in exact:
+            positions[name] = exact[local_name]
+        else:
+            similar = folded.get(name_key(local_name), [])
+            positions[name] = [place for place in similar if names[place] not in claimed_names]
+    return positions
 
 
 def read_raw(source: str | Path, wanted: Sequence[str], skipped: list[Skipped] | None = None) -> Iterator[RawBlock]:
@@ -206,7 +219,9 @@ def read_raw(source: str | Path, wanted: Sequence[str], skipped: list[Skipped] |
         TaskError: a file is malformed, lacks a wanted column, or has it twice.
     """
     path = Path(source)
-    sizes = {shard: shard.stat().st_size if shard.is_file() else 0 for shard in list_shards(path)}
+    sizes = {}
+    for shard in list_shards(path):
+        sizes[shard] = shard.stat().st_size if shard.is_file() else 0
     total = sum(sizes.values())
     done = 0
     with track_reading(path, total) as advance:
@@ -229,15 +244,18 @@ def _read_shard(
     advance: Advance,
 ) -> Iterator[RawBlock]:
     table = open_file(shard, declared)
-    partitions = {name: value for name, value in _partitions(path, shard).items() if name not in table.names}
-    places = _require_columns(shard, [*table.names, *partitions], wanted, declared)
-    stored = {name: place for name, place in places.items() if place < len(table.names)}
-    constants = {
-        name: list(partitions.values())[place - len(table.names)]
-        for name, place in places.items()
-        if name not in stored
-    }
-    for block in table.read(list(stored.values()) or [0], advance):
+    partitions = {name: value for name, value in _read_partitions(path, shard).items() if name not in table.names}
+    header = [*table.names, *partitions]
+    stored = {}
+    constants = {}
+    for name, place in _require_columns(shard, header, wanted, declared).items():
+        if place < len(table.names):
+            stored[name] = place
+        else:
+            constants[name] = partitions[header[place]]
+
+    positions = list(stored.values()) or [0]  # one column is needed to count the rows
+    for block in table.read(positions, advance):
         rows = len(block[0])
         if rows:
             columns = dict(zip(stored, block, strict=False))

@@ -8,7 +8,7 @@ from pathlib import Path
 from fedbucket.protocol.errors import TaskError
 
 LOG_FOLDERS = ("_delta_log", ".hoodie")
-"""At the root of a Delta and of a Hudi table."""
+"""The folders that mark the root of a Delta and of a Hudi table."""
 VERSIONED = ".part-of-a-versioned-table"
 """Marks the local copy of a bucket's prefix whose table has its log elsewhere."""
 _JOB = re.compile(r"-tid-(-?\d+)-")  # in the name of each part that Databricks writes
@@ -20,16 +20,18 @@ def refuse_stale_parts(folder: Path, shards: Sequence[Path]) -> None:
     by_folder: dict[Path, set[str]] = {}
     for shard in shards:
         by_folder.setdefault(shard.parent.resolve(), set()).add(shard.name)
-    around = {each for own in (folder.resolve(), *by_folder) for each in (own, *own.parents)}
-    if any(map(_is_versioned, around)) or _has_iceberg_metadata(folder):
+    enclosing_folders = set()
+    for shard_folder in (folder.resolve(), *by_folder):
+        enclosing_folders.update([shard_folder, *shard_folder.parents])
+    if any(map(_is_versioned, enclosing_folders)) or _has_iceberg_metadata(folder):
         raise TaskError(
             f"{folder}: a Delta, Iceberg or Hudi table keeps deleted rows in its files: export it as Parquet, into a "
             "folder outside that table"
         )
     if any(file.is_file() for file in folder.glob("**/_temporary/**/*")):
         raise TaskError(f"{folder}: parts are still in _temporary: wait for the job to finish, or {_EXPORT_AGAIN}")
-    for own, names in by_folder.items():
-        stale = sorted(_list_uncommitted(own, names) | (names & _list_removed(own)))
+    for shard_folder, names in by_folder.items():
+        stale = sorted(_list_uncommitted(shard_folder, names) | (names & _list_removed(shard_folder)))
         if stale:
             raise TaskError(
                 f"{folder}: {stale[0]!r} is from a Databricks job that was not committed or was overwritten, so rows "
@@ -65,5 +67,6 @@ def _list_removed(folder: Path) -> set[str]:
             raise TaskError(f"{marker}: expected a Databricks commit in JSON: {_EXPORT_AGAIN}") from error
         if added:
             job = marker.name.removeprefix("_committed_")
-            removed |= {part.name for part in folder.iterdir() if job in _JOB.findall(part.name)} - added
+            parts_of_job = {part.name for part in folder.iterdir() if job in _JOB.findall(part.name)}
+            removed |= parts_of_job - added
     return removed

@@ -13,14 +13,17 @@ from fedbucket.tables.formats.progress import Advance
 from fedbucket.tables.formats.raw import BLOCK_ROWS, RawColumn, RawTable, TypedCells, require_library, typed_text
 
 STATISTICAL = {".sav": "sav", ".zsav": "sav", ".dta": "dta", ".sas7bdat": "sas7bdat", ".xpt": "xport"}
+_ZIP_SIGNATURE = b"PK\x03\x04"
+_OLD_EXCEL_SIGNATURE = b"\xd0\xcf\x11\xe0"
 
 
 def is_workbook(path: Path, head: bytes) -> bool:
     """Return whether a file that starts with `head` is a workbook."""
-    if not head.startswith(b"PK\x03\x04") or not zipfile.is_zipfile(path):
-        return head.startswith(b"\xd0\xcf\x11\xe0")
+    if not head.startswith(_ZIP_SIGNATURE) or not zipfile.is_zipfile(path):
+        return head.startswith(_OLD_EXCEL_SIGNATURE)
     with zipfile.ZipFile(path) as archive:
-        return not {"[Content_Types].xml", "content.xml"}.isdisjoint(archive.namelist())
+        members = archive.namelist()
+    return "[Content_Types].xml" in members or "content.xml" in members  # Excel or OpenDocument
 
 
 @contextmanager
@@ -50,13 +53,21 @@ def read_sheet(path: Path, sheet: str | None) -> list[list[Any]]:
     with _open_book(path) as book:
         if sheet is not None and sheet not in book.sheet_names:
             raise TaskError(f"{path}: expected a sheet {sheet!r} (file.sheet), got {book.sheet_names!r}")
-        return list(book.get_sheet_by_name(sheet or book.sheet_names[0]).to_python(skip_empty_area=False))
+        worksheet = book.get_sheet_by_name(sheet or book.sheet_names[0])
+        return list(worksheet.to_python(skip_empty_area=False))
+
+
+def _find_first_filled(rows: Sequence[Sequence[Any]]) -> int | None:
+    for index, row in enumerate(rows):
+        if any(cell != "" for cell in row):
+            return index
+    return None
 
 
 def open_workbook(path: Path, declared: FileFormat) -> RawTable:
     """Open the declared sheet of a workbook; raises TaskError."""
     rows = read_sheet(path, declared.sheet)[declared.title_lines :]
-    header = next((index for index, row in enumerate(rows) if any(cell != "" for cell in row)), None)
+    header = _find_first_filled(rows)
     if header is None:
         raise TaskError(f"{path}: expected a table, got an empty sheet: declare `sheet` in [file] of client.toml")
 
@@ -85,15 +96,18 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
         wanted = [names[place] for place in places]
         values, metadata = load(usecols=list(dict.fromkeys(wanted)))
         labels = metadata.variable_value_labels if declared.value_labels else {}
-        for start in range(0, len(values[wanted[0]]), BLOCK_ROWS):
-            advance(start / len(values[wanted[0]]))
+        rows = len(values[wanted[0]])
+        for start in range(0, rows, BLOCK_ROWS):
+            advance(start / rows)
             yield [_label_cells(values[name][start : start + BLOCK_ROWS], labels.get(name, {})) for name in wanted]
 
-    names = list(load(metadataonly=True)[1].column_names)
+    _, header = load(metadataonly=True)
+    names = list(header.column_names)
     return RawTable(names, read)
 
 
 def _label_cells(values: Sequence[Any], labels: dict[Any, str]) -> RawColumn:
     cells = RawColumn([typed_text(labels.get(value, value)) for value in values])
-    cells.level_order = [labels[code] for code in sorted(code for code in labels if not isinstance(code, str))]
+    numeric_codes = sorted(code for code in labels if not isinstance(code, str))
+    cells.level_order = [labels[code] for code in numeric_codes]
     return cells

@@ -47,9 +47,8 @@ class Columns:
         """Return the rows that a slice, mask or index array selects."""
         persons = None if self.persons is None else self.persons[rows]
         own_persons = None if self.own_persons is None else self.own_persons[rows]
-        return Columns(
-            {name: column[rows] for name, column in self.values.items()}, self.weights[rows], persons, own_persons
-        )
+        values = {name: column[rows] for name, column in self.values.items()}
+        return Columns(values, self.weights[rows], persons, own_persons)
 
     def chunks(self, size: int = _CHUNK_ROWS) -> Iterator["Columns"]:
         """Yield the rows in consecutive parts of at most `size`."""
@@ -63,7 +62,7 @@ class Split:
     training: Columns
     held_out: Columns
     left_out: LeftOut = field(default_factory=LeftOut)
-    parsed_rows: int = 0  # of the file, whether used or not
+    parsed_rows: int = 0  # all rows of the file, whether used or not
     skipped_lines: int = 0
 
     def __iter__(self) -> Iterator[Columns]:
@@ -90,7 +89,7 @@ def read_split(
         path: a file or a folder of shards. A `Source` carries the site's declaration.
         per_person: give each of a person's k rows the weight 1/k, so that a person contributes as much as one row.
         with_persons: keep the person of each row, if the table names one, also for a model that does not need it.
-        holdout_key: as in `Splitter`.
+        holdout_key: the secret that decides which rows are held out.
         own_person: the site's own person column, for `Columns.own_persons`.
 
     Raises:
@@ -99,7 +98,9 @@ def read_split(
     splitter = Splitter(table, path, holdout_key)
     counter = LeftOutCounter(table, per_person)
     skipped = list[Skipped]()
-    wanted = list(dict.fromkeys([*table.read_columns, *filter(None, [own_person])]))
+    wanted = list(table.read_columns)
+    if own_person and own_person not in wanted:
+        wanted.append(own_person)
     codes = [np.empty(0, np.int64)]
     for block in read_blocks(path, table, wanted, skipped):
         if own_person is not None:
@@ -119,14 +120,20 @@ def read_split(
         np.concatenate(codes) if own_person else None,
     )
     return Split(
-        rows.take(~is_held_out), rows.take(is_held_out), counter.count(len(skipped)), counter.rows, len(skipped)
+        training=rows.take(~is_held_out),
+        held_out=rows.take(is_held_out),
+        left_out=counter.count(len(skipped)),
+        parsed_rows=counter.rows,
+        skipped_lines=len(skipped),
     )
 
 
 def code_persons(cells: Sequence[str]) -> NDArray[np.int64]:
-    """Return `Columns.own_persons` for the cells of a person column."""
-    identifiers = parse_identifiers(cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells))
-    codes = np.array([text_code(key) if key else 0 for key in identifiers.keys], np.int64)[identifiers.key_indices]
+    """Return a numeric code for each cell of a person column, and 0 for a cell that names nobody."""
+    raw = cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells)
+    identifiers = parse_identifiers(raw)
+    distinct_codes = [text_code(key) if key else 0 for key in identifiers.keys]
+    codes = np.array(distinct_codes, np.int64)[identifiers.key_indices]
     if isinstance(cells, ParsedCells):
         return np.where(cells.missing, 0, codes)
     return codes
@@ -139,7 +146,11 @@ def person_weights(persons: NDArray[np.int64]) -> Floats:
 
 def join_columns(parts: list[Columns]) -> Columns:
     """Return the rows of all `parts`, of which there is at least one."""
-    joined = {name: np.concatenate([part.values[name] for part in parts]) for name in parts[0].values}
-    own = [part.own_persons for part in parts if part.own_persons is not None]
-    own_persons = np.concatenate(own) if len(own) == len(parts) else None
-    return Columns(joined, np.concatenate([part.weights for part in parts]), own_persons=own_persons)
+    values = {}
+    for name in parts[0].values:
+        values[name] = np.concatenate([part.values[name] for part in parts])
+    weights = np.concatenate([part.weights for part in parts])
+    person_codes = [part.own_persons for part in parts if part.own_persons is not None]
+    if len(person_codes) < len(parts):
+        return Columns(values, weights)
+    return Columns(values, weights, own_persons=np.concatenate(person_codes))

@@ -78,7 +78,8 @@ def read_rows(path: str | Path, table: Table) -> Rows:
         rows = read_rows(source, TABLE)
         training_inputs = rows.inputs[~rows.held_out]
     """
-    return _read_rows(str(Path(path)), fingerprint(Path(path)), table.to_bytes(), declaration_of(path).to_bytes())
+    file = Path(path)
+    return _read_rows(str(file), fingerprint(file), table.to_bytes(), declaration_of(path).to_bytes())
 
 
 @lru_cache(_CACHED_FILES)
@@ -87,7 +88,9 @@ def _read_rows(path: str, cache_key: object, table_json: bytes, format_json: byt
     source = Source.of(path, FileFormat.from_bytes(format_json, "[file]"))
     splitter = Splitter(table, source)
     total = 0
-    coarse_width = 2 ** (width(table).bit_length() - 1)  # so that the number of levels cannot aim the limit at one row
+    # The width is rounded down to a power of two. Otherwise the parent could choose the number of levels so that a
+    # single row decides whether the limit is exceeded.
+    coarse_width = 2 ** (width(table).bit_length() - 1)
     for block in read_blocks(source, table, table.read_columns):
         total += len(block[table.target]) * coarse_width
         if table.version > 1 and total > MAX_VALUES:
@@ -96,7 +99,8 @@ def _read_rows(path: str, cache_key: object, table_json: bytes, format_json: byt
                 f"{width(table):,} inputs: use fewer levels"
             )
         splitter.add(_parse_once(table, block))
-    return Rows(*_encode(table, splitter.parsed()), splitter.held_out())
+    inputs, targets = _encode(table, splitter.parsed())
+    return Rows(inputs, targets, splitter.held_out())
 
 
 def _parse_once(table: Table, block: Block) -> Block:
@@ -104,21 +108,22 @@ def _parse_once(table: Table, block: Block) -> Block:
     if table.version > 1:
         return block
     parsed = {name: parse_column(column, block[name]) for name, column in table.columns.items()}
-    return {name: ParsedCells(RawColumn(block[name]), each, np.isnan(each)) for name, each in parsed.items()}
+    return {name: ParsedCells(RawColumn(block[name]), values, np.isnan(values)) for name, values in parsed.items()}
 
 
 class Splitter:
     """Parses a file's blocks and splits the usable rows into training and held-out rows, by the table's version.
 
     Args:
-        source: the file, beside which its images are.
-        holdout_key: of the secret rule. Only a caller that does not tell the two sets apart leaves it out.
+        source: the table's path, to which its image paths are relative.
+        holdout_key: the secret that decides the split. Only a caller that ignores the split may leave it out.
     """
 
     def __init__(self, table: Table, source: str | Path = "", holdout_key: bytes = b"") -> None:
         self._table = table
         self._source = source
         self._holdout_key = holdout_key
+        # Each list gets one array per block. It starts with an empty one, so that a table without rows has its dtypes.
         self._parsed = {name: [parse_column(table.columns[name], ())] for name in sorted(table.columns)}
         self._codes = {name: [np.empty(0)] for name in self._parsed if isinstance(table.columns[name], Category)}
         self._parsed |= {name: [np.empty(0, object)] for name in table.embedded}
@@ -138,18 +143,27 @@ class Splitter:
             parts.append(whole_block[selected])
         if self._table.version == 1:
             self._held_out.append(select_held_out(self._table, block)[selected])
-            return
-        if self._table.person is not None:
-            cells = _require_parsed(block[self._table.person])
-            used, indices = np.unique(cells.key_indices[selected], return_inverse=True)
-            numbers = [
-                self._person_indices.setdefault(cells.keys[index], len(self._person_indices)) for index in used.tolist()
-            ]
-            self._persons.append(np.array(numbers, np.int64)[indices])
-            return
+        elif self._table.person is not None:
+            self._add_persons(_require_parsed(block[self._table.person]), selected)
+        else:
+            self._add_text_codes(block, selected)
+
+    def _add_persons(self, cells: ParsedCells, selected: NDArray[np.bool_]) -> None:
+        """Record each selected row's person, under an index that is the same in every block."""
+        key_indices, inverse = np.unique(cells.key_indices[selected], return_inverse=True)
+        person_indices = []
+        for key_index in key_indices.tolist():
+            identifier = cells.keys[key_index]
+            if identifier not in self._person_indices:
+                self._person_indices[identifier] = len(self._person_indices)
+            person_indices.append(self._person_indices[identifier])
+        self._persons.append(np.array(person_indices, np.int64)[inverse])
+
+    def _add_text_codes(self, block: Block, selected: NDArray[np.bool_]) -> None:
         for name, parts in self._codes.items():
             cells = _require_parsed(block[name])
-            parts.append(np.array([text_code(key) for key in cells.keys], np.float64)[cells.key_indices[selected]])
+            distinct_codes = np.array([text_code(key) for key in cells.keys], np.float64)
+            parts.append(distinct_codes[cells.key_indices[selected]])
 
     def parsed(self) -> dict[str, NDArray[Any]]:
         """Return the parsed cells of the rows so far, by column."""
@@ -177,7 +191,9 @@ class Splitter:
         encoder = self._table.encoder
         assert encoder is not None, "rows with the same text or image stay together"
         cells = self.parsed()[encoder.column].tolist()
-        return held_out_persons(without_classes(cells, self._table.classes) if encoder.reads == "image" else cells)
+        if encoder.reads == "image":
+            cells = without_classes(cells, self._table.classes)
+        return held_out_persons(cells)
 
     def text_codes(self) -> dict[str, Floats]:
         """Return, by category, the `text_code` of each row so far. Only a table without a person column has them."""
@@ -209,8 +225,9 @@ def hold_out_by_content(
     """Return which rows of a table without persons are held out.
 
     Args:
-        parsed, codes: as a `Splitter` returns them.
-        indices: as in `encode_rows`.
+        parsed: the parsed cells, by column.
+        codes: for each category, the `text_code` of each row.
+        indices: each row's index among the rows that are identical to it; None counts within these rows.
     """
     if table.holdout == "secret":
         return held_out_by_key(encode_rows([*parsed.values(), *codes.values()], indices), key)
@@ -236,7 +253,8 @@ def encode_block(table: Table, block: Block) -> Rows:
     """Return the encoded rows of one block."""
     selected = select_rows(table, block)
     parsed = {name: parse_column(column, block[name])[selected] for name, column in table.columns.items()}
-    return Rows(*_encode(table, parsed), select_held_out(table, block)[selected])
+    inputs, targets = _encode(table, parsed)
+    return Rows(inputs, targets, select_held_out(table, block)[selected])
 
 
 def _encode(table: Table, parsed: Mapping[str, NDArray[Any]]) -> tuple[NDArray[np.float32], NDArray[Any]]:
@@ -299,21 +317,32 @@ def select_held_out(table: Table, block: Block) -> NDArray[np.bool_]:
     Identical rows fall into the same set, so that no training row is also tested. The hash covers parsed values, not
     their spelling: after one more empty cell, many programs write 1.0 for every 1 of the column.
     """
-    rows = zip(*(_canonical_texts(table.columns[name], block[name]) for name in sorted(table.columns)), strict=True)
-    return np.array([crc32("\0".join(row).encode()) % HELD_OUT == 0 for row in rows], np.bool_)
+    columns = [_canonical_texts(table.columns[name], block[name]) for name in sorted(table.columns)]
+    hashes = [crc32("\0".join(row).encode()) for row in zip(*columns, strict=True)]
+    return np.array([row_hash % HELD_OUT == 0 for row_hash in hashes], np.bool_)
 
 
 def _canonical_texts(column: Numeric | Category | Date, cells: Sequence[str]) -> Sequence[str]:
     """Return each cell in a canonical spelling; empty for a numeric or date cell that does not parse."""
     if isinstance(column, Category):
-        return list(map({cell: word(cell) for cell in set(cells)}.__getitem__, cells))
+        spellings = {cell: word(cell) for cell in set(cells)}
+        return [spellings[cell] for cell in cells]
     texts = cells.raw.texts() if isinstance(cells, ParsedCells) else cells
-    lines = "\n".join(texts) + "\n"
-    if isinstance(column, Numeric) and lines.count("\n") == len(texts) and _SHORTEST_FORMS.fullmatch(lines):
+    if isinstance(column, Numeric) and _are_canonical_numbers(texts):
         return texts
     bits, indices = np.unique(parse_values(column, cells).view(np.int64), return_inverse=True)  # as bits, −0 is not 0
-    texts = ["" if math.isnan(value) else repr(value).removesuffix(".0") for value in bits.view(np.float64).tolist()]
-    return list(map(texts.__getitem__, indices.tolist()))
+    distinct_texts = [_format_canonical(value) for value in bits.view(np.float64).tolist()]
+    return [distinct_texts[index] for index in indices.tolist()]
+
+
+def _are_canonical_numbers(texts: Sequence[str]) -> bool:
+    """Check all cells with one match, which is faster than formatting their numbers again."""
+    lines = "\n".join(texts) + "\n"
+    return lines.count("\n") == len(texts) and _SHORTEST_FORMS.fullmatch(lines) is not None
+
+
+def _format_canonical(value: float) -> str:
+    return "" if math.isnan(value) else repr(value).removesuffix(".0")
 
 
 def parse_values(column: Numeric | Date, cells: Sequence[str]) -> Floats:
@@ -346,7 +375,9 @@ def parse_level_indices(column: Category, cells: Sequence[str]) -> NDArray[np.in
     exact = {level.strip(): place for place, level in enumerate(column.levels)}
     normalised = {word(level): place for level, place in exact.items() if word(level) or not level}
     texts = [cell.strip() for cell in cells]
-    indices = {text: exact.get(text, normalised.get(word(text), len(column.levels))) for text in set(texts)}
+    indices = dict(exact)
+    for text in set(texts) - exact.keys():
+        indices[text] = normalised.get(word(text), len(column.levels))
     return np.array([indices[text] for text in texts], np.int64)
 
 
@@ -362,7 +393,9 @@ def _encode_numbers(column: Numeric | Date, numbers: Floats) -> Floats:
     if isinstance(column, Numeric) and isinstance(column.missing, float):
         numbers = np.where(missing, column.missing, numbers)
     scaled = np.nan_to_num(_scale_to_range(column, numbers), nan=0.0)
-    return np.column_stack([scaled, missing] if column.missing == "column" else [scaled])
+    if column.missing == "column":
+        return np.column_stack([scaled, missing])
+    return np.column_stack([scaled])
 
 
 def _scale_to_range(column: Numeric | Date, numbers: Floats) -> Floats:
