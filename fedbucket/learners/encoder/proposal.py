@@ -23,7 +23,7 @@ from fedbucket.tables.formats.image_folders import is_image_name
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.rows.inclusion import with_criteria
 from fedbucket.tables.schema.persons import are_measurements, find_persons
-from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal, Seen, choose_target, count_values, propose
+from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal, ValueCounts, choose_target, count_values, propose
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import some
 
@@ -152,7 +152,7 @@ def _find_image_column(sites: Sites) -> str:
     return found[0]
 
 
-def _choose_classes(sites: Sites, target: str, seen: Seen) -> list[str]:
+def _choose_classes(sites: Sites, target: str, seen: ValueCounts) -> list[str]:
     """Return the classes that enough persons share to be published."""
     largest = {text for text, _ in seen.words.most_common(2) if seen.holders(text) >= _FEWEST}
     levels = sorted({*seen.common(), *largest} - {""})

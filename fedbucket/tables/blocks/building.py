@@ -28,7 +28,7 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 _MANIFEST = "manifest.json"
-_FILL = 0.9  # the mean size of a partition, in blocks, so that chance rarely makes it two
+_FILL = 0.9  # a partition fills this share of a block on average, so that it rarely needs a second one
 
 
 class Engine(Protocol):
@@ -38,7 +38,7 @@ class Engine(Protocol):
 
 
 def map_here(function: Callable[[Item], Result], items: Sequence[Item], /) -> Iterator[Result]:
-    """The engine of a client that has no other."""
+    """The default engine, which runs every call in this process."""
     return map(function, items)
 
 
@@ -56,10 +56,12 @@ def read_manifest(folder: Path) -> Manifest | None:
     """Return the manifest in a folder; None unless it and all its blocks are there."""
     try:
         manifest = Manifest.model_validate_json((folder / _MANIFEST).read_bytes())
-        is_whole = all((folder / manifest.build / each.name).stat().st_size == each.size for each in manifest.blocks)
+        for block in manifest.blocks:
+            if (folder / manifest.build / block.name).stat().st_size != block.size:
+                return None
     except (OSError, ValidationError):
         return None
-    return manifest if is_whole else None
+    return manifest
 
 
 def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine) -> Manifest:
@@ -71,40 +73,49 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     Raises:
         TaskError: the table is malformed, has too many rows or changed meanwhile, or the disk has too little space.
     """
-    before = fingerprint(Path(source))
+    first_fingerprint = fingerprint(Path(source))
     rows = count_rows(source)
     if rows > limits.MAX_ROWS:
         refuse_too_many_rows(source, plan.wanted[0], limits.MAX_ROWS)
     require_space(folder.parent, plan.disk_per_row * rows)
     log.info("dividing about %s rows into blocks in %s", f"{rows:,}", folder.parent)
+
     build = folder / uuid4().hex
     block_rows = rows_within(limits.BLOCK_VALUES, len(plan.wanted))
     build.mkdir(0o700)
-    partitioner = Partitioner(build / "part", plan, int(rows / (_FILL * block_rows)) + 1, block_rows)
+    partitions = int(rows / (_FILL * block_rows)) + 1
+    partitioner = Partitioner(build / "part", plan, partitions, block_rows)
     skipped: list[Skipped] = []
     for block in read_blocks(source, plan.table, plan.wanted, skipped, is_streamed=True):
         partitioner.add(block)
-    if fingerprint(Path(source)) != before:
+    if fingerprint(Path(source)) != first_fingerprint:
         raise TaskError(f"{source} changed while it was read. Nothing was sent: try again when it is complete")
-    blocks, left_out_persons = _encode(source, partitioner.finish(), engine)
+
+    blocks, left_out_persons = _encode_partitions(source, partitioner.finish(), engine)
     for leftover in build.glob("unfinished-*"):  # of a worker that died
         leftover.unlink(missing_ok=True)
     left_out_rows = LeftOut(len(skipped), *partitioner.statuses[1:USED].tolist())
     manifest = Manifest(
         build=build.name,
-        blocks=blocks or [write_records(build / "empty.block", plan, np.empty((0, plan.record_width), np.uint64))],
+        blocks=blocks or [_write_empty_block(build, plan)],
         left_out=left_out_persons if plan.per_person else left_out_rows,
         parsed_rows=int(partitioner.statuses.sum()),
         skipped_lines=len(skipped),
     )
     with open_private(folder / _MANIFEST) as file:
         file.write(manifest.model_dump_json().encode())
-    log.info("wrote %d blocks, %.0f MB in all", len(blocks), sum(each.size for each in blocks) / 1e6)
+    log.info("wrote %d blocks, %.0f MB in all", len(blocks), sum(info.size for info in blocks) / 1e6)
     return manifest
 
 
+def _write_empty_block(build: Path, plan: RowPlan) -> BlockInfo:
+    """Write the only block of a table without usable rows, so that every table has at least one."""
+    no_records = np.empty((0, plan.record_width), np.uint64)
+    return write_records(build / "empty.block", plan, no_records)
+
+
 def with_progress(source: str | Path, results: Iterator[Result], sizes: Sequence[int]) -> Iterator[Result]:
-    """Yield exactly one result for each file of a table's blocks, and report the progress by their sizes."""
+    """Pass on one result per block, and report the progress by the blocks' sizes in bytes."""
     total = sum(sizes)
     done = 0
     with track_reading(Path(f"blocks of {Path(source).name}"), total) as advance:
@@ -114,10 +125,12 @@ def with_progress(source: str | Path, results: Iterator[Result], sizes: Sequence
             advance(done / max(total, 1))
 
 
-def _encode(source: str | Path, partitions: list[Partition], engine: Engine) -> tuple[list[BlockInfo], LeftOut]:
+def _encode_partitions(
+    source: str | Path, partitions: list[Partition], engine: Engine
+) -> tuple[list[BlockInfo], LeftOut]:
     blocks = []
     left_out = np.zeros(len(LeftOut._fields), np.int64)
-    sizes = [each.path.stat().st_size for each in partitions]
+    sizes = [partition.path.stat().st_size for partition in partitions]
     results = with_progress(source, engine(encode_partition, partitions), sizes)
     for partition, (written, persons) in zip(partitions, results, strict=True):
         partition.path.unlink()

@@ -1,5 +1,6 @@
 """The file of one block: its columns one after another, each with the training rows first."""
 
+import math
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import uuid4
@@ -47,40 +48,52 @@ class BlockFile(NamedTuple):
             words = np.fromfile(path, np.uint64)
         except OSError as error:
             raise describe_loss(path, str(error.strerror)) from error
-        if (words.nbytes, int(words.sum())) != (info.size, info.checksum):
+        if words.nbytes != info.size or int(words.sum()) != info.checksum:
             raise describe_loss(path, "it is damaged")
         count = info.training + info.held_out
 
-        def take(dtype: type[Any]) -> NDArray[Any]:
+        def next_column(dtype: type[Any]) -> NDArray[Any]:
             nonlocal words
             array: NDArray[Any] = words.view(dtype)[:count]
-            words = words[-(-array.nbytes // 8) :]
+            used_words = math.ceil(array.nbytes / 8)  # each column is padded to whole words
+            words = words[used_words:]
             return array
 
-        values = {name: take(dtype) for name, dtype in plan.cell_types.items()}
-        weights = take(np.float64)
-        persons = take(np.int64) if plan.table.person else None
-        own_persons = take(np.int64) if plan.own_person else None
-        rows = Columns(values, weights, persons if with_persons or plan.keeps_persons else None, own_persons)
-        return Split(rows.take(slice(info.training)), rows.take(slice(info.training, None)), self.left_out)
+        values = {name: next_column(dtype) for name, dtype in plan.cell_types.items()}
+        weights = next_column(np.float64)
+        persons = next_column(np.int64) if plan.table.person else None
+        own_persons = next_column(np.int64) if plan.own_person else None
+        if not with_persons and not plan.keeps_persons:
+            persons = None
+        rows = Columns(values, weights, persons, own_persons)
+        training = rows.take(slice(0, info.training))
+        held_out = rows.take(slice(info.training, None))
+        return Split(training, held_out, self.left_out)
 
 
 def write_block(path: Path, rows: Columns, training: int) -> BlockInfo:
     """Write rows, of which the first `training` are not held out. A repeated task replaces the file as a whole."""
-    arrays = [
-        each for each in (*rows.values.values(), rows.weights, rows.persons, rows.own_persons) if each is not None
-    ]
+    arrays = [*rows.values.values(), rows.weights]
+    arrays += [array for array in (rows.persons, rows.own_persons) if array is not None]
     unfinished = path.with_name(f"unfinished-{uuid4().hex}")
     size = 0
     checksum = 0
     with open_private(unfinished) as file:
         for array in arrays:
-            data = array.tobytes() + bytes(-array.nbytes % 8)
+            padding = bytes(-array.nbytes % 8)  # to whole words
+            data = array.tobytes() + padding
             size += file.write(data)
             checksum += int(np.frombuffer(data, np.uint64).sum())
     unfinished.replace(path)
-    units = float(rows.weights[:training].sum()), float(rows.weights[training:].sum())
-    return BlockInfo(path.name, training, len(rows) - training, *units, size, checksum % 2**64)
+    return BlockInfo(
+        name=path.name,
+        training=training,
+        held_out=len(rows) - training,
+        training_units=float(rows.weights[:training].sum()),
+        held_out_units=float(rows.weights[training:].sum()),
+        size=size,
+        checksum=checksum % 2**64,
+    )
 
 
 def describe_loss(path: Path, reason: str) -> BlockLost:

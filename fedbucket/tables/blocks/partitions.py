@@ -18,8 +18,10 @@ from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.rows.columns import Columns, code_persons, person_weights
 from fedbucket.tables.rows.encoding import Floats, Splitter, hold_out_by_content
 from fedbucket.tables.rows.holdout import DuplicateCounter, Words, hash_rows_by_key
-from fedbucket.tables.rows.left_out import USED, LeftOut, find_statuses
+from fedbucket.tables.rows.left_out import USED, LeftOut, count_left_out, find_statuses
 from fedbucket.tables.rows.parsing import ParsedCells
+
+_TRANSPOSED_ROWS = 512  # records that are transposed at a time, so that they stay in the CPU cache
 
 
 class Partition(NamedTuple):
@@ -40,15 +42,15 @@ class Partition(NamedTuple):
             yield np.fromfile(self.path, np.uint64, count * width, offset=8 * width * start).reshape(count, width)
 
     def read_pieces(self) -> Iterator[Words]:
-        """Yield the records of a partition by content, after deciding which are held out."""
+        """Yield the records of a partition that groups identical rows, after deciding which are held out."""
         plan = self.plan
         duplicates = DuplicateCounter()
         for records in self.read(self.piece_rows):
             if plan.holds_out_by_content:
                 cells = _list_cells(records)
-                agreed = len(plan.cell_types)
-                parsed = dict(zip(plan.cell_types, cells[:agreed], strict=True))
-                codes = dict(zip(plan.categories, cells[agreed:], strict=True))
+                column_count = len(plan.cell_types)
+                parsed = dict(zip(plan.cell_types, cells[:column_count], strict=True))
+                codes = dict(zip(plan.categories, cells[column_count:], strict=True))
                 indices = duplicates.index(cells)
                 records[:, IS_HELD_OUT] = hold_out_by_content(plan.table, parsed, codes, plan.holdout_key, indices)
             yield records
@@ -99,7 +101,8 @@ class Partitioner:
             for records in partition.read_pieces():
                 persons = records[:, OWN_PERSON]
                 hashes = hash_rows_by_key([persons], self._plan.partition_key)
-                by_person._append(records, np.where(persons == 0, np.arange(len(records), dtype=np.uint64), hashes))
+                row_numbers = np.arange(len(records), dtype=np.uint64)  # these spread the rows that name nobody
+                by_person._append(records, np.where(persons == 0, row_numbers, hashes))
             partition.path.unlink()
         return by_person._list_partitions()
 
@@ -108,13 +111,15 @@ class Partitioner:
         return [Partition(path, self._plan, rows, self._piece_rows) for path, rows in files if rows]
 
     def _append(self, records: Words, hashes: Words) -> None:
-        places = (hashes % np.uint64(len(self._paths))).astype(np.intp)
-        counts = np.bincount(places, minlength=len(self._paths))
-        ordered = np.ascontiguousarray(records)[np.argsort(places, kind="stable")]
-        for path, own in zip(self._paths, np.split(ordered, np.cumsum(counts)[:-1]), strict=True):
-            if len(own):
+        """Append each record to the file that its hash selects."""
+        file_indices = (hashes % np.uint64(len(self._paths))).astype(np.intp)
+        counts = np.bincount(file_indices, minlength=len(self._paths))
+        ordered = np.ascontiguousarray(records)[np.argsort(file_indices, kind="stable")]
+        records_by_file = np.split(ordered, np.cumsum(counts)[:-1])
+        for path, file_records in zip(self._paths, records_by_file, strict=True):
+            if len(file_records):
                 with open_private(path) as file:
-                    file.write(own.data)
+                    file.write(file_records.data)
         self._rows += counts
 
 
@@ -128,12 +133,13 @@ def encode_partition(partition: Partition) -> tuple[list[BlockInfo], LeftOut]:
     else:
         pieces = partition.read_pieces()
     for index, records in enumerate(pieces):
-        blocks.append(write_records(partition.path.with_name(f"{partition.path.name}-{index}.block"), plan, records))
+        path = partition.path.with_name(f"{partition.path.name}-{index}.block")
+        blocks.append(write_records(path, plan, records))
         if plan.per_person:
             distinct, persons = np.unique(records[:, PERSON], return_inverse=True)
-            best = np.zeros(len(distinct), np.int64)
-            np.maximum.at(best, persons, records[:, STATUS].astype(np.int64))
-            left_out = LeftOut(*np.bincount(best, minlength=USED)[:USED].tolist())
+            best_statuses = np.zeros(len(distinct), np.int64)
+            np.maximum.at(best_statuses, persons, records[:, STATUS].astype(np.int64))
+            left_out = count_left_out(best_statuses)
     return blocks, left_out
 
 
@@ -142,12 +148,15 @@ def write_records(path: Path, plan: RowPlan, records: Words) -> BlockInfo:
     is_used = records[:, STATUS] == USED
     is_held_out = records[:, IS_HELD_OUT] > 0
     training = np.flatnonzero(is_used & ~is_held_out)
-    records = records[np.append(training, np.flatnonzero(is_used & is_held_out))]
+    held_out = np.flatnonzero(is_used & is_held_out)
+    records = records[np.append(training, held_out)]
+
+    # The codes of the categories' texts follow the cells, and are not needed any more.
     typed = zip(plan.cell_types.items(), _list_cells(records), strict=False)
     values = {name: cells.astype(dtype, copy=False) for (name, dtype), cells in typed}
     persons = None
     if plan.table.person:
-        persons = np.unique(records[:, PERSON], return_inverse=True)[1]
+        _, persons = np.unique(records[:, PERSON], return_inverse=True)
     if plan.per_person and persons is not None:
         weights = person_weights(persons)
     else:
@@ -159,6 +168,7 @@ def write_records(path: Path, plan: RowPlan, records: Words) -> BlockInfo:
 
 
 def _make_records(plan: RowPlan, block: Block, is_used: np.ndarray) -> Words:
+    """Return a block's used rows as records, shape (rows, `plan.record_width`)."""
     splitter = Splitter(plan.table, holdout_key=plan.holdout_key)
     splitter.add(block)
     cells = list(splitter.parsed().values())
@@ -175,10 +185,11 @@ def _make_records(plan: RowPlan, block: Block, is_used: np.ndarray) -> Words:
 
 
 def _list_cells(records: Words) -> list[Floats]:
-    """Return the records' cells by column. They are copied in short runs, which stay in the CPU cache."""
+    """Return the records' cells by column."""
     cells = np.empty((records.shape[1] - FIRST_CELL, len(records)), np.uint64)
-    for start in range(0, len(records), 512):
-        cells[:, start : start + 512] = records[start : start + 512, FIRST_CELL:].T
+    for start in range(0, len(records), _TRANSPOSED_ROWS):
+        rows = slice(start, start + _TRANSPOSED_ROWS)
+        cells[:, rows] = records[rows, FIRST_CELL:].T
     return list(cells.view(np.float64))
 
 
@@ -190,4 +201,5 @@ def _hash_identifiers(identifiers: ParsedCells, key: bytes) -> Words:
         hasher = keyed.copy()
         hasher.update(identifier.encode(errors="surrogatepass"))
         digests += hasher.digest()
-    return np.frombuffer(digests, "<u8").reshape(-1, 2)[identifiers.key_indices].T
+    words_by_identifier = np.frombuffer(digests, "<u8").reshape(-1, 2)
+    return words_by_identifier[identifiers.key_indices].T

@@ -11,9 +11,13 @@ from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Split, read_split
 
 # A record is a row of 64-bit words: these four, then the bits of the parsed cells, then the codes of categories' texts.
-STATUS, IS_HELD_OUT, PERSON, OWN_PERSON, FIRST_CELL = range(5)
+STATUS = 0
+IS_HELD_OUT = 1
+PERSON = 2
+OWN_PERSON = 3
+FIRST_CELL = 4
 
-_FORMAT = 1  # of the files; another one makes a client rebuild them
+_FORMAT = 1  # the version of the block files; a change makes every client rebuild them
 
 
 @dataclass(frozen=True)
@@ -40,19 +44,26 @@ class RowPlan:
 
     @property
     def digest(self) -> str:
-        """Changes with everything that decides the content of blocks, besides the data."""
-        return sha256(repr([_FORMAT, vars(self) | {"table": self.table.to_bytes()}]).encode())
+        """A digest of everything besides the data that decides the content of blocks."""
+        fields = vars(self) | {"table": self.table.to_bytes()}
+        return sha256(repr([_FORMAT, fields]).encode())
 
     @property
     def wanted(self) -> list[str]:
         """The columns to read."""
-        return list(dict.fromkeys([*self.table.read_columns, *filter(None, [self.own_person])]))
+        columns = list(self.table.read_columns)
+        if self.own_person:
+            columns.append(self.own_person)
+        return list(dict.fromkeys(columns))
 
     @property
     def cell_types(self) -> dict[str, type[Any]]:
         """The type of each agreed column, in the order of their names."""
-        columns = self.table.columns
-        return {name: np.int32 if isinstance(columns[name], Category) else np.float64 for name in sorted(columns)}
+        types: dict[str, type[Any]] = {}
+        for name in sorted(self.table.columns):
+            is_category = isinstance(self.table.columns[name], Category)
+            types[name] = np.int32 if is_category else np.float64
+        return types
 
     @property
     def categories(self) -> list[str]:
@@ -76,7 +87,7 @@ class RowPlan:
 
     @property
     def record_width(self) -> int:
-        """The words of a record."""
+        """The number of 64-bit words in a record."""
         codes = len(self.categories) if self.holds_out_by_content else 0
         return FIRST_CELL + len(self.table.columns) + codes
 

@@ -64,21 +64,21 @@ class Lease:
             delete_abandoned(root)
             self._lock = _lock_for_use(self.path)
             (self.path / _KEPT).unlink(missing_ok=True)
-        self._release = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), False)
+        self._release = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), is_kept=False)
         _note_location(self.path)
 
     def keep(self) -> None:
-        """Leave the folder to a later process if this one releases it in good order."""
+        """Keep the folder for a later process, provided that this one releases it instead of crashing."""
         self._release.detach()
-        self._release = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), True)
+        self._release = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), is_kept=True)
 
     def release(self) -> None:
-        """End the use."""
+        """End the lease. The folder is deleted unless it is kept, or another lease uses it."""
         self._release()
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """Wait until no other user of the folder writes, and keep them from it."""
+        """Hold the folder's exclusive lock for writing, after waiting for any other writer."""
         with explaining_disk_errors(self.path.parent), open_private(self.path / _WRITING) as lock:
             flock(lock, LOCK_EX)
             yield
@@ -122,7 +122,7 @@ def list_folders(root: Path, prefix: str = "") -> list[Path]:
     """Return the folders whose names start with `prefix`; none if `root` is missing or not private."""
     try:
         if _is_private(root):
-            return [each for each in root.iterdir() if each.name.startswith(prefix)]
+            return [path for path in root.iterdir() if path.name.startswith(prefix)]
         return []
     except OSError:
         return []
@@ -138,7 +138,7 @@ def delete_abandoned(root: Path) -> None:
 
 
 def empty_folder(folder: Path) -> None:
-    """Delete a folder's data, even if it is in use, and otherwise the folder too."""
+    """Delete a folder's data, even if it is in use. If it is not in use, delete the folder too."""
     with suppress(FileNotFoundError):
         _delete_contents(folder)
     _delete_if_unused(folder)
@@ -161,7 +161,8 @@ def explaining_disk_errors(root: Path) -> Iterator[None]:
         yield
     except OSError as error:
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-        problem, remedy = ("the disk is full", "free some space") if is_full else ("it cannot be used", "correct that")
+        problem = "the disk is full" if is_full else "it cannot be used"
+        remedy = "free some space" if is_full else "correct that"
         raise ScratchError(
             f"{root} is the scratch folder, and {problem} ({error}). Nothing is lost: {remedy}, or {_OTHER_FOLDER}, "
             "and try again"
@@ -173,7 +174,8 @@ def _draw_name() -> str:
 
 
 def _locate_note(folder: Path) -> Path:
-    return scratch_root() / f"{_NOTE_PREFIX}{hashlib.sha256(bytes(folder.absolute())).hexdigest()}"
+    digest = hashlib.sha256(bytes(folder.absolute())).hexdigest()
+    return scratch_root() / f"{_NOTE_PREFIX}{digest}"
 
 
 def _note_location(folder: Path) -> None:
@@ -187,6 +189,7 @@ def _note_location(folder: Path) -> None:
 
 
 def _follow_note(note: Path) -> None:
+    """Delete the folder that a note names, if it is unused, and then the note."""
     with suppress(OSError):
         folder = Path(os.fsdecode(note.read_bytes()))
         if _locate_note(folder).name == note.name:  # otherwise the note is incomplete
@@ -224,6 +227,7 @@ def _lock_for_use(folder: Path) -> BinaryIO:
 
 
 def _is_current(lock: BinaryIO, folder: Path) -> bool:
+    """Return whether an open lock is still the folder's lock file, and has not been deleted or replaced."""
     try:
         return os.path.samestat(os.fstat(lock.fileno()), (folder / _IN_USE).stat())
     except FileNotFoundError:
@@ -244,7 +248,8 @@ def _delete_if_unused(folder: Path) -> None:
     with suppress(OSError):  # it is in use, or another process was faster
         with open_private(folder / _IN_USE) as lock:
             flock(lock, LOCK_EX | LOCK_NB)
-            marker, now = folder / _KEPT, time.time()  # noqa: TID251 - the file system's clock
+            marker = folder / _KEPT
+            now = time.time()  # noqa: TID251 - the file system's clock
             is_kept = marker.exists() and now - marker.stat().st_mtime < _KEPT_SECONDS
             if is_kept or not _is_current(lock, folder):
                 return

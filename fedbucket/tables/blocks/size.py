@@ -24,8 +24,8 @@ def is_large(source: str | Path, columns: int, most_values: int | None = None) -
     path = Path(source)
     if path.is_file() and path.stat().st_size < _SMALL_FILE and detect_kind(path) in ("workbook", "statistical"):
         return False
-    most = rows_within(most_values or limits.LARGE_VALUES, columns)
-    return any(rows > most for rows in accumulate(_count_in_steps(source)))
+    max_rows = rows_within(most_values or limits.LARGE_VALUES, columns)
+    return any(rows > max_rows for rows in accumulate(_count_in_steps(source)))
 
 
 def count_rows(source: str | Path) -> int:
@@ -43,7 +43,9 @@ def _count_shard(shard: Path, declared: FileFormat) -> Iterator[int]:
     if kind == "text":
         with open_bytes(shard) as file:
             while chunk := file.read(_CHUNK_BYTES):
-                yield max(chunk.count(b"\n"), chunk.count(b"\r") if b"\r" in chunk else 0)
+                line_feeds = chunk.count(b"\n")
+                carriage_returns = chunk.count(b"\r") if b"\r" in chunk else 0  # searching is faster than counting
+                yield max(line_feeds, carriage_returns)
         return
     table = open_file(shard, declared)  # refuses a damaged file, or a missing library
     if kind == "parquet":
@@ -51,4 +53,5 @@ def _count_shard(shard: Path, declared: FileFormat) -> Iterator[int]:
 
         yield parquet.read_metadata(shard).num_rows
     else:
-        yield from (len(column) for (column,) in table.read([0], lambda share: None))
+        for (first_column,) in table.read([0], lambda share: None):
+            yield len(first_column)

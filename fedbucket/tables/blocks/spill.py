@@ -1,5 +1,6 @@
-"""Arrays and tables that wait in the scratch folder."""
+"""Arrays and tables that are stored temporarily in the scratch folder."""
 
+import os
 import shutil
 import weakref
 from pathlib import Path
@@ -26,14 +27,15 @@ class SpillFile:
     def append(self, values: NDArray[Any]) -> int:
         """Write an array, and return its offset in bytes."""
         with explaining_disk_errors(self._root):
-            offset = self._file.seek(0, 2)
+            offset = self._file.seek(0, os.SEEK_END)
             unwritten = memoryview(values.tobytes())
             while unwritten:
-                unwritten = unwritten[self._file.write(unwritten) :]
+                written = self._file.write(unwritten)
+                unwritten = unwritten[written:]
         return offset
 
     def read(self, offset: int, dtype: np.dtype[Any], length: int) -> NDArray[Any]:
-        """Return so many values from an offset on."""
+        """Return `length` values, starting at an offset in bytes."""
         with explaining_disk_errors(self._root):
             self._file.seek(offset)
             return np.frombuffer(self._file.read(length * dtype.itemsize), dtype, length)

@@ -42,19 +42,23 @@ class StoredRows:
 
 
 class PooledRows(StoredRows):
-    """The rows of several sites. Those beyond the size of a sample wait on disk.
+    """The rows of several sites. Those beyond the size of a sample are stored on disk.
 
     Attributes:
-        by_site: each site's own.
+        by_site: the rows of each site.
     """
 
     def __init__(self, sources: Sequence[str | Path], table: Table) -> None:
         self._rows = 0
         self._width = len(table.columns)
         self._file: SpillFile | None = None
-        parts = [[self._store(rows, source) for rows in stream_rows(source, table)] for source in sources]
-        super().__init__([part for own in parts for part in own])
-        self.by_site = [StoredRows(own) for own in parts]
+        self.by_site: list[StoredRows] = []
+        all_parts = []
+        for source in sources:
+            parts = [self._store(rows, source) for rows in stream_rows(source, table)]
+            self.by_site.append(StoredRows(parts))
+            all_parts += parts
+        super().__init__(all_parts)
 
     def sample(self) -> Columns:
         """Return all rows or, if they are many, a sample in which each is equally likely. It is always the same."""
@@ -65,13 +69,19 @@ class PooledRows(StoredRows):
         return join_columns([rows.take(random.random(len(rows)) < share) for rows in self])
 
     def _store(self, rows: Columns, source: str | Path) -> Callable[[], Columns]:
+        """Keep rows in memory or on disk, and return the function that reads them."""
         self._rows += len(rows)
         if self._rows <= rows_within(limits.SAMPLE_VALUES, self._width):
             return lambda: rows
-        self._file = self._file or SpillFile(source)
-        places = {name: (self._file.append(values), values.dtype) for name, values in rows.values.items()}
-        return partial(_read_part, self._file, places, len(rows))
+        if self._file is None:
+            self._file = SpillFile(source)
+        locations = {}
+        for name, values in rows.values.items():
+            offset = self._file.append(values)
+            locations[name] = (offset, values.dtype)
+        return partial(_read_part, self._file, locations, len(rows))
 
 
-def _read_part(file: SpillFile, places: dict[str, tuple[int, np.dtype[Any]]], rows: int) -> Columns:
-    return Columns({name: file.read(*place, rows) for name, place in places.items()}, np.ones(rows))
+def _read_part(file: SpillFile, locations: dict[str, tuple[int, np.dtype[Any]]], rows: int) -> Columns:
+    values = {name: file.read(offset, dtype, rows) for name, (offset, dtype) in locations.items()}
+    return Columns(values, np.ones(rows))

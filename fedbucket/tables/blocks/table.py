@@ -72,14 +72,18 @@ class TableRows(ABC):
         counts = self.counts
         training = list[Columns]()
         held_out = list[Columns]()
-        first_person = 0
+        first_row = 0
         for part in self.parts(with_persons=True):
-            for rows, drawn in zip(part, (training, held_out), strict=True):
-                if rows.persons is not None:
-                    rows = replace(rows, persons=rows.persons + first_person)
-                drawn.append(_draw_persons(rows, share, first_person))
-            first_person += len(part.training) + len(part.held_out)
-        return Split(_join(training), _join(held_out), counts.left_out, counts.parsed_rows, counts.skipped_lines)
+            training.append(_draw_persons(part.training, share, first_row))
+            held_out.append(_draw_persons(part.held_out, share, first_row))
+            first_row += len(part.training) + len(part.held_out)
+        return Split(
+            _join_with_persons(training),
+            _join_with_persons(held_out),
+            counts.left_out,
+            counts.parsed_rows,
+            counts.skipped_lines,
+        )
 
     def is_intact(self) -> bool:
         """Return whether all parts are still there."""
@@ -100,10 +104,14 @@ class MemoryRows(TableRows):
 
     def __init__(self, split: Split) -> None:
         self._split = split
-        training, held_out = split
-        units = round(float(training.weights.sum())), round(float(held_out.weights.sum()))
         self.counts = RowCounts(
-            len(training), len(held_out), *units, split.left_out, split.parsed_rows, split.skipped_lines
+            training=len(split.training),
+            held_out=len(split.held_out),
+            training_units=round(float(split.training.weights.sum())),
+            held_out_units=round(float(split.held_out.weights.sum())),
+            left_out=split.left_out,
+            parsed_rows=split.parsed_rows,
+            skipped_lines=split.skipped_lines,
         )
 
     def parts(self, with_persons: bool = False) -> Iterator[Split]:
@@ -136,22 +144,22 @@ class BlockRows(TableRows):
         self._files = [BlockFile(lease.path / manifest.build, plan, info, LeftOut()) for info in blocks]
         self._files[0] = self._files[0]._replace(left_out=manifest.left_out)
         self.counts = RowCounts(
-            sum(each.training for each in blocks),
-            sum(each.held_out for each in blocks),
-            round(sum(each.training_units for each in blocks)),
-            round(sum(each.held_out_units for each in blocks)),
-            manifest.left_out,
-            manifest.parsed_rows,
-            manifest.skipped_lines,
+            training=sum(block.training for block in blocks),
+            held_out=sum(block.held_out for block in blocks),
+            training_units=round(sum(block.training_units for block in blocks)),
+            held_out_units=round(sum(block.held_out_units for block in blocks)),
+            left_out=manifest.left_out,
+            parsed_rows=manifest.parsed_rows,
+            skipped_lines=manifest.skipped_lines,
         )
         sampled = rows_within(limits.SAMPLE_VALUES, len(plan.table.columns))
         self.sampled_share = sampled / max(self.counts.training + self.counts.held_out, sampled)
 
     def parts(self, with_persons: bool = False) -> Iterator[Split]:
-        return self._follow(file.read(with_persons) for file in self._files)
+        return self._track(file.read(with_persons) for file in self._files)
 
     def map(self, function: Callable[[Split], Result]) -> Iterator[Result]:
-        return self._follow(self._engine(partial(_apply, function), self._files))
+        return self._track(self._engine(partial(_apply, function), self._files))
 
     def is_intact(self) -> bool:
         return read_manifest(self._lease.path) == self._manifest
@@ -159,7 +167,8 @@ class BlockRows(TableRows):
     def close(self) -> None:
         self._lease.release()
 
-    def _follow(self, results: Iterator[Result]) -> Iterator[Result]:
+    def _track(self, results: Iterator[Result]) -> Iterator[Result]:
+        """Pass on the blocks' results with progress. If a block is damaged, delete all so that they are rebuilt."""
         try:
             yield from with_progress(self._source, results, [file.info.size for file in self._files])
         except BlockLost:
@@ -183,29 +192,40 @@ def open_rows(
     if table.version == 1 or table.encoder is not None or not is_large(source, len(plan.wanted)):
         return MemoryRows(plan.read(source))
     root = scratch_root(scratch or scratch_of(source))
-    return BlockRows(source, plan, Lease(root, name_blocks(source, plan, fingerprint(Path(source)))))
+    name = name_blocks(source, plan, fingerprint(Path(source)))
+    return BlockRows(source, plan, Lease(root, name))
 
 
 def name_blocks(source: str | Path, plan: RowPlan, data_version: object) -> str:
     """Return a name that changes whenever the blocks would."""
-    return sha256(repr([__version__, plan.digest, declaration_of(source).to_bytes(), data_version]).encode())[:32]
+    identity = [__version__, plan.digest, declaration_of(source).to_bytes(), data_version]
+    return sha256(repr(identity).encode())[:32]
 
 
 def _draw_persons(rows: Columns, share: float, first_row: int) -> Columns:
-    """Return each person's rows with probability `share`. A row that names nobody is a person of its own."""
-    if rows.persons is None:
-        units = first_row + np.arange(len(rows))
+    """Return each person's rows with probability `share`. A row that names nobody is a person of its own.
+
+    Args:
+        first_row: the number of rows in earlier parts. Adding it makes the persons' indices unique across parts.
+    """
+    if rows.persons is not None:
+        units = rows.persons + first_row
+        rows = replace(rows, persons=units)
     else:
-        units = rows.persons
-    if rows.persons is None and rows.own_persons is not None:
-        units = np.where(rows.own_persons == 0, -units, rows.own_persons)
-    return rows.take(np.flatnonzero(hash_rows_by_key([units], b"sample") / 2.0**64 <= share))
+        units = first_row + np.arange(len(rows))
+        if rows.own_persons is not None:  # negative row numbers cannot collide with the persons' codes
+            units = np.where(rows.own_persons == 0, -units, rows.own_persons)
+    uniform = hash_rows_by_key([units], b"sample") / 2.0**64
+    return rows.take(np.flatnonzero(uniform <= share))
 
 
 def _apply(function: Callable[[Split], Result], file: BlockFile) -> Result:
     return function(file.read())
 
 
-def _join(parts: list[Columns]) -> Columns:
+def _join_with_persons(parts: list[Columns]) -> Columns:
     persons = [part.persons for part in parts if part.persons is not None]
-    return replace(join_columns(parts), persons=np.concatenate(persons) if persons else None)
+    rows = join_columns(parts)
+    if persons:
+        return replace(rows, persons=np.concatenate(persons))
+    return rows

@@ -9,8 +9,8 @@ from numpy.typing import NDArray
 
 from fedbucket.tables.blocks.spill import SpillFile
 
-_HELD_VALUES = 2**19  # that are sorted or merged at a time
-_PAGE = 1024  # distinct values on disk for each one that stays in memory
+_HELD_VALUES = 2**19  # this many values are sorted or merged at a time
+_PAGE = 1024  # distinct values per page on disk; only the first value of each page stays in memory
 
 Counted = tuple[NDArray[Any], NDArray[np.int64]]
 """Distinct values in ascending order, and how often each occurs."""
@@ -69,6 +69,7 @@ class Tally:
             return
         if self._held:
             self._spill()
+        # Divide the values into ranges that each cover about `_HELD_VALUES` records of all runs together.
         marks = np.sort(np.concatenate([run.marks for run in self._runs]))
         bounds = list(np.unique(marks[:: _HELD_VALUES // _PAGE]))
         for low, high in zip(bounds, [*bounds[1:], None], strict=True):
@@ -78,7 +79,8 @@ class Tally:
 
     def summarise(self) -> Groups:
         """Return how the values so far repeat."""
-        distinct = largest = 0
+        distinct = 0
+        largest = 0
         for _, counts in self:
             distinct += len(counts)
             largest = max(largest, int(counts.max()))
@@ -86,23 +88,30 @@ class Tally:
 
     def count_between(self, low: float, high: float) -> int:
         """Return how many values are above `low` and at most `high`."""
-        return sum(int(counts[(low < values) & (values <= high)].sum()) for values, counts in self)
+        total = 0
+        for values, counts in self:
+            is_inside = (low < values) & (values <= high)
+            total += int(counts[is_inside].sum())
+        return total
 
     def _spill(self) -> None:
         values, counts = np.unique(np.concatenate(self._held), return_counts=True)
         records = np.empty(len(values), _record_type(values))
         records["value"] = values
         records["count"] = counts
-        self._file = self._file or SpillFile(self._source)
+        if self._file is None:
+            self._file = SpillFile(self._source)
         offset = self._file.append(records)
         self._runs.append(_Run(offset, len(values), values[::_PAGE].copy()))
-        self._held, self._spilled = [], self.total
+        self._held = []
+        self._spilled = self.total
 
     def _read_range(self, run: _Run, low: Any, high: Any) -> NDArray[Any]:
         """Return the records of a run from `low` on, and below `high` unless that is None."""
         assert self._file is not None, "a run is in the file"
         record = _record_type(run.marks)
-        start = _PAGE * max(int(np.searchsorted(run.marks, low)) - 1, 0)
+        first_page = max(int(np.searchsorted(run.marks, low)) - 1, 0)
+        start = _PAGE * first_page
         if high is None:
             stop = run.length
         else:
@@ -125,7 +134,7 @@ def hash_texts(texts: Sequence[str]) -> NDArray[np.int64]:
 
 
 def find_ranked(parts: Iterable[Counted], ranks: NDArray[Any]) -> NDArray[np.float64]:
-    """Return the numbers that have these positions, from 0 on, in the ascending order of all."""
+    """Return the values at these zero-based ranks, in the ascending order of all counted values."""
     numbers = np.full(len(ranks), np.nan)
     passed = 0
     for values, counts in parts:
@@ -137,10 +146,11 @@ def find_ranked(parts: Iterable[Counted], ranks: NDArray[Any]) -> NDArray[np.flo
 
 
 def find_quantiles(values: Sequence[float], counts: Sequence[int], shares: Sequence[float]) -> list[float]:
-    """Return `np.quantile` of values that occur so often, without repeating them in memory."""
+    """Return the quantiles of `values`, where each occurs as often as `counts` says, as `np.quantile` would."""
     order = np.argsort(values)
     counted = [(np.array(values)[order], np.array(counts, np.int64)[order])]
     ranks = np.array(shares) * (sum(counts) - 1)
     below = find_ranked(counted, np.floor(ranks))
     above = find_ranked(counted, np.ceil(ranks))
-    return [float(each) for each in below + (above - below) * (ranks % 1)]
+    interpolated = below + (above - below) * (ranks % 1)
+    return [float(quantile) for quantile in interpolated]

@@ -5,7 +5,7 @@ Detection compares rows, so it runs only in `new`, `check` and before a local ru
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ _DAY_FIRST = "%d/%m/%Y"
 _MONTH_FIRST = "%m/%d/%Y"
 _ENCODINGS = ("cp1250", "mac_roman", "cp850", "cp1251", "cp1253", "cp1254", "cp1257", "shift_jis", "gb18030", "euc_kr")
 _SENTINELS = frozenset({-1, -7, -8, -9, -77, -88, -99, -888, -999, -9999, -99999, 99, 777, 888, 999, 9999, 99999})
+_PROBED_DATES = 20  # a format is tried on a whole column only if it reads one of so many frequent texts
 
 
 class Ambiguity(NamedTuple):
@@ -42,7 +43,7 @@ class Detection:
         is_needed: whether the given declaration misreads or refuses cells that the proposed one reads.
         ambiguous: the columns that can be read in two ways.
         notes: for each column, what a person should check.
-        least_cells: as in `detect`.
+        least_cells: how many cells must show a decimal mark, a date format or an encoding before it counts.
     """
 
     source: Source
@@ -76,17 +77,18 @@ def detect(
 
     Args:
         table: the agreed schema. Without one, all columns are examined.
-        survey: of the agreed columns under the given declaration, if the caller has read the file already.
+        survey: the agreed columns' values under the given declaration, if the caller has read the file already.
         least_cells: how many cells must show a decimal mark, a date format or an encoding before it counts.
-        files: as in `take_survey`.
+        files: the number of files among which the sample of a large data set is divided.
     """
+    agreed = list(table.columns) if table else []
 
     def select(candidate: Source) -> list[str]:
         names = read_names(candidate)
-        positions = locate_columns(names, list(table.columns) if table else names, candidate.declared)
+        positions = locate_columns(names, agreed or names, candidate.declared)
         return [name for name, places in positions.items() if len(places) == 1]
 
-    proposed = detect_header(source, list(table.columns) if table else ())
+    proposed = detect_header(source, agreed)
     if survey is None or proposed.declared.model_dump() != source.declared.model_dump():
         proposed, survey = survey_rows(proposed, select, files)
     detection = Detection(proposed, survey, least_cells=least_cells)
@@ -107,32 +109,62 @@ def detect(
 
 
 def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:
-    given = detection.declared
+    """Declare the decimal mark of the file, and of each of these columns whose numbers prove another."""
+    original = detection.declared
     separator = detection.survey.separator
-    undeclared = {name: detection.survey.present(name) for name in names if not given.column(name).decimal}
-    marks = {name: _list_marks(texts, detection.least_cells) for name, texts in undeclared.items()}
-    proven = Counter(mark for each in marks.values() for mark in each if mark in (".", ","))
-    is_undeclared = given.decimal is None and given.thousands is None
-    if is_undeclared and proven and (proven[","] > proven["."] or separator == ";"):
-        detection.declare(None, decimal="," if proven[","] > proven["."] else ".")
-    for name, evidence in marks.items():
-        examples = {mark[1]: text for mark, text in evidence.items() if mark.startswith("?")}
-        if not examples:
-            continue
-        example = next(iter(examples.values()))
-        certain = evidence.keys() & {".", ","}
-        is_unclear = is_undeclared and not proven and separator != "," and (separator == ";" or "," in examples)
-        if len(certain) == 2 or is_unclear:
-            guess = "," if separator == ";" and "," in examples else "."
-            reason = f"has {example!r}, whose mark may be a decimal or a thousands mark"
-            detection.ambiguous[name] = Ambiguity(reason, "decimal", guess)
-            continue
-        is_read_as_thousands = thousands_mark(detection.declared, name, separator) in examples
-        has_thousands = bool(examples.keys() - certain)
-        if certain and is_read_as_thousands != has_thousands:
-            detection.declare(name, decimal=certain.pop())
-        readings = (thousands_mark(each, name, separator) for each in (given, detection.declared))
-        detection.is_needed |= len({mark if mark in examples else "" for mark in readings}) > 1
+    evidence_by_column = {}
+    proving_columns = Counter[str]()  # by decimal mark
+    for name in names:
+        if not original.column(name).decimal:
+            evidence = _list_marks(detection.survey.present(name), detection.least_cells)
+            evidence_by_column[name] = evidence
+            proving_columns.update(evidence.keys() & {".", ","})
+
+    is_undeclared = original.decimal is None and original.thousands is None
+    if is_undeclared and proving_columns:
+        if proving_columns[","] > proving_columns["."]:
+            detection.declare(None, decimal=",")
+        elif separator == ";":
+            detection.declare(None, decimal=".")
+
+    has_no_clue = is_undeclared and not proving_columns and separator != ","
+    for name, evidence in evidence_by_column.items():
+        _resolve_ambiguous_numbers(detection, name, evidence, original, has_no_clue=has_no_clue)
+
+
+def _resolve_ambiguous_numbers(
+    detection: Detection, name: str, evidence: Mapping[str, str], original: FileFormat, *, has_no_clue: bool
+) -> None:
+    """Decide how a column's cells such as 1,234 are read, or record that a person must decide.
+
+    Args:
+        evidence: an example of each kind of `decimal_evidence` in the column.
+        original: the declaration before any decimal mark was detected.
+        has_no_clue: whether neither the declaration, the other columns nor the separator suggest a decimal mark.
+    """
+    ambiguous = {kind.removeprefix("?"): text for kind, text in evidence.items() if kind.startswith("?")}
+    if not ambiguous:
+        return
+    separator = detection.survey.separator
+    proven_marks = evidence.keys() & {".", ","}
+    is_unclear = has_no_clue and (separator == ";" or "," in ambiguous)
+    if len(proven_marks) == 2 or is_unclear:
+        guess = "," if separator == ";" and "," in ambiguous else "."
+        example = next(iter(ambiguous.values()))
+        reason = f"has {example!r}, whose mark may be a decimal or a thousands mark"
+        detection.ambiguous[name] = Ambiguity(reason, "decimal", guess)
+        return
+
+    is_read_as_thousands = thousands_mark(detection.declared, name, separator) in ambiguous
+    has_thousands = bool(ambiguous.keys() - proven_marks)
+    is_misread = is_read_as_thousands != has_thousands
+    if proven_marks and is_misread:
+        detection.declare(name, decimal=proven_marks.pop())
+
+    old_mark = thousands_mark(original, name, separator)
+    new_mark = thousands_mark(detection.declared, name, separator)
+    if old_mark != new_mark and (old_mark in ambiguous or new_mark in ambiguous):
+        detection.is_needed = True
 
 
 def _list_marks(texts: Counter[str], least_cells: int) -> dict[str, str]:
@@ -155,22 +187,25 @@ def count_dates(texts: Mapping[str, int], form: str | None) -> int:
 
 
 def _detect_dates(detection: Detection, agreed: Mapping[str, str | None], is_agreed: bool) -> None:
+    """Declare the order of day and month for each column that needs it. `agreed` has the study's formats."""
+    required_share = 0.5 if is_agreed else MOSTLY
     proven = set()
     undecided = {}
     for name, form in agreed.items():
         texts = detection.survey.present(name)
         current = detection.date_format(name, form)
-        probe = dict(texts.most_common(20))
+        probe = dict(texts.most_common(_PROBED_DATES))
         if detection.declared.column(name).date_format or _need_no_format(probe):
             continue
-        forms = [each for each in (current, _DAY_FIRST, _MONTH_FIRST) if count_dates(probe, each)]
-        counts = {each: count_dates(texts, each) for each in forms}
-        best = [each for each in forms if counts[each] == max(counts.values())]
-        required_share = 0.5 if is_agreed else MOSTLY
-        if not best or counts[best[0]] < required_share * texts.total():
+        candidates = [candidate for candidate in (current, _DAY_FIRST, _MONTH_FIRST) if count_dates(probe, candidate)]
+        if not candidates:
             continue
-        if counts[best[0]] - counts.get(current, 0) < detection.least_cells:
+        dates_read = {candidate: count_dates(texts, candidate) for candidate in candidates}
+        most_read = max(dates_read.values())
+        improvement = most_read - dates_read.get(current, 0)
+        if most_read < required_share * texts.total() or improvement < detection.least_cells:
             continue
+        best = [candidate for candidate in candidates if dates_read[candidate] == most_read]
         if len(best) == 1:
             detection.declare(name, date_format=best[0])
             proven.add(best[0])
@@ -187,13 +222,20 @@ def _detect_dates(detection: Detection, agreed: Mapping[str, str | None], is_agr
 
 def _need_no_format(texts: Mapping[str, int]) -> bool:
     """Return whether all texts are dates without a format. Dotted dates do not count: they may be month first."""
-    are_dates = count_dates(texts, None) == sum(texts.values()) > 0
-    return are_dates and not any(text[:1].isdigit() and "." in text[:3] for text in texts)
+    cells = sum(texts.values())
+    if cells == 0 or count_dates(texts, None) != cells:
+        return False
+    has_dotted_date = any(text[:1].isdigit() and "." in text[:3] for text in texts)
+    return not has_dotted_date
 
 
 def _guess_date_format(texts: Mapping[str, int]) -> str:
     """Return the format with the fewest distinct days of the month. Monthly data always have day 1."""
-    return min((_DAY_FIRST, _MONTH_FIRST), key=lambda form: len({_day_of_month(text, form) for text in texts}))
+
+    def count_distinct_days(form: str) -> int:
+        return len({_day_of_month(text, form) for text in texts})
+
+    return min((_DAY_FIRST, _MONTH_FIRST), key=count_distinct_days)
 
 
 def _day_of_month(text: str, form: str) -> int:
@@ -207,19 +249,33 @@ def _detect_encoding(detection: Detection, table: Table) -> None:
     """Propose a code page under which more of the agreed names and levels appear than under Windows-1252."""
     if detection.declared.encoding or not detection.survey.separator:
         return
-    missing_keys = {level_key(name) for name in table.columns if name not in detection.survey.values}
-    unknown = [(name, missing_keys) for name in read_names(detection.source) if missing_keys]
-    for name, texts in detection.survey.values.items():
-        if isinstance(column := table.columns[name], Category):
-            keys = set(index_levels(column.levels)[1])
-            frequent = (text for text, rows in texts.items() if rows >= detection.least_cells)
-            unknown += [(text, keys) for text in frequent if not text.isascii() and level_key(text) not in keys]
-    data = [(b"".join(map(_western_byte, text)), keys) for text, keys in unknown]
-    matches = {each: sum(level_key(text.decode(each, "replace")) in keys for text, keys in data) for each in _ENCODINGS}
-    best = max(matches, key=matches.__getitem__)
+    matches = dict.fromkeys(_ENCODINGS, 0)
+    for text, expected_keys in _list_unmatched_texts(detection, table):
+        original_bytes = b"".join(map(_western_byte, text))
+        for encoding in _ENCODINGS:
+            if level_key(original_bytes.decode(encoding, "replace")) in expected_keys:
+                matches[encoding] += 1
+    best = max(_ENCODINGS, key=lambda encoding: matches[encoding])
     if matches[best]:
         detection.declare(None, encoding=best)
         detection.is_needed = True
+
+
+def _list_unmatched_texts(detection: Detection, table: Table) -> Iterator[tuple[str, set[str]]]:
+    """Yield each column name and level that a wrong encoding may have spoiled, with the keys that it should match."""
+    missing_keys = {level_key(name) for name in table.columns if name not in detection.survey.values}
+    if missing_keys:
+        for name in read_names(detection.source):
+            yield name, missing_keys
+    for name, texts in detection.survey.values.items():
+        column = table.columns[name]
+        if not isinstance(column, Category):
+            continue
+        _, index_by_key = index_levels(column.levels)
+        level_keys = set(index_by_key)
+        for text, rows in texts.items():
+            if rows >= detection.least_cells and not text.isascii() and level_key(text) not in level_keys:
+                yield text, level_keys
 
 
 def _western_byte(character: str) -> bytes:
@@ -233,23 +289,25 @@ def read_numbers(detection: Detection, name: str) -> Counter[float]:
     codes = {parse_number(code, "") for code in (*detection.declared.missing, *declared.missing)}
     numbers: Counter[float] = Counter()
     for text, rows in detection.survey.present(name).items():
-        if not math.isnan(value := parse_number(text, mark)) and value not in codes:
+        value = parse_number(text, mark)
+        if not math.isnan(value) and value not in codes:
             numbers[value] += rows
     return numbers
 
 
 def _note_sentinel(detection: Detection, name: str) -> None:
+    """Note usual codes for a missing value, such as 999, that lie far from a column's other numbers."""
     numbers = read_numbers(detection, name)
     others = numbers.keys() - _SENTINELS
     if len(others) < 10:
         return
     low = min(others)
     high = max(others)
-    codes = [
-        f'"{value:g}"'
-        for value in sorted(numbers.keys() & _SENTINELS)
-        if max(low - value, value - high) > (high - low) / 2
-    ]
+    codes = []
+    for value in sorted(numbers.keys() & _SENTINELS):
+        distance = max(low - value, value - high)
+        if distance > (high - low) / 2:
+            codes.append(f'"{value:g}"')
     if codes:
         detection.notes[name] = (
             f"has values far from all others that may be codes for a missing value; if so, declare "

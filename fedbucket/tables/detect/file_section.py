@@ -15,12 +15,18 @@ from fedbucket.protocol.visible import is_visible
 def toml_value(value: Any) -> str:
     """Return a string, number, boolean, list or mapping as one line of TOML, with invisible characters escaped."""
     if isinstance(value, Mapping):
-        return "{ " + ", ".join(f"{toml_key(key)} = {toml_value(each)}" for key, each in value.items()) + " }"
+        pairs = [f"{toml_key(key)} = {toml_value(entry)}" for key, entry in value.items()]
+        return "{ " + ", ".join(pairs) + " }"
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(toml_value, value))}]"
-    return "".join(
-        each if is_visible(each) else f"\\U{ord(each):08x}" for each in json.dumps(value, ensure_ascii=False)
-    )
+    literal = json.dumps(value, ensure_ascii=False)  # JSON and TOML write these types alike
+    return "".join(map(_escape_if_invisible, literal))
+
+
+def _escape_if_invisible(character: str) -> str:
+    if is_visible(character):
+        return character
+    return f"\\U{ord(character):08x}"
 
 
 def toml_key(name: str) -> str:
@@ -38,16 +44,21 @@ def column_heading(name: str) -> str:
 def format_declaration(declared: FileFormat) -> str:
     """Return the settings that differ from the defaults as TOML; empty if there are none."""
     content = declared.model_dump(exclude_defaults=True)
-    columns = {column_heading(name): own for name, own in content.pop("columns", {}).items()}
-    return "\n".join(
-        heading + "\n" + "".join(f"{name} = {toml_value(value)}\n" for name, value in settings.items())
-        for heading, settings in {"[file]": content, **columns}.items()
-        if settings
-    )
+    columns = content.pop("columns", {})
+    sections = {"[file]": content}
+    sections |= {column_heading(name): settings for name, settings in columns.items()}
+
+    lines = []
+    for heading, settings in sections.items():
+        if settings:
+            lines.append(heading)
+            lines += [f"{name} = {toml_value(value)}" for name, value in settings.items()]
+            lines.append("")
+    return "\n".join(lines)
 
 
 def place_headings(text: str, table: str) -> str:
-    """Return a text in which the headings of `[file]` are those of one of the client's tables."""
+    """Rewrite each heading `[file…]` in a text as `[tables.NAME.file…]`, unless `table` is the default one."""
     if table == DEFAULT_TABLE:
         return text
     return re.sub(r"\[file(?=[.\]])", f"[tables.{table}.file", text)

@@ -4,9 +4,8 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedbucket.protocol.errors import LimitExceeded, TaskError
 from fedbucket.protocol.settings import FileFormat
@@ -39,14 +38,17 @@ def detect_header(source: Source, agreed: Sequence[str] = ()) -> Source:
 def _find_sheet(path: Path, declared: FileFormat, agreed: Sequence[str]) -> dict[str, Any]:
     """Choose the sheet with most agreed names near its top and, among those, most cells."""
     sheets = [declared.sheet] if declared.sheet else list_sheets(path)
-    wanted = set(map(name_key, agreed))
-    candidates = []
+    agreed_keys = set(map(name_key, agreed))
+    scores = {}
+    top_rows = {}
     for sheet in sheets:
         rows = read_sheet(path, sheet)
-        top = [list(map(typed_text, row)) for row in rows[:_HEADER_SEARCH_LINES]]
-        matches = len(wanted & {name_key(cell) for row in top for cell in row})
-        candidates.append(((matches, sum(map(len, rows))), sheet, top))
-    _, sheet, top = max(candidates, key=lambda each: each[0])
+        top_rows[sheet] = [list(map(typed_text, row)) for row in rows[:_HEADER_SEARCH_LINES]]
+        keys = {name_key(cell) for row in top_rows[sheet] for cell in row}
+        scores[sheet] = (len(agreed_keys & keys), sum(map(len, rows)))
+    sheet = max(sheets, key=lambda name: scores[name])
+
+    top = top_rows[sheet]
     used = [place for place, cells in enumerate(zip(*top, strict=True)) if any(cells)]
     settings = _find_header([[row[place] for place in used] for row in top])
     if sheet != sheets[0]:
@@ -55,42 +57,71 @@ def _find_sheet(path: Path, declared: FileFormat, agreed: Sequence[str]) -> dict
 
 
 def _split_first_lines(path: Path, declared: FileFormat) -> list[list[str]]:
+    """Return the cells of the first lines, split at the separator that gives most of them the same width."""
+    lines = []
     with open_text(path, declared.encoding) as file:
-        lines = [
-            line.rstrip("\n")
-            for line in islice(iter(lambda: file.readline(MAX_ROW // _HEADER_SEARCH_LINES), ""), _HEADER_SEARCH_LINES)
-        ]
+        for _ in range(_HEADER_SEARCH_LINES):
+            line = file.readline(MAX_ROW // _HEADER_SEARCH_LINES)
+            if not line:
+                break
+            lines.append(line.rstrip("\n"))
     if lines and lines[0].lstrip('"').startswith("sep="):
         lines[0] = ""
     splits = []
     for separator in declared.separator or SEPARATORS:
         rows = (split_row(line, separator, declared.quoting) for line in lines)
         splits.append([row if isinstance(row, list) else [] for row in rows])
-    return max(splits, key=lambda rows: _usual_width(rows)[::-1])
+    return max(splits, key=_find_usual_width)
 
 
-def _usual_width(rows: list[list[str]]) -> tuple[int, int]:
-    """Return the most frequent number of cells above one, and how many rows have it."""
-    return next(iter(Counter(len(row) for row in rows if len(row) > 1).most_common(1)), (0, 0))
+class _UsualWidth(NamedTuple):
+    """The most frequent number of cells above one, and how many rows have it. It compares by `rows` first."""
+
+    rows: int
+    cells: int
+
+
+def _find_usual_width(rows: list[list[str]]) -> _UsualWidth:
+    widths = Counter(len(row) for row in rows if len(row) > 1)
+    if not widths:
+        return _UsualWidth(rows=0, cells=0)
+    cells, count = widths.most_common(1)[0]
+    return _UsualWidth(count, cells)
 
 
 def _find_header(rows: list[list[str]]) -> dict[str, Any]:
-    width, _ = _usual_width(rows)
-    filled = [(number, row) for number, row in enumerate(rows) if any(cell.strip() for cell in row)]
-    for index, (number, row) in enumerate(filled[:-1]):
-        names = sum(bool(cell.strip()) for cell in row)
-        below = filled[index + 1][1]
-        if _has_number(row) and 2 * names > width:
+    """Return the settings `title_lines` and `row_names`, as far as a file's first rows need them."""
+    width = _find_usual_width(rows).cells
+    line_numbers = [number for number, row in enumerate(rows) if _count_filled(row)]
+    filled_rows = [rows[number] for number in line_numbers]
+    for index, row in enumerate(filled_rows[:-1]):
+        if 2 * _count_filled(row) <= width:
+            continue  # a title
+        if _has_number(row):
             break  # a data row
-        if 2 * names > width and (len(row) >= width or _has_number(below)):
-            settings: dict[str, Any] = {"title_lines": number} if index else {}
-            rest = [each for _, each in filled[index + 1 :] if each]
-            has_row_names = len(row) == width - 1 and len({each[0] for each in rest}) == len(rest) > 2
-            is_full = all(len(each) == width for each in rest) and any(each[-1] for each in rest)
-            if has_row_names and is_full:
-                settings["row_names"] = True
-            return settings
+        below = filled_rows[index + 1 :]
+        if len(row) < width and not _has_number(below[0]):
+            continue
+
+        settings: dict[str, Any] = {}
+        if index > 0:
+            settings["title_lines"] = line_numbers[index]
+        if len(row) == width - 1 and _start_with_row_names(below, width):
+            settings["row_names"] = True
+        return settings
     return {}
+
+
+def _count_filled(row: list[str]) -> int:
+    return len([cell for cell in row if cell.strip()])
+
+
+def _start_with_row_names(rows: list[list[str]], width: int) -> bool:
+    """Return whether the rows' extra cell is a distinct name at the start, and not an empty one at the end."""
+    if len(rows) <= 2 or any(len(row) != width for row in rows):
+        return False
+    first_cells = {row[0] for row in rows}
+    return len(first_cells) == len(rows) and any(row[-1] for row in rows)
 
 
 def _has_number(row: list[str]) -> bool:
@@ -102,7 +133,7 @@ def survey_rows(source: Source, select: Callable[[Source], Sequence[str]], files
 
     Args:
         select: returns the columns to count.
-        files: as in `take_survey`.
+        files: the number of files among which the sample of a large data set is divided.
 
     Raises:
         TaskError: the file is malformed under every declaration. The error is that of the given one.
@@ -121,7 +152,7 @@ def survey_rows(source: Source, select: Callable[[Source], Sequence[str]], files
 
 
 def _list_alternatives(source: Source) -> Iterator[Source]:
-    """Yield other declarations. If each line is a row without quoting, no line is taken for part of a cell."""
+    """Yield other declarations to try. No quoting comes before `multiline`, under which a cell can swallow rows."""
     if detect_kind(list_shards(Path(source))[0]) != "text":
         return
     footer = {"skip_malformed": True}
@@ -130,14 +161,18 @@ def _list_alternatives(source: Source) -> Iterator[Source]:
             yield Source.of(source, source.declared.model_copy(update=change))
 
 
-def _is_plausible(given: FileFormat, other: FileFormat, survey: Survey) -> bool:
+def _is_plausible(declared: FileFormat, other: FileFormat, survey: Survey) -> bool:
+    """Return whether the alternative declaration `other` explains the file, and does not merely hide its faults."""
     if not survey.values:
         return False
-    if given.quoting and not other.quoting:
-        texts = (text for name, counts in survey.values.items() for text in (name, *counts))
-        return sum(len(text) > 1 and text[0] == text[-1] == '"' for text in texts) < 2
-    if given.skip_malformed:
+    if declared.quoting and not other.quoting:
+        texts = list(survey.values)
+        for counts in survey.values.values():
+            texts += counts
+        quoted = [text for text in texts if len(text) > 1 and text.startswith('"') and text.endswith('"')]
+        return len(quoted) < 2
+    if declared.skip_malformed:
         return True
     last_row_line = survey.rows + 1 + other.title_lines
-    is_footer = all(each.cells == 1 and each.line > last_row_line for each in survey.skipped)
+    is_footer = all(skipped.cells == 1 and skipped.line > last_row_line for skipped in survey.skipped)
     return is_footer and len(survey.skipped) <= _MAX_FOOTER_LINES

@@ -13,7 +13,12 @@ _EXPORT = "export it as dates, such as 2026-12-31"
 
 
 class _Encoding(NamedTuple):
-    """One way to write a date as a number: its range, and the wider one that counts under a date's name."""
+    """One way to write a date as a number.
+
+    Attributes:
+        usual: the range that suggests this encoding, whatever the column is called.
+        named: the wider range that suggests it in a column with a name such as "admitted".
+    """
 
     description: str
     usual: tuple[float, float] | None
@@ -38,7 +43,8 @@ def describe_numeric_dates(name: str, numbers: Counter[float]) -> str | None:
         ends = encoding.named if _DATE_NAME.search(name) else encoding.usual
         if ends is None:
             continue
-        inside = sum(rows for value, rows in numbers.items() if ends[0] <= value <= ends[1])
+        low, high = ends
+        inside = sum(rows for value, rows in numbers.items() if low <= value <= high)
         if inside >= _MOSTLY * numbers.total():
             return f"is read as numbers, but looks like {encoding.description}: if so, {encoding.remedy}"
     return None

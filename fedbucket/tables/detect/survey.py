@@ -16,8 +16,10 @@ from fedbucket.tables.formats.sources import RawBlock, Source, read_raw
 _MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
 _SAMPLE_ROWS = 100  # rows of each further block
 _LARGE_DISTINCT = 150_000  # distinct values that are kept of a large table, over all columns
-_FEWEST_KEPT, _MOST_KEPT = 3000, 20_000  # of these, per column
-_FEWEST_SAMPLED = 300  # per column and file, however many files there are
+# The limits of one column's share of these.
+_FEWEST_KEPT = 3000
+_MOST_KEPT = 20_000
+_FEWEST_SAMPLED = 300  # distinct values per column and file, however many files there are
 
 
 @dataclass
@@ -29,7 +31,7 @@ class Survey:
         sampled: the columns with so many distinct values that only some rows were counted.
         durations, categories: the columns that a typed file declares as such. Durations are counted in days.
         orders: by column, each order of levels that a part of the file declares.
-        is_large: whether the table is. Each of its rows is then equally likely to be in a column's sample.
+        is_large: whether the table is too large for memory. Each row is then equally likely to be in a column's sample.
         files: how many files share the size of that sample.
     """
 
@@ -63,16 +65,21 @@ class Survey:
             self._add_evenly(name, cells)
             return
         if name not in self.sampled and self.rows + len(cells) > _MAX_DISTINCT * 2:
-            probe = cells.take(np.arange(min(len(cells), _MAX_DISTINCT * 2))).distinct()[0]
-            if max(len(counts), len(probe)) > _MAX_DISTINCT:
+            first_cells = cells.take(np.arange(min(len(cells), _MAX_DISTINCT * 2)))
+            distinct_texts, _ = first_cells.distinct()
+            if max(len(counts), len(distinct_texts)) > _MAX_DISTINCT:
                 self.sampled.add(name)
         if name in self.sampled:
             size = _SAMPLE_ROWS if counts else _MAX_DISTINCT
-            cells = cells.take(np.unique(np.linspace(0, len(cells) - 1, size).astype(np.intp)))
+            evenly_spaced = np.linspace(0, len(cells) - 1, size).astype(np.intp)
+            cells = cells.take(np.unique(evenly_spaced))
         self._count(name, cells)
 
     def _add_evenly(self, name: str, cells: RawColumn) -> None:
-        """Count each cell with the column's rate, which is halved, also for earlier cells, until few values remain."""
+        """Count a random sample of the cells.
+
+        Whenever the column has too many distinct values, its sampling rate is halved, and so are the earlier counts.
+        """
         rate = self._rates.get(name, 1.0)
         has_empty = "" in self.values[name] or cells.has_empty()
         if rate < 1:
@@ -80,8 +87,8 @@ class Survey:
         self._count(name, cells)
         counts = self.values[name]
         while len(counts) > self._limit_distinct(name):
-            kept = self._random.binomial(np.array(list(counts.values())), 0.5).tolist()
-            counts = Counter({text: rows for text, rows in zip(counts, kept, strict=True) if rows})
+            thinned = self._random.binomial(np.array(list(counts.values())), 0.5).tolist()
+            counts = Counter({text: rows for text, rows in zip(counts, thinned, strict=True) if rows})
             rate /= 2
             self.sampled.add(name)
         if has_empty:  # however rare they are, the proposal must provide for them
@@ -126,14 +133,15 @@ class Survey:
         """Return whether at least that share of a column's values are numbers."""
         present = self.present(name)
         numbers = sum(rows for text, rows in present.items() if not math.isnan(parse_number(text)))
-        return numbers >= share * present.total() > 0
+        required = share * present.total()
+        return required > 0 and numbers >= required
 
 
 def take_survey(source: Source, names: Sequence[str], files: int = 1) -> Survey:
     """Read a table once and count the values of some columns; raises TaskError if it is malformed.
 
     Args:
-        files: above 1, the table is one of so many that are large together.
+        files: if several files are large together, their number. The size of the sample is divided among them.
     """
     survey = Survey({name: Counter() for name in names}, files=files)
     if names:

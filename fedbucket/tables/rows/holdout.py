@@ -16,23 +16,27 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-HELD_OUT = 5  # one row in so many, on average
+HELD_OUT = 5  # on average, one row in five is held out
 
 Words = NDArray[np.uint64]
-_CACHED = 16_384  # rows that are hashed at a time, so that they stay in the CPU cache
-_PACKED = 2_048  # the same for whole rows
-_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+_HASHED_ROWS = 16_384  # rows that are hashed at a time, so that they stay in the CPU cache
+_PACKED_ROWS = 2_048  # rows that are packed into messages at a time, for the same reason
+_GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # the increment of SplitMix64
 
 
 def held_out_by_key(messages: Iterable[bytes], key: bytes) -> NDArray[np.bool_]:
-    """Return which of some persons, contents or rows are held out, each by the keyed BLAKE2b of its message."""
+    """Return whether each message's person, content or row is held out, by the message's keyed BLAKE2b."""
     keyed = blake2b(key=key, digest_size=8)
     digests = bytearray()
     for message in messages:
         hasher = keyed.copy()
         hasher.update(message)
         digests += hasher.digest()
-    is_held_out: NDArray[np.bool_] = np.frombuffer(digests, "<u8") % np.uint64(HELD_OUT) == 0
+    return _select_by_hash(np.frombuffer(digests, "<u8"))
+
+
+def _select_by_hash(hashes: Words) -> NDArray[np.bool_]:
+    is_held_out: NDArray[np.bool_] = hashes % np.uint64(HELD_OUT) == 0
     return is_held_out
 
 
@@ -40,9 +44,11 @@ def encode_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) -
     """Yield a message for each row: its cells, and its index among identical rows. `columns` have shape (n,).
 
     Args:
-        indices: of a `DuplicateCounter`, if these are only some of the rows.
+        indices: each row's index among identical rows, from a `DuplicateCounter`. None counts within these rows.
     """
-    return _pack_rows(columns, _duplicate_index(columns, _hash_rows(columns)) if indices is None else indices)
+    if indices is None:
+        indices = _duplicate_index(columns, _hash_rows(columns))
+    return _pack_rows(columns, indices)
 
 
 class DuplicateCounter:
@@ -62,34 +68,38 @@ class DuplicateCounter:
         return np.array(indices, np.uint64)
 
 
-def _pack_rows(columns: Sequence[NDArray[Any]], *more: Words) -> Iterator[bytes]:
-    for start in range(0, len(columns[0]), _PACKED):
-        part = slice(start, start + _PACKED)
-        words = np.column_stack([*(_bits(column[part]) for column in columns), *(each[part] for each in more)])
-        yield from np.ascontiguousarray(words, "<u8").view(f"V{8 * words.shape[1]}").ravel().tolist()
+def _pack_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) -> Iterator[bytes]:
+    """Yield each row as bytes: a little-endian word per cell, and then one for its index, if given."""
+    for start in range(0, len(columns[0]), _PACKED_ROWS):
+        part = slice(start, start + _PACKED_ROWS)
+        words = [_bits(column[part]) for column in columns]
+        if indices is not None:
+            words.append(indices[part])
+        rows = np.ascontiguousarray(np.column_stack(words), "<u8")
+        one_value_per_row = rows.view(f"V{8 * len(words)}")
+        yield from one_value_per_row.ravel().tolist()
 
 
 def held_out_rows(
     columns: Sequence[NDArray[Any]], levels: Sequence[NDArray[Any]] = (), indices: Words | None = None
 ) -> NDArray[np.bool_]:
-    """Return which rows are held out.
+    """Return which rows the rule "divided" holds out.
 
     Args:
         columns: the cells of the agreed columns as numbers, in the order of their names, each of shape (n,).
-        levels: what else identical rows must agree in. It is not hashed, so that other levels keep the same split.
-        indices: as in `encode_rows`.
+        levels: further columns in which identical rows must agree. They are not hashed, so that a study with other
+            levels has the same split.
+        indices: each row's index among identical rows. None counts within these rows.
     """
     hashes = _hash_rows(columns)
     if indices is None:
         indices = _duplicate_index([*columns, *levels], hashes)
-    found: NDArray[np.bool_] = _mix(hashes ^ _mix(indices)) % np.uint64(HELD_OUT) == 0
-    return found
+    return _select_by_hash(_mix(hashes ^ _mix(indices)))
 
 
 def held_out_inputs(inputs: Sequence[NDArray[Any]]) -> NDArray[np.bool_]:
-    """Return which rows are held out, each by its own cells alone. `inputs` are as `columns` of `held_out_rows`."""
-    found: NDArray[np.bool_] = _mix(_hash_rows(inputs)) % np.uint64(HELD_OUT) == 0
-    return found
+    """Return which rows the rule "inputs" holds out, given the input columns as numbers of shape (n,)."""
+    return _select_by_hash(_mix(_hash_rows(inputs)))
 
 
 def held_out_persons(identifiers: Sequence[str]) -> NDArray[np.bool_]:
@@ -99,21 +109,23 @@ def held_out_persons(identifiers: Sequence[str]) -> NDArray[np.bool_]:
 
 def hash_rows_by_key(columns: Sequence[NDArray[Any]], key: bytes) -> Words:
     """Return a fast hash of each row's cells, seeded by a key. It spreads rows evenly, and is never disclosed."""
-    return _hash_rows(columns, int.from_bytes(blake2b(key=key, digest_size=8, person=b"partition").digest()))
+    seed = blake2b(key=key, digest_size=8, person=b"partition").digest()
+    return _hash_rows(columns, int.from_bytes(seed))
 
 
 def _hash_rows(columns: Sequence[NDArray[Any]], seed: int = 0) -> Words:
     hashes = np.full(len(columns[0]), seed, np.uint64)
-    for start in range(0, len(hashes), _CACHED):
-        part = hashes[start : start + _CACHED]
+    for start in range(0, len(hashes), _HASHED_ROWS):
+        part = hashes[start : start + _HASHED_ROWS]
         for column in columns:
-            part[:] = _mix(part ^ _bits(column[start : start + _CACHED]))
+            part[:] = _mix(part ^ _bits(column[start : start + _HASHED_ROWS]))
     return hashes
 
 
 def text_code(text: str) -> float:
     """Return a whole number below 2⁴⁸ that stands for a text in the hash."""
-    return float(int.from_bytes(blake2b(text.encode(errors="replace"), digest_size=6).digest()))
+    digest = blake2b(text.encode(errors="replace"), digest_size=6).digest()
+    return float(int.from_bytes(digest))
 
 
 def _duplicate_index(columns: Sequence[NDArray[Any]], hashes: Words) -> Words:
@@ -121,19 +133,24 @@ def _duplicate_index(columns: Sequence[NDArray[Any]], hashes: Words) -> Words:
     _, group, sizes = np.unique(hashes, return_inverse=True, return_counts=True)
     candidates = np.flatnonzero(sizes[group] > 1)
     cells = np.array([_bits(column[candidates]) for column in columns])
+
+    # After sorting, identical rows form runs. A row's index is its distance from the start of its run.
     order = np.lexsort(cells)
     cells = cells[:, order]
     position = np.arange(len(order))
-    starts = np.ones(len(order), np.bool_)
-    starts[1:] = (cells[:, 1:] != cells[:, :-1]).any(axis=0)
+    starts_run = np.ones(len(order), np.bool_)
+    starts_run[1:] = (cells[:, 1:] != cells[:, :-1]).any(axis=0)
+    run_start = np.maximum.accumulate(np.where(starts_run, position, 0))
     index = np.zeros(len(hashes), np.uint64)
-    index[candidates[order]] = position - np.maximum.accumulate(np.where(starts, position, 0))
+    index[candidates[order]] = position - run_start
     return index
 
 
 def _bits(column: NDArray[Any]) -> Words:
     """Return the bits of each value as a float64, with one representation of zero and one of a missing value."""
-    bits: Words = np.fmin(np.add(column, 0.0, dtype=np.float64), np.inf).view(np.uint64)
+    values = np.add(column, 0.0, dtype=np.float64)  # −0 becomes 0
+    values = np.fmin(values, np.inf)  # every NaN becomes infinity
+    bits: Words = values.view(np.uint64)
     return bits
 
 

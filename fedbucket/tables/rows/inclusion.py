@@ -22,6 +22,7 @@ _BOUNDS = {
     "=": ("at_least", "at_most"),
 }
 _SPELLINGS = {"≥": ">=", "≤": "<=", "==": "=", "≠": "!="}
+# What follows a column's name in a condition: the sign, and the value or values.
 _CONDITION = re.compile(r"\s*(>=|<=|==|!=|[<>=≥≤≠]|(?<=\s)(?:not in|in)(?=[\s(\[]))\s*(\S.*)", re.DOTALL)
 _EXAMPLES = "'age >= 18', 'admitted < 2026-01-01' or 'ward in a, b'"
 
@@ -38,7 +39,8 @@ def meets_criteria(table: Table, parsed: Mapping[str, NDArray[Any]], rows: int) 
         if isinstance(column, Category):
             meets &= np.isin(cells, table.included_levels(name))
             continue
-        cells = np.floor(cells) if isinstance(column, Date) else cells
+        if isinstance(column, Date):
+            cells = np.floor(cells)
         for comparison, bound in table.include[name].bounds.items():
             meets &= COMPARISONS[comparison](cells, bound_value(bound))
     return meets
@@ -47,7 +49,10 @@ def meets_criteria(table: Table, parsed: Mapping[str, NDArray[Any]], rows: int) 
 def with_criteria(table: Table, conditions: Sequence[str]) -> Table:
     """Return the table with conditions such as `age >= 18` as its criteria; raises RequestError."""
     table = table.model_copy(update={"include": parse_criteria(table, conditions)})
-    if conditions and (mistakes := list(table.contradictions())):
+    if not conditions:
+        return table
+    mistakes = list(table.contradictions())
+    if mistakes:
         raise RequestError("include", "; ".join(mistakes))
     return table
 
@@ -60,36 +65,43 @@ def parse_criteria(table: Table, conditions: Sequence[str]) -> dict[str, Criteri
             name, parsed = _parse_condition(table, condition.strip())
         except ValueError as error:
             raise RequestError("include", f"{condition!r}: {error}") from None
-        if parsed.keys() & settings.setdefault(name, {}).keys():
+        earlier = settings.get(name, {})
+        if parsed.keys() & earlier.keys():
             raise RequestError("include", f"{condition!r}: {name!r} already has such a condition: keep one")
-        settings[name] |= parsed
-    return {name: Criterion(**each) for name, each in settings.items()}
+        settings[name] = earlier | parsed
+    return {name: Criterion(**fields) for name, fields in settings.items()}
 
 
 def _parse_condition(table: Table, condition: str) -> tuple[str, dict[str, Any]]:
     """Return a condition's column and settings. Names are tried longest first, since they may contain signs."""
     for name in sorted([*table.columns, *table.ignore], key=len, reverse=True):
-        if condition.startswith(name) and (match := _CONDITION.fullmatch(condition, len(name))):
-            if name in table.ignore:
-                raise ValueError(f"{name!r} is not an agreed column: add it to [table.columns] by hand")
-            column = table.columns[name]
-            sign = _SPELLINGS.get(match[1], match[1])
-            if isinstance(column, Category):
-                return name, {"one_of": _parse_levels(column, sign, match[2])}
-            if sign not in _BOUNDS:
-                raise ValueError(f"{name!r} is a {column.kind} column: expected one of {' '.join(_BOUNDS)}")
-            return name, dict.fromkeys(_BOUNDS[sign], _parse_bound(column, match[2]))
+        match = _CONDITION.fullmatch(condition, pos=len(name))
+        if not condition.startswith(name) or match is None:
+            continue
+        if name in table.ignore:
+            raise ValueError(f"{name!r} is not an agreed column: add it to [table.columns] by hand")
+        written_sign, value = match.groups()
+        sign = _SPELLINGS.get(written_sign, written_sign)
+        column = table.columns[name]
+        if isinstance(column, Category):
+            return name, {"one_of": _parse_levels(column, sign, value)}
+        if sign not in _BOUNDS:
+            raise ValueError(f"{name!r} is a {column.kind} column: expected one of {' '.join(_BOUNDS)}")
+        return name, dict.fromkeys(_BOUNDS[sign], _parse_bound(column, value))
     raise ValueError(f"expected a condition such as {_EXAMPLES}, on one of {', '.join(map(repr, table.columns))}")
 
 
 def _parse_levels(column: Category, sign: str, text: str) -> tuple[str, ...]:
     if sign not in ("=", "!=", "in", "not in"):
         raise ValueError("the column is a category: expected =, !=, in or not in")
-    named = [text]
+    entries = [text]
     if sign.endswith("in") and text not in column.levels:
-        listed = text[1:-1] if text[0] + text[-1] in ("()", "[]") else text
-        named = next(csv.reader([" ".join(listed.splitlines())], skipinitialspace=True), [])
-    named = [level if level in column.levels else level.strip().strip("'\"") for level in named]
+        entries = _split_list(text)
+    named = []
+    for entry in entries:
+        if entry not in column.levels:
+            entry = entry.strip().strip("'\"")
+        named.append(entry)
     unknown = [level for level in named if level not in column.levels]
     if unknown:
         raise ValueError(f"expected levels among {', '.join(map(repr, column.levels))}, got {unknown[0]!r}")
@@ -98,11 +110,20 @@ def _parse_levels(column: Category, sign: str, text: str) -> tuple[str, ...]:
     return tuple(level for level in column.levels if level and level not in named)
 
 
+def _split_list(text: str) -> list[str]:
+    """Return the entries of a comma-separated list, which may stand in brackets."""
+    if text[0] + text[-1] in ("()", "[]"):
+        text = text[1:-1]
+    line = " ".join(text.splitlines())
+    return next(csv.reader([line], skipinitialspace=True), [])
+
+
 def _parse_bound(column: Numeric | Date, text: str) -> float | date:
     try:
         if isinstance(column, Date):
             return date.fromisoformat(text)
-        if math.isfinite(bound := float(text)):
+        bound = float(text)
+        if math.isfinite(bound):
             return bound
     except ValueError:
         pass

@@ -12,7 +12,7 @@ from fedbucket.tables.rows.parsing import ParsedCells
 
 
 class LeftOut(NamedTuple):
-    """The protected units that are in neither set, each under the first reason that applies to it."""
+    """How many protected units are neither trained on nor held out. Each counts under the first reason that applies."""
 
     malformed: int = 0
     excluded: int = 0
@@ -20,7 +20,17 @@ class LeftOut(NamedTuple):
     without_outcome: int = 0
 
 
-_EXCLUDED, _WITHOUT_PERSON, _WITHOUT_OUTCOME, USED = range(1, 5)
+# A row's status is the position of its reason in `LeftOut`, so a larger status means that it passed more checks.
+_EXCLUDED = 1
+_WITHOUT_PERSON = 2
+_WITHOUT_OUTCOME = 3
+USED = 4
+
+
+def count_left_out(statuses: NDArray[np.int64]) -> LeftOut:
+    """Return how many of these statuses give each reason."""
+    counts = np.bincount(statuses, minlength=USED)
+    return LeftOut(*counts[:USED].tolist())
 
 
 def find_statuses(table: Table, block: Block) -> NDArray[np.int64]:
@@ -43,28 +53,29 @@ class LeftOutCounter:
     def __init__(self, table: Table, per_person: bool) -> None:
         self._table = table
         self._per_person = per_person
-        self._rows = np.zeros(USED + 1, np.int64)
-        self._persons: dict[str, int] = {}
+        self._rows_by_status = np.zeros(USED + 1, np.int64)
+        self._status_by_person: dict[str, int] = {}
 
     def add(self, block: Block) -> None:
         """Add the next block of rows."""
         statuses = find_statuses(self._table, block)
         identifiers = block[self._table.person] if self._table.person else None
-        self._rows += np.bincount(statuses, minlength=len(self._rows))
+        self._rows_by_status += np.bincount(statuses, minlength=len(self._rows_by_status))
         if self._per_person and isinstance(identifiers, ParsedCells):
-            best = np.zeros(len(identifiers.keys), np.int64)
-            np.maximum.at(best, identifiers.key_indices[~identifiers.missing], statuses[~identifiers.missing])
-            for key, status in zip(identifiers.keys, best.tolist(), strict=True):
-                if status > self._persons.get(key, 0):
-                    self._persons[key] = status
+            best_statuses = np.zeros(len(identifiers.keys), np.int64)
+            is_identified = ~identifiers.missing
+            np.maximum.at(best_statuses, identifiers.key_indices[is_identified], statuses[is_identified])
+            for key, status in zip(identifiers.keys, best_statuses.tolist(), strict=True):
+                if status > self._status_by_person.get(key, 0):
+                    self._status_by_person[key] = status
 
     @property
     def rows(self) -> int:
         """The number of rows so far, whether used or not."""
-        return int(self._rows.sum())
+        return int(self._rows_by_status.sum())
 
     def count(self, malformed: int) -> LeftOut:
         """Return the counts so far. `malformed` is the number of lines that the reader skipped."""
         if self._per_person:
-            return LeftOut(*np.bincount([*self._persons.values(), USED])[:USED].tolist())
-        return LeftOut(malformed, *self._rows[_EXCLUDED:USED].tolist())
+            return count_left_out(np.fromiter(self._status_by_person.values(), np.int64))
+        return LeftOut(malformed, *self._rows_by_status[_EXCLUDED:USED].tolist())

@@ -29,9 +29,11 @@ class ParsedCells(Sequence[str]):
     """Consecutive cells of a column: a sequence of their texts, with their values.
 
     Attributes:
-        values: numbers or ordinal days with NaN for none, or level indices with the number of levels for any other.
+        values: numbers or ordinal days, with NaN where a cell has none. For a category, the indices of the levels,
+            with the number of levels for any other text.
         missing: which cells are empty or a missing-value code.
-        keys, key_indices: of a category or an identifier, the normalised texts and each cell's index among them.
+        keys: the distinct normalised texts of a category or an identifier.
+        key_indices: each cell's index among `keys`.
     """
 
     def __init__(self, raw: RawColumn, values: NDArray[Any], missing: NDArray[np.bool_]) -> None:
@@ -68,7 +70,7 @@ def read_blocks(
 
     Args:
         source: a file or, in version 2, a folder of shards. A `Source` carries the site's declaration.
-        skipped: as in `read_raw`.
+        skipped: receives the malformed lines that were left out.
         observe: receives each block of version 2 before it is parsed.
         is_streamed: whether the caller keeps no rows, so that only `MAX_ROWS` limits them.
     """
@@ -77,15 +79,16 @@ def read_blocks(
         return
     rows = 0
     if is_streamed:
-        most = limits.MAX_ROWS
+        max_rows = limits.MAX_ROWS
+        recount_from = max_rows
     else:
-        most = count_rows_in_memory(len(set(wanted)))
-    recount_from = most if is_streamed else most // 8  # early, before the caller has stored gigabytes
+        max_rows = count_rows_in_memory(len(set(wanted)))
+        recount_from = max_rows // 8  # count the whole file early, before the caller has stored gigabytes
     for raw in read_raw(source, wanted, skipped):
         previous = rows
         rows += max(map(len, raw.columns.values()), default=0)
         if previous <= recount_from < rows:
-            refuse_too_many_rows(source, wanted[0], most)
+            refuse_too_many_rows(source, wanted[0], max_rows)
         if observe is not None:
             observe(raw)
         yield parse_raw(table.columns, raw, declaration_of(source))
@@ -101,10 +104,11 @@ def refuse_too_many_rows(source: str | Path, column: str, most: int, remedy: str
     rows = 0
     for raw in read_raw(source, [column]):
         rows += len(raw.columns[column])
-        if rows > most >= limits.MAX_ROWS:
+        if rows <= most:
+            continue
+        if most >= limits.MAX_ROWS:
             raise LimitExceeded(f"{source}: expected at most {most:,} rows, before inclusion criteria: export fewer")
-        if rows > most:
-            raise LimitExceeded(f"{source}: expected at most {MAX_VALUES:,} values (rows × columns): {remedy}")
+        raise LimitExceeded(f"{source}: expected at most {MAX_VALUES:,} values (rows × columns): {remedy}")
 
 
 def read_blocks_to_score(source: str | Path, table: Table, kept: Sequence[str]) -> Iterator[tuple[Block, Block]]:
@@ -114,10 +118,9 @@ def read_blocks_to_score(source: str | Path, table: Table, kept: Sequence[str]) 
         return
     for raw in read_raw(source, list(dict.fromkeys([*table.inputs, *kept]))):
         inputs = raw._replace(columns={name: raw.columns[name] for name in table.inputs})
-        yield (
-            parse_raw(table.columns, inputs, declaration_of(source)),
-            {name: raw.columns[name].texts() for name in kept},
-        )
+        parsed = parse_raw(table.columns, inputs, declaration_of(source))
+        as_written = {name: raw.columns[name].texts() for name in kept}
+        yield parsed, as_written
 
 
 def parse_raw(columns: Mapping[str, Numeric | Category | Date], raw: RawBlock, declared: FileFormat) -> Block:
@@ -130,43 +133,53 @@ def parse_raw(columns: Mapping[str, Numeric | Category | Date], raw: RawBlock, d
         if isinstance(column, Category):
             parsed[name] = _parse_levels(cells, column, column_format.levels or {}, codes)
         elif isinstance(column, Date):
-            parsed[name] = _parse_dates(
-                cells, column_format.date_format or declared.date_format or column.format, codes
-            )
+            date_format = column_format.date_format or declared.date_format or column.format
+            parsed[name] = _parse_dates(cells, date_format, codes)
         elif isinstance(column, Numeric):
-            parsed[name] = numbers = _parse_numbers(cells, thousands_mark(declared, name, raw.separator), codes)
-            if (column_format.factor, column_format.offset) != (1, 0):
-                with np.errstate(over="ignore"):
-                    converted = numbers.values * column_format.factor + column_format.offset
-                numbers.values = np.where(np.isfinite(converted), converted, np.nan)
-            days = cells.durations() if column.duration else None
-            if days is not None:  # they carry their unit, so no declared factor applies
-                numbers.values = np.where(np.isnan(days) | numbers.missing, numbers.values, days)
+            numbers = _parse_numbers(cells, thousands_mark(declared, name, raw.separator), codes)
+            _convert_unit(numbers, column, column_format.factor, column_format.offset)
+            parsed[name] = numbers
         else:
             parsed[name] = parse_identifiers(cells, codes)
     return parsed
 
 
+def _convert_unit(numbers: ParsedCells, column: Numeric, factor: float, offset: float) -> None:
+    """Convert parsed numbers from the site's unit to the agreed one, in place."""
+    if factor != 1 or offset != 0:
+        with np.errstate(over="ignore"):
+            converted = numbers.values * factor + offset
+        numbers.values = np.where(np.isfinite(converted), converted, np.nan)
+    days = numbers.raw.durations() if column.duration else None
+    if days is not None:  # typed durations carry their unit, so no declared factor applies
+        numbers.values = np.where(np.isnan(days) | numbers.missing, numbers.values, days)
+
+
 def parse_identifiers(raw: RawColumn, codes: Set[str] = frozenset()) -> ParsedCells:
-    """Return cells that only have keys. An empty key is a missing identifier."""
+    """Parse a column of identifiers into keys. A cell that is empty or one of the missing-value `codes` gets ""."""
     texts, indices = raw.distinct()
     keys = ["" if key in codes else key for key in map(level_key, texts)]
-    cells = ParsedCells(raw, indices, np.array([not key for key in keys], np.bool_)[indices])
+    is_missing_key = np.array([not key for key in keys], np.bool_)
+    cells = ParsedCells(raw, indices, is_missing_key[indices])
     cells.keys = keys
     cells.key_indices = indices
     return cells
 
 
 def _parse_numbers(raw: RawColumn, thousands: str, codes: set[str]) -> ParsedCells:
-    values, rest = raw.plain_numbers(thousands)
+    values, unparsed_rows = raw.plain_numbers(thousands)
     missing = np.isnan(values)
-    if len(rest):
-        texts, indices = (raw if len(rest) == len(raw) else raw.take(rest)).distinct()
+    if len(unparsed_rows):
+        unparsed = raw
+        if len(unparsed_rows) < len(raw):
+            unparsed = raw.take(unparsed_rows)
+        texts, indices = unparsed.distinct()
         numbers = [parse_number(text, thousands) for text in texts]
-        values[rest] = np.array(numbers)[indices]
-        missing[rest] = np.array(
-            [math.isnan(number) and _is_absent(text, codes) for text, number in zip(texts, numbers, strict=True)]
-        )[indices]
+        values[unparsed_rows] = np.array(numbers)[indices]
+        is_absent = [
+            math.isnan(number) and _is_absent(text, codes) for text, number in zip(texts, numbers, strict=True)
+        ]
+        missing[unparsed_rows] = np.array(is_absent)[indices]
     if codes:
         missing |= np.isin(values, [parse_number(code, "") for code in codes])
         values[missing] = np.nan
@@ -187,18 +200,32 @@ def _is_absent(text: str, codes: set[str]) -> bool:
 
 
 def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], codes: set[str]) -> ParsedCells:
+    """Match each cell with an agreed level, after applying the site's `renamed` levels and missing-value `codes`."""
     exact, folded = index_levels(column.levels)
-    mapped = dict.fromkeys(codes - {""}, "") | {level_key(text): level for text, level in renamed.items()}
+    unlisted = len(column.levels)
+    replacement_by_key = dict.fromkeys(codes - {""}, "")
+    replacement_by_key |= {level_key(text): level for text, level in renamed.items()}
+
     texts, indices = raw.distinct()
-    places = []
+    level_indices = []
     keys = []
+    is_empty = []
     for text in texts:
-        text = renamed.get(text, mapped.get(level_key(text), text))
-        place = exact.get(tidy_text(text), folded.get(level_key(text), len(column.levels)))
-        places.append(place)
-        keys.append(level_key(column.levels[place] if place < len(column.levels) else text))
-    is_empty = [not key and not any(column.levels[place : place + 1]) for key, place in zip(keys, places, strict=True)]
-    cells = ParsedCells(raw, np.array(places, np.int64)[indices], np.array(is_empty, np.bool_)[indices])
+        if text in renamed:
+            text = renamed[text]
+        else:
+            text = replacement_by_key.get(level_key(text), text)
+        index = exact.get(tidy_text(text))
+        if index is None:
+            index = folded.get(level_key(text), unlisted)
+        level_indices.append(index)
+        if index == unlisted:
+            keys.append(level_key(text))
+            is_empty.append(keys[-1] == "")
+        else:  # an agreed level such as "NA" is a value, although its key is empty
+            keys.append(level_key(column.levels[index]))
+            is_empty.append(column.levels[index] == "")
+    cells = ParsedCells(raw, np.array(level_indices, np.int64)[indices], np.array(is_empty, np.bool_)[indices])
     cells.keys = keys
     cells.key_indices = indices
     return cells
@@ -207,10 +234,11 @@ def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], 
 @lru_cache(256)
 def index_levels(levels: tuple[str, ...]) -> tuple[dict[str, int], dict[str, int]]:
     """Return the index of each level by its exact text, and by its key. A yes/no column takes t, Y, 1 and the like."""
-    exact = {tidy_text(level): place for place, level in enumerate(levels)}
-    folded = {level_key(level): place for level, place in reversed(exact.items()) if level_key(level) or not level}
-    named = {key: place for key, place in folded.items() if key}
+    exact = {tidy_text(level): index for index, level in enumerate(levels)}
+    # In reverse, so that the first of several levels with the same key wins.
+    folded = {level_key(level): index for level, index in reversed(exact.items()) if level_key(level) or not level}
+    named = {key: index for key, index in folded.items() if key}
     if named.keys() in ({"true", "false"}, {"yes", "no"}, {"0", "1"}):
-        places = {_BOOLEANS[key]: place for key, place in named.items()}
-        folded |= {text: places[truth] for text, truth in _BOOLEANS.items()}
+        index_by_truth = {_BOOLEANS[key]: index for key, index in named.items()}
+        folded |= {text: index_by_truth[truth] for text, truth in _BOOLEANS.items()}
     return exact, folded

@@ -30,12 +30,13 @@ def read_training_rows(
 
 
 def list_training_rows(split: Split, with_held_out: bool = False) -> tuple[Columns, NDArray[np.int64]]:
-    """Return what `read_training_rows` does, of rows that have been read."""
+    """Return a split's training rows, each with weight 1, and the index of each row's person."""
     parts = list(split) if with_held_out else [split.training]
     rows = join_columns(parts)
-    named = [part.persons for part in parts if part.persons is not None]
-    persons = np.concatenate(named) if named else np.arange(len(rows))
+    person_indices = [part.persons for part in parts if part.persons is not None]
+    persons = np.concatenate(person_indices) if person_indices else np.arange(len(rows))
     if rows.own_persons is not None:
+        # A person is numbered by the first of their rows. The code 0 names nobody.
         _, first_rows, person_of_row = np.unique(rows.own_persons, return_index=True, return_inverse=True)
         persons = np.where(rows.own_persons == 0, persons, first_rows[person_of_row])
     return Columns(rows.values, np.ones(len(rows))), persons

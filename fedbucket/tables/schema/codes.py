@@ -12,11 +12,11 @@ _CODE_NAME = re.compile(
     r"(?i)(^|[\W_])(zip|plz|postal|postleitzahl|(ms|apr)?drg|icd|cpt|hcpcs|ndc|snomed|sic|naics|nace|isco|fips|mcc)_?\d*$"
     r"|(?<!of[ _])code_?\d*$"
 )
-_FEWEST_CODES = 8  # that are recognised by their values alone
+_FEWEST_CODES = 8  # fewer distinct values are taken for codes only if the column's name says so
 _FEWEST_DIGITS = 3
 _ROWS_PER_CODE = 10
-_DENSEST = 0.25  # share of the possible values in their span; a measurement takes most of them
-_MOST_ROUND = 0.7  # share of the values that end in 0, 5 or 9, as prices and doses do
+_DENSEST = 0.25  # codes use less than this share of the values in their span, and a measurement uses most
+_MOST_ROUND = 0.7  # if a larger share of the values ends in 0, 5 or 9, they are probably prices or doses
 
 
 def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
@@ -26,14 +26,17 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
         if not isinstance(column, Numeric) or column.duration or name in (table.exposure, table.exposure_column):
             continue
         is_named = _CODE_NAME.search(name) is not None
-        texts = sites.values(name)
-        if not is_named and _ROWS_PER_CODE * max(map(len, texts)) > sum(site.total() for site in texts):
+        texts_by_site = sites.values(name)
+        distinct = max(len(texts) for texts in texts_by_site)
+        cells = sum(texts.total() for texts in texts_by_site)
+        if not is_named and _ROWS_PER_CODE * distinct > cells:
             continue  # saves parsing a measurement's many values
         rows = sum(count_numbers(sites, name), Counter[float]())
         if len(rows) <= 2:
             continue
         if is_named or _are_scattered(rows):
-            codes[name] = int(rows.most_common(1)[0][0])
+            most_frequent, _ = rows.most_common(1)[0]
+            codes[name] = int(most_frequent)
     return codes
 
 
@@ -44,10 +47,12 @@ def _are_scattered(rows: Counter[float]) -> bool:
     if not all(value > 0 and value.is_integer() for value in rows):
         return False
     values = sorted(map(int, rows))
-    if not _FEWEST_DIGITS <= len(str(values[0])) == len(str(values[-1])):
+    digits = len(str(values[0]))
+    if digits < _FEWEST_DIGITS or len(str(values[-1])) != digits:
         return False
     if sum(value % 10 in (0, 5, 9) for value in values) > _MOST_ROUND * len(values):
         return False
-    central = values[len(values) // 10 : len(values) - len(values) // 10]  # an outlier must not widen the span
+    tenth = len(values) // 10
+    central = values[tenth : len(values) - tenth]  # an outlier must not widen the span
     step = math.gcd(*(value - central[0] for value in central))
     return len(central) < _DENSEST * (central[-1] - central[0]) / step

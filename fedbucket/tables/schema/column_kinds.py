@@ -23,7 +23,7 @@ from fedbucket.tables.schema.value_counts import (
     MAX_CLASSES,
     MAX_LEVELS,
     MIN_EVIDENCE,
-    Seen,
+    ValueCounts,
     find_number_range,
     has_common_codes,
     propose_date,
@@ -32,8 +32,11 @@ from fedbucket.tables.schema.value_counts import (
 ROW_NUMBER = "is an identifier: it counts the rows"
 MANY_CODES = "different values, more than a category has by default"
 _MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
-_UNLIKELY_REPEATS = 20  # expected among random integers, so that none occurs with a probability of e⁻²⁰
-_SPARSEST = 100  # integers per row in the span of row numbers; of random ones, one in 200 would then be a repeat
+_DATE_EXAMPLES = 200  # distinct texts of each file on which a shared date format is tried
+# If random integers would repeat this often on average, they have no repeat with a probability of only e⁻²⁰.
+_UNLIKELY_REPEATS = 20
+# Row numbers span at most this many integers per row. Among random integers, one in 200 would then be a repeat.
+_SPARSEST = 100
 _CALLED_NUMBER = re.compile(r"(?i)(number|nr)$")
 COUNTED = re.compile(r"(?i)platelet|cyte|phil|cell|node|lesion|copy|follicle|colony|vessel|child")
 _NUMBERED = re.compile(
@@ -42,7 +45,8 @@ _NUMBERED = re.compile(
 )
 
 
-def propose_target(file: Path, name: str, counts: Seen, task: str | None = None) -> dict[str, Any]:
+def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None = None) -> dict[str, Any]:
+    """Return the settings of a target as a number or a category; raises RequestError if it can be neither."""
     distinct = len(counts.words)
     if distinct < 2:
         if distinct:
@@ -75,9 +79,21 @@ def propose_target(file: Path, name: str, counts: Seen, task: str | None = None)
 
 
 def propose_input(
-    name: str, counts: Seen, files: int, sampled_from: int = 0, is_coded: bool = False, is_requested: bool = False
+    name: str,
+    counts: ValueCounts,
+    files: int,
+    sampled_from: int = 0,
+    is_coded: bool = False,
+    is_requested: bool = False,
 ) -> dict[str, Any] | str:
-    """Return an input's settings, or the reason to ignore it. A requested category keeps all its common levels."""
+    """Return an input's settings, or the reason to ignore it.
+
+    Args:
+        files: the number of files that `counts` cover.
+        sampled_from: the number of rows of which `counts` are a sample; 0 if they cover all.
+        is_coded: whether the column is a category even if its cells are numbers or dates.
+        is_requested: whether the user has named the column. A category then keeps all its common levels.
+    """
     distinct = len(counts.words)
     if distinct < 2:
         return "has one value only" if distinct else "is empty"
@@ -90,18 +106,27 @@ def propose_input(
     missing = {"missing": "column"} if counts.absent else {}
     if _is_row_number(counts, files, sampled_from):
         return ROW_NUMBER
-    if not is_coded and (numbers := find_number_range(counts)):
-        return {"kind": "numeric", "range": numbers} | missing
-    if not is_coded and (dates := propose_date(counts)):
-        return dates | missing
-    if distinct == counts.present > MIN_EVIDENCE:
+    if not is_coded:
+        number_range = find_number_range(counts)
+        if number_range:
+            return {"kind": "numeric", "range": number_range} | missing
+        date_settings = propose_date(counts)
+        if date_settings:
+            return date_settings | missing
+    return _propose_category(counts, is_requested=is_requested)
+
+
+def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, Any] | str:
+    distinct = len(counts.words)
+    if distinct == counts.present and distinct > MIN_EVIDENCE:
         return "is an identifier, or free text: it has another value in each row"
     if distinct > MAX_LEVELS and not has_common_codes(counts):
         if len(set(counts.common()) - {""}) < 2:
             return f"is an identifier, or free text: it has {distinct:,} different values"
         if not is_requested:
             return f"has {distinct:,} {MANY_CODES}"
-    frequent = dict(counts.words.most_common(None if is_requested else MAX_LEVELS))
+    max_levels = None if is_requested else MAX_LEVELS
+    frequent = dict(counts.words.most_common(max_levels))
     common = [text for text in counts.common() if not text or text in frequent]
     others = sum(counts.holders(text) for text in counts.words.keys() - common)
     if not any(common) or (len(common) == 1 and others < FEWEST_PERSONS):
@@ -110,38 +135,46 @@ def propose_input(
 
 
 def propose_sampled_input(
-    sites: Sites, name: str, counts: Seen, is_coded: bool, is_requested: bool = False
+    sites: Sites, name: str, counts: ValueCounts, is_coded: bool, is_requested: bool = False
 ) -> dict[str, Any] | str:
-    """Do the same for a column of which only some rows were counted."""
+    """Return the settings of an input of which only some rows were counted, or the reason to ignore it."""
     files = len(sites.files)
-    rows = sum(each.survey.rows for each in sites.detections)
+    rows = sum(detection.survey.rows for detection in sites.detections)
     if not sites.is_large:
         return propose_input(name, counts, files, rows, is_coded, is_requested)
     # A thin sample of whole amounts has no repeats either, so only all rows tell them from row numbers.
     proposed = propose_input(name, counts, files, rows * _SPARSEST, is_coded, is_requested)
     if proposed == ROW_NUMBER:
         values = count_persons(sites.sources, name)
-        if values.rows - values.count > values.rows / (10 * _SPARSEST):
+        repeats = values.rows - values.count
+        if repeats > values.rows / (10 * _SPARSEST):
             return propose_input(name, counts, files, 0, is_coded, is_requested)
     return proposed
 
 
-def propose_duration(sites: Sites, name: str, counts: Seen) -> dict[str, Any] | None:
+def propose_duration(sites: Sites, name: str, counts: ValueCounts) -> dict[str, Any] | None:
     """Return the settings of a column of typed durations, which are never codes or identifiers; None for any other."""
     days = find_number_range(counts) if sites.is_duration(name) else None
     if days is None:
         return None
-    return {**sites.describe_number(name), "range": days} | ({"missing": "column"} if counts.absent else {})
+    settings = {**sites.describe_number(name), "range": days}
+    if counts.absent:
+        settings["missing"] = "column"
+    return settings
 
 
 def find_shared_format(sites: Sites, name: str) -> dict[str, str]:
     """Return the `format` setting of a date column if all files write their dates in one format other than ISO."""
-    pairs = [pair for texts in sites.standardise(name, False) for pair in islice(texts.items(), 200) if pair[1]]
-    form = next((each for each in FORMATS if all(day(text, each) == day(iso, None) for text, iso in pairs)), None)
-    return {"format": form} if form else {}
+    examples = []
+    for iso_by_text in sites.standardise(name, is_target=False):
+        examples += [(text, iso) for text, iso in islice(iso_by_text.items(), _DATE_EXAMPLES) if iso]
+    for form in FORMATS:
+        if all(day(text, form) == day(iso, None) for text, iso in examples):
+            return {"format": form} if form else {}
+    return {}
 
 
-def adapt_to_sums(column: dict[str, Any], counts: Seen) -> dict[str, Any]:
+def adapt_to_sums(column: dict[str, Any], counts: ValueCounts) -> dict[str, Any]:
     """Return a column for the additive model, which learns ranges itself. Two common numbers are a category.
 
     So are 0 and 1, even if one of them is rare: these names identify nobody.
@@ -159,7 +192,7 @@ def without_range(column: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in column.items() if name != "range"}
 
 
-def describe_doubt(counts: Seen) -> str | None:
+def describe_doubt(counts: ValueCounts) -> str | None:
     """Return why a column that is proposed as a category may be numeric; None if nothing suggests that."""
     others = sorted(text for text in counts.words if math.isnan(number(text)))
     numbers = counts.words.total() - sum(counts.words[text] for text in others)
@@ -168,17 +201,15 @@ def describe_doubt(counts: Seen) -> str | None:
     return None
 
 
-def _is_row_number(counts: Seen, files: int, sampled_from: int) -> bool:
+def _is_row_number(counts: ValueCounts, files: int, sampled_from: int) -> bool:
     """Return whether the cells are consecutive integers, each once per file, or a part of such integers.
 
     Measurements repeat by chance, so integers that lie close together and never repeat are row numbers with gaps.
     """
     values = [number(text) for text in counts.words]
-    if (
-        len(values) <= MIN_EVIDENCE
-        or max(counts.words.values()) > files
-        or not all(value.is_integer() for value in values)
-    ):
+    if len(values) <= MIN_EVIDENCE or not all(value.is_integer() for value in values):
+        return False
+    if max(counts.words.values()) > files:
         return False
     span = max(values) - min(values) + 1
     expected_repeats = len(values) ** 2 / (2 * span)
@@ -186,13 +217,17 @@ def _is_row_number(counts: Seen, files: int, sampled_from: int) -> bool:
     return span == len(set(values)) or span <= sampled_from or has_gaps
 
 
-def is_measurement(name: str, counts: Seen, files: int) -> bool:
+def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:
     """Return whether a column called "… number" is a count: by its name, or by values that repeat or crowd."""
-    if not _CALLED_NUMBER.search(name) or names_person(name) or _NUMBERED.search(name) or not find_number_range(counts):
+    if not _CALLED_NUMBER.search(name) or names_person(name) or _NUMBERED.search(name):
+        return False
+    if not find_number_range(counts):
         return False
     rows = {text: count for text, count in counts.words.items() if not math.isnan(number(text))}
-    low, lower, upper, high = find_quantiles([*map(number, rows)], [*rows.values()], [0.01, 0.25, 0.75, 0.99])
+    values = [number(text) for text in rows]
+    low, lower_quartile, upper_quartile, high = find_quantiles(values, list(rows.values()), [0.01, 0.25, 0.75, 0.99])
     if COUNTED.search(name):
         return bool(high < 10**8)  # a cell number may be a telephone number
     repeats = max(counts.words.values()) > files  # each file may number its rows from 1
-    return bool(high < 10_000 and (repeats or upper - lower < 0.4 * (high - low)))
+    is_crowded = upper_quartile - lower_quartile < 0.4 * (high - low)  # evenly spread numbers give about 0.5
+    return bool(high < 10_000 and (repeats or is_crowded))

@@ -9,8 +9,9 @@ _AFTER_NAME = "=<>!≤≥≠: "
 
 def match_leading_name(text: str, names: Collection[str]) -> str:
     """Return an option such as `AGE >= 18` or `Sex=f` with the header's spelling of its column."""
-    ends = [len(text), *(place for place in reversed(range(1, len(text))) if text[place] in _AFTER_NAME)]
-    for end in ends:
+    possible_ends = [index for index in range(1, len(text)) if text[index] in _AFTER_NAME]
+    possible_ends.append(len(text))
+    for end in reversed(possible_ends):  # the longest name first, because a name may contain these signs
         written = text[:end].rstrip()
         name = match_name(written, names)
         if name in names:
@@ -26,7 +27,8 @@ def match_term(text: str, names: Collection[str]) -> str:
     if ":" in text:
         return ":".join(match_term(part, names) for part in text.split(":", 1))
     if text.startswith("log(") and text.endswith(")"):
-        return f"log({match_name(text[len('log(') : -1], names)})"
+        column = text.removeprefix("log(").removesuffix(")")
+        return f"log({match_name(column, names)})"
     return text
 
 

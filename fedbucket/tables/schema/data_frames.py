@@ -14,7 +14,7 @@ from fedbucket.tables.schema.site_split import format_parquet
 
 
 def format_frame(frame: Any, argument: str) -> bytes:
-    """Return the file; raises RequestError for `argument` unless it is a data frame with rows."""
+    """Return a data frame as Parquet; raises RequestError, naming `argument`, unless it is a frame with rows."""
     pandas = sys.modules.get("pandas")
     if pandas is not None and isinstance(frame, pandas.DataFrame):
         require_readable_width(argument, len(frame.columns))
@@ -68,6 +68,7 @@ def _convert_pandas(frame: Any, argument: str) -> Any:
 
 
 def _make_convertible(column: Any) -> Any:
+    """Return a pandas column in a form that Arrow can convert without an extension type."""
     if column.dtype.name == "category":  # Parquet keeps the order of levels only for strings
         return column.cat.rename_categories(_name_level)
     if hasattr(column, "sparse"):

@@ -9,14 +9,16 @@ from pathlib import Path
 
 from fedbucket.protocol.errors import TaskError
 from fedbucket.tables.formats.cells import is_absent, number, word
-from fedbucket.tables.schema.value_counts import MIN_EVIDENCE, Seen
+from fedbucket.tables.schema.value_counts import MIN_EVIDENCE, ValueCounts
 
 
-def refuse_data_as_header(file: Path, counts: Mapping[str, Seen]) -> None:
+def refuse_data_as_header(file: Path, counts: Mapping[str, ValueCounts]) -> None:
     """Raise TaskError if half of the column names look like cells of their columns. The names would be published."""
     numbers = [int(name) for name in counts if name.isdecimal()]
     is_numbered = len(numbers) > 1 and all(second == first + 1 for first, second in pairwise(numbers))
-    names = [name for name in counts if not (is_numbered and name.isdecimal())]  # as pandas numbers its columns
+    names = list(counts)
+    if is_numbered:  # as pandas numbers its columns
+        names = [name for name in names if not name.isdecimal()]
     cells = [name for name in names if _looks_like_cell(name, counts[name])]
     if 2 * len(cells) >= len(counts) and not _are_named_after_levels(cells, counts):
         raise TaskError(
@@ -25,7 +27,7 @@ def refuse_data_as_header(file: Path, counts: Mapping[str, Seen]) -> None:
         )
 
 
-def _are_named_after_levels(cells: Sequence[str], counts: Mapping[str, Seen]) -> bool:
+def _are_named_after_levels(cells: Sequence[str], counts: Mapping[str, ValueCounts]) -> bool:
     """Return whether names such as `dead` (alive or dead) are in a header, judging by most of the other columns."""
     if any(name[:1].isdigit() or not _is_frequent_level(name, counts[name]) for name in cells):
         return False
@@ -34,7 +36,7 @@ def _are_named_after_levels(cells: Sequence[str], counts: Mapping[str, Seen]) ->
     return headings > 0 and 2 * headings >= len(others)
 
 
-def _looks_like_heading(name: str, counts: Seen) -> bool:
+def _looks_like_heading(name: str, counts: ValueCounts) -> bool:
     """Return whether a name cannot be a cell: it is a word above numbers, or above a few frequent levels."""
     if not name[:1].isalpha() or is_absent(name) or counts.words[word(name)]:
         return False
@@ -42,16 +44,27 @@ def _looks_like_heading(name: str, counts: Seen) -> bool:
     return holds_numbers or all(_is_frequent_level(text, counts) for text in counts.words)
 
 
-def _is_frequent_level(text: str, counts: Seen) -> bool:
+def _is_frequent_level(text: str, counts: ValueCounts) -> bool:
     return counts.words[word(text)] > max(MIN_EVIDENCE, counts.present / 100)
 
 
-def _looks_like_cell(name: str, counts: Seen) -> bool:
+def _looks_like_cell(name: str, counts: ValueCounts) -> bool:
     if _is_frequent_level(name, counts):
         return True
     value = number(name)
     if not math.isnan(value):
-        numbers = [each for each in map(number, counts.words) if not math.isnan(each)]
-        return bool(numbers) and 2 * min(numbers) - max(numbers) <= value <= 2 * max(numbers) - min(numbers)
-    shapes = Counter(re.sub(r"\d", "0", text) for text in islice(counts.words, 100))  # of dates and identifiers
-    return any(map(str.isdigit, name)) and 2 * shapes[re.sub(r"\d", "0", name)] > shapes.total()
+        numbers = [cell for cell in map(number, counts.words) if not math.isnan(cell)]
+        if not numbers:
+            return False
+        low = min(numbers)
+        high = max(numbers)
+        return 2 * low - high <= value <= 2 * high - low  # within the column's range, widened by itself on each side
+    if not any(character.isdigit() for character in name):
+        return False
+    # Dates and identifiers have their digits in the same places.
+    shapes = Counter(_mask_digits(text) for text in islice(counts.words, 100))
+    return 2 * shapes[_mask_digits(name)] > shapes.total()
+
+
+def _mask_digits(text: str) -> str:
+    return re.sub(r"\d", "0", text)

@@ -32,11 +32,12 @@ def find_event(levels: Sequence[str]) -> str | None:
     """
     if len(levels) != 2:
         return None
-    for event, other in (levels, levels[::-1]):
+    first, second = levels
+    for event, other in ((first, second), (second, first)):
         if _EVENTS.fullmatch(_simplify(event)) and _NON_EVENTS.fullmatch(_simplify(other)):
             return event
         if _negates(other, event):
-            if _NON_EVENTS.fullmatch(_simplify(event)):
+            if _NON_EVENTS.fullmatch(_simplify(event)):  # "not healthy" is the event, and "healthy" is not
                 return other
             return event
     cases = [level for level in levels if _simplify(level) in ("case", "cases", "dead", "death", "died", "deceased")]
@@ -44,7 +45,7 @@ def find_event(levels: Sequence[str]) -> str | None:
         return cases[0]
     controls = [level for level in levels if _simplify(level) in ("control", "controls", "censored", "healthy")]
     if len(controls) == 1:
-        return next(level for level in levels if level not in controls)
+        return second if controls == [first] else first
     return None
 
 
@@ -52,13 +53,18 @@ def find_baseline(levels: Sequence[str]) -> str | None:
     """Return the level whose name says that others are compared with it, such as "placebo" or "never"."""
     event = find_event(levels)
     if event is not None:
-        return next(level for level in levels if level != event)
-    return next((level for level in levels if _BASELINES.fullmatch(_simplify(level))), None)
+        first, second = levels
+        return second if event == first else first
+    for level in levels:
+        if _BASELINES.fullmatch(_simplify(level)):
+            return level
+    return None
 
 
 def put_last(levels: Sequence[str], event: str | None) -> list[str]:
     """Return the levels with the event last. Models of two classes give the risk of the second."""
-    return sorted(levels, key=lambda level: level == event)
+    others = [level for level in levels if level != event]
+    return others + [level for level in levels if level == event]
 
 
 def arrange_levels(levels: Sequence[str], orders: Iterable[Sequence[str]]) -> list[str] | None:
@@ -68,7 +74,9 @@ def arrange_levels(levels: Sequence[str], orders: Iterable[Sequence[str]]) -> li
     """
     sorter = TopologicalSorter[str]()
     for order in orders:
-        for earlier, later in pairwise(dict.fromkeys(filter(None, map(level_key, order)))):
+        keys = dict.fromkeys(level_key(level) for level in order)
+        keys.pop("", None)
+        for earlier, later in pairwise(keys):
             sorter.add(later, earlier)
     try:
         ranks = {key: rank for rank, key in enumerate(sorter.static_order())}

@@ -17,45 +17,18 @@ from fedbucket.tables.formats.sources import read_raw
 from fedbucket.tables.rows.parsing import ParsedCells, parse_identifiers
 from fedbucket.tables.schema.sites import Sites
 
-_PERSON_WORDS = {
-    *("patient", "patienten", "paciente", "pat", "pt", "subject", "subj", "participant", "person", "individual"),
-    *("respondent", "customer", "cust", "client", "kunde", "kunden", "member", "user", "employee", "student"),
-    *("borrower", "applicant", "beneficiary", "bene", "insured", "policyholder", "cardholder", "donor", "account"),
-}
-_ID_WORDS = {
-    "",
-    "id",
-    "uid",
-    "uuid",
-    "guid",
-    "no",
-    "nr",
-    "nbr",
-    "num",
-    "number",
-    "nummer",
-    "key",
-    "code",
-    "ref",
-    "hash",
-}
-_KNOWN_ID_NAMES = {
-    "mrn",
-    "usubjid",
-    "ssn",
-    "pid",
-    "empi",
-    "nhs",
-    "nhsno",
-    "nhsnumber",
-    "medicalrecordnumber",
-    "eid",
-    "rid",
-}
+_PERSON_WORD = (
+    "patient|patienten|paciente|pat|pt|subject|subj|participant|person|individual"
+    "|respondent|customer|cust|client|kunde|kunden|member|user|employee|student"
+    "|borrower|applicant|beneficiary|bene|insured|policyholder|cardholder|donor|account"
+)
+_ID_WORD = "id|uid|uuid|guid|no|nr|nbr|num|number|nummer|key|code|ref|hash"
+_KNOWN_ID_NAME = "mrn|usubjid|ssn|pid|empi|nhs|nhsno|nhsnumber|medicalrecordnumber|eid|rid"
+_PERSON_COLUMN = re.compile(f"({_PERSON_WORD})({_ID_WORD})?|({_ID_WORD})({_PERSON_WORD})|{_KNOWN_ID_NAME}")
 _CODE = re.compile(r"(?=.*[A-Za-z])(?=(.*\d){4})[\w-]+")  # such as P-00417
 _BARE_ID = re.compile(r"(?i)u?id|nr|id[\W_]?(nr|no|num|number|code)")  # names an identifier, but not whose
 _MIN_PERSONS = 10
-_LEVEL_ROWS = 12  # per value, from which a handful of values in a file are the levels of a category
+_LEVEL_ROWS = 12  # a few values that each have this many rows are the levels of a category
 _MIN_CODES = 30  # distinct values from which a column of codes counts as identifiers
 
 
@@ -82,9 +55,7 @@ def names_person(column: str) -> bool:
     letters = re.sub(r"^(unique|anon|hashed|pseudo)", "", letters)
     if letters in ("pt", "pat"):  # also prothrombin time and pulse arrival time
         return False
-    return letters in _KNOWN_ID_NAMES or any(
-        letters in (person + id_word, id_word + person) for person in _PERSON_WORDS for id_word in _ID_WORDS
-    )
+    return _PERSON_COLUMN.fullmatch(letters) is not None
 
 
 def holds_identifiers(column: str, values: Sequence[str]) -> bool:
@@ -100,23 +71,35 @@ def holds_identifiers(column: str, values: Sequence[str]) -> bool:
 def are_measurements(values: Iterable[str]) -> bool:
     """Return whether several distinct values are fractions or negative. A code such as -1 or a signed hash is not."""
     numbers = (parse_number(text) for text in islice(values, 1000))
-    return sum(abs(value) < 1e6 and (value < 0 or value % 1 > 0) for value in numbers) >= 3
+    small_numbers = [value for value in numbers if abs(value) < 1e6]
+    return sum(value < 0 or value % 1 > 0 for value in small_numbers) >= 3
 
 
 def find_persons(sites: Sites, names: Sequence[str], wanted: str | None = None) -> Persons | None:
     """Return the persons by the column `wanted`, or by the likeliest of the columns `names`; None if there is none.
 
     Raises:
-        TaskError: `wanted` is not among `names`.
+        RequestError: `wanted` is not among `names`.
     """
     files = sites.sources
     if wanted is not None:
         if wanted not in names:
             raise RequestError("person", f"{files[0]}: expected a column {wanted!r} besides the target, in every file")
         return count_persons(files, wanted)
-    names = [name for name in names if not are_measurements(sites.values(name)[0])]
-    coded = [name for name in names if _is_coded(name, sorted(set(map(str.strip, sites.values(name)[0])) - {"", "NA"}))]
-    for candidates in ([name for name in names if names_person(name)], coded):
+
+    by_name = []
+    by_values = []
+    for name in names:
+        first_site_texts = sites.values(name)[0]
+        if are_measurements(first_site_texts):
+            continue
+        if names_person(name):
+            by_name.append(name)
+        values = {text.strip() for text in first_site_texts} - {"", "NA"}
+        if _is_coded(name, sorted(values)):
+            by_values.append(name)
+
+    for candidates in (by_name, by_values):
         counted = [count_persons(files, name) for name in candidates]
         plausible = [persons for persons in counted if _are_persons(sites, persons)]
         if plausible:
@@ -135,9 +118,13 @@ def _are_persons(sites: Sites, persons: Persons) -> bool:
 
 def count_persons(files: Sequence[str | Path], column: str) -> Persons:
     """Return how the rows of the files belong to the persons in `column`."""
-    groups = [_tally_persons(file, column).summarise() for file in files]
-    most_rows = max((each.largest for each in groups), default=0)
-    return Persons(column, sum(each.distinct for each in groups), sum(each.total for each in groups), most_rows)
+    by_file = [_tally_persons(file, column).summarise() for file in files]
+    return Persons(
+        column,
+        count=sum(groups.distinct for groups in by_file),
+        rows=sum(groups.total for groups in by_file),
+        most_rows=max((groups.largest for groups in by_file), default=0),
+    )
 
 
 def count_sites_per_person(files: Sequence[str | Path], column: str) -> int:
@@ -150,7 +137,7 @@ def count_sites_per_person(files: Sequence[str | Path], column: str) -> int:
 
 
 def hash_identifiers(cells: Sequence[str]) -> NDArray[np.int64]:
-    """Return a code, as of `hash_texts`, for each cell that names somebody."""
+    """Return a 64-bit hash of each cell that names somebody. The hashes hold only within this process."""
     if isinstance(cells, ParsedCells):
         return hash_texts(cells.keys)[cells.key_indices[~cells.missing]]
     return hash_texts([cell for cell in cells if not is_absent(cell)])
@@ -165,13 +152,17 @@ def _tally_persons(file: str | Path, column: str) -> Tally:
 
 def describe_repeated_identifiers(sites: Sites, names: Sequence[str]) -> dict[str, str]:
     """Return a warning for each of these columns that is named like an identifier, and repeats within a file."""
-    counted = [count_persons(sites.sources, name) for name in names if names_somebody(name)]
-    return {
-        each.column: f"has up to {each.most_rows} rows per value, which count as independent: if it identifies "
-        "persons, name it with --person"
-        for each in counted
-        if each.most_rows > 1 and each.count >= _MIN_CODES
-    }
+    warnings = {}
+    for name in names:
+        if not names_somebody(name):
+            continue
+        persons = count_persons(sites.sources, name)
+        if persons.most_rows > 1 and persons.count >= _MIN_CODES:
+            warnings[name] = (
+                f"has up to {persons.most_rows} rows per value, which count as independent: if it identifies "
+                "persons, name it with --person"
+            )
+    return warnings
 
 
 def _is_coded(column: str, values: Sequence[str]) -> bool:

@@ -1,5 +1,6 @@
 """Propose a `[table]` section from an organisation's own files, on its own machine."""
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -31,10 +32,10 @@ from fedbucket.tables.schema.persons import (
 )
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import find_rare_class, is_count
-from fedbucket.tables.schema.value_counts import FEWEST_PERSONS, MAX_LEVELS, Seen, count_values
+from fedbucket.tables.schema.value_counts import FEWEST_PERSONS, MAX_LEVELS, ValueCounts, count_values
 from fedbucket.tables.schema.width import MOST_COLUMNS, refuse_wide_table
 
-__all__ = ["FEWEST_PERSONS", "MOST_COLUMNS", "Proposal", "Seen", "choose_target", "count_values", "propose"]
+__all__ = ["FEWEST_PERSONS", "MOST_COLUMNS", "Proposal", "ValueCounts", "choose_target", "count_values", "propose"]
 
 _TARGET_NAMES = ("target", "label", "class", "outcome", "y")
 _MAX_LISTED_COLUMNS = 5  # in an error message
@@ -101,72 +102,111 @@ def propose(
         TaskError: a file is not a table, or there is no usable target or input.
     """
     sites = files if isinstance(files, Sites) else Sites(files)
-    files = [Path(file) for file in sites.files]
+    first_file = Path(sites.files[0])
     names = _require_common_columns(sites)
-    target = choose_target(files[0], names, target)
-    if person == "":
-        persons = None
-    else:
+    target = choose_target(first_file, names, target)
+
+    persons = None
+    if person != "":
         persons = find_persons(sites, [name for name in names if name != target], person)
-    seeks_person = person is None
-    person = persons.column if persons and (person or persons.most_rows > 1) else None
-    counts = count_values(sites, target, person, requested)
-    refuse_data_as_header(files[0], counts)
-    counts.pop(person or "", None)
-    classes = counts.pop(target)
-    target_column = propose_duration(sites, target, classes) or propose_target(files[0], target, classes, task)
-    may_be_count = is_prediction and task is None and "levels" in target_column and not sites.is_category(target)
-    has_count = may_be_count and is_count(target, classes)
-    if has_count:
-        target_column = propose_target(files[0], target, classes, "regression")
-    target_column.pop("missing", None)
-    features, ignored = _propose_inputs(sites, counts, target, categories, requested)
-    is_class = target_column["kind"] == "category"
-    content: dict[str, Any] = {
-        "version": 2,
-        "task": "classification" if is_class else "regression",
-        "target": target,
-        "model": model or ("logistic" if is_class else "linear"),
-        "ignore": list(ignored),
-        "learned": list(features) if is_class else [target, *features],  # the classes are part of the question
-        "columns": {target: target_column} | features,
-    }
-    if model in SUM_MODELS:
-        inputs = {name: adapt_to_sums(column, counts[name]) for name, column in features.items()}
-        content |= {"learned": [], "columns": {target: without_range(target_column)} | inputs}
-    codes = _rank_codes(features, counts, requested)
-    _order_levels(sites, {name: column for name, column in content["columns"].items() if name not in codes}, target)
+    person_column = None
+    if persons is not None and (person or persons.most_rows > 1):
+        person_column = persons.column
+
+    counts = count_values(sites, target, person_column, requested)
+    refuse_data_as_header(first_file, counts)
+    target_counts = counts[target]
+    input_counts = {name: value_counts for name, value_counts in counts.items() if name not in (target, person_column)}
+    target_column, target_is_count = _propose_target_column(
+        sites, target, target_counts, task, is_prediction=is_prediction
+    )
+    features, ignored = _propose_inputs(sites, input_counts, target, categories, requested)
+
+    content = _build_section(model, target, target_column, features, input_counts)
+    content["ignore"] = list(ignored)
+    if person_column:
+        content["person"] = person_column
+    columns = content["columns"]
+    codes = _rank_codes(features, input_counts, requested)
+    _order_levels(sites, {name: column for name, column in columns.items() if name not in codes}, target)
+
+    classes = target_column.get("levels", ())
     event = None
     if is_prediction:
-        event = _find_unnamed_event(sites, target, target_column.get("levels", ()), classes)
+        event = _find_unnamed_event(sites, target, classes, target_counts)
     if event is not None:
-        content["event_first"] = event == content["columns"][target]["levels"][0]
-        content["columns"][target]["levels"] = put_last(target_column["levels"], event)
-    rare = sorted(classes.words.keys() - target_column["levels"]) if is_class else ()
-    doubtful = _list_doubts(sites, counts, content["columns"])
-    if seeks_person and person is None:
+        content["event_first"] = event == columns[target]["levels"][0]
+        columns[target]["levels"] = put_last(classes, event)
+
+    doubtful = _list_doubts(sites, input_counts, columns)
+    if person is None and person_column is None:
         doubtful |= describe_repeated_identifiers(sites, list(ignored))
-    rare_levels, surplus_levels = _count_unused_levels(features, counts)
-    table = validate(Table, content | ({"person": person} if person else {}), str(files[0]))
+    rare_levels, surplus_levels = _count_unused_levels(features, input_counts)
     return Proposal(
-        table,
-        ignored | sites.partial,
-        rare,
-        classes.absent,
-        doubtful,
-        rare_levels,
-        persons,
+        table=validate(Table, content, str(first_file)),
+        ignored=ignored | sites.partial,
+        rare=sorted(target_counts.words.keys() - classes) if classes else (),
+        unknown=target_counts.absent,
+        doubtful=doubtful,
+        rare_levels=rare_levels,
+        persons=persons,
         codes=codes,
         surplus_levels=surplus_levels,
-        is_count=has_count,
+        is_count=target_is_count,
         has_rare_event=event is not None,
     )
 
 
+def _propose_target_column(
+    sites: Sites, target: str, counts: ValueCounts, task: str | None, *, is_prediction: bool
+) -> tuple[dict[str, Any], bool]:
+    """Return the target's settings, and whether its few small integers were taken for a count instead of classes."""
+    first_file = Path(sites.files[0])
+    duration = propose_duration(sites, target, counts)
+    if duration is not None:
+        duration.pop("missing", None)  # rows without a target are left out
+        return duration, False
+    column = propose_target(first_file, target, counts, task)
+    may_be_count = is_prediction and task is None and "levels" in column and not sites.is_category(target)
+    if may_be_count and is_count(target, counts):
+        return propose_target(first_file, target, counts, "regression"), True
+    return column, False
+
+
+def _build_section(
+    model: str | None,
+    target: str,
+    target_column: dict[str, Any],
+    features: dict[str, dict[str, Any]],
+    counts: Mapping[str, ValueCounts],
+) -> dict[str, Any]:
+    """Return the content of `[table]`. Its `learned` lists the columns whose range or levels come from the data."""
+    if target_column["kind"] == "category":
+        task = "classification"
+        default_model = "logistic"
+        learned = list(features)  # the classes are part of the question
+    else:
+        task = "regression"
+        default_model = "linear"
+        learned = [target, *features]
+    if model in SUM_MODELS:
+        learned = []
+        target_column = without_range(target_column)
+        features = {name: adapt_to_sums(column, counts[name]) for name, column in features.items()}
+    return {
+        "version": 2,
+        "task": task,
+        "target": target,
+        "model": model or default_model,
+        "learned": learned,
+        "columns": {target: target_column} | features,
+    }
+
+
 def _count_unused_levels(
-    features: Mapping[str, dict[str, Any]], counts: Mapping[str, Seen]
+    features: Mapping[str, dict[str, Any]], counts: Mapping[str, ValueCounts]
 ) -> tuple[dict[str, int], dict[str, int]]:
-    """Return `Proposal.rare_levels` and `Proposal.surplus_levels`."""
+    """Return, by input, how many values are left out for being rare, and how many for exceeding `MAX_LEVELS`."""
     rare = {}
     surplus = {}
     for name, column in features.items():
@@ -182,18 +222,19 @@ def _count_unused_levels(
 
 
 def _rank_codes(
-    features: Mapping[str, dict[str, Any]], counts: Mapping[str, Seen], requested: Collection[str]
+    features: Mapping[str, dict[str, Any]], counts: Mapping[str, ValueCounts], requested: Collection[str]
 ) -> dict[str, list[str]]:
-    """Return `Proposal.codes`."""
+    """Return the levels of each requested category with more than `MAX_LEVELS` values, the most frequent first."""
     codes = {}
     for name, column in features.items():
         rows = counts[name].words
         if name in requested and column["kind"] == "category" and len(rows) > MAX_LEVELS:
-            codes[name] = sorted(column["levels"], key=rows.__getitem__, reverse=True)
+            rows_by_level = Counter({level: rows[level] for level in column["levels"]})
+            codes[name] = [level for level, _ in rows_by_level.most_common()]
     return codes
 
 
-def _find_unnamed_event(sites: Sites, target: str, levels: Sequence[str], counts: Seen) -> str | None:
+def _find_unnamed_event(sites: Sites, target: str, levels: Sequence[str], counts: ValueCounts) -> str | None:
     """Return a rare class of two, unless their names or a declared order say which is the event."""
     if find_event(levels) is not None or arrange_levels(levels, sites.list_orders(target)) is not None:
         return None
@@ -201,45 +242,61 @@ def _find_unnamed_event(sites: Sites, target: str, levels: Sequence[str], counts
 
 
 def _propose_inputs(
-    sites: Sites, counts: Mapping[str, Seen], target: str, categories: Collection[str], requested: Collection[str]
+    sites: Sites,
+    counts: Mapping[str, ValueCounts],
+    target: str,
+    categories: Collection[str],
+    requested: Collection[str],
 ) -> tuple[dict[str, dict[str, Any]], dict[str, str]]:
     """Return the settings of each input, and why the other columns are ignored; raises TaskError without any input."""
     first = Path(sites.files[0])
-    proposed = {
-        name: _propose_input(sites, name, each, name in categories, name in requested) for name, each in counts.items()
-    }
-    ignored = {name: reason for name, reason in proposed.items() if isinstance(reason, str)}
-    features = {name: column for name, column in proposed.items() if isinstance(column, dict)}
-    features |= {
-        name: each | find_shared_format(sites, name) for name, each in features.items() if each["kind"] == "date"
-    }
+    features = {}
+    ignored = {}
+    for name, value_counts in counts.items():
+        proposed = _propose_input(
+            sites, name, value_counts, is_coded=name in categories, is_requested=name in requested
+        )
+        if isinstance(proposed, str):
+            ignored[name] = proposed
+        elif proposed["kind"] == "date":
+            features[name] = proposed | find_shared_format(sites, name)
+        else:
+            features[name] = proposed
     if not features:
         reasons = "; ".join(f"{name!r} {reason}" for name, reason in list(ignored.items())[:_MAX_LISTED_COLUMNS])
         raise TaskError(f"{first}: expected a column that a model can learn {target!r} from, got none: {reasons}")
     return features, ignored
 
 
-def _list_doubts(sites: Sites, counts: Mapping[str, Seen], columns: Mapping[str, dict[str, Any]]) -> dict[str, str]:
+def _list_doubts(
+    sites: Sites, counts: Mapping[str, ValueCounts], columns: Mapping[str, dict[str, Any]]
+) -> dict[str, str]:
     """Return why each column may be misread. `counts` are those of the possible inputs."""
-    doubts_by_column = {name: describe_doubt(each) for name, each in counts.items()}
+    doubts_by_column = {name: describe_doubt(value_counts) for name, value_counts in counts.items()}
     doubtful = {name: doubt for name, doubt in doubts_by_column.items() if doubt}
-    for name in filter(counts.__contains__, columns):
+    inputs = [name for name in columns if name in counts]
+    for name in inputs:
         if is_measurement(name, counts[name], len(sites.files)) and not COUNTED.search(name):
             doubtful[name] = "is taken for a count: if it is an identifier, move it to `ignore`"
     for name, column in columns.items():
-        doubts = [*filter(None, [doubtful.get(name)]), *sites.list_doubts(name, column["kind"])]
+        doubts = [doubtful[name]] if name in doubtful else []
+        doubts += sites.list_doubts(name, column["kind"])
         if doubts:
             doubtful[name] = "; it also ".join(doubts)
     return doubtful
 
 
-def _propose_input(sites: Sites, name: str, counts: Seen, is_coded: bool, is_requested: bool) -> dict[str, Any] | str:
+def _propose_input(
+    sites: Sites, name: str, counts: ValueCounts, is_coded: bool, is_requested: bool
+) -> dict[str, Any] | str:
     if sites.is_category(name) and (is_requested or len(counts.words) <= MAX_LEVELS):
         is_coded = True
     duration = propose_duration(sites, name, counts)
-    if duration is None and sites.is_sampled(name):
+    if duration is not None:
+        return duration
+    if sites.is_sampled(name):
         return propose_sampled_input(sites, name, counts, is_coded, is_requested)
-    return duration or propose_input(name, counts, len(sites.files), is_coded=is_coded, is_requested=is_requested)
+    return propose_input(name, counts, len(sites.files), is_coded=is_coded, is_requested=is_requested)
 
 
 def _order_levels(sites: Sites, columns: Mapping[str, dict[str, Any]], target: str) -> None:
@@ -247,7 +304,9 @@ def _order_levels(sites: Sites, columns: Mapping[str, dict[str, Any]], target: s
     for name, column in columns.items():
         if column["kind"] == "category":
             levels = arrange_levels(column["levels"], sites.list_orders(name)) or column["levels"]
-            column["levels"] = put_last(levels, find_event(levels)) if name == target else levels
+            if name == target:
+                levels = put_last(levels, find_event(levels))
+            column["levels"] = levels
 
 
 def _require_common_columns(sites: Sites) -> list[str]:
@@ -267,9 +326,16 @@ def _require_common_columns(sites: Sites) -> list[str]:
 def choose_target(file: Path, names: Sequence[str], wanted: str | None) -> str:
     """Return `wanted`, or else a column with a target's usual name, or the last; raises if `wanted` is missing."""
     if wanted is None:
-        named = [name for place, name in enumerate(names, start=1) if name != unnamed(place)]
-        usual = (name for usual_name in _TARGET_NAMES for name in names if name.lower() == usual_name)
-        return next(usual, (named or names)[-1])
+        return _guess_target(names)
     if wanted not in names:
         raise RequestError("target", f"{file}: expected a column {wanted!r}, got {', '.join(names[:10])}")
     return wanted
+
+
+def _guess_target(names: Sequence[str]) -> str:
+    for usual_name in _TARGET_NAMES:
+        for name in names:
+            if name.lower() == usual_name:
+                return name
+    with_name = [name for place, name in enumerate(names, start=1) if name != unnamed(place)]
+    return with_name[-1] if with_name else names[-1]

@@ -34,6 +34,7 @@ from fedbucket.wording import make_id, some
 MOST_SITES = 100
 _DOTTED_CODE = re.compile(r"\d+\.0*[1-9]\d*")  # 1.1 and 1.10 may be two sites, unlike 1 and 1.0
 _MICROSECONDS_PER_DAY = 86_400e6
+_NO_SITE = -1  # the site index of a row that names none
 _CELL_FORMAT = {"decimal", "thousands", "date_format", "missing", "columns"}  # what still holds for a rewritten file
 
 
@@ -42,9 +43,9 @@ class Division:
     """The rows of each site, as the content of a file or, for a large table, on disk.
 
     Attributes:
-        contents: by the site's name.
+        contents: each site's rows, by its name.
         suffix, declared: the format of all files.
-        rows_without_site: how many rows are in none.
+        rows_without_site: the number of rows that belong to no site.
     """
 
     contents: Mapping[str, bytes | ScratchTable] = field(repr=False)
@@ -60,7 +61,9 @@ def divide_by_column(whole: Sites, column: str) -> Division:
         raise RequestError("site", f"expected one of the columns {some(whole.names, 10)}, got {column!r}")
     texts = _list_site_names(whole, column)
     spellings: dict[str, str] = {}
-    for text in filter(level_key, texts):
+    for text in texts:
+        if not level_key(text):
+            continue
         name = tidy_text(text)
         first = spellings.setdefault(level_key(text), name)
         if first != name and _DOTTED_CODE.fullmatch(name):
@@ -74,21 +77,23 @@ def divide_by_column(whole: Sites, column: str) -> Division:
         problem = f"expected 2 to {MOST_SITES} sites in {column!r}, got {len(spellings):,}: {remedy}"
         raise RequestError("site", problem, related=["sites"])
     keys = sorted(spellings, key=lambda key: (make_id(key), key))
-    places = {key: place for place, key in enumerate(keys)}
+    index_by_key = {key: index for index, key in enumerate(keys)}
 
-    def place_rows(cells: RawColumn) -> Indices:
+    def assign_sites(cells: RawColumn) -> Indices:
         texts, indices = cells.distinct()
-        return np.array([places.get(level_key(text), -1) for text in texts])[indices]
+        site_by_text = np.array([index_by_key.get(level_key(text), _NO_SITE) for text in texts])
+        return site_by_text[indices]
 
     names = [spellings[key] for key in keys]
     if whole.is_large:
-        return _divide_on_disk(whole, names, column, place_rows)
-    return _divide(whole, names, place_rows(_read_column(whole.sources[0], column)))
+        return _divide_on_disk(whole, names, column, assign_sites)
+    return _divide(whole, names, assign_sites(_read_column(whole.sources[0], column)))
 
 
 def _list_site_names(whole: Sites, column: str) -> list[str]:
     if not whole.is_large:
-        return _read_column(whole.sources[0], column).distinct()[0]
+        texts, _ = _read_column(whole.sources[0], column).distinct()
+        return texts
     if whole.is_sampled(column):
         problem = f"expected 2 to {MOST_SITES} sites in {column!r}, got thousands: group them, or name another column"
         raise RequestError("site", problem, related=["sites"])
@@ -97,39 +102,47 @@ def _list_site_names(whole: Sites, column: str) -> list[str]:
 
 def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callable[[int], Indices]) -> Division:
     """Return sites of equally many rows or persons. `person` is a column, "" for none, or None to look for one."""
-    if person == "":
-        persons = None
-    else:
-        persons = find_persons(whole, whole.names, person and match_name(person, whole.names))
+    if person:
+        person = match_name(person, whole.names)
+    persons = None
+    if person != "":
+        persons = find_persons(whole, whole.names, person)
     if whole.is_large:
         names = _number_sites(sites, persons.count if persons else MOST_SITES)
         column = persons.column if persons else whole.names[0]
-        return _divide_on_disk(whole, names, column, partial(_deal_block, sites, persons is not None, permute))
+        deal = partial(_deal_block, sites=sites, permute=permute, has_persons=persons is not None)
+        return _divide_on_disk(whole, names, column, deal)
+
+    # A unit is a person, or a row that names nobody.
     units = np.arange(whole.detections[0].survey.rows)
     if persons is not None:
         cells = parse_identifiers(_read_column(whole.sources[0], persons.column))
         identifiers = np.array(cells.keys, object)[cells.key_indices]
-        owners = np.unique(identifiers, return_inverse=True)[1]
-        units = np.where(identifiers == "", len(units) + units, owners)
-    distinct, units = np.unique(units, return_inverse=True)
-    return _divide(whole, _number_sites(sites, len(distinct)), permute(len(distinct))[units] % sites)
+        _, person_indices = np.unique(identifiers, return_inverse=True)
+        units = np.where(identifiers == "", len(units) + units, person_indices)
+    distinct_units, unit_of_row = np.unique(units, return_inverse=True)
+    names = _number_sites(sites, len(distinct_units))
+    site_of_unit = permute(len(distinct_units)) % sites
+    return _divide(whole, names, site_of_unit[unit_of_row])
 
 
-def _deal_block(sites: int, has_persons: bool, permute: Callable[[int], Indices], cells: RawColumn) -> Indices:
-    """Return each row's site. A person's follows from the identifier, so that sites are only about equally large."""
-    places = permute(sites)[permute(len(cells)) % sites]
+def _deal_block(cells: RawColumn, *, sites: int, permute: Callable[[int], Indices], has_persons: bool) -> Indices:
+    """Return each row's site. A person's site follows from the identifier, so sites are only about equally large."""
+    site_order = permute(sites)  # decides which sites get the block's remaining rows
+    site_of_row = site_order[permute(len(cells)) % sites]
     if not has_persons:
-        return places
+        return site_of_row
     persons = parse_identifiers(cells)
-    own = np.array([int(text_code(f"site of {key}")) % sites for key in persons.keys])
-    return np.where(persons.missing, places, own[persons.key_indices])
+    site_of_person = np.array([int(text_code(f"site of {key}")) % sites for key in persons.keys])
+    return np.where(persons.missing, site_of_row, site_of_person[persons.key_indices])
 
 
 def _number_sites(sites: int, units: int) -> list[str]:
     most = min(MOST_SITES, units)
     if not 2 <= sites <= most:
         raise RequestError("sites", f"expected 2 to {most} sites for this table, got {sites}")
-    return [f"site-{number:0{len(str(sites))}}" for number in range(1, sites + 1)]
+    digits = len(str(sites))
+    return [f"site-{number:0{digits}}" for number in range(1, sites + 1)]
 
 
 def format_parquet(table: Any) -> bytes:
@@ -140,43 +153,55 @@ def format_parquet(table: Any) -> bytes:
 
 
 def _read_column(source: Source, name: str) -> RawColumn:
-    return RawColumn([text for block in read_raw(source, [name]) for text in block.columns[name].texts()])
+    texts: list[str] = []
+    for block in read_raw(source, [name]):
+        texts += block.columns[name].texts()
+    return RawColumn(texts)
 
 
-def _divide(whole: Sites, names: Sequence[str], places: Indices) -> Division:
-    """Return the rows by their site's place in `names`, which is -1 for none."""
+def _divide(whole: Sites, names: Sequence[str], site_of_row: Indices) -> Division:
+    """Divide a table in memory. `site_of_row` has each row's index in `names`, or `_NO_SITE`."""
     detection = whole.detections[0]
     table = _load(detection.source, whole.names)
     separator = detection.survey.separator
-    parts = ((name, table.filter(places == place)) for place, name in enumerate(names))
-    contents = {name: _format_csv(part, separator) if separator else format_parquet(part) for name, part in parts}
-    return _describe_division(detection, contents, int((places < 0).sum()))
+    contents = {}
+    for site, name in enumerate(names):
+        rows = table.filter(site_of_row == site)
+        contents[name] = _format_csv(rows, separator) if separator else format_parquet(rows)
+    return _describe_division(detection, contents, rows_without_site=int((site_of_row == _NO_SITE).sum()))
 
 
 def _divide_on_disk(
-    whole: Sites, names: Sequence[str], column: str, place_rows: Callable[[RawColumn], Indices]
+    whole: Sites, names: Sequence[str], column: str, assign_sites: Callable[[RawColumn], Indices]
 ) -> Division:
-    """Do the same block by block. `place_rows` returns the places for some cells of `column`."""
+    """Divide a large table block by block. `assign_sites` returns each row's site, given its cells of `column`."""
     detection = whole.detections[0]
     root = scratch_root()
     lease = Lease(root, uuid4().hex)
     separator = detection.survey.separator
-    paths = [lease.path / f"site-{place}" for place in range(len(names))]
+    paths = [lease.path / f"site-{site}" for site in range(len(names))]
     sizes = np.zeros(len(names), np.int64)
     with explaining_disk_errors(root), ExitStack() as stack:
-        files = [CsvFile(path, separator) if separator else ParquetFolder(path) for path in paths]
+        files = [_open_site_file(path, separator) for path in paths]
         for file in files:
             stack.callback(file.close)
         for block in read_raw(detection.source, whole.names):
             rows = pa.table({name: _to_array(block.columns[name], bool(separator)) for name in whole.names})
-            places = place_rows(block.columns[column])
-            for place in np.unique(places[places >= 0]).tolist():
-                files[place].append(rows.filter(places == place))
-            sizes += np.bincount(places[places >= 0], minlength=len(names))
+            site_of_row = assign_sites(block.columns[column])
+            assigned_sites = site_of_row[site_of_row != _NO_SITE]
+            for site in np.unique(assigned_sites).tolist():
+                files[site].append(rows.filter(site_of_row == site))
+            sizes += np.bincount(assigned_sites, minlength=len(names))
     if not sizes.all():
         raise RequestError("sites", f"this table has too few persons for {len(names)} sites: choose fewer")
     contents = {name: ScratchTable(path, lease) for name, path in zip(names, paths, strict=True)}
     return _describe_division(detection, contents, detection.survey.rows - int(sizes.sum()))
+
+
+def _open_site_file(path: Path, separator: str) -> CsvFile | ParquetFolder:
+    if separator:
+        return CsvFile(path, separator)
+    return ParquetFolder(path)
 
 
 def _to_array(cells: RawColumn, is_text: bool) -> Any:
@@ -192,11 +217,14 @@ def _to_array(cells: RawColumn, is_text: bool) -> Any:
 def _describe_division(
     detection: Detection, contents: Mapping[str, bytes | ScratchTable], rows_without_site: int
 ) -> Division:
-    kept = {name: getattr(detection.declared, name) for name in _CELL_FORMAT}
+    settings = {name: getattr(detection.declared, name) for name in _CELL_FORMAT}
     # A guess is not passed on, so that the proposal asks to confirm it.
-    kept["columns"] = {name: own for name, own in kept["columns"].items() if name not in detection.ambiguous}
-    declared = FileFormat(**kept, multiline=detection.declared.multiline)
-    return Division(contents, ".csv" if detection.survey.separator else ".parquet", declared, rows_without_site)
+    settings["columns"] = {
+        name: column for name, column in settings["columns"].items() if name not in detection.ambiguous
+    }
+    declared = FileFormat(**settings, multiline=detection.declared.multiline)
+    suffix = ".csv" if detection.survey.separator else ".parquet"
+    return Division(contents, suffix, declared, rows_without_site)
 
 
 def _load(source: Source, names: Sequence[str]) -> Any:
@@ -209,15 +237,19 @@ def _load(source: Source, names: Sequence[str]) -> Any:
     blocks = [block.columns for block in read_raw(source, names)]
     if not blocks:
         raise TaskError(f"{source}: expected rows, got only a header")
-    return pa.table({name: _join_cells([block[name] for block in blocks]) for name in names})
+    columns = {}
+    for name in names:
+        columns[name] = _join_cells([block[name] for block in blocks])
+    return pa.table(columns)
 
 
 def _join_cells(parts: Sequence[RawColumn]) -> Any:
+    """Return the parts of a column as one Arrow array: of durations, of ordered levels, or else of strings."""
     durations = [part.durations() for part in parts]
     if any(days is not None for days in durations):
-        filled = [
-            np.full(len(part), np.nan) if days is None else days for part, days in zip(parts, durations, strict=True)
-        ]
+        filled = []
+        for part, days in zip(parts, durations, strict=True):
+            filled.append(np.full(len(part), np.nan) if days is None else days)
         ticks = np.round(np.concatenate(filled) * _MICROSECONDS_PER_DAY)
         return pa.array(ticks, from_pandas=True).cast(pa.int64(), safe=False).cast(pa.duration("us"))
     texts: list[str] = []
@@ -226,13 +258,15 @@ def _join_cells(parts: Sequence[RawColumn]) -> Any:
         texts += [distinct[index] for index in indices.tolist()]
     if not (parts[0].is_category or parts[0].level_order):
         return pa.array(texts, pa.string())
-    levels = {text: place for place, text in enumerate(dict.fromkeys([*parts[0].level_order, *sorted(set(texts))]))}
-    return pa.DictionaryArray.from_arrays([levels[text] for text in texts], list(levels), ordered=True)
+    levels = list(dict.fromkeys([*parts[0].level_order, *sorted(set(texts))]))
+    index_by_level = {level: index for index, level in enumerate(levels)}
+    return pa.DictionaryArray.from_arrays([index_by_level[text] for text in texts], levels, ordered=True)
 
 
 def _format_csv(table: Any, separator: str) -> bytes:
     content = io.StringIO()
     writer = csv.writer(content, delimiter=separator)
     writer.writerow(table.column_names)
-    writer.writerows(zip(*(column.to_pylist() for column in table.columns), strict=True))
+    columns = [column.to_pylist() for column in table.columns]
+    writer.writerows(zip(*columns, strict=True))
     return content.getvalue().encode()

@@ -5,6 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import date
+from itertools import chain, combinations
 from pathlib import Path
 from typing import NamedTuple
 
@@ -51,18 +52,19 @@ class Sites:
         for detection in self.detections:
             for name, (_, setting, guess) in detection.ambiguous.items():
                 detection.declare(name, **{setting: guess})
-        first = self.detections[0].survey.values
-        self._local_names = [_match_names(list(first), list(detection.survey.values)) for detection in self.detections]
-        self.names = [name for name in first if all(name in local_names for local_names in self._local_names)]
+
+        first_header = list(self.detections[0].survey.values)
+        # For each file, its own spelling of the first file's names.
+        self._local_names = [_match_names(first_header, list(detection.survey.values)) for detection in self.detections]
+        shared = set(first_header).intersection(*self._local_names)
+        self.names = [name for name in first_header if name in shared]
         self.partial: dict[str, str] = {}
         for detection, local_names in zip(self.detections, self._local_names, strict=True):
             used = {local_names[name] for name in self.names}
             header = Counter(read_names(detection.source))
-            self.partial |= {
-                name: "is not in all files" if times == 1 else "is in the header twice"
-                for name, times in header.items()
-                if name not in used and name not in self.names
-            }
+            for name, times in header.items():
+                if name not in used and name not in shared:
+                    self.partial[name] = "is not in all files" if times == 1 else "is in the header twice"
             if all(not math.isnan(parse_number(name)) for name in header):
                 raise TaskError(
                     f"{detection.source}: expected column names in the first line, got numbers: add a header"
@@ -73,32 +75,33 @@ class Sites:
         """The files with their declarations, whose columns are named as in `names`."""
         sources = []
         for detection, local_names in zip(self.detections, self._local_names, strict=True):
-            columns = {
-                name: detection.declared.columns[local_names[name]]
-                for name in self.names
-                if local_names[name] in detection.declared.columns
-            }
+            declared = detection.declared.columns
+            columns = {name: declared[local_names[name]] for name in self.names if local_names[name] in declared}
             sources.append(Source.of(detection.source, detection.declared.model_copy(update={"columns": columns})))
         return sources
 
     @property
     def is_large(self) -> bool:
         """Whether the files together are too large to hold."""
-        return any(each.survey.is_large for each in self.detections)
+        return any(detection.survey.is_large for detection in self.detections)
 
     def values(self, name: str) -> list[Counter[str]]:
         """Return each file's counts of a column's texts."""
         return [detection.survey.values[local_name] for detection, local_name in self._locate(name)]
 
     def names_site(self, name: str) -> bool:
-        """Return whether a column has one value in each file, and another in each."""
-        levels = [set(map(level_key, texts)) for texts in self.values(name)]
-        is_constant = all(len(own) == 1 for own in levels) and max(each.survey.rows for each in self.detections) > 1
-        return is_constant and len(set().union(*levels) - {""}) == len(self.files) > 1
+        """Return whether a column names the site: it is constant within each file, and differs between all files."""
+        if len(self.files) < 2 or all(detection.survey.rows <= 1 for detection in self.detections):
+            return False
+        levels_by_file = [set(map(level_key, texts)) for texts in self.values(name)]
+        if any(len(levels) != 1 for levels in levels_by_file):
+            return False
+        all_levels = set().union(*levels_by_file) - {""}
+        return len(all_levels) == len(self.files)
 
     def leave_out(self, name: str, reason: str) -> None:
         """Move a column from `names` to `partial`."""
-        self.names = [each for each in self.names if each != name]
+        self.names = [other for other in self.names if other != name]
         self.partial[name] = reason
 
     def is_sampled(self, name: str) -> bool:
@@ -115,39 +118,35 @@ class Sites:
 
     def describe_number(self, name: str) -> dict[str, str]:
         """Return the settings with which a column is read as numbers."""
-        return {"kind": "numeric"} | ({"duration": "days", "unit": "days"} if self.is_duration(name) else {})
+        if self.is_duration(name):
+            return {"kind": "numeric", "duration": "days", "unit": "days"}
+        return {"kind": "numeric"}
 
     def list_orders(self, name: str) -> list[tuple[str, ...]]:
         """Return the orders that typed files declare for a column's levels."""
-        return sorted(
-            order for each, local_name in self._locate(name) for order in each.survey.orders.get(local_name, ())
-        )
+        orders: list[tuple[str, ...]] = []
+        for detection, local_name in self._locate(name):
+            orders += detection.survey.orders.get(local_name, ())
+        return sorted(orders)
 
     def standardise(self, name: str, is_target: bool) -> list[dict[str, str]]:
         """Map each file's texts of a column to a common form: plain numbers, ISO dates, or one spelling per level."""
-        total = sum(
-            (detection.survey.present(local_name) for detection, local_name in self._locate(name)), Counter[str]()
-        )
-        has_values = [
-            (detection, local_name)
-            for detection, local_name in self._locate(name)
-            if detection.survey.present(local_name)
-        ]
-        is_date = all(_holds_dates(detection, local_name) for detection, local_name in has_values) and not is_target
-        is_number = not is_date and all(
-            detection.survey.holds_numbers(local_name, MOSTLY) for detection, local_name in has_values
-        )
-        if len(total) <= _MAX_CODES and (
-            is_target or len(total) <= 2 or any(re.search("[<>≤≥]", text) for text in total)
-        ):
-            is_number = False  # such as "<65" and ">=65"
-        if is_number:
-            return [_standardise_numbers(detection, local_name) for detection, local_name in self._locate(name)]
-        if is_date:
-            return [_standardise_dates(detection, local_name) for detection, local_name in self._locate(name)]
-        spellings = _choose_spellings(total)
-        keys_per_file = [{text: level_key(text) for text in texts} for texts in self.values(name)]
-        return [{text: spellings.get(key, key) for text, key in keys.items()} for keys in keys_per_file]
+        files = self._locate(name)
+        pooled = Counter[str]()
+        filled_files = []
+        for detection, local_name in files:
+            texts = detection.survey.present(local_name)
+            pooled += texts
+            if texts:
+                filled_files.append((detection, local_name))
+
+        if not is_target and all(_holds_dates(detection, local_name) for detection, local_name in filled_files):
+            return [_standardise_dates(detection, local_name) for detection, local_name in files]
+        is_number = all(detection.survey.holds_numbers(local_name, MOSTLY) for detection, local_name in filled_files)
+        if is_number and not _may_be_levels(pooled, is_target=is_target):
+            return [_standardise_numbers(detection, local_name) for detection, local_name in files]
+        spellings = _choose_spellings(pooled)
+        return [_standardise_levels(texts, spellings) for texts in self.values(name)]
 
     def list_doubts(self, name: str, kind: str) -> Iterator[str]:
         """Yield why a column that is proposed as `kind` may be misread."""
@@ -181,16 +180,18 @@ class Sites:
                 return
 
     def _compare_numbers(self, name: str) -> Iterator[str]:
-        code = next((text for each in self.values(name) for text in each if re.fullmatch(r"0\d{2,}", text)), None)
-        if code:
-            yield f'is read as numbers, but {code!r} looks like a code: if so, make it a kind = "category"'
+        all_texts = chain.from_iterable(self.values(name))
+        zero_padded = [text for text in all_texts if re.fullmatch(r"0\d{2,}", text)]
+        if zero_padded:
+            yield f'is read as numbers, but {zero_padded[0]!r} looks like a code: if so, make it a kind = "category"'
         if len(self.files) == 1:
             return
-        numbers = [
-            (read_numbers(detection, local_name), self._label(detection))
-            for detection, local_name in self._locate(name)
-        ]
-        spans = [_Span(*_find_central_range(counts), file) for counts, file in numbers if len(counts) > _MAX_CODES]
+        spans = []
+        for detection, local_name in self._locate(name):
+            numbers = read_numbers(detection, local_name)
+            if len(numbers) > _MAX_CODES:
+                low, high = _find_central_range(numbers)
+                spans.append(_Span(low, high, self._label(detection)))
         if not spans:
             return
         lowest = min(spans, key=lambda span: span.high)
@@ -202,29 +203,33 @@ class Sites:
             )
 
     def _compare_levels(self, name: str) -> Iterator[str]:
-        keys = [set(map(level_key, texts)) - {""} for texts in self.values(name)]
-        merged = _merge_booleans(sorted(set().union(*keys)))
+        keys_by_file = [set(map(level_key, texts)) - {""} for texts in self.values(name)]
+        merged = _merge_booleans(sorted(set().union(*keys_by_file)))
         if merged.keys() & _DIGITS and merged.keys() & _YES_NO:  # a form's codes need not follow SQL's
             yield (
                 "has both digits and yes/no, and 1 is read as yes: if a file's 1 means no, declare `levels` in "
                 f"{column_heading(name)}"
             )
-        keys = [{merged.get(key, key) for key in each} for each in keys if len(each) > 1]
-        disjoint = next(((one, other) for one in keys for other in keys if not one & other), None)
-        if disjoint:
-            yield (
-                f"has {min(disjoint[0])!r} in one file and {min(disjoint[1])!r} in another, and no value in both: "
-                f"if the spellings differ, declare `levels` in {column_heading(name)}"
-            )
+        levels_by_file = []
+        for keys in keys_by_file:
+            if len(keys) > 1:
+                levels_by_file.append({merged.get(key, key) for key in keys})
+        for first, second in combinations(levels_by_file, 2):
+            if first.isdisjoint(second):
+                yield (
+                    f"has {min(first)!r} in one file and {min(second)!r} in another, and no value in both: "
+                    f"if the spellings differ, declare `levels` in {column_heading(name)}"
+                )
+                return
 
     def _label(self, detection: Detection) -> str:
         """Return a file's name, with as many parent folders as are needed to make it unique."""
         parts = Path(detection.source).parts
-        others = [Path(file).parts for file in self.files]
-        unique = (
-            depth for depth in range(1, len(parts)) if sum(each[-depth:] == parts[-depth:] for each in others) == 1
-        )
-        return str(Path(*parts[-next(unique, 1) :]))
+        for depth in range(1, len(parts)):
+            endings = [Path(file).parts[-depth:] for file in self.files]
+            if endings.count(parts[-depth:]) == 1:
+                return str(Path(*parts[-depth:]))
+        return str(Path(*parts[-1:]))
 
     def _locate(self, name: str) -> list[tuple[Detection, str]]:
         """Return each file's detection, with that file's spelling of a column's name."""
@@ -237,10 +242,18 @@ def _detect_all(sources: Sequence[Source]) -> list[Detection]:
     for source in sources:
         detections.append(detect(source))
         most_rows = rows_within(limits.LARGE_VALUES, len(detections[0].survey.values))
-        if len(sources) > 1 and sum(each.survey.rows for each in detections) > most_rows:
-            done = {each.source: each for each in detections if each.survey.is_large}
-            return [done.get(each) or detect(each, files=len(sources)) for each in sources]
+        rows = sum(detection.survey.rows for detection in detections)
+        if len(sources) > 1 and rows > most_rows:
+            sampled_evenly = {detection.source: detection for detection in detections if detection.survey.is_large}
+            return [sampled_evenly.get(file) or detect(file, files=len(sources)) for file in sources]
     return detections
+
+
+def _may_be_levels(texts: Counter[str], *, is_target: bool) -> bool:
+    """Return whether a few numbers are better kept as written: classes, two codes, or bands such as "<65"."""
+    if len(texts) > _MAX_CODES:
+        return False
+    return is_target or len(texts) <= 2 or any(re.search("[<>≤≥]", text) for text in texts)
 
 
 def _choose_spellings(counts: Counter[str]) -> dict[str, str]:
@@ -250,52 +263,74 @@ def _choose_spellings(counts: Counter[str]) -> dict[str, str]:
         key = level_key(text)
         tidy = tidy_text(text)
         spellings.setdefault(key, key if _PLAIN.fullmatch(tidy) else word(tidy))
-    return spellings | {key: spellings.get(kept, kept) for key, kept in _merge_booleans(list(spellings)).items()}
+    merged = _merge_booleans(list(spellings))
+    return spellings | {key: spellings.get(level, level) for key, level in merged.items()}
 
 
 def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
     """Return the level that each key is read as, if all are yes/no, true/false or the like; otherwise nothing.
 
-    The levels are words even beside 0 and 1, which would make the column numeric. There, a letter needs its opposite:
-    "t" or "n" alone may be a third level.
+    If the keys mix words with 0 and 1, the words become the levels, because digits would make the column numeric.
+    Beside digits, a single letter counts only with its opposite: "t" or "n" alone may be a third level.
     """
     present = set(keys) - {""}
-    implied: set[str] = set()
+    expressed = set(present)
     if present & _DIGITS:
-        if len(present) <= 2 or any(len(present & letters) == 1 for letters in ({"y", "n"}, {"t", "f"})):
+        has_lone_letter = len(present & {"y", "n"}) == 1 or len(present & {"t", "f"}) == 1
+        if len(present) <= 2 or has_lone_letter:
             return {}
-        implied = {"no", "yes"} if present & _YES_NO else {"false", "true"}
+        expressed |= {"no", "yes"} if present & _YES_NO else {"false", "true"}
     for pair in (("no", "yes"), ("false", "true")):
-        places = index_levels(pair)[1]
-        if set(pair) <= present | implied <= places.keys():
-            return {key: pair[places[key]] for key in present}
+        _, index_by_key = index_levels(pair)
+        if expressed.issuperset(pair) and expressed.issubset(index_by_key):
+            return {key: pair[index_by_key[key]] for key in present}
     return {}
 
 
 def _match_names(names: Sequence[str], header: Sequence[str]) -> dict[str, str]:
+    """Return the header's spelling of each name that it has, exactly or apart from case and punctuation."""
     exact = set(header)
     folded = {name_key(name): name for name in set(header) - set(names)}
-    matches = {name: name if name in exact else folded.get(name_key(name)) for name in names}
-    return {name: match for name, match in matches.items() if match is not None}
+    matches = {}
+    for name in names:
+        if name in exact:
+            matches[name] = name
+        elif name_key(name) in folded:
+            matches[name] = folded[name_key(name)]
+    return matches
 
 
 def _holds_dates(detection: Detection, name: str) -> bool:
     texts = detection.survey.present(name)
     form = detection.date_format(name)
-    return bool(count_dates(dict(texts.most_common(20)), form)) and count_dates(texts, form) >= MOSTLY * texts.total()
+    if not count_dates(dict(texts.most_common(20)), form):  # saves parsing all texts
+        return False
+    return count_dates(texts, form) >= MOSTLY * texts.total()
 
 
 def _standardise_numbers(detection: Detection, name: str) -> dict[str, str]:
     mark = thousands_mark(detection.declared, name, detection.survey.separator)
-    numbers = {text: parse_number(text, mark) for text in detection.survey.present(name)}
-    written = {text: text if math.isnan(value) or text.isdigit() else repr(value) for text, value in numbers.items()}
-    return dict.fromkeys(detection.survey.values[name], "") | written
+    standard = dict.fromkeys(detection.survey.values[name], "")
+    for text in detection.survey.present(name):
+        value = parse_number(text, mark)
+        standard[text] = text if math.isnan(value) or text.isdigit() else repr(value)
+    return standard
 
 
 def _standardise_dates(detection: Detection, name: str) -> dict[str, str]:
-    days = {text: parse_day(text, detection.date_format(name)) for text in detection.survey.present(name)}
-    written = {text: text if math.isnan(day) else date.fromordinal(int(day)).isoformat() for text, day in days.items()}
-    return dict.fromkeys(detection.survey.values[name], "") | written
+    standard = dict.fromkeys(detection.survey.values[name], "")
+    for text in detection.survey.present(name):
+        day = parse_day(text, detection.date_format(name))
+        if math.isnan(day):
+            standard[text] = text
+        else:
+            standard[text] = date.fromordinal(int(day)).isoformat()
+    return standard
+
+
+def _standardise_levels(texts: Counter[str], spellings: Mapping[str, str]) -> dict[str, str]:
+    keys = {text: level_key(text) for text in texts}
+    return {text: spellings.get(key, key) for text, key in keys.items()}
 
 
 def _find_central_range(numbers: Mapping[float, int]) -> tuple[float, float]:

@@ -9,30 +9,32 @@ from itertools import pairwise
 import numpy as np
 
 from fedbucket.tables.formats.cells import number
-from fedbucket.tables.schema.value_counts import Seen
+from fedbucket.tables.schema.value_counts import ValueCounts
 
 _CLASS_NAME = re.compile(r"(?i)(^|[\W_])(stage|grade|class|digit|category|type|ecog)$")
 _LARGEST_COUNT = 50  # beside a few small integers, a larger one is a code such as 99
-_TAIL_SHARE = 0.04  # of the rows, at the last of a count's consecutive values
-_STRAY_SHARE = 0.01  # of the rows, beyond a gap in the values
+_TAIL_SHARE = 0.04  # at most this share of the rows has the last of a count's consecutive values
+_STRAY_SHARE = 0.01  # at most this share of the rows lies beyond a gap in a count's values
 _RARE_EVENT = 1 / 3
 _SKEWNESS = 1.0  # an exponential distribution has 2
-_VARIATION = 0.6  # standard deviation over mean. With less, factors and summands are much the same
-_REFUND_SHARE = 0.05  # of the rows, and of the total of the positive amounts
+_VARIATION = 0.6  # standard deviation over mean; below it, multiplicative and additive effects hardly differ
+_REFUND_SHARE = 0.05  # negative amounts may make up this share of the rows, and of the positive total
 _OUTLIER_FACTOR = 50  # times the mean positive amount: far above any cap that a private sum can afford
-_OUTLIER_SHARE = 0.1  # of the total, which is the error that a predicted total may have without a warning
-_SITE_FACTOR = 1.7
+_OUTLIER_SHARE = 0.1  # the relative error that a predicted total may have without a warning
+_SITE_FACTOR = 1.7  # a larger ratio between two sites' means suggests the log link
 _FEWEST_SITE_ROWS = 30
 
 
-def is_count(name: str, counts: Seen) -> bool:
+def is_count(name: str, counts: ValueCounts) -> bool:
     """Return whether a column has consecutive integers from 0, whose frequencies fall away in a tail."""
     rows = {number(text): count for text, count in counts.words.items()}
     if _CLASS_NAME.search(name) or not all(0 <= value <= _LARGEST_COUNT and value.is_integer() for value in rows):
         return False
-    frequencies: list[int] = []
-    while len(frequencies) in rows:
-        frequencies.append(rows[len(frequencies)])
+    frequencies = []
+    for value in range(_LARGEST_COUNT + 1):
+        if value not in rows:
+            break
+        frequencies.append(rows[value])
     total = counts.words.total()
     if sum(frequencies) < (1 - _STRAY_SHARE) * total:
         return False
@@ -47,16 +49,19 @@ def _falls_away(frequencies: Sequence[int], total: int) -> bool:
         return False
     if tail[-2] > 0.6 * tail[0]:  # even classes and one rare class
         return False
-    # The last value may stand for "or more", and so be more frequent than the one before.
+    # A rise within three Poisson standard errors is chance. The last value is exempt, as it may stand for "or more".
     return all(later <= earlier + 3 * math.sqrt(earlier + later) for earlier, later in pairwise(tail[:-1]))
 
 
-def find_rare_class(levels: Sequence[str], counts: Seen) -> str | None:
+def find_rare_class(levels: Sequence[str], counts: ValueCounts) -> str | None:
     """Return the one of two classes that under a third of their rows have."""
     if len(levels) != 2:
         return None
     total = sum(counts.words[level] for level in levels)
-    return next((level for level in levels if counts.words[level] < _RARE_EVENT * total), None)
+    for level in levels:
+        if counts.words[level] < _RARE_EVENT * total:
+            return level
+    return None
 
 
 def explain_log_link(by_site: Sequence[Counter[float]]) -> str | None:
@@ -73,9 +78,8 @@ def explain_log_link(by_site: Sequence[Counter[float]]) -> str | None:
     third_moment = np.average((values - mean) ** 3, weights=rows)
     if deviation > _VARIATION * mean and third_moment > _SKEWNESS * deviation**3:
         return "is skewed"
-    means = [
-        np.average(list(site), weights=list(site.values())) for site in by_site if site.total() >= _FEWEST_SITE_ROWS
-    ]
+    large_sites = [site for site in by_site if site.total() >= _FEWEST_SITE_ROWS]
+    means = [np.average(list(site), weights=list(site.values())) for site in large_sites]
     if means and max(means) > _SITE_FACTOR * min(means):
         return "differs between sites by a factor"
     return None

@@ -19,23 +19,22 @@ from fedbucket.tables.schema.sites import Sites
 
 MAX_CLASSES = 50
 MAX_LEVELS = 100
-FEWEST_PERSONS = 20  # who must share a level; fewer could be identified by its name
-MIN_EVIDENCE = 5  # values that establish a pattern, and persons in each of the two largest classes
+FEWEST_PERSONS = 20  # a level is published only if this many persons share it, since its name could identify fewer
+MIN_EVIDENCE = 5  # the number of values that establish a pattern, and of persons in each of the two largest classes
 _DATE_FORMATS = ("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%Y/%m/%d", "%d-%m-%Y")
-FORMATS = (
-    None,
-    *_DATE_FORMATS,
-    *(f"{day} {time}" for day in ("%d.%m.%Y", "%m/%d/%Y") for time in ("%H:%M", "%H:%M:%S")),
-)
+_TIME_FORMATS = ("%d.%m.%Y %H:%M", "%d.%m.%Y %H:%M:%S", "%m/%d/%Y %H:%M", "%m/%d/%Y %H:%M:%S")
+FORMATS = (None, *_DATE_FORMATS, *_TIME_FORMATS)  # None stands for ISO dates
 _MOSTLY = 0.95  # the share of a column's cells that must parse for it to count as numeric or as dates
 _TAILS = 0.005  # the share of rows that a range omits at each end: outliers, and persons who could be identified
 
 
 @dataclass
-class Seen:
+class ValueCounts:
     """The distinct values of a column with their numbers of rows, and the number of its missing cells.
 
     Attributes:
+        words: the number of rows with each value.
+        present, absent: the numbers of cells with and without a value.
         markers: texts such as "none", which are missing values among numbers, but levels in a category.
         persons: by text, up to `FEWEST_PERSONS` of the persons who have it; empty if each row is a person.
     """
@@ -74,15 +73,15 @@ class Seen:
         """Return the texts that enough persons share to be published, sorted. "" stands for missing cells."""
         return sorted(text for text in ("", *self.words) if self.holders(text) >= FEWEST_PERSONS)
 
-    def as_category(self) -> "Seen":
+    def as_category(self) -> "ValueCounts":
         """Return the counts with the markers as levels, for a column that holds neither numbers nor dates."""
         marked = self.markers.total()
-        return Seen(
+        return ValueCounts(
             self.words + self.markers, present=self.present + marked, absent=self.absent - marked, persons=self.persons
         )
 
 
-def count_values(sites: Sites, target: str, person: str | None, coded: Collection[str] = ()) -> dict[str, Seen]:
+def count_values(sites: Sites, target: str, person: str | None, coded: Collection[str] = ()) -> dict[str, ValueCounts]:
     """Return the value counts of each common column, over all files.
 
     Args:
@@ -91,26 +90,46 @@ def count_values(sites: Sites, target: str, person: str | None, coded: Collectio
     counts = {}
     spellings = {}
     for name in sites.names:
-        counts[name], spellings[name] = Seen(), sites.standardise(name, name == target)
+        counts[name] = ValueCounts()
+        spellings[name] = sites.standardise(name, is_target=name == target)
         for file_counts, texts in zip(sites.values(name), spellings[name], strict=True):
             standard: Counter[str] = Counter()
             for text, rows in file_counts.items():
                 standard[texts[text]] += rows
             counts[name].add(standard)
+
     if person:
-        names = [name for name, each in counts.items() if name != person and _may_be_category(each, name in coded)]
-        for place, source in enumerate(sites.sources):
-            for block in read_raw(source, [person, *names]):
-                identifiers = parse_identifiers(block.columns[person])
-                for name in names:
-                    for text, keys in _group_persons(block.columns[name], identifiers):
-                        standard_text = spellings[name][place].get(text, text)
-                        if text in spellings[name][place] or word(text) in counts[name].words or is_absent(text):
-                            counts[name].add_persons(standard_text, ((place, key) for key in keys))
-    is_text = {
-        name: each.markers and not (find_number_range(each) or propose_date(each)) for name, each in counts.items()
-    }
-    return {name: each.as_category() if is_text[name] else each for name, each in counts.items()}
+        categories = {
+            name: value_counts
+            for name, value_counts in counts.items()
+            if name != person and _may_be_category(value_counts, is_requested=name in coded)
+        }
+        _record_persons(sites, person, categories, spellings)
+
+    for name, value_counts in counts.items():
+        if value_counts.markers and not find_number_range(value_counts) and not propose_date(value_counts):
+            counts[name] = value_counts.as_category()
+    return counts
+
+
+def _record_persons(
+    sites: Sites, person: str, counts: Mapping[str, ValueCounts], spellings: Mapping[str, list[dict[str, str]]]
+) -> None:
+    """Read the files again, and add to `counts` the persons who have each value.
+
+    Args:
+        spellings: for each column and file, the standard form of each surveyed text.
+    """
+    for file_index, source in enumerate(sites.sources):
+        for block in read_raw(source, [person, *counts]):
+            identifiers = parse_identifiers(block.columns[person])
+            for name, value_counts in counts.items():
+                standard = spellings[name][file_index]
+                for text, keys in _group_persons(block.columns[name], identifiers):
+                    was_counted = text in standard or word(text) in value_counts.words or is_absent(text)
+                    if was_counted:
+                        persons = ((file_index, key) for key in keys)  # identifiers are not matched across files
+                        value_counts.add_persons(standard.get(text, text), persons)
 
 
 def count_numbers(sites: Sites, name: str) -> list[Counter[float]]:
@@ -126,13 +145,13 @@ def count_numbers(sites: Sites, name: str) -> list[Counter[float]]:
     return by_file
 
 
-def _may_be_category(counts: Seen, is_requested: bool) -> bool:
+def _may_be_category(counts: ValueCounts, is_requested: bool) -> bool:
     if is_requested and counts.common():
         return True
     return len(counts.words) <= MAX_LEVELS or has_common_codes(counts)
 
 
-def has_common_codes(counts: Seen) -> bool:
+def has_common_codes(counts: ValueCounts) -> bool:
     """Return whether a column's most frequent values cover at least half of its rows."""
     common = [rows for _, rows in counts.words.most_common(MAX_LEVELS) if rows >= FEWEST_PERSONS]
     return len(common) > 1 and 2 * sum(common) >= counts.present
@@ -141,35 +160,40 @@ def has_common_codes(counts: Seen) -> bool:
 def _group_persons(cells: RawColumn, identifiers: ParsedCells) -> Iterator[tuple[str, list[str]]]:
     """Yield each distinct text with enough of the persons who have it."""
     texts, indices = cells.distinct()
-    pairs = np.unique((indices * len(identifiers.keys) + identifiers.key_indices)[~identifiers.missing])
-    starts = np.searchsorted(pairs, np.arange(len(texts) + 1) * len(identifiers.keys)).tolist()
+    person_count = len(identifiers.keys)
+    # One number stands for each pair of a text and a person. Sorted, the pairs of each text are consecutive.
+    pair_codes = indices * person_count + identifiers.key_indices
+    pairs = np.unique(pair_codes[~identifiers.missing])
+    starts = np.searchsorted(pairs, np.arange(len(texts) + 1) * person_count).tolist()
     for text, start, end in zip(texts, starts, starts[1:], strict=False):
-        sample = pairs[start : min(end, start + 4 * FEWEST_PERSONS)] % len(identifiers.keys)
+        sample = pairs[start : min(end, start + 4 * FEWEST_PERSONS)] % person_count
         yield text, [identifiers.keys[index] for index in sample.tolist()]
 
 
-def find_number_range(counts: Seen) -> list[float] | None:
+def find_number_range(counts: ValueCounts) -> list[float] | None:
     """Return the range of a numeric column; None for any other column."""
     return _find_range({text: number(text) for text in counts.words}, counts)
 
 
-def propose_date(counts: Seen) -> dict[str, Any] | None:
+def propose_date(counts: ValueCounts) -> dict[str, Any] | None:
+    """Return the settings of a column of ISO dates; None for any other column."""
     days = _find_range({text: day(text, None) for text in counts.words}, counts)
     if days:
         return {"kind": "date", "range": [date.fromordinal(int(end)).isoformat() for end in days]}
     return None
 
 
-def _find_range(values: Mapping[str, float], counts: Seen) -> list[float] | None:
+def _find_range(values: Mapping[str, float], counts: ValueCounts) -> list[float] | None:
     """Return the range of the values without their tails; None if too few of them parse, or all are equal."""
     known = sorted((value, counts.words[text]) for text, value in values.items() if not math.isnan(value))
     rows = sum(count for _, count in known)
     if not rows or rows < _MOSTLY * counts.words.total():
         return None
     shares = [total / rows for total in accumulate(count for _, count in known)]
-    low = known[bisect_right(shares, _TAILS)][0]
-    high = known[bisect_left(shares, 1 - _TAILS)][0]
-    if not low < high:
-        low = known[0][0]
-        high = known[-1][0]
+    ascending = [value for value, _ in known]
+    low = ascending[bisect_right(shares, _TAILS)]
+    high = ascending[bisect_left(shares, 1 - _TAILS)]
+    if low >= high:  # nearly all rows have one value
+        low = ascending[0]
+        high = ascending[-1]
     return [low, high] if low < high else None

@@ -42,14 +42,15 @@ def build_schema(dialect: str, description: Sequence[Sequence[Any]]) -> Any:
         raise FedbucketError(
             f"the query returns several columns named {', '.join(repeated)}: list the columns, and name each with AS"
         )
-    types = [_choose_type(column) if dialect == "postgresql" else pa.string() for column in description]
+    if dialect == "postgresql":
+        types = [_choose_postgresql_type(column) for column in description]
+    else:
+        types = [pa.string()] * len(description)
     return pa.schema(zip(names, types, strict=True))
 
 
-def _choose_type(column: Sequence[Any]) -> Any:
-    code = column[1]
-    precision = column[4]
-    scale = column[5]
+def _choose_postgresql_type(column: Sequence[Any]) -> Any:
+    _name, code, _display_size, _internal_size, precision, scale, *_ = column
     if code == _POSTGRESQL_NUMERIC and precision and scale is not None and 0 <= scale <= precision <= _MAX_PRECISION:
         return pa.decimal128(precision, scale)
     return _POSTGRESQL_TYPES.get(code, pa.string())
@@ -73,14 +74,16 @@ class RowConverter:
     def convert(self, rows: Sequence[Sequence[Any]]) -> Any:
         """Return rows of Python values as an Arrow record batch; raises FedbucketError, which names the column."""
         arrays = []
-        for values, field, clean in zip(zip(*rows, strict=True), self.schema, self._cleaners, strict=True):
+        columns = zip(*rows, strict=True)
+        for values, field, clean in zip(columns, self.schema, self._cleaners, strict=True):
             try:
-                arrays.append(_convert_column(list(map(clean, values)) if clean else values, field.type))
+                cleaned = list(map(clean, values)) if clean else values
+                arrays.append(_convert_column(cleaned, field.type))
             except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
                 if pa.types.is_temporal(field.type):
                     problem = "expected dates in the years 1 to 9999"
                 else:
-                    problem = error
+                    problem = str(error)
                 raise FedbucketError(f"column {field.name!r}: {problem}. Convert or omit it in the query") from None
             if clean:
                 self.dropped[field.name] += arrays[-1].null_count - values.count(None)
@@ -96,7 +99,7 @@ def _may_have_months(value: Any) -> bool:
 def _convert_column(values: Sequence[Any], kind: Any) -> Any:
     if kind != pa.string():
         return pa.array(values, kind, from_pandas=True)  # NaN becomes null, which a decimal column needs
-    if set(map(type, values)) <= {str, type(None)}:
+    if set(map(type, values)) <= {str, type(None)}:  # nothing needs formatting
         return pa.array(values, kind)
     return pa.array([None if value is None else format_cell(value) for value in values], kind)
 
@@ -112,7 +115,8 @@ def format_cell(value: Any) -> str:
         case Decimal():
             return _format_decimal(value)
         case datetime():
-            return (value.astimezone(UTC) if value.tzinfo else value).isoformat(" ")
+            moment = value.astimezone(UTC) if value.tzinfo else value
+            return moment.isoformat(" ")
         case time():
             return value.isoformat()
         case timedelta():

@@ -17,6 +17,7 @@ from fedbucket.tables.sql.session import SETUP, confine_duckdb, read_only_sessio
 
 _EXAMPLES = "such as postgresql+psycopg://USER@HOST/DATABASE or sqlite:///FILE"
 _SECRET_NAME = r"pwd|pass|secret|token|key"
+# Captures the value of an option such as PWD={a;b} or PWD=ab in an ODBC connection string.
 _SECRET_IN_OPTIONS = re.compile(rf"(?:{_SECRET_NAME})\w*\s*=\s*(?:\{{((?:[^}}]|\}}\}})*)\}}|([^;]*))", re.IGNORECASE)
 _CURSOR_EXCERPT = re.compile(r'(LINE 1: )(DECLARE "\w+" CURSOR FOR )(.*\n)( *)\^')
 _PASSWORD_REFUSED = re.compile(r"no password supplied|password authentication failed")
@@ -39,13 +40,16 @@ class Database:
             url = make_url(text.strip())
         except (ArgumentError, ValueError):
             raise FedbucketError(f"expected a database URL, {_EXAMPLES}; give the password separately") from None
-        after_user = text.partition("://")[2].partition(":")[2]
+        _, _, after_scheme = text.partition("://")
+        _, _, after_user = after_scheme.partition(":")
         if url.password is not None and after_user.count("@") > 1:  # the rest of the password would become the host
             raise FedbucketError("the database URL has an @ after its password: write it as %40")
         if url.drivername == "postgres":  # libpq accepts this spelling, and hosted databases hand it out
             url = url.set(drivername="postgresql+psycopg")
         is_plain_file = url.drivername in ("sqlite", "sqlite+pysqlite", "duckdb")
-        return cls(url.set(password=password) if password and not is_plain_file else url)
+        if password and not is_plain_file:
+            url = url.set(password=password)
+        return cls(url)
 
     @property
     def lacks_password(self) -> bool:
@@ -103,7 +107,9 @@ class Database:
 
     def _redact(self, error: BaseException | None) -> str:
         text = str(error).strip()
-        spellings = {each for secret in self._list_secrets() for each in (secret, quote(secret), quote_plus(secret))}
+        spellings = set()
+        for secret in self._list_secrets():
+            spellings.update([secret, quote(secret), quote_plus(secret)])
         for secret in sorted(spellings - {""}, key=len, reverse=True):
             text = text.replace(secret, "***")
         return text
@@ -115,8 +121,8 @@ class Database:
             for value in values:
                 if re.search(_SECRET_NAME, name, re.IGNORECASE):
                     yield value
-                for match in _SECRET_IN_OPTIONS.finditer(value):
-                    yield match[1] or match[2] or ""
+                for in_braces, bare in _SECRET_IN_OPTIONS.findall(value):
+                    yield in_braces or bare
 
 
 def _clarify(message: str) -> str:

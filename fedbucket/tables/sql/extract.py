@@ -26,9 +26,9 @@ from fedbucket.tables.sql.session import read_quoting, read_warnings
 from fedbucket.tables.sql.special_values import keep_unreadable_times
 from fedbucket.tables.sql.statements import require_one_query
 
-_FIRST_ROWS = 16  # of the first batch, whose size in bytes is unknown
-_BATCH_BYTES = 2**19  # in Arrow; as Python objects, the same rows take up to twenty times as much
-_GROUP_BYTES = 2**24  # of a row group, which a reader decodes at once
+_FIRST_ROWS = 16  # the first batch is small, because the size of a row is not known yet
+_BATCH_BYTES = 2**19  # measured in Arrow; as Python objects, the same rows take up to twenty times as much
+_GROUP_BYTES = 2**24  # the size of a row group, which a reader decodes at once
 
 
 @dataclass(frozen=True)
@@ -69,17 +69,20 @@ def extract_table(
             rows = _write_batches(draft, schema, _fetch_batches(result, converter), on_rows)
         warnings = read_warnings(connection)
         warnings += warn_of_privileges(connection)
-    warnings += [
-        f"column {name!r}: {count:,} of {rows:,} values are infinite or invalid dates, and were written as missing"
-        for name, count in converter.dropped.items()
-        if count
-    ]
-    warnings += [
-        f"column {name!r}: intervals were written as days. If they have months or years, as from age(), a year may "
-        "have counted as 360 days: subtract the dates instead"
-        for name in sorted(converter.long_intervals)
-    ]
+    warnings += _warn_of_conversions(converter, rows)
     return Extract(rows, tuple(schema.names), tuple(warnings))
+
+
+def _warn_of_conversions(converter: RowConverter, rows: int) -> Iterator[str]:
+    for name, count in converter.dropped.items():
+        if count:
+            problem = f"{count:,} of {rows:,} values are infinite or invalid dates"
+            yield f"column {name!r}: {problem}, and were written as missing"
+    for name in sorted(converter.long_intervals):
+        yield (
+            f"column {name!r}: intervals were written as days. If they have months or years, as from age(), a year "
+            "may have counted as 360 days: subtract the dates instead"
+        )
 
 
 def _check_quoted_names(connection: Connection, query: Query) -> None:
@@ -99,7 +102,8 @@ def _fetch_batches(result: CursorResult[Any], converter: RowConverter) -> Iterat
     size = _FIRST_ROWS
     while rows := result.fetchmany(size):
         batch = converter.convert(rows)
-        size = max(1, min(2 * size, _BATCH_BYTES * len(rows) // batch.nbytes))
+        fitting_rows = _BATCH_BYTES * len(rows) // batch.nbytes
+        size = max(1, min(2 * size, fitting_rows))
         yield batch
 
 
@@ -111,7 +115,7 @@ def _write_batches(path: Path, schema: Any, batches: Iterator[Any], on_rows: Cal
             group.append(batch)
             rows += len(batch)
             on_rows(rows)
-            if sum(each.nbytes for each in group) >= _GROUP_BYTES:
+            if sum(pending.nbytes for pending in group) >= _GROUP_BYTES:
                 writer.write_table(pa.Table.from_batches(group))
                 group = []
         if group:
@@ -130,9 +134,10 @@ def _publishing(out: str) -> Iterator[Path]:
             with draft.open("rb") as file:
                 os.fsync(file.fileno())
         return
-    store = open_store(location[0])
+    bucket_url, key = location
+    store = open_store(bucket_url)
     assert isinstance(store, CloudStore), "`in_bucket` finds only cloud buckets"
     with private_scratch() as folder:
         draft = folder / "extract.parquet"
         yield draft
-        store.with_any_names().upload_data(location[1], draft)
+        store.with_any_names().upload_data(key, draft)

@@ -46,7 +46,11 @@ def warn_of_privileges(connection: Connection) -> list[str]:
             return []  # a file has no accounts, and the command warns of any other database
     except DBAPIError:  # a server that only speaks the same protocol
         return [_UNCHECKED]
-    actions = [action for action, is_allowed in ((_WRITES, may_write), (_FILES, may_create_files)) if is_allowed]
+    actions = []
+    if may_write:
+        actions.append(_WRITES)
+    if may_create_files:
+        actions.append(_FILES)
     if not actions:
         return []
     return [f"this account may {' and '.join(actions)}. {_REMEDY}"]

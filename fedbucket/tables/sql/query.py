@@ -32,10 +32,9 @@ class Query:
         A Bernoulli sample does not count, because it draws each row independently.
         """
         outer = _COMMENT_OR_QUOTED.sub(" ", self.text)
-        replaced = 1
         sample = _SAMPLE.search(outer)
-        while replaced:
-            outer, replaced = _PARENTHESES.subn(" # ", outer)
+        while _PARENTHESES.search(outer):  # replace subqueries and arguments by "#", from the inside out
+            outer = _PARENTHESES.sub(" # ", outer)
         match = _ROW_LIMIT.search(outer) or sample
         return match[1].upper() if match else None
 

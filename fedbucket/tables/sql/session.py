@@ -82,9 +82,11 @@ def read_warnings(connection: Connection) -> list[str]:
         return []
     listed = connection.exec_driver_sql("SHOW WARNINGS").all()
     messages = {code: message for _, code, message in reversed(listed)}
-    for code in messages.keys() & _INCOMPLETE:
+    incomplete = messages.keys() & _INCOMPLETE
+    if incomplete:
+        message = messages[incomplete.pop()]
         raise FedbucketError(
-            f"the database cut the result short: {messages[code]}\nRaise that limit on the server, or end the URL with "
+            f"the database cut the result short: {message}\nRaise that limit on the server, or end the URL with "
             "?init_command=SET+NAME=VALUE"
         )
     warnings = [f"the database reports: {message}" for message in messages.values()]

@@ -13,7 +13,9 @@ from fedbucket.tables.sql.session import MYSQL_DIALECTS
 
 _POSTGRESQL_TEMPORAL = (1082, 1083, 1114, 1184, 1186, 1266)  # date, time, timestamp, timestamptz, interval, timetz
 _INFINITE = ("infinity", "-infinity")
-_MYSQL_DATES, _MYSQL_BIT = (7, 10, 12, 14), 16  # the protocol's codes of TIMESTAMP, DATE, DATETIME, NEWDATE and BIT
+_POSTGRESQL_INTERVAL = "1186"
+_MYSQL_DATES = (7, 10, 12, 14)  # the protocol's codes of TIMESTAMP, DATE, DATETIME and NEWDATE
+_MYSQL_BIT = 16
 _BEYOND_PYTHON = re.compile(r"-?infinity|24:00:00.*|\d{5,}-.*|.* BC")
 
 
@@ -25,7 +27,8 @@ def choose_cleaner(dialect: str, column: Sequence[Any]) -> Callable[[Any], Any] 
     if dialect in MYSQL_DIALECTS and type_code in _MYSQL_DATES:
         return _drop_invalid_date
     if dialect in MYSQL_DIALECTS and type_code == _MYSQL_BIT:
-        return partial(_read_bits, column[3] or 64)
+        width = column[3] or 64  # the description's internal size
+        return partial(_read_bits, width)
     if dialect == "duckdb" and str(type_code).upper().startswith(("DATE", "TIMESTAMP")):
         return _drop_extreme_date
     if dialect == "duckdb" and str(type_code) == "FLOAT":
@@ -35,7 +38,10 @@ def choose_cleaner(dialect: str, column: Sequence[Any]) -> Callable[[Any], Any] 
 
 def is_calendar_interval(dialect: str, column: Sequence[Any]) -> bool:
     """Return whether a column's intervals can have months and years, which its driver converts to days."""
-    return (dialect, str(column[1])) in (("postgresql", "1186"), ("duckdb", "INTERVAL"))
+    type_code = str(column[1])
+    if dialect == "postgresql":
+        return type_code == _POSTGRESQL_INTERVAL
+    return dialect == "duckdb" and type_code == "INTERVAL"
 
 
 def _shorten_float32(value: float | None) -> float | None:
@@ -84,10 +90,11 @@ def keep_unreadable_times(connection: Connection) -> None:
     """
     if connection.dialect.name != "postgresql":
         return
-    register = {"psycopg": _register_with_psycopg, "psycopg2": _register_with_psycopg2}.get(connection.dialect.driver)
-    if register is not None:
-        for oid in _POSTGRESQL_TEMPORAL:
-            register(connection.connection.driver_connection, oid)
+    for oid in _POSTGRESQL_TEMPORAL:
+        if connection.dialect.driver == "psycopg":
+            _register_with_psycopg(connection.connection.driver_connection, oid)
+        elif connection.dialect.driver == "psycopg2":
+            _register_with_psycopg2(connection.connection.driver_connection, oid)
 
 
 def _register_with_psycopg(connection: Any, oid: int) -> None:
@@ -97,7 +104,8 @@ def _register_with_psycopg(connection: Any, oid: int) -> None:
 
     class TolerantLoader(adapt.Loader):
         def load(self, data: Any) -> Any:
-            if data[-1:] == b"y" and bytes(data).decode() in _INFINITE:  # an infinite interval would be read as zero
+            # An infinite interval would be read as zero. Testing the last byte first saves decoding every cell.
+            if data[-1:] == b"y" and bytes(data).decode() in _INFINITE:
                 return bytes(data).decode()
             try:
                 return standard.load(data)

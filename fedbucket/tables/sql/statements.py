@@ -56,7 +56,7 @@ class _Word:
     text: str
     previous: str
     line: int
-    depth: int  # of parentheses; both of a pair count as outside it
+    depth: int  # the number of open parentheses around it; a parenthesis does not count its own pair
 
 
 def require_one_query(text: str, backend: str, quoting: Mapping[str, list[str]]) -> None:
@@ -75,26 +75,40 @@ def require_one_query(text: str, backend: str, quoting: Mapping[str, list[str]])
     for word in words[1:]:
         if word.previous == ";":
             _refuse(word.line, f"a second statement ({word.text[:30]})")
-    queries = _QUERIES | _DUCKDB_QUERIES if backend == "duckdb" else _QUERIES
-    first = next((word for word in words if word.text != "("), words[0])
-    if first.text not in queries:
-        _refuse(first.line, first.text[:30])
-    for word in (*_find_writes(words, queries, backend), *_find_output_files(words), *_find_refused_calls(words)):
-        _refuse(word.line, word.text)
-    for word in _list_statements_in_withs(words):
-        if word.text not in _SUBQUERIES:
-            _refuse(word.line, word.text[:30])
+    _require_reading_statement(words, backend)
     if backend == "duckdb":
         for inner in _list_quoted_queries(words):
             require_one_query(inner, backend, quoting)
     if backend == "mssql":
-        for word in _find_tsql_statements(words):
-            _refuse(word.line, f"a second statement ({word.text})")
+        further = _find_tsql_statements(words)
+        if further:
+            _refuse(further[0].line, f"a second statement ({further[0].text})")
 
 
-def _refuse(line: int, found: str) -> NoReturn:
+def _require_reading_statement(words: Sequence[_Word], backend: str) -> None:
+    queries = _QUERIES | _DUCKDB_QUERIES if backend == "duckdb" else _QUERIES
+    first = _skip_parentheses(words, 0)
+    if first.text not in queries:
+        _refuse(first.line, first.text[:30])
+    writes = [*_find_writes(words, queries, backend), *_find_output_files(words), *_find_refused_calls(words)]
+    if writes:
+        _refuse(writes[0].line, writes[0].text)
+    for word in _list_statements_in_withs(words):
+        if word.text not in _SUBQUERIES:
+            _refuse(word.line, word.text[:30])
+
+
+def _skip_parentheses(words: Sequence[_Word], start: int) -> _Word:
+    """Return the first word from `start` on that opens no parenthesis; the word at `start` if all do."""
+    for word in islice(words, start, None):
+        if word.text != "(":
+            return word
+    return words[start]
+
+
+def _refuse(line: int, actual: str) -> NoReturn:
     raise FedbucketError(
-        f"line {line} of the query: expected one SELECT statement that only reads, got {found}. The query was not "
+        f"line {line} of the query: expected one SELECT statement that only reads, got {actual}. The query was not "
         "sent. Remove that part, and write intermediate tables as WITH name AS (SELECT …)"
     )
 
@@ -169,7 +183,8 @@ def _find_output_files(words: Sequence[_Word]) -> Iterator[_Word]:
 def _find_refused_calls(words: Sequence[_Word]) -> Iterator[_Word]:
     """Yield the calls of `_REFUSED_FUNCTIONS`, and of functions whose names are written with escapes, as U&"…"."""
     for word, following in pairwise(words):
-        is_escaped = (word.previous + word.text).startswith('&"') or word.text.startswith('U&"')  # by version
+        # Some versions of SQLGlot split U&"…" into several tokens.
+        is_escaped = (word.previous + word.text).startswith('&"') or word.text.startswith('U&"')
         is_refused = is_escaped or word.text.strip('"`') in _REFUSED_FUNCTIONS
         if is_refused and following.text in ("(", "UESCAPE"):
             yield word
@@ -180,7 +195,7 @@ def _list_statements_in_withs(words: Sequence[_Word]) -> Iterator[_Word]:
     for index, word in enumerate(words):
         if word.text == "WITH" and word.previous in _BEFORE_STATEMENT | _DESCRIPTIONS:
             for start in _locate_statements(words, index):
-                yield next((each for each in islice(words, start, None) if each.text != "("), words[start])
+                yield _skip_parentheses(words, start)
 
 
 def _locate_statements(words: Sequence[_Word], start: int) -> Iterator[int]:
@@ -210,10 +225,13 @@ def _list_quoted_queries(words: Sequence[_Word]) -> Iterator[str]:
     for index, (word, following) in enumerate(pairwise(words)):
         if word.text.strip('"') != "QUERY" or following.text != "(" or word.previous in ("AS", ")"):
             continue
-        rest = words[index + 2 :]
-        end = next((place for place, each in enumerate(rest) if each.depth <= word.depth), len(rest))
-        arguments = [each.text for each in rest[:end]]
-        after = [each.text for each in rest[end + 1 : end + 3]]
+        arguments = []
+        for inner in words[index + 2 :]:
+            if inner.depth <= word.depth:
+                break
+            arguments.append(inner.text)
+        closing = index + 2 + len(arguments)
+        after = [later.text for later in words[closing + 1 : closing + 3]]
         if after in (["AS", "("], ["AS", "NOT"]) or word.previous in ("WITH", "RECURSIVE"):
             continue  # a WITH clause names its table "query"
         string = None
@@ -224,8 +242,9 @@ def _list_quoted_queries(words: Sequence[_Word]) -> Iterator[str]:
         yield string["dollars"] or string["quotes"].replace("''", "'")
 
 
-def _find_tsql_statements(words: Sequence[_Word]) -> Iterator[_Word]:
-    """Yield the words that start a further statement in SQL Server."""
-    yield from (word for word in words if _TSQL_STATEMENTS.fullmatch(word.text) and word.previous not in ("@", "#"))
+def _find_tsql_statements(words: Sequence[_Word]) -> list[_Word]:
+    """Return the words that start a further statement in SQL Server."""
+    keywords = [word for word in words if _TSQL_STATEMENTS.fullmatch(word.text) and word.previous not in ("@", "#")]
     selects = [word for word in words if word.text == "SELECT" and word.depth == 0]
-    yield from (word for word in selects[1:] if word.previous not in _SET_OPERATORS)
+    further_selects = [word for word in selects[1:] if word.previous not in _SET_OPERATORS]
+    return keywords + further_selects

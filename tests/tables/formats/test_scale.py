@@ -56,8 +56,12 @@ def traced_memory():
 @pytest.fixture
 def shares(monkeypatch):
     """The progress that is reported, with every file counting as large and read in small blocks."""
-    for name, value in {"progress._LARGE": 1, "delimited._CHUNK_CHARACTERS": 8192, "arrow.BLOCK_ROWS": 1000}.items():
-        monkeypatch.setattr(f"fedbucket.tables.{name}", value)
+    for name, value in {
+        "progress._MIN_REPORTED_BYTES": 1,
+        "delimited._CHUNK_CHARACTERS": 8192,
+        "arrow.BLOCK_ROWS": 1000,
+    }.items():
+        monkeypatch.setattr(f"fedbucket.tables.formats.{name}", value)
     monkeypatch.setattr("fedbucket.tables.formats.reading._REPORTED_LINES", 1000)
     reported = []
     with report_reading(lambda path, share: reported.append(share)):
@@ -89,7 +93,7 @@ def test_only_a_large_file_on_a_terminal_draws_a_line_and_an_error_erases_it(tmp
         return out.getvalue()
 
     assert read_to(Terminal()) == ""
-    monkeypatch.setattr("fedbucket.tables.formats.progress._LARGE", 1)
+    monkeypatch.setattr("fedbucket.tables.formats.progress._MIN_REPORTED_BYTES", 1)
     assert read_to(io.StringIO()) == ""
     _, line, after = read_to(Terminal()).split("\r\x1b[K")
     assert line.startswith("reading a")
@@ -178,7 +182,7 @@ def test_many_levels_take_the_memory_of_their_inputs_or_are_refused_before_it(tm
 
 
 def test_version_1_holds_out_by_the_shortest_form_of_each_number(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedbucket.tables.formats.reading._CACHED_ROWS", 1)
+    monkeypatch.setattr("fedbucket.tables.formats.reading._TRAINING_ROWS", 1)
     draw = random.Random(0)
     cells = ["", "0", "-0", "0.0001", "0.00001", "1.50", "1.0", "01", "+1", "1.", ".5", "1e3", "9007199254740993"]
     cells += [f"{draw.uniform(-1, 1) * 10 ** draw.randint(-6, 18):.{draw.randint(0, 18)}f}" for _ in range(1000)]
