@@ -83,7 +83,7 @@ def test_copies_make_the_model_of_one_process(clinic: Path, tmp_path: Path, stat
 def test_a_simulation_keeps_the_updates_of_the_last_rounds_alone(
     clinic: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedbucket.local.disk_limit._IN_MEMORY", 1)
+    monkeypatch.setattr("fedbucket.local.disk_limit._SIMULATION_LIMIT", 1)
     run, _ = run_federation(clinic / "federation.toml", tmp_path / "runs/small", simulate=True)
     kept = {keys.parse(info.key) for info in run.parent.list(keys.all_updates("clinic"))}
     assert {key.round for key in kept if isinstance(key, keys.Answer)} == {ROUNDS - 1}

@@ -20,7 +20,7 @@ from tests.support.learners.table_studies import AWKWARD, EVERY_MODEL, cli, outp
 
 
 def test_every_row_is_scored_in_order_across_blocks(trained, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedbucket.tables.formats.reading._ROWS", 70)
+    monkeypatch.setattr("fedbucket.tables.formats.reading._SCORING_ROWS", 70)
     content = list(rows(300, seed=5))
     scored = predicted(trained(), write_table(tmp_path / "new.csv", content), "--keep", "id", "--keep", "outcome")
     assert list(scored[0]) == ["id", "outcome", "prediction", "probability_no", "probability_yes"]
