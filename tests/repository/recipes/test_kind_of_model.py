@@ -176,8 +176,8 @@ def test_a_kind_of_model_is_one_folder_and_its_table_entries(tmp_path):
         TABLE_OF_KINDS,
         ('    "trees": ', '    "means": "means.kind:MeansKind",\n    "trees": '),
         (
-            '    "glm": "regression.proposal',
-            '    "means": "means.proposal:MeansRequest",\n    "glm": "regression.proposal',
+            '    "glm": "regression.planning.proposal',
+            '    "means": "means.proposal:MeansRequest",\n    "glm": "regression.planning.proposal',
         ),
     )
     copy.edit(
