@@ -11,7 +11,7 @@ BUILT_IN: Mapping[str, Path] = {
     "table": _HERE / "neural/table_task.py",
     "statistics": _HERE / "superseded/counting_task.py",
 }
-"""By the name that an agreement gives them, the tasks that need no code of an organisation's own."""
+"""The file of each built-in task, by the name that an agreement gives it."""
 
 
 def task_file(folder: Path, task: str) -> Path:

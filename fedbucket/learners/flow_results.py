@@ -1,4 +1,7 @@
-"""Whose rows a result is from: the flow of rows and the missing sites, as fields of summary.json."""
+"""Report the flow of rows and the missing sites of a result, as fields of summary.json.
+
+A row's *fate* is whether it was used or held out, or else the reason for which it was left out.
+"""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,9 +29,9 @@ _LABELS = {
     "held_out": "included, held out for evaluation",
     "used": "included, used",
 }
-_MOST_LEFT_OUT = 0.1  # share of a site's included rows, beyond which its results get a warning
-_CLEARLY_LOST = 3.0  # standard deviations of noise
-_NAMED = 10  # sites in a sentence; the table has all
+_MAX_LEFT_OUT_SHARE = 0.1  # share of a site's included rows, beyond which its results get a warning
+_SIGNIFICANT_SDS = 3.0  # standard deviations of noise
+_MAX_NAMED_SITES = 10  # sites in a sentence; the table has all
 
 
 def describe_flow(
@@ -43,10 +46,10 @@ def describe_flow(
     """Return the field `row_flow`, and the same as `tables`.
 
     Args:
-        counts: by fate, in the order in which they are shown; None if the study does not count them.
-        absences: None if the reader's permissions do not show them.
+        counts: the number of rows with each fate, in display order; None if the study does not count them.
+        absences: the rounds that each site missed; None if the reader lacks the permission to see them.
         is_local: whether the counts come from the files themselves, and not from the study's sums.
-        columns: those behind each reason. None takes what the settings tell.
+        columns: the columns behind each reason for leaving out a row. None derives them from the settings.
         sites: each site's own `counts`, if the study releases them.
         rows_changed: whether the counts clearly differ between fitting rounds.
     """
@@ -54,24 +57,37 @@ def describe_flow(
     warning = None
     if absences and absences.missed:
         warning = _describe_absences(absences)
-    columns = columns or (list_columns(settings) if settings.table else {})
-    losses = (_describe_loss(settings, site, own, columns) for site, own in (sites or {}).items())
+    if not columns:
+        columns = list_columns(settings) if settings.table else {}
+
+    site_warnings = []
+    empty_sites = []
+    for site, site_counts in (sites or {}).items():
+        site_warning = _describe_loss(settings, site, site_counts, columns)
+        if site_warning:
+            site_warnings.append(site_warning)
+        used_rows = site_counts["used"]
+        if not used_rows.error and not used_rows.value:
+            empty_sites.append(site)
+
+    stored_counts = None
+    if counts is not None:
+        stored_counts = {fate: count.model_dump() for fate, count in counts.items()}
     flow = {
         "unit": unit,
-        "counts": None if counts is None else {fate: each.model_dump() for fate, each in counts.items()},
+        "counts": stored_counts,
         "rounds": None if absences is None else absences.rounds,
         "missing_sites": None if absences is None else absences.missed,
         "warning": warning,
         "rows_changed": rows_changed or None,  # counts cannot show that the rows stayed the same
         "columns": columns,
-        "site_warnings": [loss for loss in losses if loss],
-        "empty_sites": [site for site, own in (sites or {}).items() if not own["used"].error and not own["used"].value],
+        "site_warnings": site_warnings,
+        "empty_sites": empty_sites,
     }
-    is_noised = settings.guarantee is not None and counts is not None and not is_local
-    notes = [
-        *_list_notes(settings, counts is not None, is_noised),
-        *_note_sites(absences, counts is not None, is_local),
-    ]
+
+    is_counted = counts is not None
+    is_noised = settings.guarantee is not None and is_counted and not is_local
+    notes = [*_list_notes(settings, is_counted, is_noised), *_note_sites(absences, is_counted, is_local)]
     tables = [_tabulate_counts(settings, unit, counts, is_noised, notes, columns)]
     if absences is not None and warning:
         tables.append(_tabulate_absences(absences))
@@ -107,15 +123,24 @@ def _tabulate_counts(
 ) -> ResultTable:
     rows: list[tuple[Cell, ...]] = []
     for fate, count in (counts or {}).items():
-        if can_occur(settings, fate, count):
-            label = name_reason(_LABELS[fate], columns.get(fate, ()))
-            rows.append((label, *map(round, (count.value, *count.ends)[: 3 if is_noised else 1])))
+        if not can_occur(settings, fate, count):
+            continue
+        label = name_reason(_LABELS[fate], columns.get(fate, ()))
+        if is_noised:
+            low, high = count.ends
+            rows.append((label, round(count.value), round(low), round(high)))
+        else:
+            rows.append((label, round(count.value)))
     if counts is None:
         rows.append(("declared by the sites", sum(entry.examples for entry in settings.client)))
+
+    headers = [unit, "count"]
+    if is_noised:
+        headers += ["95 % from", "to"]
     return ResultTable(
         name="row-flow",
         title=f"Flow of {unit}",
-        columns=(unit, "count", *(("95 % from", "to") if is_noised else ())),
+        columns=tuple(headers),
         rows=tuple(rows),
         notes=tuple(notes),
     )
@@ -149,46 +174,55 @@ def _describe_loss(
     settings: FederationSettings, site: str, counts: Mapping[str, Estimate], columns: Mapping[str, Sequence[str]]
 ) -> str | None:
     """Return a warning if a site has left out many of its included rows, beyond what noise explains."""
-    lost = {fate: each for fate, each in counts.items() if fate in AFTER_INCLUSION and can_occur(settings, fate, each)}
-    lost = {fate: each for fate, each in lost.items() if each.value > _CLEARLY_LOST * each.error}
-    total = around(sum(each.value for each in lost.values()), math.hypot(*(each.error for each in lost.values())))
-    included = total.value + counts["used"].value
-    if total.ends[0] <= max(_MOST_LEFT_OUT * included, 0.5):
+    losses = {}
+    for fate, count in counts.items():
+        is_loss = fate in AFTER_INCLUSION and can_occur(settings, fate, count)
+        if is_loss and count.value > _SIGNIFICANT_SDS * count.error:
+            losses[fate] = count
+    lost_rows = sum(count.value for count in losses.values())
+    noise_sd = math.hypot(*(count.error for count in losses.values()))
+    total = around(lost_rows, noise_sd)
+    included_rows = total.value + counts["used"].value
+    lower_bound, _ = total.ends
+    if lower_bound <= max(_MAX_LEFT_OUT_SHARE * included_rows, 0.5):
         return None
-    fate = max(lost, key=lambda each: lost[each].value)
-    share = f"{'about ' if total.error else ''}{format_percent(total.value / included)}"
+
+    share = format_percent(total.value / included_rows)
+    if total.error:
+        share = f"about {share}"
     unit = "persons" if settings.protects_persons else "rows"
-    reason = name_reason(_LABELS[fate].removeprefix("left out: "), columns.get(fate, ()))
-    if fate == "unpredicted":
-        remedy = ""
-    else:
-        remedy = " A wrong unit or coding there can distort its figures and the total."
-    return f"{site} left out {share} of its included {unit}. The main reason: {reason}.{remedy}"
+    main_fate = max(losses, key=lambda fate: losses[fate].value)
+    reason = name_reason(_LABELS[main_fate].removeprefix("left out: "), columns.get(main_fate, ()))
+    warning = f"{site} left out {share} of its included {unit}. The main reason: {reason}."
+    if main_fate != "unpredicted":
+        warning += " A wrong unit or coding there can distort its figures and the total."
+    return warning
 
 
 def _describe_absences(absences: Absences) -> str:
-    fits = absences.rounds.get("fitting", 0)
-    parts = [
-        f"{site} is missing from {missed['fitting']} of {fits} fitting rounds"
-        if "fitting" in missed
-        else f"{site} is missing from a round before or after the fit"
-        for site, missed in absences.missed.items()
-    ]
-    more = ""
-    if len(parts) > _NAMED:
-        more = f"; and {len(parts) - _NAMED} more sites"
-    return f"The result is not from all rows in every round: {'; '.join(parts[:_NAMED])}{more}."
+    fitting_rounds = absences.rounds.get("fitting", 0)
+    clauses = []
+    for site, missed in absences.missed.items():
+        if "fitting" in missed:
+            clauses.append(f"{site} is missing from {missed['fitting']} of {fitting_rounds} fitting rounds")
+        else:
+            clauses.append(f"{site} is missing from a round before or after the fit")
+
+    text = "; ".join(clauses[:_MAX_NAMED_SITES])
+    if len(clauses) > _MAX_NAMED_SITES:
+        text += f"; and {len(clauses) - _MAX_NAMED_SITES} more sites"
+    return f"The result is not from all rows in every round: {text}."
 
 
 def _tabulate_absences(absences: Absences) -> ResultTable:
-    fits = absences.rounds.get("fitting", 0)
-    others = absences.rounds.get("other", 0)
+    fitting_rounds = absences.rounds.get("fitting", 0)
+    other_rounds = absences.rounds.get("other", 0)
     return ResultTable(
         name="missing-sites",
         title="Missing sites",
         columns=("site", "fitting rounds missed", "of", "other rounds missed", "of"),
         rows=tuple(
-            (site, missed.get("fitting", 0), fits, missed.get("other", 0), others)
+            (site, missed.get("fitting", 0), fitting_rounds, missed.get("other", 0), other_rounds)
             for site, missed in absences.missed.items()
         ),
     )

@@ -40,12 +40,12 @@ class Description(NamedTuple):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The texts of the notices that are more than notes."""
+        """The texts of the notices, without those that are only informational."""
         return tuple(list_warning_texts(self.notices))
 
 
 class ModelKind(ABC):
-    """One federation's kind of model. `sum_kind.SumKind` and `task_kind.TaskKind` implement most of it.
+    """One federation's kind of model. `sums.kind.SumKind` and `tasks.kind.TaskKind` implement most of it.
 
     Attributes:
         task: the task that a client names; None at a party that has none.
@@ -134,11 +134,11 @@ class ModelKind(ABC):
         """Return the answer, exhibits and methods in the fields of `read_results`, which may be missing or older."""
 
     def describe_rounds(self) -> str | None:
-        """Return which rounds do what; None if all do the same."""
+        """Return a sentence on the purpose of each round; None if all rounds have the same purpose."""
         return None
 
     def list_clipped_columns(self) -> list[str]:
-        """Return the columns whose values count as the nearer end of their agreed range, if they have one."""
+        """Return the columns whose values are clipped to their agreed range, if they have one."""
         table = self.settings.table
         if table is None:
             return []

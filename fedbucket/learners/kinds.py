@@ -1,4 +1,4 @@
-"""The tables of the kinds of model. A kind is one folder beside this file, and its rows here."""
+"""The registry of the kinds of model. Each kind has a folder beside this file, and entries in the tables below."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -64,7 +64,8 @@ def list_request_classes() -> tuple[type["ModelRequest"], ...]:
 
 def kind_of_task(task: TaskCode) -> type[TaskKind]:
     """Return the kind of a task's file or functions, without running them."""
-    return cast(type[TaskKind], kind_named("numpy task" if is_array_task(task) else "pytorch task"))
+    name = "numpy task" if is_array_task(task) else "pytorch task"
+    return cast(type[TaskKind], kind_named(name))
 
 
 def task_needs_torch(task: Path) -> bool:

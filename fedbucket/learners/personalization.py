@@ -1,4 +1,4 @@
-"""What all ways of personalising a global model share: the folds, the loss, the choice of a strength, and the file."""
+"""Shared parts of personalising a global model: the folds, the loss, the choice of a strength, and the file."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -24,10 +24,10 @@ NOT_COVERED = (
 
 Indices = NDArray[np.int64]
 
-_FEWEST_GROUPS = 10
-_GOLDEN = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the folds
+_MIN_GROUPS = 10
+_GOLDEN_RATIO = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the folds
 _PATIENCE = 2  # candidates in a row without progress
-_PROGRESS = 0.01  # share of the validation loss
+_MIN_IMPROVEMENT = 0.01  # share of the validation loss
 
 
 @dataclass(frozen=True)
@@ -55,12 +55,13 @@ def split_folds(groups: Indices, count: int) -> list[tuple[Indices, Indices]]:
         TooFewRows: there are fewer than ten groups.
     """
     distinct, group_of_row = np.unique(groups, return_inverse=True)
-    if len(distinct) < _FEWEST_GROUPS:
+    if len(distinct) < _MIN_GROUPS:
         raise TooFewRows(
-            f"personalisation needs at least {_FEWEST_GROUPS} training rows (or persons), got {len(distinct)}: "
+            f"personalisation needs at least {_MIN_GROUPS} training rows (or persons), got {len(distinct)}: "
             "use the global model"
         )
-    fold_of_row = (group_of_row * _GOLDEN % 1 * count).astype(np.int64)
+    positions = group_of_row * _GOLDEN_RATIO % 1  # in [0, 1)
+    fold_of_row = (positions * count).astype(np.int64)
     return [(np.flatnonzero(fold_of_row != fold), np.flatnonzero(fold_of_row == fold)) for fold in range(count)]
 
 
@@ -68,8 +69,8 @@ def choose_candidate(global_loss: float, losses: Iterable[float]) -> int | None:
     """Return the index of the lowest validation loss; None if none is lower than the global model's.
 
     Args:
-        losses: of candidates that move further and further from the global model. They are consumed until two in a
-            row improve on the best candidate by less than 1 %.
+        losses: the validation losses of candidates that move further and further from the global model. They are
+            consumed until two in a row improve on the best candidate by less than 1 %.
 
     Raises:
         TaskError: the global model's loss is not finite.
@@ -79,17 +80,20 @@ def choose_candidate(global_loss: float, losses: Iterable[float]) -> int | None:
             f"expected a finite loss of the global model on the training rows, got {global_loss}: "
             "check the rows for NaN, and the run for divergence"
         )
-    best = None
-    lowest = float("inf")
-    stalled = 0
+    best_index = None
+    best_loss = float("inf")
+    stalled_candidates = 0
     for index, loss in enumerate(losses):
-        stalled = 0 if loss + _PROGRESS * abs(loss) < lowest else stalled + 1
-        if loss < lowest:
-            best = index
-            lowest = loss
-        if stalled == _PATIENCE:
+        if loss + _MIN_IMPROVEMENT * abs(loss) < best_loss:
+            stalled_candidates = 0
+        else:
+            stalled_candidates += 1
+        if loss < best_loss:
+            best_index = index
+            best_loss = loss
+        if stalled_candidates == _PATIENCE:
             break
-    return best if lowest < global_loss else None
+    return best_index if best_loss < global_loss else None
 
 
 def dump_personalized(model: Personalized, global_model: bytes, client: str, table: Table | None) -> bytes:
@@ -98,20 +102,27 @@ def dump_personalized(model: Personalized, global_model: bytes, client: str, tab
     metadata = {name: inherited[name] for name in ("federation", BASE) if name in inherited}
     metadata |= {PERSONALIZED: client, PRIVACY: NOT_COVERED, "strength": model.strength}
     metadata["global_sha256"] = sha256(global_model)
-    return layout.dump(model.tensors, metadata | ({TABLE: table.to_bytes().decode()} if table else {}))
+    if table:
+        metadata[TABLE] = table.to_bytes().decode()
+    return layout.dump(model.tensors, metadata)
 
 
 def measure_loss(scores: Floats, targets: NDArray[Any]) -> tuple[float, Floats]:
-    """Return the summed log loss of class numbers, or half the squared error of floats, and its derivative."""
+    """Return the summed loss, and its derivative with respect to the scores, shape (n, outputs).
+
+    The loss is the log loss if the targets are class indices, and half the squared error if they are floats.
+    """
     if targets.dtype.kind == "f":
         errors = scores - targets[:, None]
         return float((errors**2).sum() / 2), errors
-    if scores.shape[1] == 1:
+
+    outputs = scores.shape[1]
+    logits = scores
+    if outputs == 1:  # the first of two classes has the logit 0
         logits = np.column_stack([np.zeros(len(scores)), scores])
-    else:
-        logits = scores
-    logs = logits - np.logaddexp.reduce(logits, axis=1, keepdims=True)
-    observed = (np.arange(len(targets)), targets)
-    residuals = np.exp(logs)
-    residuals[observed] -= 1
-    return -float(logs[observed].sum()), residuals[:, -scores.shape[1] :]
+    log_probabilities = logits - np.logaddexp.reduce(logits, axis=1, keepdims=True)
+    true_class = (np.arange(len(targets)), targets)
+    loss = -float(log_probabilities[true_class].sum())
+    residuals = np.exp(log_probabilities)
+    residuals[true_class] -= 1
+    return loss, residuals[:, -outputs:]

@@ -37,18 +37,18 @@ class SiteAccess:
     """Where a site finds its task and its data.
 
     Attributes:
-        client: its settings. Rounds and the preflight need an agreement on the federation in them.
-        folder: what the paths in the settings are relative to.
+        client: the client's settings. Rounds and the preflight need an agreement on the federation in them.
+        folder: the base of relative paths in the settings.
         cache: a folder for copies of data that lie in a bucket.
         kept_bytes: how many bytes of examples may stay in memory between rounds; 0 where the data may change.
         is_deployed: whether rounds log the notes that a local run prints in its preflight.
-        clock: seconds, by which baselines and personalisation keep a time limit; by default time stands still.
+        clock: returns seconds, for the time limits of baselines and personalisation. The default is constant.
         state: the client's private state, for what is kept between rounds; None keeps it in memory only.
         is_table_judged: whether the caller has its own verdict on the table, so that `check` does not assess it again.
-        holdout_key: of a trial or a check. None derives the study's own, as `derive_holdout_key` does.
+        holdout_key: the hold-out key of a trial or a check. None uses the study's key, from `derive_holdout_key`.
         ranks: the other processes of a job under torchrun.
-        is_function: whether it runs in a cloud function, whose files count as memory.
-        shares_memory: whether its process also holds the other sites, as in a local run.
+        is_function: whether the site runs in a cloud function, whose files count as memory.
+        shares_memory: whether the process also holds the other sites, as in a local run.
     """
 
     client: ClientSettings
@@ -88,7 +88,7 @@ class Site(ABC, Generic[Model]):
 
     @property
     def source(self) -> str:
-        """The site's data, as a reader or a task takes them."""
+        """The location of the site's data, in the form that a reader or a task takes."""
         return client_source(self.access.folder, self.access.client, self.access.cache)
 
     @property
@@ -102,7 +102,7 @@ class Site(ABC, Generic[Model]):
 
     @abstractmethod
     def check(self) -> PreflightResult:
-        """Try the data and the model before anything is charged. Rows decide the outcome, so it stays at the site."""
+        """Run the preflight checks, which cost no budget. The result depends on rows, so it stays at the site."""
 
     @abstractmethod
     def check_test_set(self, test: str) -> None:
@@ -129,7 +129,7 @@ class Site(ABC, Generic[Model]):
         return None
 
     def list_input_warnings(self) -> list[Notice]:
-        """Return why the model suits these inputs poorly. Real rows decide it, so it is only for the site's people."""
+        """Return warnings that the model suits the inputs poorly. They depend on rows, so they stay at the site."""
         return []
 
     def load_pretrained(self) -> None:
@@ -153,10 +153,10 @@ class Site(ABC, Generic[Model]):
 
     @abstractmethod
     def score(self, model: Model, test: str | None = None) -> Scores | None:
-        """Return the model's metrics with what their intervals need; None without rows to score."""
+        """Return the model's metrics and the data for their intervals; None without rows to score."""
 
     def check_calibration(self, model: Model) -> Miscalibration | None:
-        """Return how the model's mean prediction is clearly wrong on the site's rows; None if not, or if unknown."""
+        """Return a significant bias of the mean prediction on the site's rows; None if there is no known bias."""
         return None
 
     def score_own_rows(self, model: Model) -> Scores | None:
@@ -164,7 +164,7 @@ class Site(ABC, Generic[Model]):
         return self.score(model, self.source)
 
     def measure(self, model: Model, test: str) -> Metrics:
-        """Return the model's metrics alone, which a local run does after every round."""
+        """Return the model's metrics without intervals. A local run calls this after every round."""
         scores = self.score(model, test)
         return scores.metrics if scores else {}
 
@@ -221,7 +221,7 @@ class Site(ABC, Generic[Model]):
         return 1.0
 
     def read_pooled_rows(self, others: Sequence[Self]) -> list[tuple[Columns, Indices]]:
-        """Return what `read_training_rows` does, for this site and `others`, at `share_to_pool`."""
+        """Return the training rows and persons of this site and each of `others`, sampled at `share_to_pool`."""
         return [site.read_training_rows() for site in (self, *others)]
 
     def _find_holdout_key(self) -> bytes:
@@ -236,7 +236,7 @@ class Site(ABC, Generic[Model]):
         raise TaskError(f"the model of {self.settings.name} cannot be personalised")
 
     def refit_personalized(self, data: bytes) -> Personalized | None:
-        """Return what `personalize` fits, but on the held-out rows too; None if the evaluated model is the one kept."""
+        """Personalise again, including the held-out rows; None if the kind keeps the model of `personalize`."""
         return None
 
     def measure_gradient_norms(self, data: bytes, most: int) -> list[float]:

@@ -6,13 +6,14 @@ import numpy as np
 
 from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import Study, Total
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import FIT
 from fedbucket.tables.rows.columns import Columns, Split
 
-_MOST_ROUNDS = 60
-_SETTLED = 1e-5  # loss per row that the last step promised
+_MAX_ROUNDS = 60
+_TOLERANCE = 1e-5  # the fit stops once a step predicts a smaller decrease in loss per row
 
 
 def fit_without_noise(table: Table, rows: Columns) -> AdditiveModel:
@@ -22,16 +23,18 @@ def fit_without_noise(table: Table, rows: Columns) -> AdditiveModel:
 
 def fit_sites_without_noise(table: Table, sites: Mapping[str, Columns]) -> AdditiveModel:
     """Return the model fitted to convergence on all sites' rows, with site effects if the table has them."""
-    size = max(sum(map(len, sites.values())), 1)
-    learner = AdditiveLearner(Study(table, _MOST_ROUNDS, size, noise_sd=0.0, sites=tuple(sites)))
-    splits = {site: Split(rows, rows.take(slice(0))) for site, rows in sites.items()}
+    total_rows = max(sum(map(len, sites.values())), 1)
+    learner = AdditiveLearner(Study(table, _MAX_ROUNDS, total_rows, noise_sd=0.0, sites=tuple(sites)))
+    splits = {site: Split(training=rows, held_out=rows.take(slice(0))) for site, rows in sites.items()}
+
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
-        is_settled = state["model.fitted_rounds"][0] > 1 and state["model.remaining"][0] < _SETTLED
-        if planned.held_out or (planned.kind == FIT and is_settled):
+        fit = AdditiveState(state)
+        has_converged = fit.fitted_rounds > 1 and fit.remaining_loss < _TOLERANCE
+        if planned.held_out or (planned.kind == FIT and has_converged):
             continue
         total = np.zeros(planned.size)
         for site, split in splits.items():
             total += learner.for_site(site).row_sum(round_, state, split)
-        state = learner.advance(round_, state, Total(total, 0.0))
+        state = learner.advance(round_, state, Total(total, noise_sd=0.0))
     return AdditiveModel.from_state(table, state)

@@ -13,13 +13,20 @@ from fedbucket.protocol.settings.tables.pairs import MANY_ROWS
 
 MAX_FEATURES = 2048  # a curvature matrix of this size is an update of 17 MB
 
-_WAVES = (2, 12)  # the fewest and the most cosines of a numeric column
-_COMFORTABLE_FEATURES = 800  # wide tables get fewer cosines to stay near it
-_PAIRS, _DOUBTFUL_PAIRS = 0.7, 0.5  # of the budget for fitting; the latter for two classes on few rows
-_MAGNITUDES = (0.02, 0.12)  # the least and the most of the budget for counting amounts under the log link
-_MAGNITUDES_PER_NOISE = 100  # that share, per noise and row
-_LEVEL = 0.2  # of the budget for fitting, under the log link
-_DESCRIPTION = (0.06, 0.5)  # the least and the most of the budget for the rounds before fitting
+_MIN_WAVES = 2  # cosines per numeric column
+_MAX_WAVES = 12
+_COMFORTABLE_FEATURES = 800  # wide tables get fewer cosines, to stay near this number of features
+
+# Shares of the whole budget. They grow with the noise per row, within limits.
+_PREPARATION_LIMITS = (0.06, 0.5)  # for the range rounds and the marginal counts
+_PREPARATION_PER_NOISE = 13
+_MAGNITUDES_LIMITS = (0.02, 0.12)  # for counting amounts under the log link
+_MAGNITUDES_PER_NOISE = 100
+
+# Shares of the budget for fitting.
+_PAIRS_SHARE = 0.7
+_REDUCED_PAIRS_SHARE = 0.5  # for two classes on few rows
+_LEVEL_SHARE = 0.2  # for the level rounds of the log link
 
 
 @dataclass(frozen=True)
@@ -35,37 +42,46 @@ class Budget:
 
 
 def divide_budget(study: Study) -> Budget:
-    """Return the shares. Interactions and the log link take theirs from the fit of the curves."""
+    """Divide the budget among the rounds. Interactions and the log link reduce the share of the curves."""
     budget = _divide_without_pairs(study)
     if study.table.has_log_link:
-        least, most = _MAGNITUDES
+        least, most = _MAGNITUDES_LIMITS
         magnitudes = min(max(_MAGNITUDES_PER_NOISE * study.noise_sd / study.rows, least), most)
         fitting = budget.fit - magnitudes
-        budget = replace(budget, magnitudes=magnitudes, level=_LEVEL * fitting, fit=(1 - _LEVEL) * fitting)
+        budget = replace(budget, magnitudes=magnitudes, level=_LEVEL_SHARE * fitting, fit=(1 - _LEVEL_SHARE) * fitting)
     if not study.pair_rounds:
         return budget
     if study.table.classes and study.rows < MANY_ROWS:
-        share = _DOUBTFUL_PAIRS
+        share = _REDUCED_PAIRS_SHARE
     else:
-        share = _PAIRS
+        share = _PAIRS_SHARE
     return replace(budget, fit=(1 - share) * budget.fit, pairs=share * budget.fit)
 
 
 def _divide_without_pairs(study: Study) -> Budget:
-    """Return the shares. Few rows under loud noise need a large one to find the ranges at all."""
+    """Divide the budget of a plain model. With much noise per row, finding the ranges needs a large share."""
     columns = study.table.columns.values()
-    numeric = sum(not isinstance(column, Category) for column in columns)
-    least, most = _DESCRIPTION
-    if not numeric:
-        return Budget(0.0, least, 1 - least)
-    described = min(max(13 * math.sqrt(numeric) * study.noise_sd / study.rows, least), most)
-    marginals = described * (0.5 - 0.3 * numeric / len(columns))
-    return Budget(described - marginals, marginals, 1 - described)
+    numeric_columns = sum(not isinstance(column, Category) for column in columns)
+    least, most = _PREPARATION_LIMITS
+    if not numeric_columns:
+        return Budget(ranges=0.0, marginals=least, fit=1 - least)
+
+    needed_share = _PREPARATION_PER_NOISE * math.sqrt(numeric_columns) * study.noise_sd / study.rows
+    preparation = min(max(needed_share, least), most)
+    # The marginal counts get half of it, falling to a fifth if all columns need a range.
+    marginals = preparation * (0.5 - 0.3 * numeric_columns / len(columns))
+    return Budget(ranges=preparation - marginals, marginals=marginals, fit=1 - preparation)
 
 
-def count_features(table: Table, waves: int = _WAVES[0]) -> int:
+def count_features(table: Table, waves: int = _MIN_WAVES) -> int:
     """Return the number of features, the constant included, with `waves` cosines per numeric column."""
-    return 1 + sum(len(each.levels) if isinstance(each, Category) else waves + 1 for each in table.features.values())
+    features = 1
+    for column in table.features.values():
+        if isinstance(column, Category):
+            features += len(column.levels)
+        else:
+            features += waves + 1
+    return features
 
 
 def refuse_too_wide(table: Table) -> None:
@@ -84,8 +100,9 @@ def refuse_too_wide(table: Table) -> None:
 def choose_waves(study: Study) -> int:
     """Return how many cosines a numeric column gets: more where rows are many and noise is low."""
     table = study.table
-    (fewest, most) = _WAVES
     rows_per_noise = study.rows / (study.noise_sd + 0.3) / len(table.columns)
-    supported = min(most, int(1.5 * math.log2(max(rows_per_noise, 1)) - 2))
-    fitting = (waves for waves in range(supported, fewest, -1) if count_features(table, waves) <= _COMFORTABLE_FEATURES)
-    return next(fitting, fewest)
+    supported_waves = int(1.5 * math.log2(max(rows_per_noise, 1)) - 2)  # three more for four times the rows
+    for waves in range(min(_MAX_WAVES, supported_waves), _MIN_WAVES, -1):
+        if count_features(table, waves) <= _COMFORTABLE_FEATURES:
+            return waves
+    return _MIN_WAVES

@@ -10,9 +10,11 @@ from fedbucket.learners.prediction.column_effects import Effect, PairEffect
 from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.encoding import Floats
 
-_QUANTILES, _LEVELS = 10, 16  # the most points of a number and of a category in a pair's heat map
-_TAIL = 0.01  # of the rows, left out at each end of a curve
-_DOUBTFUL_ROWS = 400  # so many rows at either end of a column may be noise
+_HEAT_MAP_QUANTILES = 10  # the most points of a numeric column in a pair's heat map
+_HEAT_MAP_LEVELS = 16  # the most levels of a category there
+_TAIL = 0.01  # the share of the rows that is left out at each end of a curve
+_DOUBTFUL_ROWS = 400  # this many rows at either end of a column may be noise
+_TUKEY_FENCE = 1.5  # interquartile ranges beyond a quartile
 
 
 def list_effects(model: AdditiveModel, closed: Collection[str] = ()) -> list[Effect]:
@@ -34,11 +36,13 @@ def _pair_effect(model: AdditiveModel, pair: Pair) -> PairEffect:
     first = _choose_points(model, pair.first)
     second = _choose_points(model, pair.second)
     grid = {pair.first.name: np.repeat(first, len(second)), pair.second.name: np.tile(second, len(first))}
+    values = model.score_pair(pair, grid).reshape(len(first), -1)
+    mean_square = pair.first.shares(model.mass) @ pair.table**2 @ pair.second.shares(model.mass)
     return PairEffect(
         columns=(pair.first.name, pair.second.name),
-        importance=float(np.sqrt(pair.first.shares(model.mass) @ pair.table**2 @ pair.second.shares(model.mass))),
+        importance=float(np.sqrt(mean_square)),
         at=(_name_points(pair.first, first), _name_points(pair.second, second)),
-        values=tuple(map(_rounded, model.score_pair(pair, grid).reshape(len(first), -1))),
+        values=tuple(map(_rounded, values)),
     )
 
 
@@ -47,14 +51,18 @@ def _choose_points(model: AdditiveModel, term: Term) -> np.ndarray:
     mass = model.mass[term.nodes][:-1]
     if isinstance(term.column, Category):
         included = np.array(model.table.included_levels(term.name))
-        return np.sort(included[np.argsort(-mass[included], kind="stable")[:_LEVELS]])
+        by_frequency = included[np.argsort(-mass[included], kind="stable")]
+        return np.sort(by_frequency[:_HEAT_MAP_LEVELS])
+
     central = _central_knots(model, term)
-    below = mass.sum() * (np.arange(_QUANTILES) + 0.5) / _QUANTILES
-    points = np.unique(term.knots(model.knots)[np.searchsorted(np.cumsum(mass), below)])
+    rows_below = mass.sum() * (np.arange(_HEAT_MAP_QUANTILES) + 0.5) / _HEAT_MAP_QUANTILES
+    quantile_nodes = np.searchsorted(np.cumsum(mass), rows_below)
+    points = np.unique(term.knots(model.knots)[quantile_nodes])
     if len(points) < 3:  # most rows have one value
         points = np.union1d(points, central[[0, -1]])
     gap = float(np.median(np.diff(points))) if len(points) > 1 else 1.0
-    return np.unique(points.round(int(np.clip(-np.floor(np.log10(1.5 * gap)), -20, 20)))) + 0.0
+    decimals = int(np.clip(-np.floor(np.log10(1.5 * gap)), -20, 20))  # about enough to keep the points apart
+    return np.unique(points.round(decimals)) + 0.0  # adding 0 turns −0.0 into 0.0
 
 
 def _name_points(term: Term, points: np.ndarray) -> tuple[str, ...] | tuple[float, ...]:
@@ -93,18 +101,21 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     """
     knots = term.knots(model.knots)
     mass = np.maximum(model.mass[term.nodes][:KNOTS], 1e-9)
-    below = (np.cumsum(mass) - mass / 2) / mass.sum()
-    doubtful = np.clip(_DOUBTFUL_ROWS / mass.sum(), _TAIL, 0.25)
-    shares = [_TAIL, doubtful, 0.25, 0.75, 1 - doubtful, 1 - _TAIL]
-    least, sure_low, lower, upper, sure_high, most = np.interp(shares, below, knots)
-    low, high = np.clip(
-        [lower - 1.5 * (upper - lower), upper + 1.5 * (upper - lower)], [least, sure_high], [sure_low, most]
-    )
-    if high - low <= 1e-6 * (most - least):  # most rows have one value
-        low = least
-        high = most
-    first, last = model.ranges[model.terms.index(term)]
-    points = np.unique(np.clip(np.clip(knots, low, high), first, last))
+    ranks = (np.cumsum(mass) - mass / 2) / mass.sum()
+    doubtful_share = np.clip(_DOUBTFUL_ROWS / mass.sum(), _TAIL, 0.25)
+    outer_low, outer_high = np.interp([_TAIL, 1 - _TAIL], ranks, knots)
+    sure_low, sure_high = np.interp([doubtful_share, 1 - doubtful_share], ranks, knots)
+    lower_quartile, upper_quartile = np.interp([0.25, 0.75], ranks, knots)
+
+    fence = _TUKEY_FENCE * (upper_quartile - lower_quartile)
+    low = np.clip(lower_quartile - fence, outer_low, sure_low)
+    high = np.clip(upper_quartile + fence, sure_high, outer_high)
+    if high - low <= 1e-6 * (outer_high - outer_low):  # most rows have one value
+        low = outer_low
+        high = outer_high
+
+    learned_low, learned_high = model.ranges[model.terms.index(term)]
+    points: Floats = np.unique(knots.clip(low, high).clip(learned_low, learned_high))
     return points if len(points) > 1 else np.unique(knots)
 
 

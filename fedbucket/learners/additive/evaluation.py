@@ -5,6 +5,7 @@ from fedbucket.learners.additive.methods import read_figures
 from fedbucket.learners.additive.multiclass_newton import find_loss_increase
 from fedbucket.learners.additive.newton import CONVERGED
 from fedbucket.learners.additive.reliability import warn_of_distortion
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.evaluation.figures import TOO_FEW, CalibrationBin, Evaluation
 from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT
 from fedbucket.learners.results.intervals import Estimate
@@ -16,12 +17,17 @@ from fedbucket.protocol.settings.tables.models import NEWEST_SOLVER
 __all__ = ["CalibrationBin", "Estimate", "Evaluation", "list_notices", "list_warnings", "read_evaluation"]
 
 _TOO_FEW = "too few held-out rows to evaluate the model under this noise"
-_USEFUL = 0.2  # above the AUC or r² of a constant: a model that may be so good is not called no better
+_USEFUL_MARGIN = 0.2  # the gain in AUC or r² over a constant prediction from which a model is useful
+_IMPRECISE_EVALUATION = Notice(
+    "imprecise-evaluation",
+    "The evaluation is too imprecise to tell this model from a constant, or from a good one.",
+)
 
 
 def read_evaluation(table: Table, state: State) -> Evaluation:
     """Return the evaluation in a global model of the additive learner."""
-    if not state["evaluation.completed"][0] or not state["model.fitted_rounds"][0]:
+    fit = AdditiveState(state)
+    if not fit.evaluation_completed or not fit.fitted_rounds:
         return Evaluation(withheld="the model has not been evaluated on held-out rows")
     evaluation = read_figures(table, state)
     if evaluation.withheld == TOO_FEW:
@@ -30,24 +36,27 @@ def read_evaluation(table: Table, state: State) -> Evaluation:
 
 
 def list_notices(table: Table, state: State) -> list[Notice]:
-    """Return what a user must know before relying on a fitted model."""
+    """Return the notices that a user must see before relying on a fitted model."""
     evaluation = read_evaluation(table, state)
-    metrics = evaluation.metrics
-    found = [*warn_of_distortion(table, state), *_warn_of_convergence(table, state)]
+    notices = [*warn_of_distortion(table, state), *_warn_of_convergence(table, state)]
     if table.has_log_link:
-        found += warn_of_total(table, state, evaluation)
-    name, constant = ("auc", 0.5) if table.classes else ("r2", 0.0)
-    if name in metrics and metrics[name].ends[0] <= constant:
-        if metrics[name].ends[1] < constant + _USEFUL:
-            found.append(NO_BETTER_THAN_CONSTANT)
-        else:
-            found.append(
-                Notice(
-                    "imprecise-evaluation",
-                    "The evaluation is too imprecise to tell this model from a constant, or from a good one.",
-                )
-            )
-    return found
+        notices += warn_of_total(table, state, evaluation)
+    if table.classes:
+        notices += _compare_with_constant(evaluation.metrics.get("auc"), constant_score=0.5)
+    else:
+        notices += _compare_with_constant(evaluation.metrics.get("r2"), constant_score=0.0)
+    return notices
+
+
+def _compare_with_constant(score: Estimate | None, constant_score: float) -> list[Notice]:
+    """Warn unless the model scores significantly better than a constant prediction."""
+    if score is None:
+        return []
+    low, high = score.ends
+    if low <= constant_score:
+        may_be_useful = high >= constant_score + _USEFUL_MARGIN
+        return [_IMPRECISE_EVALUATION if may_be_useful else NO_BETTER_THAN_CONSTANT]
+    return []
 
 
 def list_warnings(table: Table, state: State) -> list[str]:
@@ -62,10 +71,10 @@ def _warn_of_convergence(table: Table, state: State) -> list[Notice]:
         detail = f"Its log loss on the training rows rose from about {lowest:.2f} to {last:.2f}."
         remedy = "More rounds may not help. Check that no table changed during the study, or merge rare classes."
         return [Notice("not-converged", "The fit ended worse than it was in an earlier round.", detail, remedy)]
-    if state["model.remaining"][0] <= CONVERGED:
+    if AdditiveState(state).remaining_loss <= CONVERGED:
         return []
     remedy = "Use more rounds."
-    is_private = "fit.velocity" in state
+    is_private = "fit.velocity" in state  # only the private solvers have momentum
     if is_private and table.has_solver_choice and table.solver < NEWEST_SOLVER:
         remedy = f"Its solver can diverge with many classes: run a new study with table.solver = {NEWEST_SOLVER}."
     return [Notice("not-converged", "The model has not converged: its last step was still large.", remedy=remedy)]

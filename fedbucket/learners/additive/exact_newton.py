@@ -11,78 +11,94 @@ import numpy as np
 from fedbucket.learners.additive.amounts.magnitudes import Amounts
 from fedbucket.learners.additive.fit_sums import LARGEST_RESIDUAL, FitLayout
 from fedbucket.learners.additive.newton import Newton
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.encoding import Floats
 
 _POOLING = 1.0  # degrees of freedom that each group of weights borrows from the other groups of its kind
-_PENALTIES = (1e-3, 1e5)
+_PENALTY_LIMITS = (1e-3, 1e5)
+_PRIOR_VARIANCE = 0.1  # the assumed variance of a weight before any data, relative to the residual variance
+_LOSS_TOLERANCE = 1e-3  # a step that raises the penalised loss by a larger share is halved
 _PENALTY_UPDATES = 3  # per round, on the quadratic model of the loss
 _BETWEEN_CLASSES = 1.5  # the matrices leave out the curvature between classes, which can double that within them
-_MOST_ELEMENTS = 2**22  # of one curvature matrix per class; beyond, the classes share one
+_MAX_CURVATURE_ELEMENTS = 2**22  # if one curvature matrix per class would need more elements, the classes share one
 
 
 class ExactNewton(Newton):
     """Fits from exact sums. Every round has the gradient, the loss and the curvature."""
 
     def layout(self, index: int) -> tuple[FitLayout, float]:
-        if self.outputs * self.features**2 <= _MOST_ELEMENTS:
+        if self.outputs * self.features**2 <= _MAX_CURVATURE_ELEMENTS:
             matrices = self.outputs
         else:
             matrices = 1
-        return FitLayout(self.features, self.outputs, matrices, 1.0, 1.0, 1.0), 1 / self.study.rounds
+        layout = FitLayout(
+            self.features, self.outputs, matrices, gradient_weight=1.0, statistic_weight=1.0, curvature_weight=1.0
+        )
+        return layout, 1 / self.study.rounds
 
     def own_state(self, start: State) -> State:
         return {
             "fit.threshold": np.array([LARGEST_RESIDUAL]),
             "fit.penalties": np.append(0.0, np.ones(self.features - 1)),
-            "fit.accepted": start["fit.weights"],
-            "fit.accepted_loss": np.zeros(1),  # 0 where it is not that of all rows
+            "fit.accepted": AdditiveState(start).weights,
+            "fit.accepted_loss": np.zeros(1),
         }
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
         gradient, loss, curvature = layout.unpack(total.extrapolated.values)
-        weights = state["fit.weights"]
-        penalties = state["fit.penalties"]
-        accepted = state["fit.accepted"]
-        earlier = float(state["fit.accepted_loss"][0])
-        is_complete = total.coverage == 1
-        increase = loss - earlier + penalties @ (weights**2 - accepted**2).sum(axis=1) / 2
-        if is_complete and earlier and increase > 1e-3 * earlier:
-            return {"fit.weights": (weights + accepted) / 2, "fit.average": accepted}
+        fit = AdditiveState(state)
+        has_all_rows = total.coverage == 1
+        if has_all_rows and _has_loss_increased(fit, loss):
+            halfway = (fit.weights + fit.accepted_weights) / 2
+            return {"fit.weights": halfway, "fit.average": fit.accepted_weights}
+
         if self.outputs > 1:
             curvature = _BETWEEN_CLASSES * curvature
             if layout.matrices == 1:
-                curvature = curvature * state["fit.output_shares"][:, None, None]
-        rows = float(state["fit.rows"][0])
-        for _ in range(_PENALTY_UPDATES if state["model.fitted_rounds"][0] else 0):
-            proposed, freedom = _solve(curvature, gradient, weights, penalties)
-            if self.study.table.classes:
-                variance = 1.0
-            else:
-                variance = 2 * loss / max(rows - freedom.sum(), rows / 10)
-            if self.study.table.has_log_link:  # the deviance understates the variance of a long tail
-                variance *= Amounts.from_state(state).dispersion
-            penalties = self._estimate_penalties(proposed, freedom, max(variance, 1e-6))
-        proposed, _ = _solve(curvature, gradient, weights, penalties)
-        promised = ((gradient + penalties[:, None] * weights) * (weights - proposed)).sum() / 2
+                curvature = curvature * fit.output_shares[:, None, None]
+
+        penalties = fit.penalties
+        if fit.fitted_rounds:
+            for _ in range(_PENALTY_UPDATES):
+                next_weights, freedom = _solve(curvature, gradient, fit.weights, penalties)
+                residual_variance = self._estimate_residual_variance(fit, loss, freedom)
+                penalties = self._estimate_penalties(next_weights, freedom, residual_variance)
+
+        next_weights, _ = _solve(curvature, gradient, fit.weights, penalties)
+        penalized_gradient = gradient + penalties[:, None] * fit.weights
+        predicted_decrease = (penalized_gradient * (fit.weights - next_weights)).sum() / 2
         return {
-            "fit.weights": proposed,
-            "fit.average": proposed,
+            "fit.weights": next_weights,
+            "fit.average": next_weights,
             "fit.penalties": penalties,
-            "fit.accepted": weights,
-            "fit.accepted_loss": np.array([loss * is_complete]),
-            "model.remaining": np.array([promised / rows]),
+            "fit.accepted": fit.weights,
+            "fit.accepted_loss": np.array([loss if has_all_rows else 0.0]),
+            "model.remaining": np.array([predicted_decrease / fit.rows]),
         }
 
+    def _estimate_residual_variance(self, fit: AdditiveState, loss: float, freedom: Floats) -> float:
+        variance = 1.0
+        if not self.study.table.classes:
+            residual_freedom = max(fit.rows - freedom.sum(), fit.rows / 10)
+            variance = 2 * loss / residual_freedom
+        if self.study.table.has_log_link:  # the deviance understates the variance of a long tail
+            variance *= Amounts.from_state(fit.tensors).dispersion
+        return max(variance, 1e-6)
+
     def _estimate_penalties(self, weights: Floats, freedom: Floats, residual_variance: float) -> Floats:
+        """Apply MacKay's update: a group's penalty is the residual variance over the variance of its weights."""
         groups = self._groups
         squares = np.bincount(groups, (weights[1:] ** 2).sum(axis=1))
         degrees = np.bincount(groups, freedom[1:])
-        kinds = np.arange(len(squares)) % 2
-        typical = (np.bincount(kinds, squares) + 0.1 * residual_variance) / (np.bincount(kinds, degrees) + 1)
-        variances = (squares + _POOLING * typical[kinds]) / (degrees + _POOLING)
-        return np.append(0.0, np.clip(residual_variance / variances, *_PENALTIES)[groups])
+
+        kinds = np.arange(len(squares)) % 2  # 0 for a trend, 1 for bends
+        kind_squares = np.bincount(kinds, squares) + _PRIOR_VARIANCE * residual_variance
+        kind_variances = kind_squares / (np.bincount(kinds, degrees) + 1)
+        group_variances = (squares + _POOLING * kind_variances[kinds]) / (degrees + _POOLING)
+        group_penalties = np.clip(residual_variance / group_variances, *_PENALTY_LIMITS)
+        return np.append(0.0, group_penalties[groups])  # the constant is not penalised
 
     @cached_property
     def _groups(self) -> np.ndarray:
@@ -95,15 +111,25 @@ class ExactNewton(Newton):
         return groups[1:]
 
 
+def _has_loss_increased(fit: AdditiveState, loss: float) -> bool:
+    """Return whether the penalised loss is higher at the current weights than at the accepted ones."""
+    if not fit.accepted_loss:
+        return False
+    penalty_increase = fit.penalties @ (fit.weights**2 - fit.accepted_weights**2).sum(axis=1) / 2
+    increase = loss - fit.accepted_loss + penalty_increase
+    return bool(increase > _LOSS_TOLERANCE * fit.accepted_loss)
+
+
 def _solve(curvature: Floats, gradient: Floats, weights: Floats, penalties: Floats) -> tuple[Floats, Floats]:
     """Return the weights after a Newton step, and each feature's effective degrees of freedom."""
-    proposed = np.empty_like(weights)
+    next_weights = np.empty_like(weights)
     freedom = np.zeros(len(weights))
     for output, matrix in enumerate(curvature):
         inverse = _invert(matrix, penalties + 1e-6)
-        proposed[:, output] = weights[:, output] - inverse @ (gradient[:, output] + penalties * weights[:, output])
+        penalized_gradient = gradient[:, output] + penalties * weights[:, output]
+        next_weights[:, output] = weights[:, output] - inverse @ penalized_gradient
         freedom += np.clip(1 - penalties * np.diagonal(inverse), 0, 1)
-    return proposed, freedom
+    return next_weights, freedom
 
 
 def _invert(curvature: Floats, penalties: Floats) -> Floats:

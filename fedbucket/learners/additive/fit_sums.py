@@ -15,6 +15,7 @@ from fedbucket.learners.additive.amounts.magnitudes import Amounts
 from fedbucket.learners.additive.basis import Block
 from fedbucket.learners.additive.model import class_probabilities
 from fedbucket.learners.additive.nodes import Position
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.link import measure_tweedie_loss, read_offsets
 from fedbucket.protocol.settings import Table
@@ -22,12 +23,14 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 LARGEST_RESIDUAL = 100.0  # in standard deviations of the target: also without privacy, so that masked sums cannot wrap
-_LARGEST_FEATURE, _LARGEST_WEIGHT = 100.0, 1e6  # that a client accepts from the parent
+_LARGEST_FEATURE = 100.0  # a client clips the parent's features and weights to these magnitudes
+_LARGEST_WEIGHT = 1e6
+_LARGEST_TARGET = 1e6  # in the units of the fit
 _SMALLEST_SCALE = 1e-100
-_LARGEST_LOG_RATIO = 9.0  # of a predicted amount to the mean amount, while the model is fitted
-LARGEST_LOG_LOSS = 5.0  # of a row, in the statistic of several classes
-_DENSE_ELEMENTS = 2**21  # of the feature matrix at a time
-_DENSE_ROWS = 2048  # at a time, so that a block's features stay in the CPU cache
+_LARGEST_LOG_RATIO = 9.0  # limits log(predicted amount / mean amount) while the model is fitted
+LARGEST_LOG_LOSS = 5.0  # caps a row's loss in the statistic of several classes
+_DENSE_ELEMENTS = 2**21  # the most elements of the feature matrix that are built at a time
+_DENSE_ROWS = 2048  # the most rows at a time, so that a block's features stay in the CPU cache
 
 
 @dataclass(frozen=True)
@@ -60,18 +63,19 @@ class FitLayout:
         return np.concatenate(parts)
 
     def unpack(self, values: Floats) -> tuple[Floats, float, Floats]:
-        """Return what `pack` was given."""
-        count = self.features * self.outputs
+        """Return the gradient, the statistic and the curvature matrices in a vector from `pack`."""
+        gradient_size = self.features * self.outputs
         curvature = np.zeros((self.matrices, self.features, self.features))
         if self.matrices:
             rows, columns, scale = self._triangle
-            triangles = values[count + 1 :].reshape(self.matrices, -1) / (self.curvature_weight * scale)
+            triangles = values[gradient_size + 1 :].reshape(self.matrices, -1) / (self.curvature_weight * scale)
             curvature[:, rows, columns] = curvature[:, columns, rows] = triangles
         if self.statistic_weight:
-            statistic = float(values[count]) / self.statistic_weight
+            statistic = float(values[gradient_size]) / self.statistic_weight
         else:
             statistic = 0.0
-        return values[:count].reshape(self.features, -1) / self.gradient_weight, statistic, curvature
+        gradient = values[:gradient_size].reshape(self.features, -1) / self.gradient_weight
+        return gradient, statistic, curvature
 
     @property
     def _triangle(self) -> tuple[np.ndarray, np.ndarray, Floats]:
@@ -83,68 +87,76 @@ class Design:
     """The features of some rows, kept as positions between nodes instead of a dense matrix."""
 
     def __init__(self, blocks: list[Block], state: State, rows: Columns) -> None:
-        basis = np.clip(state["fit.basis"], -_LARGEST_FEATURE, _LARGEST_FEATURE)
-        self._parts = [
-            (each, each.matrix(basis), each.term.locate(state["model.knots"], rows.values)) for each in blocks
-        ]
+        fit = AdditiveState(state)
+        basis = np.clip(fit.basis, -_LARGEST_FEATURE, _LARGEST_FEATURE)
+        self._parts = [(block, block.matrix(basis), block.term.locate(fit.knots, rows.values)) for block in blocks]
         self._rows = len(rows)
         self._features = int(blocks[-1].features.stop)
 
     @property
     def positions(self) -> list[Position]:
         """Where the rows lie in each block's term."""
-        return [at for _, _, at in self._parts]
+        return [position for _, _, position in self._parts]
 
     def scores(self, weights: Floats) -> Floats:
         """Return X·weights, shape (n, outputs)."""
         weights = np.clip(weights, -_LARGEST_WEIGHT, _LARGEST_WEIGHT)
         total = weights[:1]
-        for block, matrix, at in self._parts:
-            total = total + at.interpolate(matrix @ weights[block.features])
+        for block, matrix, position in self._parts:
+            total = total + position.interpolate(matrix @ weights[block.features])
         return total
 
     @cached_property
     def lengths(self) -> Floats:
         """The L2 norm of each row's features, shape (n,). The constant feature makes it at least 1."""
         squares = np.ones(self._rows)
-        for _, matrix, at in self._parts:
+        for _, matrix, position in self._parts:
             gram = matrix @ matrix.T
             diagonal = gram.diagonal().copy()
-            if at.lower is at.upper:
-                squares += diagonal.take(at.lower)
+            if position.is_at_nodes:
+                squares += diagonal.take(position.lower)
                 continue
-            upper = at.fraction
-            lower = 1 - at.fraction
+            upper_weight = position.fraction
+            lower_weight = 1 - position.fraction
             with_next_node = np.append(gram.diagonal(1), 0)
-            squares += lower**2 * diagonal.take(at.lower) + upper**2 * diagonal.take(at.upper)
-            squares += 2 * lower * upper * with_next_node.take(at.lower)
+            squares += lower_weight**2 * diagonal.take(position.lower) + upper_weight**2 * diagonal.take(position.upper)
+            squares += 2 * lower_weight * upper_weight * with_next_node.take(position.lower)
         return np.sqrt(squares)
 
     def gradient(self, residuals: Floats) -> Floats:
         """Return Xᵀ·residuals, shape (features, outputs)."""
         parts = [residuals.sum(axis=0, keepdims=True)]
-        for block, matrix, at in self._parts:
-            parts.append(matrix.T @ np.column_stack([at.accumulate(each, block.term.size) for each in residuals.T]))
+        for block, matrix, position in self._parts:
+            node_sums = [position.accumulate(column, block.term.size) for column in residuals.T]
+            parts.append(matrix.T @ np.column_stack(node_sums))
         return np.vstack(parts)
 
     def curvature(self, weights: Floats) -> Floats:
         """Return Xᵀ·diag(w)·X for each column w of `weights`, shape (columns, features, features)."""
         total = np.zeros((weights.shape[1], self._features, self._features))
-        step = max(1, min(_DENSE_ROWS, _DENSE_ELEMENTS // self._features))
-        for start in range(0, self._rows if weights.shape[1] else 0, step):
-            rows = slice(start, start + step)
-            dense = np.ones((self._features, len(weights[rows])))  # each feature is contiguous
-            for block, matrix, at in self._parts:
-                features = dense[block.features]
-                if at.lower is at.upper:
-                    features[:] = matrix.T.take(at.lower[rows], axis=1)
-                    continue
-                np.multiply(matrix.T.take(at.lower[rows], axis=1), 1 - at.fraction[rows], out=features)
-                features += matrix.T.take(at.upper[rows], axis=1) * at.fraction[rows]
-            for matrix, own in zip(total, weights[rows].T, strict=True):
-                scaled = dense * np.sqrt(own)
+        if not len(total):
+            return total
+        batch_size = max(1, min(_DENSE_ROWS, _DENSE_ELEMENTS // self._features))
+        for start in range(0, self._rows, batch_size):
+            batch = slice(start, min(start + batch_size, self._rows))
+            dense = self._dense_features(batch)
+            for matrix, row_weights in zip(total, weights[batch].T, strict=True):
+                scaled = dense * np.sqrt(row_weights)
                 matrix += scaled @ scaled.T
         return total
+
+    def _dense_features(self, batch: slice) -> Floats:
+        """Return Xᵀ for a batch of rows, shape (features, rows), so that each feature is contiguous."""
+        dense = np.ones((self._features, batch.stop - batch.start))
+        for block, matrix, position in self._parts:
+            features = dense[block.features]
+            if position.is_at_nodes:
+                features[:] = matrix.T.take(position.lower[batch], axis=1)
+                continue
+            fraction = position.fraction[batch]
+            np.multiply(matrix.T.take(position.lower[batch], axis=1), 1 - fraction, out=features)
+            features += matrix.T.take(position.upper[batch], axis=1) * fraction
+        return dense
 
 
 @dataclass(frozen=True)
@@ -182,35 +194,46 @@ def fit_sum(
     Args:
         table: the schema, which only the log link needs.
     """
-    scores = design.scores(state["fit.weights"])
+    fit = AdditiveState(state)
+    scores = design.scores(fit.weights)
     targets = rows.values[target]
-    if np.issubdtype(targets.dtype, np.integer):
-        found = _softmax_derivatives(scores, targets)
+    has_classes = np.issubdtype(targets.dtype, np.integer)
+    if has_classes:
+        derivatives = _softmax_derivatives(scores, targets)
     elif table is not None and table.has_log_link:
-        found = _tweedie_derivatives(scores + centre_offsets(table, rows, state), targets, state, private)
+        derivatives = _tweedie_derivatives(scores + centre_offsets(table, rows, state), targets, state, private)
     else:
-        found = _huber_derivatives(scores, targets, state)
-    if layout.matrices > 1:
-        curvatures = found.curvatures
-    else:
-        curvatures = found.curvatures.sum(axis=1, keepdims=True)
+        derivatives = _huber_derivatives(scores, targets, state)
+
+    # Keep one column of second derivatives for each curvature matrix of this round.
+    curvatures = derivatives.curvatures
+    if layout.matrices <= 1:
+        curvatures = curvatures.sum(axis=1, keepdims=True)
     curvatures = curvatures[:, : layout.matrices]
-    if not private:
-        weights = rows.weights[:, None]
-        gradient = design.gradient(weights * found.residuals)
-        return layout.pack(gradient, float(rows.weights @ found.loss), design.curvature(weights * curvatures))
-    lengths = design.lengths[:, None]
+
     weights = rows.weights[:, None]
-    gradient = design.gradient(weights * found.residuals / (lengths * found.bound[:, None]))
-    cap = max(float(state["fit.curvature_cap"][0]), 1e-6)
-    if np.issubdtype(targets.dtype, np.integer):
-        curvatures = curvatures / found.bound[:, None]
-    curvature = design.curvature(weights * np.minimum(curvatures * lengths / cap, 1.0) / lengths**2)
-    if np.issubdtype(targets.dtype, np.integer) and layout.statistic_weight:
-        losses = _softmax_derivatives(design.scores(state["fit.average"]), targets).loss
+    if not private:
+        gradient = design.gradient(weights * derivatives.residuals)
+        loss = float(rows.weights @ derivatives.loss)
+        return layout.pack(gradient, loss, design.curvature(weights * curvatures))
+
+    # A row's gradient has a norm of at most 1, because ‖x‖ = length and ‖residuals‖ ≤ bound.
+    lengths = design.lengths[:, None]
+    bounds = derivatives.bound[:, None]
+    gradient = design.gradient(weights * derivatives.residuals / (lengths * bounds))
+
+    # So has its curvature, because ‖x·xᵀ‖ = length².
+    cap = max(fit.curvature_cap, 1e-6)
+    if has_classes:
+        curvatures = curvatures / bounds
+    capped_curvatures = np.minimum(curvatures * lengths / cap, 1.0)
+    curvature = design.curvature(weights * capped_curvatures / lengths**2)
+
+    if has_classes and layout.statistic_weight:
+        losses = _softmax_derivatives(design.scores(fit.average_weights), targets).loss
         statistics = np.minimum(losses / LARGEST_LOG_LOSS, 1.0)
     else:
-        statistics = (found.residuals[:, 0] / found.bound) ** 2
+        statistics = (derivatives.residuals[:, 0] / derivatives.bound) ** 2
     return layout.pack(gradient, float(rows.weights @ statistics), curvature)
 
 
@@ -222,39 +245,52 @@ def centre_offsets(table: Table, rows: Columns, state: State) -> Floats:
 def scale_amounts(scores: Floats, amounts: Floats, state: State) -> tuple[Floats, Floats]:
     """Return the limited scores of the log link, and the amounts in units of their mean, from 0 to 10⁶."""
     mean = max(Amounts.from_state(state).mean, _SMALLEST_SCALE)
-    return np.clip(scores, -_LARGEST_LOG_RATIO, _LARGEST_LOG_RATIO), np.clip(amounts, 0.0, 1e6 * mean) / mean
+    limited_scores = np.clip(scores, -_LARGEST_LOG_RATIO, _LARGEST_LOG_RATIO)
+    relative_amounts = np.clip(amounts, 0.0, _LARGEST_TARGET * mean) / mean
+    return limited_scores, relative_amounts
 
 
 def standardize(values: Floats, state: State) -> Floats:
     """Return values of a numeric target in the units of the fit, limited to ±10⁶."""
-    centre, scale = state["fit.target"]
-    scale = max(scale, _SMALLEST_SCALE)
-    return np.asarray((np.clip(values, centre - 1e6 * scale, centre + 1e6 * scale) - centre) / scale, np.float64)
+    fit = AdditiveState(state)
+    centre = fit.target_centre
+    scale = max(fit.target_scale, _SMALLEST_SCALE)
+    reach = _LARGEST_TARGET * scale
+    clipped = np.clip(values, centre - reach, centre + reach)
+    return np.asarray((clipped - centre) / scale, np.float64)
+
+
+def _read_threshold(state: State) -> float:
+    """Return the parent's clipping threshold, limited to the range that a client accepts."""
+    return float(np.clip(AdditiveState(state).threshold, 1e-6, LARGEST_RESIDUAL))
 
 
 def _softmax_derivatives(scores: Floats, classes: np.ndarray) -> _Derivatives:
     probabilities = class_probabilities(scores)
-    observed = classes[:, None] == np.arange(probabilities.shape[1])
-    loss = -np.log(probabilities[observed])
+    one_hot = classes[:, None] == np.arange(probabilities.shape[1])
+    loss = -np.log(probabilities[one_hot])
     if scores.shape[1] == 1:
         bound = probabilities.max(axis=1)
         probabilities = probabilities[:, 1:]
-        observed = observed[:, 1:]
+        one_hot = one_hot[:, 1:]
     else:
+        # The residuals are largest if the least probable class is the true one.
         bound = np.sqrt((probabilities**2).sum(axis=1) + 1 - 2 * probabilities.min(axis=1))
-    return _Derivatives(loss, probabilities - observed, probabilities * (1 - probabilities), bound)
+    residuals = probabilities - one_hot
+    curvatures = probabilities * (1 - probabilities)
+    return _Derivatives(loss, residuals, curvatures, bound)
 
 
 def _huber_derivatives(scores: Floats, targets: Floats, state: State) -> _Derivatives:
-    threshold = float(np.clip(state["fit.threshold"][0], 1e-6, LARGEST_RESIDUAL))
+    threshold = _read_threshold(state)
     errors = scores - standardize(targets, state)[:, None]
     residuals = np.clip(errors, -threshold, threshold)
     loss = np.minimum(residuals * (errors - residuals / 2), LARGEST_RESIDUAL**2)[:, 0]
-    return _Derivatives(loss, residuals, np.ones_like(errors), np.full(len(errors), threshold))
+    return _Derivatives(loss, residuals, curvatures=np.ones_like(errors), bound=np.full(len(errors), threshold))
 
 
 def _tweedie_derivatives(scores: Floats, targets: Floats, state: State, private: bool) -> _Derivatives:
-    threshold = float(np.clip(state["fit.threshold"][0], 1e-6, LARGEST_RESIDUAL))
+    threshold = _read_threshold(state)
     scores, amounts = scale_amounts(scores, targets[:, None], state)
     # Below this score a row's residual is clipped, so its loss continues as a straight line.
     clipping_root = 2 * amounts / (threshold + np.sqrt(threshold**2 + 4 * amounts))

@@ -58,7 +58,9 @@ class AdditiveKind(SumKind):
     def personalize_model(cls, model: TableModel, own_rows: Any, site: str | None, person: str | None) -> TableModel:
         from fedbucket.learners.additive.personalization import personalize_on_table  # imports SciPy's optimizers
 
-        federated = (model if site is None else model.at_site(site)).predictor
+        if site is not None:
+            model = model.at_site(site)
+        federated = model.predictor
         assert isinstance(federated, AdditiveModel), "only the study's own model asks for this"
         return personalize_on_table(federated, own_rows, person, federated.site or site)
 
@@ -74,10 +76,8 @@ class AdditiveKind(SumKind):
     @property
     def calibration_remedy(self) -> str:
         if self.table.site_effects:
-            refit = ""
-        else:
-            refit = ", or fit again with table.site_effects = true"
-        return f"Run `fedbucket client personalize` there{refit}."
+            return "Run `fedbucket client personalize` there."
+        return "Run `fedbucket client personalize` there, or fit again with table.site_effects = true."
 
     def localize(self, model: Predictor, client: str) -> Predictor:
         if isinstance(model, AdditiveModel):
@@ -86,30 +86,28 @@ class AdditiveKind(SumKind):
 
     def describe(self) -> Description:
         description = super().describe()
+        model = description.model
         if self.table.exposure_column is not None:
-            description = description._replace(model=f"{description.model}, per unit of {self.table.exposure_column!r}")
+            model += f", per unit of {self.table.exposure_column!r}"
+
         study = study_of(self.settings)
-        noise = warn_of_noise(self.table, study.rows, study.noise_sd)
-        description = description._replace(notices=(*description.notices, *noise))
-        if not self.has_site_effects:
-            return description
-        notice = NOISED_SITE_DISCLOSURE
-        if self.settings.guarantee is None:
-            notice = EXACT_SITE_DISCLOSURE
-        return description._replace(notices=(*description.notices, notice))
+        notices = [*description.notices, *warn_of_noise(self.table, study.rows, study.noise_sd)]
+        if self.has_site_effects:
+            is_exact = self.settings.guarantee is None
+            notices.append(EXACT_SITE_DISCLOSURE if is_exact else NOISED_SITE_DISCLOSURE)
+        return Description(model, description.disclosures, tuple(notices))
 
     def describe_fit(self, names: Names) -> str:
         target = names.phrase(self.table.target)
-        residuals = "" if self.table.classes else ", and large residuals were clipped"
-        bounded = ""
-        if self.settings.guarantee:
-            bounded = f" Each record's influence was bounded{residuals}."
-        return (
-            f"We fitted an additive model of {target} on {names.list_inputs()}, with one smooth curve or "
-            "one effect per "
-            "level for each input. Curves are flat beyond the learned range, and missing values have their "
-            f"own effect.{bounded}{self._describe_link(names)}"
+        text = (
+            f"We fitted an additive model of {target} on {names.list_inputs()}, with one smooth curve or one effect "
+            "per level for each input. Curves are flat beyond the learned range, and missing values have their "
+            "own effect."
         )
+        if self.settings.guarantee:
+            clipping = "" if self.table.classes else ", and large residuals were clipped"
+            text += f" Each record's influence was bounded{clipping}."
+        return text + self._describe_link(names)
 
     def _describe_link(self, names: Names) -> str:
         table = self.table

@@ -27,6 +27,7 @@ from fedbucket.learners.additive.nodes import terms_of
 from fedbucket.learners.additive.noisy_newton import NoisyNewton
 from fedbucket.learners.additive.pairs.pair_fit import SCREENING, PairFit
 from fedbucket.learners.additive.site_effects import SiteEffects
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
 from fedbucket.learners.sums.link import without_negative_amounts
@@ -71,49 +72,63 @@ class AdditiveLearner(SumLearner):
         self._marginals = Marginals(terms, study.rows)
         self._blocks = blocks_of(study.table, choose_waves(study))
         self._client: str | None = None
-        self._sites = SiteEffects(study, self._blocks[-1]) if study.table.has_site_effects(len(study.sites)) else None
-        self._site_count = self._sites.count if self._sites else 0
-        self._pairs = PairFit(study, terms[:-1], self._site_count, self._budget.pairs) if study.pair_rounds else None
-        if self._sites:
-            fitted = [*self._blocks, self._sites.block]
-        else:
-            fitted = self._blocks
-        self._newton = _choose_newton(study)(study, fitted, terms[-1])
-        self._evaluation = evaluation or EvaluationSums(study.table, study.noise_sd > 0)
+        *inputs, target = terms
+
+        self._sites: SiteEffects | None = None
+        self._site_count = 0
+        fitted_blocks = list(self._blocks)
+        if study.table.has_site_effects(len(study.sites)):
+            self._sites = SiteEffects(study, self._blocks[-1])
+            self._site_count = self._sites.count
+            fitted_blocks.append(self._sites.block)
+
+        self._pairs: PairFit | None = None
+        if study.pair_rounds:
+            self._pairs = PairFit(study, inputs, self._site_count, self._budget.pairs)
+
+        solver_class = _choose_newton(study)
+        self._newton = solver_class(study, fitted_blocks, target)
+        self._evaluation = evaluation or EvaluationSums(study.table, is_noised=study.noise_sd > 0)
         self._amounts: AmountRounds | None = None
         if study.table.has_log_link:
             self._amounts = AmountRounds(study, self._budget.magnitudes, self._budget.level)
             self._evaluation = AmountEvaluationSums(study)
+
         kinds = [planned.kind for planned in self.plan]
         self._first_fit = kinds.index("marginals") + 1
         self._first_level = self._first_fit + study.rounds + study.pair_rounds
         self._first_evaluation = kinds.index("evaluation")
 
     def for_site(self, client: str) -> SumLearner:
-        own = copy(self)
-        own._client = client
-        return own
+        site_learner = copy(self)
+        site_learner._client = client
+        return site_learner
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        ranges = self._ranges.shares[: self.study.table.range_rounds]
-        fits = map(self._newton.layout, range(self.study.rounds))
-        return (
-            *(SumRound("ranges", self._ranges.size, share) for share in ranges),
-            *(self._amounts.before_fit if self._amounts else ()),
-            SumRound("marginals", self._marginals.size + self._site_count, self._budget.marginals),
-            *(SumRound(FIT, layout.size, self._budget.fit * share) for layout, share in fits),
-            *(self._pairs.plan if self._pairs else ()),
-            *(self._amounts.after_fit if self._amounts else ()),
-            *(SumRound("evaluation", self._evaluation.size, share, held_out=True) for share in SHARES),
-        )
+        range_shares = self._ranges.shares[: self.study.table.range_rounds]
+        rounds = [SumRound("ranges", self._ranges.size, share) for share in range_shares]
+        if self._amounts:
+            rounds += self._amounts.before_fit
+        rounds.append(SumRound("marginals", self._marginals.size + self._site_count, self._budget.marginals))
+        for index in range(self.study.rounds):
+            layout, share = self._newton.layout(index)
+            rounds.append(SumRound(FIT, layout.size, self._budget.fit * share))
+        if self._pairs:
+            rounds += self._pairs.plan
+        if self._amounts:
+            rounds += self._amounts.after_fit
+        rounds += [SumRound("evaluation", self._evaluation.size, share, held_out=True) for share in SHARES]
+        return tuple(rounds)
 
     def initial_state(self) -> State:
         state = {**self._ranges.initial_state(), **self._evaluation.initial_state()}
         state |= self._marginals.prepare(self._ranges.distributions(state))
-        state |= self._sites.initial_state() if self._sites else {}
-        state |= self._amounts.initial_state() if self._amounts else {}
-        return state | self._start_fit(state, None)
+        if self._sites:
+            state |= self._sites.initial_state()
+        if self._amounts:
+            state |= self._amounts.initial_state()
+        return state | self._start_fit(state, marginals=None)
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         kind = self.plan[round_].kind
@@ -138,34 +153,36 @@ class AdditiveLearner(SumLearner):
                 model = AdditiveModel.from_state(self.study.table, state).at_site(self._client)
                 state = {**state, "model.intercept": model.site_intercept}
                 return self._evaluation.sum_rows(round_ - self._first_evaluation, state, rows)
+            case _:
+                return self._sum_derivatives(round_, state, rows)
+
+    def _sum_derivatives(self, round_: int, state: State, rows: Columns) -> Floats:
+        """Return the sum of a round that fits the curves, or that screens or fits pairs."""
+        kind = self.plan[round_].kind
+        table = self.study.table
         if self._amounts:
             state = self._amounts.localize(state, self._client)
         design = Design(self._newton.blocks, state, rows)
         if self._pairs and kind in (SCREENING, PAIRS):
+            scores = design.scores(AdditiveState(state).average_weights)[:, 0]
             if kind == SCREENING:
-                sum_pairs = self._pairs.sums.screen
-            else:
-                sum_pairs = self._pairs.sums.fit
-            return sum_pairs(state, rows, design.positions, design.scores(state["fit.average"])[:, 0])
+                return self._pairs.sums.screen(state, rows, design.positions, scores)
+            return self._pairs.sums.fit(state, rows, design.positions, scores)
         layout, _ = self._newton.layout(round_ - self._first_fit)
         return fit_sum(layout, design, state, rows, table.target, private=self.study.noise_sd > 0, table=table)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Return the tensors that a round changes. After a void round, the next one works with what is known."""
         kind = self.plan[round_].kind
-        match kind:
-            case "ranges":
-                state = {**state, **(self._ranges.step(state, total) if total else {})}
-                is_last = self.plan[round_ + 1].kind != "ranges"
-                return {**state, **(self._marginals.prepare(self._ranges.distributions(state)) if is_last else {})}
-            case "marginals":
-                return self._step_marginals(state, total)
-            case "evaluation":
-                if total:
-                    return self._evaluation.step(round_ - self._first_evaluation, state, total)
-                return {}
+        if kind == "ranges":
+            return self._step_ranges(round_, state, total)
+        if kind == "marginals":
+            return self._step_marginals(state, total)
         if total is None:
             return {}
+
+        if kind == "evaluation":
+            return self._evaluation.step(round_ - self._first_evaluation, state, total)
         if self._amounts and kind == MAGNITUDES:
             return self._amounts.take_magnitudes(total)
         if self._amounts and kind == LEVEL:
@@ -178,28 +195,37 @@ class AdditiveLearner(SumLearner):
             state = self._step_curves(round_ - self._first_fit, state, total)
         return {**state, **self._publish(state)}
 
+    def _step_ranges(self, round_: int, state: State, total: Total | None) -> State:
+        if total:
+            state = {**state, **self._ranges.step(state, total)}
+        if self.plan[round_ + 1].kind == "ranges":
+            return state
+        distributions = self._ranges.distributions(state)
+        return {**state, **self._marginals.prepare(distributions)}
+
     def _step_marginals(self, state: State, total: Total | None) -> State:
         if total and self._sites:
             counts, total = self._sites.take_counts(total)
             state = {**state, **counts}
-        state = {**state, **(self._marginals.step(state, total) if total else {})}
+        if total:
+            state = {**state, **self._marginals.step(state, total)}
         return {**state, **self._start_fit(state, total)}
 
     def _step_curves(self, index: int, state: State, total: Total) -> State:
         layout, _ = self._newton.layout(index)
         state = {**state, **self._newton.record_loss(layout, state, total)}
         if self._sites:
-            state = {**state, "fit.site_rounds": state["fit.site_rounds"] + ~self._sites.find_absent(total)}
+            new_answers = np.where(self._sites.find_absent(total), 0, 1)
+            state = {**state, "fit.site_rounds": AdditiveState(state).site_rounds + new_answers}
             total = self._sites.hold_absent(layout, state, total)
-        changed = self._newton.step(layout, state, total)
-        return {**state, **changed, "model.fitted_rounds": state["model.fitted_rounds"] + 1}
+        updates = self._newton.step(layout, state, total)
+        return {**state, **updates, "model.fitted_rounds": state["model.fitted_rounds"] + 1}
 
     def _start_fit(self, state: State, marginals: Total | None) -> dict[str, Floats]:
-        # Little is known without the marginal counts.
         if marginals:
             noise_sd = marginals.extrapolated.noise_sd
         else:
-            noise_sd = self.study.rows / 30
+            noise_sd = self.study.rows / 30  # without the marginal counts, the expected ones are treated as noisy
         start = dict(self._newton.start(state, noise_sd / self._marginals.weights))
         if self._amounts:
             start |= self._amounts.start({**state, **start})
@@ -209,23 +235,27 @@ class AdditiveLearner(SumLearner):
 
     def _publish(self, state: State) -> State:
         """Return the averaged weights as effects in the target's own unit, which is all that prediction reads."""
-        (centre, scale) = state["fit.target"]
-        average = state["fit.average"]
+        fit = AdditiveState(state)
+        scale = fit.target_scale
+        average = fit.average_weights
         effects = np.zeros((self._marginals.size, average.shape[1]))
-        levels = np.zeros(self._site_count + 1)
         for block in self._blocks:
-            effects[block.term.nodes] = block.matrix(state["fit.basis"]) @ average[block.features]
+            effects[block.term.nodes] = block.matrix(fit.basis) @ average[block.features]
+
+        # The pair rounds also correct the curves, each site's level and, in the last element, the intercept.
         published: dict[str, Floats] = {}
+        level_corrections = np.zeros(self._site_count + 1)
         if self._pairs:
-            pairs, curves, levels = self._pairs.read_fitted(state)
-            published["model.pair_weights"] = scale * pairs
-            for block, weights in zip(self._blocks, curves, strict=True):
-                effects[block.term.nodes, 0] += state["model.pair_basis"][block.term.nodes] @ weights
-        intercept = centre + scale * (average[0] + levels[-1])
+            pair_weights, curve_corrections, level_corrections = self._pairs.read_fitted(state)
+            published["model.pair_weights"] = scale * pair_weights
+            for block, weights in zip(self._blocks, curve_corrections, strict=True):
+                effects[block.term.nodes, 0] += fit.pair_basis[block.term.nodes] @ weights
+
+        intercept = fit.target_centre + scale * (average[0] + level_corrections[-1])
         if self._sites:
-            level, tensors = self._sites.publish(state, levels[:-1, None])
-            intercept = intercept + level
-            published = {**published, **tensors}
+            mean_level, site_tensors = self._sites.publish(state, level_corrections[:-1, None])
+            intercept = intercept + mean_level
+            published |= site_tensors
         return published | {"model.effects": scale * effects, "model.intercept": intercept}
 
 

@@ -1,10 +1,11 @@
-"""Which evaluation an additive study has. A study keeps that of its `table.method`."""
+"""Select the evaluation of an additive study by its `table.method`."""
 
 import math
 
 from fedbucket.learners.additive.amounts.amount_evaluation import PART_WEIGHT, read_amount_figures
 from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.nodes import count_outputs
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import read_error_moments
 from fedbucket.learners.evaluation.figures import SHARES, Evaluation
@@ -30,14 +31,14 @@ def read_figures(table: Table, state: State) -> Evaluation:
         return read_amount_figures(state)
     if table.classes:
         return evaluate_risks(read_risk_counts(state))
-    return evaluate_errors(read_error_moments(state), float(state["fit.target"][1]))
+    return evaluate_errors(read_error_moments(state), AdditiveState(state).target_scale)
 
 
 def estimate_study_noise(table: Table, state: State) -> float:
-    """Return about `Study.noise_sd`, from the noise that the evaluation has recorded; 0 before the evaluation."""
+    """Estimate `Study.noise_sd` from the noise that the evaluation has recorded; 0 before the evaluation."""
     if table.method == 1 and not table.classes:
         parts = MOMENTS
     else:
         parts = count_outputs(table)
     weight = PART_WEIGHT if table.has_log_link else 1.0
-    return weight * float(state["evaluation.noise_sd"][0]) * math.sqrt(SHARES[-1] / parts)
+    return weight * AdditiveState(state).evaluation_noise_sd * math.sqrt(SHARES[-1] / parts)

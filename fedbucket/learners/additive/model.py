@@ -8,6 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from fedbucket.learners.additive.nodes import Term, interpolate_table, terms_of
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.link import predict_values
 from fedbucket.learners.sums.softmax import class_probabilities as class_probabilities
@@ -15,10 +16,29 @@ from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Parsed
 from fedbucket.tables.rows.encoding import Floats
 
-SITE_TENSOR = "model.site."  # and a client's id. Shape (2 + outputs,): its rows, a standard error, and its effect
+SITE_TENSOR = "model.site."  # followed by a client's id. Shape (2 + outputs,): the fields of `SiteEstimate`
 PAIR_TENSORS = ("model.pair_columns", "model.pair_basis", "model.pair_weights")
 CEILING = "model.ceiling"  # shape (1,): the largest score under the log link
 _LARGEST_FEATURE = 100.0  # keeps a pair's table finite, whatever the parent sends
+
+
+class SiteEstimate(NamedTuple):
+    """A site's training rows, and its effect, shape (outputs,). A site that was in no fitting round has 0 rows."""
+
+    rows: float
+    standard_error: float
+    effect: Floats
+
+
+def read_site_estimates(state: State) -> dict[str, SiteEstimate]:
+    """Return each site's estimate, sorted by client id; empty for a model without site effects."""
+    estimates = {}
+    for name in sorted(state):
+        if name.startswith(SITE_TENSOR):
+            tensor = state[name]
+            site = name.removeprefix(SITE_TENSOR)
+            estimates[site] = SiteEstimate(rows=tensor[0], standard_error=tensor[1], effect=tensor[2:])
+    return estimates
 
 
 class Pair(NamedTuple):
@@ -37,7 +57,7 @@ class Pair(NamedTuple):
 
 def read_pairs(state: State, inputs: int) -> np.ndarray:
     """Return the two inputs of each pair as valid indices, shape (pairs, 2)."""
-    return np.clip(state["model.pair_columns"], 0, inputs - 1).astype(np.int64)
+    return np.clip(AdditiveState(state).pair_columns, 0, inputs - 1).astype(np.int64)
 
 
 @dataclass(frozen=True)
@@ -55,8 +75,8 @@ class AdditiveModel:
         ranges: shape (columns, 2): the learned range of each term, the target last; zeros for a category.
         fitted_rounds: how many fitting rounds were completed.
         pair_tensors: the `PAIR_TENSORS` of a model with interactions.
-        site_effects: by client, shape (outputs,): what it adds to the intercept, which is that of the average site.
-        site: the one of them for which the model predicts.
+        site_effects: each client's offset from the intercept of the average site, shape (outputs,).
+        site: the client for which the model predicts; None for the average site.
         ceiling: the largest score under the log link, where several large factors would give an absurd product.
     """
 
@@ -75,25 +95,37 @@ class AdditiveModel:
     @classmethod
     def from_state(cls, table: Table, state: State) -> "AdditiveModel":
         """Return the model in the tensors of a global model."""
-        tensors = (state[f"model.{name}"] for name in ("knots", "effects", "intercept", "mass", "ranges"))
-        knots, effects, intercept, mass, ranges = tensors
-        pairs = {name: state[name] for name in PAIR_TENSORS if name in state}
-        sites = {name.removeprefix(SITE_TENSOR): own for name, own in state.items() if name.startswith(SITE_TENSOR)}
-        known = {site: own[2:] for site, own in sorted(sites.items()) if own[0] > 0}
-        rounds = int(state["model.fitted_rounds"][0])
-        ceiling = state[CEILING] if table.has_log_link else None
-        return cls(table, knots, effects, intercept, mass, ranges, rounds, pairs, known, ceiling=ceiling)
+        stored = AdditiveState(state)
+        sites = read_site_estimates(state)
+        return cls(
+            table=table,
+            knots=stored.knots,
+            effects=stored.effects,
+            intercept=stored.intercept,
+            mass=stored.mass,
+            ranges=stored.ranges,
+            fitted_rounds=int(stored.fitted_rounds),
+            pair_tensors={name: state[name] for name in PAIR_TENSORS if name in state},
+            site_effects={site: estimate.effect for site, estimate in sites.items() if estimate.rows > 0},
+            ceiling=state[CEILING] if table.has_log_link else None,
+        )
 
     def to_tensors(self) -> dict[str, Floats]:
         """Return the tensors of a model with the same scores. The effect of `site` becomes part of its intercept."""
-        tensors = {f"model.{name}": getattr(self, name) for name in ("knots", "effects", "mass", "ranges")}
-        tensors |= {"model.intercept": self.site_intercept, "model.fitted_rounds": np.array([1.0 * self.fitted_rounds])}
+        tensors = {
+            "model.knots": self.knots,
+            "model.effects": self.effects,
+            "model.mass": self.mass,
+            "model.ranges": self.ranges,
+            "model.intercept": self.site_intercept,
+            "model.fitted_rounds": np.array([float(self.fitted_rounds)]),
+        }
         if self.ceiling is not None:
             tensors[CEILING] = self.ceiling
         return tensors | dict(self.pair_tensors)
 
     def at_site(self, client: str | None) -> "AdditiveModel":
-        """Return the model for a client's rows. One without an effect of its own gets the average."""
+        """Return the model for a client's rows. A client without an effect is treated as the average site."""
         return replace(self, site=client if client in self.site_effects else None)
 
     @property
@@ -108,11 +140,13 @@ class AdditiveModel:
         """The fitted interactions."""
         if not self.pair_tensors:
             return []
-        basis = np.clip(self.pair_tensors["model.pair_basis"], -_LARGEST_FEATURE, _LARGEST_FEATURE)
+        stored = AdditiveState(self.pair_tensors)
+        basis = np.clip(stored.pair_basis, -_LARGEST_FEATURE, _LARGEST_FEATURE)
         pairs = []
         columns = read_pairs(self.pair_tensors, len(self.terms))
-        for indices, weights in zip(columns, self.pair_tensors["model.pair_weights"], strict=True):
-            first, second = (self.terms[index] for index in indices)
+        for (first_index, second_index), weights in zip(columns, stored.pair_weights, strict=True):
+            first = self.terms[first_index]
+            second = self.terms[second_index]
             if weights.any() and not first.is_offset and not second.is_offset:
                 pairs.append(Pair(first, second, basis[first.nodes] @ weights, basis[second.nodes]))
         return pairs
@@ -160,6 +194,7 @@ class AdditiveModel:
 
     def importance(self, term: Term) -> float:
         """Return the standard deviation of a column's effect over the training rows, averaged over the outputs."""
-        share = term.shares(self.mass)
+        shares = term.shares(self.mass)
         effects = self.effects[term.nodes]
-        return float(np.sqrt((share @ (effects - share @ effects) ** 2).mean()))
+        variances = shares @ (effects - shares @ effects) ** 2
+        return float(np.sqrt(variances.mean()))

@@ -9,6 +9,7 @@ import numpy as np
 
 from fedbucket.learners.additive.fit_sums import LARGEST_LOG_LOSS, FitLayout
 from fedbucket.learners.additive.noisy_newton import PLAIN_STEPS, NoisyNewton
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
@@ -20,8 +21,9 @@ _STEEP = 0.5  # the slope after a step over that before it, from which the step 
 _CLEAR_SLOPE = 2.0  # standard deviations of noise
 _RATE_CUT = 0.3  # the smallest factor of a rate in one round
 _RATE_GROWTH = 1.3
-_CLEAR_INCREASE = 4.0  # of the loss, in standard deviations of noise
-_LARGE_INCREASE = 0.05  # and relative to the earlier loss
+# An increase of the loss is reported if it exceeds the sum of these two margins.
+_CLEAR_INCREASE = 4.0  # in standard deviations of noise
+_LARGE_INCREASE = 0.05  # relative to the earlier loss
 
 
 class MulticlassNewton(NoisyNewton):
@@ -43,7 +45,7 @@ class MulticlassNewton(NoisyNewton):
         if total.coverage < 1:  # the losses of different sites cannot be compared
             return {}
         _, statistic, _ = layout.unpack(total.values)
-        unit = LARGEST_LOG_LOSS / state["fit.rows"][0]
+        unit = LARGEST_LOG_LOSS / AdditiveState(state).rows
         newest = unit * np.array([statistic, total.noise_sd / layout.statistic_weight])
         return {_LOSSES: np.vstack([state[_LOSSES][1:], newest])}
 
@@ -52,44 +54,56 @@ class MulticlassNewton(NoisyNewton):
         gradient, _, curvature = layout.unpack(total.values)
         noise_sd = total.noise_sd / layout.gradient_weight
         if layout.matrices:
-            state = {**state, **self._take_curvature(state, curvature[0], total.noise_sd / layout.curvature_weight)}
-        gradient = self._penalize(state, gradient, threshold=1.0)
-        gradient -= gradient.mean(axis=1, keepdims=True)  # a shift of all logits means nothing
+            curvature_sd = total.noise_sd / layout.curvature_weight
+            state = {**state, **self._update_curvature(AdditiveState(state), curvature[0], curvature_sd)}
+        fit = AdditiveState(state)
+        gradient = self._penalize(fit, gradient, threshold=1.0)
+        gradient -= gradient.mean(axis=1, keepdims=True)  # a shift of all logits changes no probability
 
-        kept, rates = _search_line(state, gradient, noise_sd)
-        weights = state["fit.weights"] + (1 - kept) * state["fit.velocity"]
-        gradient = kept * gradient + (1 - kept) * state["fit.gradient"]
-        step, remaining = self._solve(state, gradient, noise_sd, threshold=1.0, rates=rates)
+        # Take back the overshoot, and interpolate the gradient at that point.
+        kept_share, rates = _search_line(fit, gradient, noise_sd)
+        weights = fit.weights + (1 - kept_share) * fit.velocity
+        gradient = kept_share * gradient + (1 - kept_share) * fit.previous_gradient
+
+        step, remaining_loss = self._solve(fit, gradient, noise_sd, threshold=1.0, rates=rates)
         velocity = step * _LONGEST_STEP / np.maximum(np.linalg.norm(step, axis=0), _LONGEST_STEP)
-        if state["model.fitted_rounds"][0] >= PLAIN_STEPS:
-            velocity += np.where(kept == 1, _MOMENTUM * state["fit.velocity"], 0.0)
+        if fit.fitted_rounds >= PLAIN_STEPS:
+            velocity += np.where(kept_share == 1, _MOMENTUM * fit.velocity, 0.0)
         return {
             **state,
-            **self._move(state, weights, velocity, remaining),
+            **self._move(fit, weights, velocity, remaining_loss),
             "fit.gradient": gradient,
             "fit.rates": rates,
         }
 
 
-def _search_line(state: State, gradient: Floats, noise_sd: float) -> tuple[Floats, Floats]:
+def _search_line(fit: AdditiveState, gradient: Floats, noise_sd: float) -> tuple[Floats, Floats]:
     """Return for each class the part of its last step to keep, by the secant rule, and its next rate."""
-    last_step = state["fit.velocity"]
-    descent_before = np.maximum((last_step * state["fit.gradient"]).sum(axis=0), 1e-12)
+    last_step = fit.velocity
+    descent_before = np.maximum((last_step * fit.previous_gradient).sum(axis=0), 1e-12)
     descent_after = (last_step * gradient).sum(axis=0)
     steep = _STEEP * descent_before + _CLEAR_SLOPE * noise_sd * np.linalg.norm(last_step, axis=0)
-    kept = np.where(descent_after < -steep, descent_before / (descent_before + np.abs(descent_after)), 1.0)
-    factors = np.where(descent_after > steep, _RATE_GROWTH, np.maximum(kept, _RATE_CUT))
-    return kept, np.clip(state["fit.rates"] * factors, 1e-6, 1.0)
+    was_too_long = descent_after < -steep
+    was_too_short = descent_after > steep
+
+    secant_root = descent_before / (descent_before + np.abs(descent_after))
+    kept_share = np.where(was_too_long, secant_root, 1.0)
+    rate_factors = np.where(was_too_short, _RATE_GROWTH, np.maximum(kept_share, _RATE_CUT))
+    return kept_share, np.clip(fit.rates * rate_factors, 1e-6, 1.0)
 
 
 def find_loss_increase(state: State) -> tuple[float, float] | None:
     """Return an earlier training loss and the last measured one, if that is clearly higher; otherwise None."""
     if _LOSSES not in state:
         return None
-    losses, noise_sds = state[_LOSSES][state[_LOSSES][:, 1] > 0].T
+    losses, noise_sds = state[_LOSSES].T
+    is_measured = noise_sds > 0
+    losses = losses[is_measured]
+    noise_sds = noise_sds[is_measured]
     if not len(losses):
         return None
     limits = (1 + _LARGE_INCREASE) * losses + _CLEAR_INCREASE * np.hypot(noise_sds, noise_sds[-1])
     if losses[-1] <= limits.min():
         return None
-    return max(float(losses[limits.argmin()]), 0.0), float(losses[-1])
+    earlier_loss = max(float(losses[limits.argmin()]), 0.0)
+    return earlier_loss, float(losses[-1])

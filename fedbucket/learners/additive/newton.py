@@ -1,4 +1,4 @@
-"""What the two ways of fitting share: their interface, and the starting point that the marginal counts give."""
+"""The base class of the solvers: their interface, and the starting point that the marginal counts give."""
 
 import math
 from abc import ABC, abstractmethod
@@ -8,10 +8,15 @@ import numpy as np
 from fedbucket.learners.additive.basis import Block, build_matrix
 from fedbucket.learners.additive.fit_sums import FitLayout
 from fedbucket.learners.additive.nodes import KNOTS, Term, count_outputs
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State, Study, Total
 from fedbucket.tables.rows.encoding import Floats
 
-CONVERGED = 0.005  # loss per row that a further step may still promise, in nats or in half the target's variance
+CONVERGED = 0.005  # the largest predicted decrease in loss per row, in nats or in half the target's variance
+
+_PSEUDO_COUNT = 0.5  # added to the rows of each class
+_TAIL_SDS = 3  # a tail of the target with fewer standard deviations of noise is clipped
+_TAIL_LIMITS = (0.001, 0.25)  # the share of the rows in such a tail
 
 
 class Newton(ABC):
@@ -39,7 +44,7 @@ class Newton(ABC):
 
     @abstractmethod
     def own_state(self, start: State) -> State:
-        """Return the tensors that only this way of fitting has, given those of `start`."""
+        """Return this solver's additional initial tensors, given the common ones in `start`."""
 
     def record_loss(self, layout: FitLayout, state: State, total: Total) -> State:
         """Return the tensors that track the model's loss, from a total that is not yet adjusted for absent sites."""
@@ -49,35 +54,30 @@ class Newton(ABC):
         """Return the fit's tensors before its first round: the features, and the weights of the best constant.
 
         Args:
-            noise_sds: of the marginal counts, for each term.
+            noise_sds: the standard deviation of the noise in each term's marginal counts, the target last.
         """
-        knots = state["model.knots"]
-        mass = state["model.mass"]
-        matrices = []
-        squared_length = 1.0
-        for index, block in enumerate(self.blocks):
-            if block.fixed is not None:
-                matrices.append(block.fixed)
-                squared_length += block.fixed[0] @ block.fixed[0]
-                continue
-            own = mass[block.term.nodes]
-            matrices.append(matrix := build_matrix(block, knots, state["model.ranges"][index], own, noise_sds[index]))
-            squared_length += own @ (matrix**2).sum(axis=1) / own.sum()
-        counts = mass[self.target.nodes][:-1]
+        marginals = AdditiveState(state)
+        matrices, feature_norm = self._build_features(marginals, noise_sds)
+        is_active = [np.abs(matrix).max(axis=0) > 1e-9 for matrix in matrices]
+
+        counts = marginals.mass[self.target.nodes][:-1]
         weights = np.zeros((self.features, self.outputs))
         scaling = np.array([0.0, 1.0])
         output_shares = np.ones(1)
         if self.study.table.classes:
-            shares = (counts + 0.5) / (counts + 0.5).sum()
-            weights[0] = np.log(shares) if self.outputs > 1 else np.log(shares[1] / shares[0])
+            shares = (counts + _PSEUDO_COUNT) / (counts + _PSEUDO_COUNT).sum()
             if self.outputs > 1:
+                weights[0] = np.log(shares)
                 output_shares = shares * (1 - shares) / (shares @ (1 - shares))
+            else:
+                weights[0] = np.log(shares[1] / shares[0])
         else:
-            scaling = _centre_and_scale(self.target.knots(knots), counts, noise_sds[-1])
+            scaling = _centre_and_scale(self.target.knots(marginals.knots), counts, noise_sds[-1])
+
         start = {
             "fit.basis": np.concatenate([matrix.ravel() for matrix in matrices]),
-            "fit.active": np.concatenate([[1.0], *(np.abs(matrix).max(axis=0) > 1e-9 for matrix in matrices)]),
-            "fit.length": np.array([math.sqrt(squared_length)]),
+            "fit.active": np.concatenate([[1.0], *is_active]),
+            "fit.length": np.array([feature_norm]),
             "fit.rows": np.array([self._estimate_rows(counts, noise_sds[-1])]),
             "fit.target": scaling,
             "fit.output_shares": output_shares,
@@ -88,22 +88,40 @@ class Newton(ABC):
         }
         return {**start, **self.own_state(start)}
 
+    def _build_features(self, marginals: AdditiveState, noise_sds: Floats) -> tuple[list[Floats], float]:
+        """Return each block's matrix, and the root mean square of the norms of the rows' features."""
+        matrices = []
+        squared_norm = 1.0  # the constant feature
+        for index, block in enumerate(self.blocks):
+            if block.fixed is None:
+                mass = marginals.mass[block.term.nodes]
+                matrix = build_matrix(block, marginals.knots, marginals.ranges[index], mass, noise_sds[index])
+                squared_norm += mass @ (matrix**2).sum(axis=1) / mass.sum()
+            else:
+                matrix = block.fixed
+                squared_norm += matrix[0] @ matrix[0]
+            matrices.append(matrix)
+        return matrices, math.sqrt(squared_norm)
+
     def _estimate_rows(self, counts: Floats, noise_sd: float) -> float:
-        """Return the training rows: the counted ones, drawn towards the declared ones as far as noise demands."""
-        doubt = noise_sd**2 * len(counts)
-        declared = float(self.study.rows)
-        trust = (declared / 5) ** 2 / ((declared / 5) ** 2 + doubt)
-        return max(1.0, trust * float(counts.sum()) + (1 - trust) * declared)
+        """Estimate the training rows as the inverse-variance mean of the counted and the declared number."""
+        declared_rows = float(self.study.rows)
+        declared_variance = (declared_rows / 5) ** 2
+        noise_variance = noise_sd**2 * len(counts)
+        weight = declared_variance / (declared_variance + noise_variance)
+        return max(1.0, weight * float(counts.sum()) + (1 - weight) * declared_rows)
 
 
 def _centre_and_scale(knots: Floats, counts: Floats, noise_sd: float) -> Floats:
     """Return the mean and standard deviation of a numeric target, with tails that noise could explain cut off."""
     shares = counts / counts.sum()
-    tail = float(np.clip(3 * noise_sd / counts.sum(), 0.001, 0.25))
-    ends = np.minimum(np.searchsorted(np.cumsum(shares), [tail, 1 - tail]), KNOTS - 1)
-    if knots[ends[0]] < knots[ends[1]]:
-        values = np.clip(knots, *knots[ends])
-    else:
-        values = knots
+    tail = float(np.clip(_TAIL_SDS * noise_sd / counts.sum(), *_TAIL_LIMITS))
+    end_nodes = np.searchsorted(np.cumsum(shares), [tail, 1 - tail])
+    low, high = knots[np.minimum(end_nodes, KNOTS - 1)]
+    values = np.clip(knots, low, high) if low < high else knots
+
     centre = float(shares @ values)
-    return np.array([centre, math.sqrt(shares @ (values - centre) ** 2) or max(abs(centre), 1.0)])
+    scale = math.sqrt(shares @ (values - centre) ** 2)
+    if scale == 0:
+        scale = max(abs(centre), 1.0)
+    return np.array([centre, scale])

@@ -5,7 +5,6 @@ one more for a missing value. A category has one node per level, and one more fo
 columns are numbered consecutively.
 """
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -33,6 +32,11 @@ class Position:
     upper: NDArray[Any]
     fraction: Floats
 
+    @property
+    def is_at_nodes(self) -> bool:
+        """Whether no row needs interpolation. A category shows this by using one array as `lower` and `upper`."""
+        return self.lower is self.upper
+
     def interpolate(self, at_nodes: Floats) -> Floats:
         """Return the rows' values, shape (n, k), from values at the nodes, shape (nodes, k).
 
@@ -40,33 +44,33 @@ class Position:
         """
         at_nodes = np.asarray(at_nodes, np.float64)
         values: Floats = at_nodes.take(self.lower, axis=0)
-        if self.lower is not self.upper:
+        if not self.is_at_nodes:
             values *= (1 - self.fraction)[:, None]
             values += at_nodes.take(self.upper, axis=0) * self.fraction[:, None]
         return values
 
     def accumulate(self, weights: Floats, nodes: int) -> Floats:
         """Return the transpose of `interpolate` for one value per row: shape (nodes,) from shape (n,)."""
-        if self.lower is self.upper:
+        if self.is_at_nodes:
             return np.asarray(np.bincount(self.lower, weights, nodes), np.float64)
-        upper = weights * self.fraction
-        return np.asarray(
-            np.bincount(self.lower, weights - upper, nodes) + np.bincount(self.upper, upper, nodes), np.float64
-        )
+        upper_weights = weights * self.fraction
+        lower_sums = np.bincount(self.lower, weights - upper_weights, nodes)
+        upper_sums = np.bincount(self.upper, upper_weights, nodes)
+        return np.asarray(lower_sums + upper_sums, np.float64)
 
 
 def interpolate_table(first: Position, second: Position, table: Floats) -> Floats:
-    """Return the rows' values, shape (n,), in a table over the nodes of two columns. It too works elementwise."""
+    """Interpolate bilinearly in a table over two columns' nodes, shape (n,). No row affects another's rounding."""
 
     def along_second(nodes: NDArray[Any]) -> Floats:
         values = np.asarray(table[nodes, second.lower], np.float64)
-        if second.lower is not second.upper:
+        if not second.is_at_nodes:
             values *= 1 - second.fraction
             values += table[nodes, second.upper] * second.fraction
         return values
 
     lower = along_second(first.lower)
-    if first.lower is first.upper:
+    if first.is_at_nodes:
         return lower
     upper = along_second(first.upper)
     return np.asarray(lower * (1 - first.fraction) + upper * first.fraction, np.float64)
@@ -109,23 +113,23 @@ class Term:
         missing = np.flatnonzero(np.isnan(values))
         values = np.clip(values, knots[0], knots[-1])
         values[missing] = knots[0]
+
         # Counting the knots below each value is faster than a binary search, which mispredicts its branches.
         is_above = values > knots[1:-1, None]
         lower = is_above.view(np.uint8).sum(axis=0, dtype=np.uint8).astype(np.intp)
         upper = lower + 1
+
+        # Turn the values into fractions of their intervals, in place.
         widths = np.diff(knots)
         values -= knots.take(lower)
         values /= np.where(widths > 0, widths, np.inf).take(lower)
         lower[missing] = upper[missing] = KNOTS
-        return Position(lower, upper, values)
+        return Position(lower, upper, fraction=values)
 
 
 def terms_of(table: Table) -> list[Term]:
-    """Return the terms of the model's inputs in the order of their names, and last one for the target."""
-    return list(_terms(table))
-
-
-def _terms(table: Table) -> Iterator[Term]:
+    """Return the terms of the model's inputs in the order of their names, followed by the target's term."""
+    terms = []
     start = 0
     for name in (*table.features, table.target):
         column = table.columns[name]
@@ -133,8 +137,9 @@ def _terms(table: Table) -> Iterator[Term]:
             size = len(column.levels) + 1
         else:
             size = KNOTS + 1
-        yield Term(name, column, slice(start, start + size), is_offset=name == table.exposure_column)
+        terms.append(Term(name, column, slice(start, start + size), is_offset=name == table.exposure_column))
         start += size
+    return terms
 
 
 def count_outputs(table: Table) -> int:

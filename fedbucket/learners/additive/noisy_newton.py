@@ -12,18 +12,34 @@ import numpy as np
 from fedbucket.learners.additive.amounts.magnitudes import Amounts
 from fedbucket.learners.additive.fit_sums import LARGEST_RESIDUAL, FitLayout
 from fedbucket.learners.additive.newton import Newton
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
 _CURVATURE_SHARE = 0.1  # of the fit's budget
 _THRESHOLD_SHARE = 0.03  # for adapting the clipping threshold of a regression
-_AMOUNT_CLIPPING = 0.7  # lowers the wanted mean square under the log link, so that fewer residuals are clipped
 _MOMENTUM = 0.6
 PLAIN_STEPS = 3  # before momentum starts
 _PRIOR = 0.3  # ridge penalty that the sampling error alone calls for
 _RIDGE = {"classification": 0.1, "regression": 0.5}  # further penalty per standard deviation of the study's noise
 _CAUTION = {"classification": 12, "regression": 25}  # how fast the eigenvalue floor rises with the noise per row
-_SIGNIFICANT = 8  # times what noise alone would promise: a step that promises less does not count as progress
+_MAX_CAUTION = 4.0
+_CLASS_FLOOR = 0.7  # scales the eigenvalue floor if there are several outputs
+_SIGNIFICANT = 8  # a step counts as progress beyond this multiple of the decrease that noise alone would predict
+
+# The cap on a row's curvature, per unit of the norm of its features.
+_REGRESSION_CAP = 1.0
+_MULTICLASS_CAP = 0.8
+_BINARY_CAP_LIMITS = (0.3, 0.5)
+_BINARY_CAP_PER_ODDS = 15
+
+# The adaptation of the clipping threshold.
+_MEAN_SQUARE_FACTOR = 1.6  # the target mean square, per cube root of the noise per row
+_MEAN_SQUARE_LIMITS = (0.08, 0.6)
+_AMOUNT_CLIPPING = 0.7  # lowers that target under the log link, so that fewer residuals are clipped
+_RATIO_LIMITS = (0.3, 3)  # for the measured mean square over its target
+_THRESHOLD_RATE = 0.7
+_SMALLEST_THRESHOLD = 0.01
 
 
 class NoisyNewton(Newton):
@@ -38,116 +54,147 @@ class NoisyNewton(Newton):
 
     def layout(self, index: int) -> tuple[FitLayout, float]:
         rounds = self.study.rounds
-        with_curvature = {0, rounds // 5, rounds // 2}
-        statistic = self.statistic_share
-        curvature = _CURVATURE_SHARE / len(with_curvature) * (index in with_curvature)
-        shares = ((1 - _CURVATURE_SHARE - statistic) / rounds, statistic / rounds, curvature)
-        weights = (math.sqrt(share / math.fsum(shares)) for share in shares)
-        return FitLayout(self.features, self.outputs, int(index in with_curvature), *weights), math.fsum(shares)
+        curvature_rounds = {0, rounds // 5, rounds // 2}
+        has_curvature = index in curvature_rounds
+        gradient_share = (1 - _CURVATURE_SHARE - self.statistic_share) / rounds
+        statistic_share = self.statistic_share / rounds
+        curvature_share = _CURVATURE_SHARE / len(curvature_rounds) if has_curvature else 0.0
+        round_share = math.fsum([gradient_share, statistic_share, curvature_share])
+        layout = FitLayout(
+            self.features,
+            self.outputs,
+            matrices=1 if has_curvature else 0,
+            gradient_weight=math.sqrt(gradient_share / round_share),
+            statistic_weight=math.sqrt(statistic_share / round_share),
+            curvature_weight=math.sqrt(curvature_share / round_share),
+        )
+        return layout, round_share
 
     def own_state(self, start: State) -> State:
-        largest = {0: 1.0, 2: 0.5}.get(len(self.study.table.classes), 0.8)  # curvature of a row, per unit of its length
-        if len(self.study.table.classes) == 2:  # rows of a rare outcome have little, and a lower cap means less noise
-            largest = float(np.clip(15 * np.exp(-abs(start["fit.weights"][0, 0])), 0.3, largest))
-        cap = largest * start["fit.length"]
+        fit = AdditiveState(start)
+        cap = self._choose_curvature_cap(fit) * fit.feature_norm
         return {
             "fit.threshold": np.ones(1),
-            "fit.curvature_cap": cap,
+            "fit.curvature_cap": np.array([cap]),
             "fit.curvature": np.zeros((self.features, self.features)),
-            "fit.curvature_floor": cap * start["fit.rows"],  # safe until a curvature arrives
+            "fit.curvature_floor": np.array([cap * fit.rows]),  # safe until a curvature arrives
             "fit.curvature_releases": np.zeros(1),
             "fit.velocity": np.zeros((self.features, self.outputs)),
         }
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
         total = total.extrapolated
-        done = int(state["model.fitted_rounds"][0])
+        fit = AdditiveState(state)
         gradient, statistic, curvature = layout.unpack(total.values)
-        changed: dict[str, Floats] = {}
+        updates: dict[str, Floats] = {}
         if layout.matrices:
-            changed |= self._take_curvature(state, curvature[0], total.noise_sd / layout.curvature_weight)
+            updates |= self._update_curvature(fit, curvature[0], total.noise_sd / layout.curvature_weight)
         if layout.statistic_weight:
-            changed |= self._adapt_threshold(state, statistic, total.noise_sd / layout.statistic_weight)
-        threshold = float(state["fit.threshold"][0])
-        gradient = self._penalize(state, gradient, threshold)
-        step, remaining = self._solve(
-            {**state, **changed}, gradient, total.noise_sd / layout.gradient_weight, threshold
-        )
-        velocity = step + _MOMENTUM * (done >= PLAIN_STEPS) * state["fit.velocity"]
-        return changed | self._move(state, state["fit.weights"], velocity, remaining)
+            updates |= self._adapt_threshold(fit, statistic, total.noise_sd / layout.statistic_weight)
 
-    def _move(self, state: State, start: Floats, velocity: Floats, remaining: float) -> dict[str, Floats]:
+        # The step uses the new curvature, but the old threshold, at which this gradient was clipped.
+        updated_fit = AdditiveState({**state, **updates})
+        gradient = self._penalize(fit, gradient, fit.threshold)
+        gradient_sd = total.noise_sd / layout.gradient_weight
+        step, remaining_loss = self._solve(updated_fit, gradient, gradient_sd, fit.threshold)
+
+        momentum = _MOMENTUM if fit.fitted_rounds >= PLAIN_STEPS else 0.0
+        velocity = step + momentum * fit.velocity
+        return updates | self._move(fit, fit.weights, velocity, remaining_loss)
+
+    def _choose_curvature_cap(self, fit: AdditiveState) -> float:
+        classes = len(self.study.table.classes)
+        if classes == 0:
+            return _REGRESSION_CAP
+        if classes == 2:  # rows of a rare outcome have little curvature, and a lower cap means less noise
+            intercept = fit.weights[0, 0]
+            rare_class_odds = np.exp(-abs(intercept))
+            return float(np.clip(_BINARY_CAP_PER_ODDS * rare_class_odds, *_BINARY_CAP_LIMITS))
+        return _MULTICLASS_CAP
+
+    def _move(self, fit: AdditiveState, start: Floats, velocity: Floats, remaining_loss: float) -> dict[str, Floats]:
         """Return the weights after a step from `start`, and their average over the later rounds."""
         weights = start - velocity
-        averaged = max(1, int(state["model.fitted_rounds"][0]) + 1 - self.study.rounds // 3)
+        burn_in = self.study.rounds // 3
+        averaged_rounds = max(1, int(fit.fitted_rounds) + 1 - burn_in)
         return {
             "fit.weights": weights,
             "fit.velocity": velocity,
-            "fit.average": state["fit.average"] + (weights - state["fit.average"]) / averaged,
-            "model.remaining": np.array([remaining]),
+            "fit.average": fit.average_weights + (weights - fit.average_weights) / averaged_rounds,
+            "model.remaining": np.array([remaining_loss]),
         }
 
-    def _choose_penalty(self, state: State, threshold: float) -> float:
-        length = float(state["fit.length"][0])
-        penalty = length * threshold**2 * (_PRIOR + _RIDGE[self.study.table.task] * self.study.noise_sd)
+    def _choose_penalty(self, fit: AdditiveState, threshold: float) -> float:
+        ridge = _PRIOR + _RIDGE[self.study.table.task] * self.study.noise_sd
+        penalty = fit.feature_norm * threshold**2 * ridge
         if self.study.table.has_log_link:  # only rows with an amount come near the threshold
-            penalty *= math.sqrt(Amounts.from_state(state).positive_share)
+            penalty *= math.sqrt(Amounts.from_state(fit.tensors).positive_share)
         return penalty
 
-    def _penalize(self, state: State, gradient: Floats, threshold: float) -> Floats:
+    def _penalize(self, fit: AdditiveState, gradient: Floats, threshold: float) -> Floats:
         """Return the gradient of the penalised loss, from the clients' gradient in units of `threshold`."""
-        penalties = np.where(np.arange(self.features) == 0, 0.0, self._choose_penalty(state, threshold))[:, None]
-        return np.asarray(threshold * gradient + penalties * state["fit.weights"], np.float64)
+        penalties = np.full((self.features, 1), self._choose_penalty(fit, threshold))
+        penalties[0] = 0.0  # the constant is not penalised
+        return np.asarray(threshold * gradient + penalties * fit.weights, np.float64)
 
     def _solve(
-        self, state: State, gradient: Floats, noise_sd: float, threshold: float, rates: Floats | float = 1.0
+        self, fit: AdditiveState, gradient: Floats, noise_sd: float, threshold: float, rates: Floats | float = 1.0
     ) -> tuple[Floats, float]:
-        """Return the Newton step, and the loss per row that it promises beyond noise.
+        """Return the Newton step, and the decrease in loss per row that it predicts beyond noise.
 
         Args:
-            gradient: that of the penalised loss.
-            threshold: the one at which the clients clipped their residuals.
+            gradient: the gradient of the penalised loss.
+            threshold: the threshold at which the clients clipped their residuals.
             rates: for each output, the divisor of its curvature.
         """
-        active = state["fit.active"] > 0
-        length = float(state["fit.length"][0])
-        floor = float(state["fit.curvature_floor"][0])
-        penalty = self._choose_penalty(state, threshold)
+        active = fit.active > 0
         gradient = gradient[active]
-        values, vectors = np.linalg.eigh(state["fit.curvature"][np.ix_(active, active)])
-        shares = state["fit.output_shares"]  # one matrix serves all classes, each in proportion to its variance
-        floors = floor * (0.7 * np.sqrt(shares) if self.outputs > 1 else 1.0)
-        scales = np.maximum(values[:, None] * shares, floors) / rates + penalty
-        step = np.zeros((self.features, self.outputs))
-        step[active] = vectors @ (vectors.T @ gradient / scales)
-        promised = float(
-            (gradient * step[active]).sum() - _SIGNIFICANT * (threshold * noise_sd) ** 2 * (1 / scales).sum()
-        )
-        return step, max(0.0, promised) * length / 2 / float(state["fit.rows"][0])
+        eigenvalues, eigenvectors = np.linalg.eigh(fit.curvature[np.ix_(active, active)])
 
-    def _take_curvature(self, state: State, curvature: Floats, noise_sd: float) -> dict[str, Floats]:
-        """Return the curvature after a release. That of a regression never changes, so its releases are averaged."""
-        cap = state["fit.curvature_cap"]
-        releases = state["fit.curvature_releases"] * (not self.study.table.classes) + 1
-        caution = min(4.0, 1 + _CAUTION[self.study.table.task] * self._noise_per_row(state))
+        # One matrix serves all classes, each in proportion to its variance.
+        floors = np.full(self.outputs, fit.curvature_floor)
+        if self.outputs > 1:
+            floors *= _CLASS_FLOOR * np.sqrt(fit.output_shares)
+        floored_eigenvalues = np.maximum(eigenvalues[:, None] * fit.output_shares, floors)
+        scales = floored_eigenvalues / rates + self._choose_penalty(fit, threshold)
+        step = np.zeros((self.features, self.outputs))
+        step[active] = eigenvectors @ (eigenvectors.T @ gradient / scales)
+
+        newton_decrement = (gradient * step[active]).sum()
+        noise_allowance = _SIGNIFICANT * (threshold * noise_sd) ** 2 * (1 / scales).sum()
+        excess = max(0.0, float(newton_decrement - noise_allowance))
+        return step, excess * fit.feature_norm / 2 / fit.rows
+
+    def _update_curvature(self, fit: AdditiveState, curvature: Floats, noise_sd: float) -> dict[str, Floats]:
+        """Return the curvature after a release. A regression's curvature is constant, so its releases are averaged."""
+        cap = fit.curvature_cap
+        releases = 1.0 if self.study.table.classes else fit.curvature_releases + 1
+        caution = min(_MAX_CAUTION, 1 + _CAUTION[self.study.table.task] * self._noise_per_row(fit))
+        floor = caution * cap * noise_sd * np.sqrt(2 * fit.active.sum() / releases)
         return {
-            "fit.curvature": state["fit.curvature"] + (cap * curvature - state["fit.curvature"]) / releases,
-            "fit.curvature_floor": caution * cap * noise_sd * np.sqrt(2 * state["fit.active"].sum() / releases),
-            "fit.curvature_releases": releases,
+            "fit.curvature": fit.curvature + (cap * curvature - fit.curvature) / releases,
+            "fit.curvature_floor": np.array([floor]),
+            "fit.curvature_releases": np.array([releases]),
         }
 
-    def _adapt_threshold(self, state: State, squares: float, noise_sd: float) -> dict[str, Floats]:
+    def _adapt_threshold(self, fit: AdditiveState, squares: float, noise_sd: float) -> dict[str, Floats]:
         """Return the next threshold at which a regression clips its residuals (Huber's loss).
 
-        It moves until the mean of (residual / threshold)² has a wanted value. With little noise that value is small, so
-        that few residuals are clipped and a skewed target keeps its mean.
+        The threshold moves until the mean of (residual / threshold)² reaches a target. With little noise the target is
+        small, so that few residuals are clipped and a skewed outcome keeps its mean.
         """
-        rows = float(state["fit.rows"][0])
-        wanted = float(np.clip(1.6 * self._noise_per_row(state) ** (1 / 3), 0.08, 0.6))
-        if self.study.table.has_log_link:  # rows without an amount would shrink the threshold towards 0
-            wanted *= _AMOUNT_CLIPPING * Amounts.from_state(state).positive_share
-        move = 0.7 * math.log(np.clip(squares / rows / wanted, 0.3, 3)) / (1 + (4 * noise_sd / rows / wanted) ** 2)
-        return {"fit.threshold": np.clip(state["fit.threshold"] * math.exp(move), 0.01, LARGEST_RESIDUAL)}
+        target = self._target_mean_square(fit)
+        ratio = np.clip(squares / fit.rows / target, *_RATIO_LIMITS)
+        damping = 1 + (4 * noise_sd / fit.rows / target) ** 2  # move less when the noise is large beside the target
+        log_step = _THRESHOLD_RATE * math.log(ratio) / damping
+        threshold = np.clip(fit.threshold * math.exp(log_step), _SMALLEST_THRESHOLD, LARGEST_RESIDUAL)
+        return {"fit.threshold": np.array([threshold])}
 
-    def _noise_per_row(self, state: State) -> float:
-        return self.study.noise_sd * math.sqrt(state["fit.active"].sum()) / float(state["fit.rows"][0])
+    def _target_mean_square(self, fit: AdditiveState) -> float:
+        target = float(np.clip(_MEAN_SQUARE_FACTOR * self._noise_per_row(fit) ** (1 / 3), *_MEAN_SQUARE_LIMITS))
+        if self.study.table.has_log_link:  # rows without an amount would shrink the threshold towards 0
+            target *= _AMOUNT_CLIPPING * Amounts.from_state(fit.tensors).positive_share
+        return target
+
+    def _noise_per_row(self, fit: AdditiveState) -> float:
+        return self.study.noise_sd * math.sqrt(fit.active.sum()) / fit.rows

@@ -34,7 +34,9 @@ def apply_log_link(graph: Graph, table: Table, scores: str, parsed: dict[str, st
     if table.exposure_column is None:
         return rates
     exposures = graph.as_column(parsed[table.exposure_column])
-    return graph.op("Where", graph.op("Less", exposures, 0.0), np.nan, graph.op("Mul", rates, exposures))
+    is_negative = graph.op("Less", exposures, 0.0)
+    amounts = graph.op("Mul", rates, exposures)
+    return graph.op("Where", is_negative, np.nan, amounts)
 
 
 def _score_pair(graph: Graph, model: AdditiveModel, pair: Pair, parsed: dict[str, str]) -> str:
@@ -57,10 +59,15 @@ def _look_up(graph: Graph, model: AdditiveModel, term: Term, parsed: dict[str, s
 def _interpolate(graph: Graph, values: str, knots: Floats, effects: Floats) -> str:
     """Return the curve's values, shape (n, outputs), as `Term.locate` and `Position.interpolate` compute them."""
     values = graph.op("Clip", values, knots[0], knots[-1])
-    passed = graph.op("Cast", graph.op("Less", knots[1:], graph.as_column(values)), to=TensorProto.INT64)
-    segment = graph.op("ReduceSum", passed, [1], keepdims=0)
+    is_above_knot = graph.op("Less", knots[1:], graph.as_column(values))
+    indicators = graph.op("Cast", is_above_knot, to=TensorProto.INT64)
+    segment = graph.op("ReduceSum", indicators, [1], keepdims=0)
+
     widths = np.diff(knots)
     offset = graph.op("Sub", values, graph.op("Gather", knots, segment))
-    fraction = graph.op("Div", offset, graph.op("Gather", np.where(widths > 0, widths, 1.0), segment))
-    rise = graph.op("Mul", graph.op("Gather", np.diff(effects, axis=0), segment), graph.as_column(fraction))
+    width = graph.op("Gather", np.where(widths > 0, widths, 1.0), segment)
+    fraction = graph.op("Div", offset, width)
+
+    full_rise = graph.op("Gather", np.diff(effects, axis=0), segment)
+    rise = graph.op("Mul", full_rise, graph.as_column(fraction))
     return graph.op("Add", graph.op("Gather", effects, segment), rise)

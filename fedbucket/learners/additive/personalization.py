@@ -21,7 +21,8 @@ from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.rows.training_rows import read_training_rows
 
 _PRIOR = np.array([1.0, 0.0, 0.0])  # with few rows, the stack stays near the federated model
-_WEIGHT_PENALTY, _INTERCEPT_PENALTY = 4.0, 0.25  # the precisions of normal priors
+_WEIGHT_PENALTY = 4.0  # the precision of a weight's normal prior
+_INTERCEPT_PENALTY = 0.25  # the precision of the intercept's normal prior
 _PARTS = ("federated", "own additive", "own boosted trees")
 
 
@@ -38,6 +39,7 @@ def personalize_additive(federated: AdditiveModel, own: OwnModels) -> tuple[Pers
         weights, intercept = _weigh_log_rates(scores, read_offsets(table, own.validated), targets[:, None])
     else:
         weights, intercept = _weigh_values(scores, targets)
+
     stack = Stack(federated, own.additive, own.boosting, weights, intercept)
     if table.has_log_link:
         assert own.fitted is not None, "the log link needs the rows that fit_own_models keeps"
@@ -61,11 +63,12 @@ def personalize_on_table(
 
 
 def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[Floats, Floats]:
-    """Do what `_weigh_scores` does with Tweedie's loss, divided by the dispersion of the best model."""
+    """Return the stacking weights and intercept under Tweedie's loss, divided by the dispersion of the best model."""
     if not amounts.any():
         return _PRIOR, np.zeros(1)
     _, residuals, curvatures = measure_tweedie_loss(scores + offsets, amounts)
-    dispersion = max(float(((residuals**2).sum(axis=1) / curvatures.sum(axis=1)).min()), 1e-100)
+    dispersions = (residuals**2).sum(axis=1) / curvatures.sum(axis=1)
+    dispersion = max(float(dispersions.min()), 1e-100)
 
     def measure(stacked: Floats) -> tuple[float, Floats]:
         losses, slopes, _ = measure_tweedie_loss(stacked + offsets, amounts)
@@ -75,15 +78,20 @@ def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[
 
 
 def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats]:
-    """Do what `_weigh_scores` does by least squares, which stays exact if one model is off by orders of magnitude."""
+    """Return the stacking weights and intercept by least squares, which is exact even if one model is far off."""
     means = scores.mean(axis=1)
     centred = scores[:, :, 0] - means
     deviations = targets - targets.mean()
-    error = max((deviations - centred).std(axis=1).min(), 1e-6 * deviations.std()) or 1.0  # that of the best model
-    root = np.sqrt(_WEIGHT_PENALTY)
-    design = np.vstack([centred.T / error, root * np.eye(len(_PRIOR))])
+    best_residual_sd = (deviations - centred).std(axis=1).min()
+    scale = max(best_residual_sd, 1e-6 * deviations.std()) or 1.0
+
+    # The prior enters as one more observation per model.
+    prior_weight = np.sqrt(_WEIGHT_PENALTY)
+    design = np.vstack([centred.T / scale, prior_weight * np.eye(len(_PRIOR))])
+    response = np.append(deviations / scale, prior_weight * _PRIOR)
     norms = np.linalg.norm(design, axis=0)
-    weights = nnls(design / norms, np.append(deviations / error, root * _PRIOR), maxiter=100)[0] / norms
+    scaled_weights, _ = nnls(design / norms, response, maxiter=100)
+    weights = scaled_weights / norms
     return weights, targets.mean() - weights @ means
 
 
@@ -96,7 +104,8 @@ def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Float
     """
     models, _, outputs = scores.shape
     means = scores.mean(axis=1)
-    centred, level = scores - means[:, None, :], np.median(means, axis=0)  # one ruined model does not move it
+    centred = scores - means[:, None, :]
+    level = np.median(means, axis=0)  # one ruined model does not move the median
     prior = np.append(_PRIOR, np.zeros(outputs))
     penalties = np.repeat([_WEIGHT_PENALTY, _INTERCEPT_PENALTY], [models, outputs])
 
@@ -104,9 +113,10 @@ def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Float
         stacked = np.tensordot(parameters[:models], centred, 1) + level + parameters[models:]
         loss, residuals = measure(stacked)
         gradient = np.append(np.tensordot(centred, residuals), residuals.sum(axis=0))
-        pull = parameters - prior
-        return loss + float(penalties @ pull**2) / 2, gradient + penalties * pull
+        from_prior = parameters - prior
+        return loss + float(penalties @ from_prior**2) / 2, gradient + penalties * from_prior
 
-    bounds = [*[(0.0, np.inf)] * models, *[(-np.inf, np.inf)] * outputs]
-    weights, shift = np.split(minimize(objective, prior, jac=True, method="L-BFGS-B", bounds=bounds).x, [models])
+    bounds = [(0.0, np.inf)] * models + [(-np.inf, np.inf)] * outputs
+    solution = minimize(objective, prior, jac=True, method="L-BFGS-B", bounds=bounds)
+    weights, shift = np.split(solution.x, [models])
     return weights, level + shift - weights @ means

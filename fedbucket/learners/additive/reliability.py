@@ -6,6 +6,7 @@ import numpy as np
 
 from fedbucket.learners.additive.methods import estimate_study_noise
 from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Table
@@ -27,29 +28,32 @@ def warn_of_noise(table: Table, rows: float, noise_sd: float) -> list[Notice]:
     """Return a warning if ranges must be learned from too few rows.
 
     Args:
-        noise_sd: of a total that spends the whole budget.
+        noise_sd: the standard deviation of the noise in a total that spends the whole budget.
     """
-    learns_ranges = any(not isinstance(each, Category) and each.range is None for each in table.columns.values())
-    needed = _ROWS_FOR_RANGES * noise_sd * math.sqrt(len(table.columns))
-    if learns_ranges and rows < needed:
+    learns_ranges = any(not isinstance(column, Category) and column.range is None for column in table.columns.values())
+    needed_rows = _ROWS_FOR_RANGES * noise_sd * math.sqrt(len(table.columns))
+    if learns_ranges and rows < needed_rows:
         return [_EXCESS_NOISE]
     return []
 
 
 def warn_of_distortion(table: Table, state: State) -> list[Notice]:
     """Return the warnings of a finished private model, which has recorded its noise with its evaluation."""
-    rows = float(state["fit.rows"][0])
+    fit = AdditiveState(state)
     noise_sd = estimate_study_noise(table, state)
-    notices = warn_of_noise(table, rows, noise_sd)
-    if table.classes or table.has_log_link or not noise_sd or rows < _ROWS_FOR_SHAPE * noise_sd:
+    notices = warn_of_noise(table, fit.rows, noise_sd)
+    if table.classes or table.has_log_link:
         return notices
-    threshold = float(state["fit.threshold"][0] * state["fit.target"][1])
-    side = _find_clipped_tail(AdditiveModel.from_state(table, state), threshold)
+    if not noise_sd or fit.rows < _ROWS_FOR_SHAPE * noise_sd:
+        return notices
+
+    side = _find_clipped_tail(AdditiveModel.from_state(table, state), fit.threshold * fit.target_scale)
     if side:
+        direction = "low" if side > 0 else "high"
         notices.append(
             Notice(
                 "clipped-values",
-                f"The predictions of {table.target!r} are probably too {'low' if side > 0 else 'high'} on average.",
+                f"The predictions of {table.target!r} are probably too {direction} on average.",
                 "It has a long tail, which a private fit clips, so they are typical values and not means.",
                 "Before adding them up, correct the model with `fedbucket client personalize`.",
             )
@@ -61,10 +65,10 @@ def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:
     """Return 1 or -1 if the target has a long upper or lower tail that the inputs do not explain, and otherwise 0.
 
     Args:
-        threshold: at which residuals were clipped, in the target's unit.
+        threshold: the size at which residuals were clipped, in the target's unit.
     """
-    (values, shares) = model.target_distribution
-    (mean, deviation) = model.target_moments
+    values, shares = model.target_distribution
+    mean, deviation = model.target_moments
     median = values[np.searchsorted(np.cumsum(shares), 0.5)]
     distance = shares @ np.abs(values - median)
     if abs(mean - median) <= _SKEWED * distance or deviation < _DISPERSED * abs(mean):

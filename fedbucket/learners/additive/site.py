@@ -19,7 +19,7 @@ from fedbucket.tables.rows.columns import Columns
 
 
 class AdditiveSite(SumSite):
-    """Personalisation has no time limit, so that its result does not depend on the machine."""
+    """A site of the additive model. Personalisation ignores the time limit, so that all machines give one result."""
 
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
@@ -43,8 +43,10 @@ class AdditiveSite(SumSite):
     def refit_personalized(self, data: bytes) -> Personalized:
         from fedbucket.learners.additive.personalization import personalize_additive
 
-        own = fit_own_models(self.table, *self.read_training_rows(with_held_out=True), is_final=True)
-        return personalize_additive(self._read_federated(data), own)[0]
+        rows, persons = self.read_training_rows(with_held_out=True)
+        own_models = fit_own_models(self.table, rows, persons, is_final=True)
+        personalized, _ = personalize_additive(self._read_federated(data), own_models)
+        return personalized
 
     def _read_federated(self, data: bytes) -> AdditiveModel:
         name = self.settings.name

@@ -9,14 +9,15 @@ from fedbucket.learners.additive.basis import Block
 from fedbucket.learners.additive.fit_sums import FitLayout
 from fedbucket.learners.additive.model import SITE_TENSOR
 from fedbucket.learners.additive.nodes import Term, terms_of
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State, Study, Total
 from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 SITE = ""  # the key of each row's site among the parsed columns. No column has this name
-_HEIGHT = 0.75  # of a site's indicator, beside the constant feature 1
-_COUNT_SHARE = 0.03  # of the round that counts values
+_INDICATOR_SCALE = 0.75  # the value of a site's indicator, where the constant feature is 1
+_COUNT_SHARE = 0.03  # the share of the marginal round's budget that counts each site's rows
 _SPREADS = np.geomspace(0.1, 1000, 60)  # possible spreads of the true effects, in their smallest standard error
 
 
@@ -30,22 +31,22 @@ class SiteEffects:
     def __init__(self, study: Study, last: Block) -> None:
         self._study = study
         self.count = len(study.sites)
-        matrix = _HEIGHT * np.eye(self.count + 1, self.count)
+        matrix = _INDICATOR_SCALE * np.eye(self.count + 1, self.count)
         term = Term(SITE, Category(kind="category", levels=study.sites), slice(0, self.count + 1))
         features = slice(last.features.stop, last.features.stop + self.count)
         self.block = Block(term, features, slice(last.stored.stop, last.stored.stop + matrix.size), matrix)
 
     def initial_state(self) -> State:
-        """Return each site's assumed rows, and that none has been in a fitting round."""
+        """Return the initial tensors, which assume sites of equal size."""
         return {
             "fit.site_rows": np.full(self.count, self._study.rows / self.count),
             "fit.site_rounds": np.zeros(self.count),
         }
 
     def mark(self, rows: Columns, client: str | None) -> Columns:
-        """Return the rows with their site's place on the roster. Without a site, they get the place after the last."""
-        place = self.count if client is None else self._study.sites.index(client)
-        return replace(rows, values={**rows.values, SITE: np.full(len(rows), place)})
+        """Add a column with the client's index in the roster. Without a client, it has the index after the last."""
+        site_index = self.count if client is None else self._study.sites.index(client)
+        return replace(rows, values={**rows.values, SITE: np.full(len(rows), site_index)})
 
     def append_counts(self, marginals: Floats, rows: Columns) -> Floats:
         """Return the sum of the round that counts values, with the rows of each site."""
@@ -56,9 +57,9 @@ class SiteEffects:
         """Return each site's rows, and the total without them. Absent sites share the rows that they have declared."""
         rows = np.maximum(total.values[-self.count :], total.noise_sd / 2) / math.sqrt(_COUNT_SHARE)
         rows[self.find_absent(total)] = (1 - total.coverage) * self._study.rows / max(len(total.absent), 1)
-        kept = math.sqrt(1 - _COUNT_SHARE)
-        rest = replace(total, values=total.values[: -self.count] / kept, noise_sd=total.noise_sd / kept)
-        return {"fit.site_rows": rows}, rest
+        weight = math.sqrt(1 - _COUNT_SHARE)
+        marginals = replace(total, values=total.values[: -self.count] / weight, noise_sd=total.noise_sd / weight)
+        return {"fit.site_rows": rows}, marginals
 
     def find_absent(self, total: Total) -> np.ndarray:
         """Return for each site whether the total lacks its rows."""
@@ -73,16 +74,21 @@ class SiteEffects:
         if not total.absent:
             return total
         gradient, statistic, curvature = layout.unpack(total.values)
-        first = self.block.features.start
+        fit = AdditiveState(state)
+        first_site = self.block.features.start
         is_private = self._study.noise_sd > 0
+        curvature_per_row = 1.0
         if is_private:
-            curvature[:, 1:first, 1:first] /= total.coverage
-        for place in np.flatnonzero(self.find_absent(total)):
+            curvature[:, 1:first_site, 1:first_site] /= total.coverage
+            curvature_per_row = 1 / fit.feature_norm**2
+
+        for site_index in np.flatnonzero(self.find_absent(total)):
             features = np.zeros(layout.features)
-            features[[0, first + place]] = 1.0, _HEIGHT
-            per_row = 1 / state["fit.length"][0] ** 2 if is_private else 1.0
-            curvature += per_row * state["fit.site_rows"][place] * np.outer(features, features)
-            gradient[first + place] = 0.0
+            features[0] = 1.0
+            features[first_site + site_index] = _INDICATOR_SCALE
+            curvature += curvature_per_row * fit.site_rows[site_index] * np.outer(features, features)
+            gradient[first_site + site_index] = 0.0
+
         if not is_private:
             return replace(total, values=layout.pack(gradient, statistic, curvature))
         return Total(layout.pack(gradient, statistic / total.coverage, curvature), total.noise_sd / total.coverage)
@@ -93,41 +99,46 @@ class SiteEffects:
         Args:
             corrections: shape (sites, outputs): what later rounds have added to the fitted levels.
         """
-        rows = state["fit.site_rows"] * (state["fit.site_rounds"] > 0)
-        levels = _HEIGHT * state["fit.average"][self.block.features] + corrections
+        fit = AdditiveState(state)
+        rows = np.where(fit.site_rounds > 0, fit.site_rows, 0.0)
+        levels = _INDICATOR_SCALE * fit.average_weights[self.block.features] + corrections
         average = rows @ levels / max(rows.sum(), 1e-12)
         effects = np.zeros_like(levels)
         is_known = rows > 0
         effects[is_known] = levels[is_known] - average
         if effects.shape[1] > 1:  # a shift of all logits means nothing
             effects -= effects.mean(axis=1, keepdims=True)
-        errors = self._estimate_errors(state, rows)
+
+        errors = self._estimate_errors(fit, rows)
         if self._study.noise_sd and is_known.any():  # without noise, the fit has estimated their penalty
             effects[is_known] = _shrink(effects[is_known], errors[is_known])
-        scale = state["fit.target"][1]
-        tensors = zip(self._study.sites, np.column_stack([rows, scale * errors, scale * effects]), strict=True)
-        return scale * average, {SITE_TENSOR + site: tensor for site, tensor in tensors}
 
-    def _estimate_errors(self, state: State, rows: Floats) -> Floats:
+        scale = fit.target_scale
+        estimates = np.column_stack([rows, scale * errors, scale * effects])  # the fields of `SiteEstimate`
+        tensors = {SITE_TENSOR + site: tensor for site, tensor in zip(self._study.sites, estimates, strict=True)}
+        return scale * average, tensors
+
+    def _estimate_errors(self, fit: AdditiveState, rows: Floats) -> Floats:
         """Return the approximate standard error of each effect from sampling and noise, shape (sites, 1)."""
         table = self._study.table
-        threshold = float(state["fit.threshold"][0])
         if table.classes:
-            counts = state["model.mass"][terms_of(table)[-1].nodes][:-1] + 0.5
+            target = terms_of(table)[-1]
+            counts = fit.mass[target.nodes][:-1] + 0.5
             shares = counts / counts.sum()
             slope = variance = max(float(np.mean(shares * (1 - shares))), 1e-6)
         else:
             slope = 1.0
-            variance = min(threshold / 2, 1.0) ** 2
-        noise_sd = self._study.noise_sd * threshold * state["fit.length"][0] / _HEIGHT
+            variance = min(fit.threshold / 2, 1.0) ** 2
+        noise_sd = self._study.noise_sd * fit.threshold * fit.feature_norm / _INDICATOR_SCALE
         rows = np.maximum(rows, 1.0)
-        return np.asarray(np.sqrt(rows * variance + noise_sd**2) / (rows * slope))[:, None]
+        gradient_sds = np.sqrt(rows * variance + noise_sd**2)
+        return np.asarray(gradient_sds / (rows * slope))[:, None]
 
 
 def _shrink(effects: Floats, errors: Floats) -> Floats:
     """Return the effects drawn towards 0, as far as their errors explain their spread (empirical Bayes).
 
-    None moves by more than its standard error, so that one unusual site among many similar ones keeps its effect.
+    No effect moves by more than its standard error, so that one unusual site among many similar ones stays unusual.
     """
     variances = errors**2 + (_SPREADS * errors.min())[:, None, None] ** 2
     deviances = (np.log(variances) + effects**2 / variances).sum(axis=(1, 2))

@@ -1,15 +1,15 @@
 """A fitted additive model as users get it: with its ranges, evaluation, effects and ONNX form."""
 
-import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.learners.additive.basis import list_closed_categories
 from fedbucket.learners.additive.effects import list_effects, list_pair_effects
 from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
-from fedbucket.learners.additive.model import CEILING, PAIR_TENSORS, SITE_TENSOR, AdditiveModel
+from fedbucket.learners.additive.model import CEILING, PAIR_TENSORS, SITE_TENSOR, AdditiveModel, read_site_estimates
 from fedbucket.learners.additive.nodes import count_outputs, terms_of
 from fedbucket.learners.additive.pairs.pair_basis import WIDTH, count_pairs
+from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.prediction.explanation import Explanation
@@ -26,7 +26,8 @@ from fedbucket.wording import make_id
 if TYPE_CHECKING:
     from fedbucket.learners.prediction.onnx_graph import Graph
 
-_VALUES_OF_A_NUMBER, _FEW_COMBINATIONS = 100, 10_000  # as many values as an age in years has
+_VALUES_OF_A_NUMBER = 100  # the assumed distinct values of a numeric column, as for an age in years
+_FEW_COMBINATIONS = 10_000  # with fewer combinations of input values, many rows probably share theirs
 _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combinations (table.holdout)"
 _OF_AVERAGE_SITE = ("average-site", "mean-intercept")  # the codes of notices on predictions, and not on the study
 _CLEAR_SITE_EFFECT = 6.0  # standard errors, which are rather too small
@@ -54,8 +55,10 @@ class AdditiveTableModel(TableModel):
         columns = self.table.features
         learned = zip(columns, self.predictor.ranges[:-1].tolist(), strict=True)
         ranges = {name: (low, high) for name, (low, high) in learned if not isinstance(columns[name], Category)}
-        if self.table.exposure_column is not None:  # any smaller exposure is as valid, such as 1 for a rate
-            ranges[self.table.exposure_column] = (0.0, max(ranges[self.table.exposure_column][1], 1.0))
+        exposure = self.table.exposure_column
+        if exposure is not None:  # any smaller exposure is as valid, such as 1 for a rate
+            _, high = ranges[exposure]
+            ranges[exposure] = (0.0, max(high, 1.0))
         return ranges
 
     @property
@@ -73,18 +76,20 @@ class AdditiveTableModel(TableModel):
             effects = list_effects(self.predictor, self.closed_categories)
         else:
             effects = []
-        optional = {
-            "pair_effects": [effect.model_dump(mode="json") for effect in list_pair_effects(self.predictor)],
-            "site_effects": [
-                {"site": site, "values": own.tolist()} for site, own in self.predictor.site_effects.items()
-            ],
-        }
-        return {
+        results = {
             **super().results,
             **store_notices(self._list_study_notices()),
             "effects": [effect.model_dump(mode="json") for effect in effects],
-            **{name: entries for name, entries in optional.items() if entries},
         }
+        pair_effects = list_pair_effects(self.predictor)
+        if pair_effects:
+            results["pair_effects"] = [effect.model_dump(mode="json") for effect in pair_effects]
+        site_effects = self.predictor.site_effects
+        if site_effects:
+            results["site_effects"] = [
+                {"site": site, "values": effect.tolist()} for site, effect in site_effects.items()
+            ]
+        return results
 
     @property
     def sites(self) -> tuple[str, ...]:
@@ -115,7 +120,9 @@ class AdditiveTableModel(TableModel):
             return (mean,) if is_confirmed else None
         if not self.classes:
             return (float(self.predictor.intercept[0]),)  # every column's mean effect is about 0
-        rows = self.predictor.mass[terms_of(self.table)[-1].nodes][:-1]
+
+        target = terms_of(self.table)[-1]
+        rows = self.predictor.mass[target.nodes][:-1]
         is_counted = rows.min() < rows.max()  # after a void round, all classes still have the same prior count
         if is_counted:
             return tuple(self.order_outputs(rows / rows.sum()).tolist())
@@ -128,7 +135,7 @@ class AdditiveTableModel(TableModel):
             if term.is_offset:
                 continue
             effects = term.locate(model.knots, row).interpolate(model.effects[term.nodes])
-            terms[term.name,] = tuple(effects[0].tolist())
+            terms[(term.name,)] = tuple(effects[0].tolist())
         for pair in model.pairs:
             terms[pair.first.name, pair.second.name] = (float(model.score_pair(pair, row)[0]),)
         if model.site is not None:
@@ -151,15 +158,19 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
     model = AdditiveModel.from_state(table, state)
     if file.is_personalized:
         return AdditiveTableModel(model, file.privacy, is_fitted=True)
+
     try:
-        notices, evaluation = tuple(list_notices(table, state)), read_evaluation(table, state)
-        input_features = len(state["fit.active"]) - len(state.get("fit.site_rows", ()))
-        closed = list_closed_categories(table, state["fit.active"][:input_features])
+        notices = tuple(list_notices(table, state))
+        evaluation = read_evaluation(table, state)
+        active = AdditiveState(state).active
+        site_features = len(state.get("fit.site_rows", ()))
+        closed = list_closed_categories(table, active[: len(active) - site_features])
     except (LookupError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{source}: its evaluation is damaged: {error}") from error
-    if evaluation is not None and not table.holds_out_rows:
+
+    if not table.holds_out_rows:
         evaluation = Evaluation(withheld=_NONE_HELD_OUT)
-    elif evaluation is not None and not evaluation.withheld and _holds_out_groups(table):
+    elif not evaluation.withheld and _holds_out_groups(table):
         notices += (_GROUPS_HELD_OUT,)
     if model.site_effects:
         notices += (_describe_average_site(model, state),)
@@ -175,25 +186,32 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
 
 
 def _describe_average_site(model: AdditiveModel, state: State) -> Notice:
-    """Return that no site is chosen: a warning if that clearly makes a large difference, and otherwise a note."""
+    """Return the notice that no site is chosen: a warning if some site's effect is large and significant."""
     if model.table.classes or model.table.has_log_link:
         unit = 1.0
     else:
         unit = model.target_moments[1]
     sentence = "The predictions are for the average site."
     remedy = "Choose yours with --client or at_site."
-    sizes = ((abs(effect).max(), state[SITE_TENSOR + site][1]) for site, effect in model.site_effects.items())
-    if all(size < max(_LARGE_SITE_EFFECT * unit, _CLEAR_SITE_EFFECT * error) for size, error in sizes):
-        return Notice("average-site", sentence, remedy=remedy)
-    return Notice("mean-intercept", sentence, "Some sites differ widely from it.", remedy)
+    estimates = read_site_estimates(state)
+    for site, effect in model.site_effects.items():
+        threshold = max(_LARGE_SITE_EFFECT * unit, _CLEAR_SITE_EFFECT * estimates[site].standard_error)
+        if abs(effect).max() >= threshold:
+            return Notice("mean-intercept", sentence, "Some sites differ widely from it.", remedy)
+    return Notice("average-site", sentence, remedy=remedy)
 
 
 def _holds_out_groups(table: Table) -> bool:
     """Return whether many rows probably share their inputs, and so are held out together."""
-    values = (
-        len(each.levels) if isinstance(each, Category) else _VALUES_OF_A_NUMBER for each in table.features.values()
-    )
-    return table.holdout == "inputs" and table.person is None and math.prod(values) < _FEW_COMBINATIONS
+    if table.holdout != "inputs" or table.person is not None:
+        return False
+    combinations = 1
+    for column in table.features.values():
+        if isinstance(column, Category):
+            combinations *= len(column.levels)
+        else:
+            combinations *= _VALUES_OF_A_NUMBER
+    return combinations < _FEW_COMBINATIONS
 
 
 def _list_shapes(table: Table) -> dict[str, tuple[int, ...]]:
@@ -219,7 +237,7 @@ def _list_optional_shapes(file: TableModelFile) -> dict[str, tuple[int, ...]]:
         shapes[CEILING] = (1,)
     if file.state.keys() & PAIR_TENSORS:
         pairs = count_pairs(len(inputs))
-        shapes.update(
-            zip(PAIR_TENSORS, [(pairs, 2), (inputs[-1].nodes.stop, WIDTH), (pairs, WIDTH, WIDTH)], strict=True)
-        )
+        shapes["model.pair_columns"] = (pairs, 2)
+        shapes["model.pair_basis"] = (inputs[-1].nodes.stop, WIDTH)
+        shapes["model.pair_weights"] = (pairs, WIDTH, WIDTH)
     return shapes

@@ -1,1 +1,1 @@
-"""What all kinds of model share that are fitted from bounded sums."""
+"""Shared code of the kinds of model that are fitted from bounded sums."""

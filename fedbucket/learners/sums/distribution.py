@@ -7,16 +7,19 @@ import numpy as np
 
 from fedbucket.tables.rows.encoding import Floats
 
-_ENTER, _LEAVE = 0.01, 0.3  # prior probability that the next bin of a grid starts, or ends, a run of occupied bins
-_ZERO_PRIOR = 0.25  # that a column has exact zeros, which need no occupied neighbour
-_LIKELY = 0.1  # probability from which the best bin beside the zeros is looked at
-_SIGNIFICANT = 3.0  # standard deviations
-_CLEAR = 40  # rows per standard deviation of noise from which empty bins can be told from a tail
-_SPREAD = 0.4  # weight of `Distribution.spread` beside the rows, when cuts are placed
-_FEW_SPANS = np.array([0.5, 2.0])
-_ANY_MAGNITUDE = 10.0 ** np.arange(-2, 7)
-MOST_NEW_CELLS = 2 * len(_ANY_MAGNITUDE)  # that one refinement adds outside its cuts
-_LEAST_NOISE = 1e-6  # rows: stands in for no noise, so that one formula serves both cases
+_RUN_START_PRIOR = 0.01  # probability that an empty bin of a grid is followed by an occupied one
+_RUN_END_PRIOR = 0.3  # probability that an occupied bin is followed by an empty one
+_ZERO_PRIOR = 0.25  # probability that a column has exact zeros, which need no occupied neighbour
+_MIN_FALLBACK_OCCUPANCY = 0.1  # probability from which a bin may hold the rows that are unaccounted for
+_SIGNIFICANT_SDS = 3.0
+_MIN_ROWS_PER_NOISE = 40  # rows per standard deviation of noise that distinguish empty bins from a tail
+_SPREAD_WEIGHT = 0.4  # weight of √(mass × width) against the mass, when cuts are placed
+_CUT_TOLERANCE = 0.3  # share of a bin by which a cut may move to reach a round number
+_FEW_SPANS = np.array([0.5, 2.0])  # distances of new outer edges, in spans of the known edges
+_ANY_MAGNITUDE = 10.0 ** np.arange(-2, 7)  # distances of new outer edges, if all known edges are near 0
+MOST_NEW_CELLS = 2 * len(_ANY_MAGNITUDE)  # the most cells that one refinement adds outside its cuts
+_MIN_NOISE_SD = 1e-6  # in rows: stands in for no noise, so that one formula serves both cases
+_CANDIDATE_SIZES = 24  # points of the log-uniform prior on the rows in an occupied bin
 
 
 @dataclass(frozen=True)
@@ -42,9 +45,12 @@ class Distribution:
     def cuts(self, bins: int) -> Floats:
         """Return at most `bins` + 1 round numbers that divide the rows about evenly, with more cuts in sparse tails."""
         spread = np.sqrt(self.mass * np.diff(self.edges))
-        measure = _cumulative((1 - _SPREAD) * self.mass / self.mass.sum() + _SPREAD * spread / spread.sum())
+        measure = _cumulative(
+            (1 - _SPREAD_WEIGHT) * self.mass / self.mass.sum() + _SPREAD_WEIGHT * spread / spread.sum()
+        )
         shares = np.linspace(0, 1, bins + 1)
-        lows, highs = (np.interp(shares + side * 0.3 / bins, measure, self.edges) for side in (-1, 1))
+        lows = np.interp(shares - _CUT_TOLERANCE / bins, measure, self.edges)
+        highs = np.interp(shares + _CUT_TOLERANCE / bins, measure, self.edges)
         inner = [round_between(low, high) for low, high in zip(lows[1:-1], highs[1:-1], strict=True)]
         return np.unique([self.edges[0], *inner, self.edges[-1]])
 
@@ -55,25 +61,32 @@ class Distribution:
             cuts: shape (k + 1,), from the first edge to the last.
             counts: shape (k + 2,), noised: the rows below the first cut, between the cuts, and from the last one on.
         """
-        noise_sd = max(noise_sd, _LEAST_NOISE)
-        expected = np.maximum(np.diff(self.rows_below(cuts)), _LEAST_NOISE**2)
+        noise_sd = max(noise_sd, _MIN_NOISE_SD)
+        count_below = counts[0]
+        inner_counts = counts[1:-1]
+        count_above = counts[-1]
+
+        # Divide the cells at the new cuts, and rescale those in each bin to the bin's count.
+        expected = np.maximum(np.diff(self.rows_below(cuts)), _MIN_NOISE_SD**2)
         edges = np.union1d(self.edges, cuts)
-        cell_bin = np.clip(np.searchsorted(cuts, edges[:-1], "right") - 1, 0, len(expected) - 1)
-        factors = denoise_counts(counts[1:-1], expected, noise_sd) / expected
-        mass = np.diff(self.rows_below(edges)) * factors[cell_bin]
-        first, last = occupied_span(counts[1:-1], noise_sd)
-        mass[(cell_bin < first - 1) | (cell_bin > last + 1)] = 0.0
+        bin_of_cell = np.clip(np.searchsorted(cuts, edges[:-1], "right") - 1, 0, len(expected) - 1)
+        factors = denoise_counts(inner_counts, expected, noise_sd) / expected
+        mass = np.diff(self.rows_below(edges)) * factors[bin_of_cell]
+        first, last = occupied_span(inner_counts, noise_sd)
+        mass[(bin_of_cell < first - 1) | (bin_of_cell > last + 1)] = 0.0
+
         # Rows beyond the cuts lie within a few spans of them. Beside a column of zeros they may have any magnitude.
         if np.abs(edges).max() < _ANY_MAGNITUDE[0]:
             reach = _ANY_MAGNITUDE
         else:
             reach = (edges[-1] - edges[0]) * _FEW_SPANS
-        if counts[0] > _SIGNIFICANT * noise_sd:
+        new_cells = len(reach)
+        if count_below > _SIGNIFICANT_SDS * noise_sd:
             edges = np.append(edges[0] - reach[::-1], edges)
-            mass = np.append([counts[0] / len(reach)] * len(reach), mass)
-        if counts[-1] > _SIGNIFICANT * noise_sd:
+            mass = np.append(np.full(new_cells, count_below / new_cells), mass)
+        if count_above > _SIGNIFICANT_SDS * noise_sd:
             edges = np.append(edges, edges[-1] + reach)
-            mass = np.append(mass, [counts[-1] / len(reach)] * len(reach))
+            mass = np.append(mass, np.full(new_cells, count_above / new_cells))
         return _trim(edges, mass, noise_sd)
 
 
@@ -85,15 +98,19 @@ def from_grid(grid: Floats, counts: Floats, noise_sd: float, rows: int) -> Distr
         counts: shape (k,).
         rows: about how many rows there are.
     """
-    noise_sd = max(noise_sd, _LEAST_NOISE)
-    occupied = _occupancy(counts, noise_sd, rows, is_zero=grid[:-1] == 0)
-    sure = (occupied > 0.5) | (occupied == occupied.max())
-    others = np.where(grid[:-1] == 0, 0.0, occupied)
-    if counts[sure].sum() < rows - _SIGNIFICANT * noise_sd:  # rows are unaccounted for: look at the likeliest place
-        sure |= (others == others.max()) & (others > _LIKELY)
-    near = np.convolve(sure & (grid[:-1] != 0), np.ones(3), "same") > 0
-    mass = np.where(sure | near, np.sqrt(occupied) * np.maximum(counts, noise_sd / 2), 0.0)
-    first, last = np.flatnonzero(sure | near)[[0, -1]]
+    noise_sd = max(noise_sd, _MIN_NOISE_SD)
+    is_zero = grid[:-1] == 0
+    occupancy = _occupancy(counts, noise_sd, rows, is_zero)
+    is_occupied = (occupancy > 0.5) | (occupancy == occupancy.max())
+    if counts[is_occupied].sum() < rows - _SIGNIFICANT_SDS * noise_sd:
+        # Some rows are unaccounted for, so add the most probable bin apart from that of the zeros.
+        candidates = np.where(is_zero, 0.0, occupancy)
+        is_occupied |= (candidates == candidates.max()) & (candidates > _MIN_FALLBACK_OCCUPANCY)
+    is_neighbour = np.convolve(is_occupied & ~is_zero, np.ones(3), "same") > 0
+    has_mass = is_occupied | is_neighbour
+
+    mass = np.where(has_mass, np.sqrt(occupancy) * np.maximum(counts, noise_sd / 2), 0.0)
+    first, last = np.flatnonzero(has_mass)[[0, -1]]
     edges = grid[first : last + 2]
     hidden = noise_sd * np.diff(edges) / (edges[-1] - edges[0])  # noise may hide rows between the occupied bins
     return _trim(edges, mass[first : last + 1] + hidden, noise_sd)
@@ -104,23 +121,29 @@ def denoise_counts(counts: Floats, expected: Floats, noise_sd: float) -> Floats:
 
     A count that is significant by itself is not shrunk by more than one standard deviation.
     """
-    noise_sd = max(noise_sd, _LEAST_NOISE)
-    centre = counts / noise_sd - noise_sd / np.maximum(expected, _LEAST_NOISE**2)
-    posterior = noise_sd * np.array([_positive_normal_mean(each) for each in centre.tolist()])
-    return np.where(counts > _SIGNIFICANT * noise_sd, np.maximum(posterior, counts - noise_sd), posterior)
+    noise_sd = max(noise_sd, _MIN_NOISE_SD)
+    centres = counts / noise_sd - noise_sd / np.maximum(expected, _MIN_NOISE_SD**2)
+    posterior = noise_sd * np.array([_positive_normal_mean(centre) for centre in centres.tolist()])
+    return np.where(counts > _SIGNIFICANT_SDS * noise_sd, np.maximum(posterior, counts - noise_sd), posterior)
 
 
 def occupied_span(counts: Floats, noise_sd: float) -> tuple[int, int]:
     """Return the first and last bin that hold rows, alone or together with the bins beyond them.
 
-    Positive estimates of many empty bins would add up to a false tail. Where noise is so loud that a real tail could be
-    lost this way, the span has all bins.
+    Positive estimates of many empty bins would add up to a false tail. If the noise is so large that a real tail could
+    be lost this way, the span has all bins.
     """
-    if counts.sum() < _CLEAR * noise_sd:
+    if counts.sum() < _MIN_ROWS_PER_NOISE * noise_sd:
         return 0, len(counts) - 1
-    limits = _SIGNIFICANT * noise_sd * np.sqrt(np.arange(1, len(counts) + 1))
-    first, last = (int(np.argmax((each > limits[0]) | (np.cumsum(each) > limits))) for each in (counts, counts[::-1]))
-    return first, len(counts) - 1 - last
+    empty_before = _count_leading_empty_bins(counts, noise_sd)
+    empty_after = _count_leading_empty_bins(counts[::-1], noise_sd)
+    return empty_before, len(counts) - 1 - empty_after
+
+
+def _count_leading_empty_bins(counts: Floats, noise_sd: float) -> int:
+    thresholds = _SIGNIFICANT_SDS * noise_sd * np.sqrt(np.arange(1, len(counts) + 1))  # for sums of 1, 2, … bins
+    is_significant = (counts > thresholds[0]) | (np.cumsum(counts) > thresholds)
+    return int(np.argmax(is_significant))
 
 
 def round_between(low: float, high: float) -> float:
@@ -128,10 +151,11 @@ def round_between(low: float, high: float) -> float:
     if low <= 0 <= high:
         return 0.0
     middle = (low + high) / 2
-    top = math.ceil(math.log10(max(abs(low), abs(high))))
-    for power in range(top, top - 15, -1):
+    highest_power = math.ceil(math.log10(max(abs(low), abs(high))))
+    for power in range(highest_power, highest_power - 15, -1):
         for digit in (5, 1):
-            candidate = float(f"{round(middle / (digit * 10.0**power)) * digit}e{power}")
+            mantissa = round(middle / (digit * 10.0**power)) * digit
+            candidate = float(f"{mantissa}e{power}")  # parsing avoids the rounding error of a product
             if low <= candidate <= high:
                 return candidate
     return float(middle)
@@ -139,25 +163,40 @@ def round_between(low: float, high: float) -> float:
 
 def _occupancy(counts: Floats, noise_sd: float, rows: int, is_zero: np.ndarray) -> Floats:
     """Return the probability that each bin holds rows, under a hidden Markov model in which such bins form runs."""
-    sizes = np.geomspace(noise_sd, max(rows, 2 * noise_sd), 24)
-    sds = np.hypot(noise_sd, sizes * math.log(sizes[1] / sizes[0]))
-    scores = np.clip(counts / noise_sd, -10, 10)[:, None]  # beyond, the answer is certain
-    ratio = (noise_sd / sds * np.exp((scores**2 - ((scores * noise_sd - sizes) / sds) ** 2) / 2)).mean(axis=1)
-    moves = np.array([[1 - _ENTER, _ENTER], [_LEAVE, 1 - _LEAVE]])
-    evidence = np.column_stack([np.ones(len(ratio)), ratio])
+    ratios = _likelihood_ratios(counts, noise_sd, rows)
+    zero_odds = ratios * _ZERO_PRIOR / (1 - _ZERO_PRIOR)
+    occupancy: Floats = np.where(is_zero, zero_odds / (1 + zero_odds), _forward_backward(ratios))
+    return occupancy
+
+
+def _likelihood_ratios(counts: Floats, noise_sd: float, rows: int) -> Floats:
+    """Return each count's likelihood if its bin is occupied, divided by its likelihood if the bin is empty."""
+    sizes = np.geomspace(noise_sd, max(rows, 2 * noise_sd), _CANDIDATE_SIZES)
+    sds = np.hypot(noise_sd, sizes * math.log(sizes[1] / sizes[0]))  # widened to cover the gaps between the sizes
+    z_if_empty = np.clip(counts / noise_sd, -10, 10)[:, None]  # beyond these limits, the answer is certain
+    z_if_occupied = (z_if_empty * noise_sd - sizes) / sds
+    ratios_by_size = noise_sd / sds * np.exp((z_if_empty**2 - z_if_occupied**2) / 2)
+    return np.asarray(ratios_by_size.mean(axis=1))
+
+
+def _forward_backward(ratios: Floats) -> Floats:
+    """Return each bin's posterior probability of state 1 (occupied), as opposed to state 0 (empty)."""
+    transitions = np.array([[1 - _RUN_START_PRIOR, _RUN_START_PRIOR], [_RUN_END_PRIOR, 1 - _RUN_END_PRIOR]])
+    evidence = np.column_stack([np.ones(len(ratios)), ratios])
+
     forward = np.empty_like(evidence)
-    backward = np.ones_like(evidence)
-    belief = moves[0]
-    for index in range(len(ratio)):
+    belief = transitions[0]
+    for index in range(len(ratios)):
         forward[index] = belief * evidence[index] / (belief @ evidence[index])
-        belief = forward[index] @ moves
-    for index in range(len(ratio) - 2, -1, -1):
-        message = moves @ (evidence[index + 1] * backward[index + 1])
+        belief = forward[index] @ transitions
+
+    backward = np.ones_like(evidence)
+    for index in reversed(range(len(ratios) - 1)):
+        message = transitions @ (evidence[index + 1] * backward[index + 1])
         backward[index] = message / message.sum()
+
     joint = forward * backward
-    zero_odds = ratio * _ZERO_PRIOR / (1 - _ZERO_PRIOR)
-    occupied: Floats = np.where(is_zero, zero_odds / (1 + zero_odds), joint[:, 1] / joint.sum(axis=1))
-    return occupied
+    return np.asarray(joint[:, 1] / joint.sum(axis=1))
 
 
 def _positive_normal_mean(centre: float) -> float:
@@ -170,9 +209,13 @@ def _positive_normal_mean(centre: float) -> float:
 def _trim(edges: Floats, mass: Floats, noise_sd: float) -> Distribution:
     """Return the distribution without outer cells that hold next to nothing."""
     negligible = min(max(noise_sd / 2, 0.01), mass.sum() / 50)
-    kept = np.flatnonzero((np.cumsum(mass) > negligible) & (np.cumsum(mass[::-1])[::-1] > negligible))
-    first, last = kept[[0, -1]] if len(kept) else (0, len(mass) - 1)
-    return Distribution(edges[first : last + 2], np.maximum(mass[first : last + 1], _LEAST_NOISE**2))
+    mass_up_to = np.cumsum(mass)
+    mass_from = np.cumsum(mass[::-1])[::-1]
+    inner_cells = np.flatnonzero((mass_up_to > negligible) & (mass_from > negligible))
+    if not len(inner_cells):
+        inner_cells = np.arange(len(mass))
+    first, last = inner_cells[[0, -1]]
+    return Distribution(edges[first : last + 2], np.maximum(mass[first : last + 1], _MIN_NOISE_SD**2))
 
 
 def _cumulative(mass: Floats) -> Floats:

@@ -1,4 +1,4 @@
-"""What a study can be expected to find, before its budget is spent."""
+"""The forecast of a study's precision, made before its budget is spent."""
 
 from typing import NamedTuple
 
@@ -6,7 +6,7 @@ from fedbucket.protocol.notices import Notice, list_warning_texts
 
 
 class Forecast(NamedTuple):
-    """Plain text, without command-line flags. An event rate in it is for the person at hand, and enters no settings.
+    """A forecast in plain text, without command-line flags. An event rate in it is only displayed, never published.
 
     Attributes:
         precision: a sentence on the expected width of the intervals or margins; None if there is none.
@@ -18,5 +18,5 @@ class Forecast(NamedTuple):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The texts of the notices that are more than notes."""
+        """The texts of the notices, without those that are only informational."""
         return tuple(list_warning_texts(self.notices))

@@ -1,4 +1,4 @@
-"""What all kinds of model share that are fitted from bounded sums."""
+"""The base class of the kinds of model that are fitted from bounded sums."""
 
 from abc import abstractmethod
 from collections import Counter
@@ -19,7 +19,14 @@ from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.study import StudyResult
 from fedbucket.learners.sums.forecast import Forecast
-from fedbucket.learners.sums.learner import FITTED_ROUNDS, Study, SumLearner, run_in_memory, study_of
+from fedbucket.learners.sums.learner import (
+    FITTED_ROUNDS,
+    Study,
+    SumLearner,
+    count_fitted_rounds,
+    run_in_memory,
+    study_of,
+)
 from fedbucket.learners.sums.min_rows import SplitBy, list_numbers
 from fedbucket.learners.sums.per_site import PerSiteLearner, read_sites
 from fedbucket.learners.sums.row_changes import have_rows_changed
@@ -60,7 +67,7 @@ class SumKind(ModelKind):
 
     Attributes:
         purposes: what each kind of round in the plan is for.
-        needs_complete_rows: whether `usable_rows` may leave some out.
+        needs_complete_rows: whether `usable_rows` may leave out rows.
         counts_own_rows: whether its result has the number of used rows, so that the flow of rows need not count them.
     """
 
@@ -91,7 +98,7 @@ class SumKind(ModelKind):
 
     @classmethod
     def usable_rows(cls, table: Table, rows: Columns) -> Columns:
-        """Return those of some rows that the fit uses. Each is judged by its own cells."""
+        """Return the rows that the fit uses. The decision on a row must depend only on that row's values."""
         return rows
 
     @classmethod
@@ -100,7 +107,8 @@ class SumKind(ModelKind):
         learner = cls.make_learner(study)
         if study.table.method == 1:
             return learner
-        learner = FlowCountingLearner(learner, partial(cls.usable_rows, study.table), not cls.counts_own_rows)
+        usable_rows = partial(cls.usable_rows, study.table)
+        learner = FlowCountingLearner(learner, usable_rows, counts_used=not cls.counts_own_rows)
         if study.table.per_site:
             return PerSiteLearner(learner)
         return learner
@@ -138,13 +146,12 @@ class SumKind(ModelKind):
         table = self.table
         model = f"{table.task.capitalize()} of {table.target!r} with the {table.model} model"
         if not any(planned.held_out for planned in self.plan):
-            return Description(model, (), self.reconstruction_notices)
+            return Description(model, notices=self.reconstruction_notices)
         if not table.holds_out_rows:
-            return Description(model, (), (*self.reconstruction_notices, _NO_EVALUATION))
+            return Description(model, notices=(*self.reconstruction_notices, _NO_EVALUATION))
         protection = "within ε" if self.settings.guarantee else "without noise"
-        return Description(
-            model, (f"An evaluation on held-out rows is shared, {protection}.",), self.reconstruction_notices
-        )
+        disclosure = f"An evaluation on held-out rows is shared, {protection}."
+        return Description(model, disclosures=(disclosure,), notices=self.reconstruction_notices)
 
     @property
     def reconstruction_notices(self) -> tuple[Notice, ...]:
@@ -156,18 +163,23 @@ class SumKind(ModelKind):
     def describe_plan(self) -> str:
         """Return the plan in one sentence."""
         counts = Counter(planned.kind for planned in self.plan)
-        parts = (f"{count} {self.purposes.get(kind, f'for {kind}')}" for kind, count in counts.items())
-        return f"{self.settings.total_rounds} round{'s' * (self.settings.total_rounds != 1)}: {', '.join(parts)}"
+        purposes = ", ".join(f"{count} {self._name_purpose(kind)}" for kind, count in counts.items())
+        noun = "round" if self.settings.total_rounds == 1 else "rounds"
+        return f"{self.settings.total_rounds} {noun}: {purposes}"
+
+    def _name_purpose(self, round_kind: str) -> str:
+        return self.purposes.get(round_kind, f"for {round_kind}")
 
     def forecast(self, event_rate: float | None = None) -> Forecast:
-        """Return what the study can find, if this share of its rows has the outcome; None assumes a usual one."""
+        """Forecast the precision if the share `event_rate` of the rows has the outcome; None assumes a typical rate."""
         return Forecast()
 
     def is_fitted(self, store: Store, round_: int) -> bool:
         model = open_model(store, self.settings.name, round_)
         if FITTED_ROUNDS not in {tensor.name for tensor in model.layout.floating}:
             return False
-        return bool(read_all(model, [Piece(FITTED_ROUNDS, 0, 1)])[0] > 0)
+        (fitted_rounds,) = read_all(model, [Piece(FITTED_ROUNDS, 0, 1)])
+        return bool(fitted_rounds > 0)
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         file = self._read_file(store, round_)
@@ -175,9 +187,11 @@ class SumKind(ModelKind):
         if not model.is_fitted:
             return model.results
         held_out = getattr(model.evaluation, "row_count", None)
-        flow = self.describe_rows(store, round_, file.state, {"held_out": held_out} if held_out else {})
+        known_counts = {"held_out": held_out} if held_out else {}
+        flow = self.describe_rows(store, round_, file.state, known_counts)
         results = model.results
-        return results | flow | {"tables": [*results.get("tables", ()), *flow["tables"]]}
+        tables = [*results.get("tables", ()), *flow["tables"]]
+        return {**results, **flow, "tables": tables}
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         """Return the evaluation and the effects, with the tables that `read_results` has stored."""
@@ -190,8 +204,9 @@ class SumKind(ModelKind):
     def describe_rounds(self) -> str:
         rounds: dict[str, list[int]] = {}
         for number, planned in enumerate(self.plan):
-            rounds.setdefault(self.purposes.get(planned.kind, f"for {planned.kind}"), []).append(number)
-        return f"Rounds by purpose: {series([f'{purpose} ({ranges(own)})' for purpose, own in rounds.items()])}."
+            rounds.setdefault(self._name_purpose(planned.kind), []).append(number)
+        phrases = [f"{purpose} ({ranges(numbers)})" for purpose, numbers in rounds.items()]
+        return f"Rounds by purpose: {series(phrases)}."
 
     def describe_rows(
         self,
@@ -207,11 +222,14 @@ class SumKind(ModelKind):
             own: counts from the kind's own results, by fate.
             used: with per-site results, each site's used rows; None for a site that did not answer.
         """
+        used = used or {}
         sites = {}
-        for site, own_state in read_sites(state, self.settings.roster).items():
-            rows = (used or {}).get(site)
-            if own_state is not None and rows is not None:
-                sites[site] = self.count_fates(own_state, {"used": rows}) or {"used": rows}
+        for site, site_state in read_sites(state, self.settings.roster).items():
+            used_rows = used.get(site)
+            if site_state is not None and used_rows is not None:
+                known_counts = {"used": used_rows}
+                sites[site] = self.count_fates(site_state, known_counts) or known_counts
+
         absences = read_absences(store, self.settings, self.plan, round_)
         has_all_sites = absences is not None and not any("fitting" in missed for missed in absences.missed.values())
         rows_changed = has_all_sites and have_rows_changed(store, self.settings.name, self.plan, round_, state)
@@ -233,7 +251,7 @@ class SumKind(ModelKind):
         return list_columns(self.settings, self.list_required_columns())
 
     def list_required_columns(self) -> list[str]:
-        """Return the columns whose cells decide on `usable_rows`."""
+        """Return the columns that `usable_rows` reads."""
         return self.table.embedded
 
     def read_model(self, store: Store, round_: int) -> TableModel:
@@ -256,16 +274,18 @@ class SumKind(ModelKind):
         initial = cls.make_learner(Study(file.table, rounds=1, rows=1, noise_sd=0.0)).initial_state()
         shapes = {name: tensor.shape for name, tensor in initial.items() if name.startswith("model.")}
         check_tensors(file, shapes, source)
-        return TableModel(cls.read_predictor(file.table, file.state), file.privacy, file.state[FITTED_ROUNDS][0] > 0)
+        predictor = cls.read_predictor(file.table, file.state)
+        return TableModel(predictor, file.privacy, is_fitted=count_fitted_rounds(file.state) > 0)
 
     def fit_without_noise(self, rows: Columns) -> Predictor | None:
         """Return the model fitted on rows in one place, for the baselines; None if the kind has no baselines."""
         learner = self.make_learner(Study(self.table, self.settings.rounds, max(len(rows), 1), noise_sd=0.0))
         unweighted = Columns(rows.values, np.ones(len(rows)))
-        return self.read_predictor(self.table, run_in_memory(learner, Split(unweighted, rows.take(slice(0)))))
+        state = run_in_memory(learner, Split(training=unweighted, held_out=rows.take(slice(0))))
+        return self.read_predictor(self.table, state)
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:
-        """Return a client's training rows as its sums take them, for a model that depends on whose they are."""
+        """Label training rows with their client, if the model's sums depend on the site."""
         return rows
 
     def summarize_block(self, rows: Columns) -> Floats:
@@ -273,7 +293,7 @@ class SumKind(ModelKind):
         return np.zeros(0)
 
     def mark_block(self, rows: Columns, summary: Floats) -> Columns:
-        """Return a block's training rows with what follows from the site's total of `summarize_block`."""
+        """Annotate a block's training rows, given the site's total of `summarize_block` as `summary`."""
         return rows
 
     def localize(self, model: Predictor, client: str) -> Predictor:
@@ -302,7 +322,8 @@ class SumKind(ModelKind):
     def load_task(self) -> None:
         """Raise TaskError for a custom task: the model is built in."""
         if self.task is not None and self.task not in BUILT_IN.values():
-            raise task_mismatch(self.settings, str(self.task) if isinstance(self.task, Path) else "the given functions")
+            task_name = str(self.task) if isinstance(self.task, Path) else "the given functions"
+            raise task_mismatch(self.settings, task_name)
 
 
 @lru_cache(maxsize=8)  # every step of every round asks for it

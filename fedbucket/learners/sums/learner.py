@@ -1,4 +1,4 @@
-"""The interface of a learner whose rounds are bounded sums (`exchange.sums`), and a driver that runs one in memory."""
+"""The interface of a learner whose rounds are bounded sums (`protocol.sums`), and a driver that runs one in memory."""
 
 import math
 from abc import ABC, abstractmethod
@@ -19,10 +19,16 @@ __all__ = ["State", "Study", "SumLearner", "Total", "run_in_memory", "study_of"]
 
 # Contributions are scaled to this norm instead of 1. The margin covers the rounding of a sum over 10⁸ rows.
 ROW_NORM = 1 - 2.0**-10
-_LARGEST = 1e100  # magnitude of a value in the state: products and differences of such values stay finite
+_MAX_MAGNITUDE = 1e100  # limits each value in the state, so that products and differences stay finite
+_MAX_TOTAL_PER_ROW = 1e9  # no honest total is larger, and beyond it a client could overflow the parent's arithmetic
 
 FITTED_ROUNDS = "model.fitted_rounds"
 """The tensor of shape (1,) in which a learner counts its completed fitting rounds."""
+
+
+def count_fitted_rounds(state: State) -> float:
+    """Return the number of completed fitting rounds that a state records."""
+    return float(state[FITTED_ROUNDS][0])
 
 
 @dataclass(frozen=True)
@@ -33,7 +39,8 @@ class Study:
         table: the agreed schema.
         rounds: the number of fitting rounds.
         rows: the declared training rows of all clients.
-        noise_sd: of one element in the total of all clients, if one round spent the whole budget; 0 without privacy.
+        noise_sd: the standard deviation of the noise in one element of the total of all clients, if one round spent
+            the whole budget; 0 without differential privacy.
         sites: the ids of all clients.
         pair_rounds: how many rounds screen and fit pairwise interactions.
     """
@@ -53,7 +60,7 @@ class Study:
 def study_of(settings: FederationSettings) -> Study:
     """Return the public quantities of a federation with `uses_sums`."""
     assert settings.table is not None, "only a table model is fitted from sums"
-    whole_budget = SumRound("", 1, 1.0)
+    whole_budget = SumRound(kind="", size=1, share=1.0)
     coverage = settings.asked / len(settings.client)
     noise_sd = client_noise_sd(settings, whole_budget) * math.sqrt(settings.asked) / coverage
     rows = sum(entry.examples for entry in settings.client)
@@ -66,7 +73,7 @@ class SumLearner(ABC):
     Attributes:
         adds_up: whether `row_sum` equals `finish_sum` of its sums over any blocks that keep persons whole. Only such a
             learner serves tables beyond memory.
-        needs_all_rows: otherwise, why not.
+        needs_all_rows: the reason to show if `adds_up` is false.
     """
 
     adds_up = False
@@ -102,7 +109,7 @@ class SumLearner(ABC):
         return self
 
     def select_scored(self, state: State, rows: Columns) -> Columns:
-        """Return those of the usable rows that a model in the state can score. Each is judged by its own cells."""
+        """Return the rows that the state's model can score. The decision on a row depends only on that row."""
         return rows
 
     def row_sum(self, round_: int, state: State, split: Split) -> Floats:
@@ -116,15 +123,16 @@ class SumLearner(ABC):
         planned = self.plan[round_]
         state = self.sanitize(state)
         total = np.zeros(planned.size)
-        for chunk in self.divide(split.held_out if planned.held_out else split.training):
-            total += self._sum_computable(round_, state, chunk)
+        rows = split.held_out if planned.held_out else split.training
+        for chunk in self.divide(rows):
+            total += self._sum_finite_rows(round_, state, chunk)
         return total * ROW_NORM
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
         """Return a client's sum, given the total of `row_sum` over its blocks."""
         return total
 
-    def _sum_computable(self, round_: int, state: State, rows: Columns) -> Floats:
+    def _sum_finite_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         """Return `sum_rows`. With privacy, a row or person whose contribution is not finite counts as zero.
 
         Otherwise the parent could choose a state in which one row spoils the sum, and so learn whether it is there.
@@ -135,15 +143,18 @@ class SumLearner(ABC):
             total = self.sum_rows(round_, state, rows)
         if np.isfinite(total).all():
             return total
+
+        # Bisect the protected units, numbered from 0, until those at fault are isolated.
         if rows.persons is None:
             units = np.arange(len(rows))
         else:
-            units = np.unique(rows.persons, return_inverse=True)[1]
-        if not units.any():
+            _, units = np.unique(rows.persons, return_inverse=True)
+        if not units.any():  # at most one unit is left
             return np.zeros_like(total)
-        lower = units <= (units.max() - 1) // 2
-        first, second = (self._sum_computable(round_, state, rows.take(half)) for half in (lower, ~lower))
-        return first + second
+        in_first_half = units <= (units.max() - 1) // 2
+        first_sum = self._sum_finite_rows(round_, state, rows.take(in_first_half))
+        second_sum = self._sum_finite_rows(round_, state, rows.take(~in_first_half))
+        return first_sum + second_sum
 
     def divide(self, rows: Columns) -> Iterator[Columns]:
         """Yield the chunks in which `sum_rows` gets the rows."""
@@ -153,8 +164,7 @@ class SumLearner(ABC):
         """Return the next global model's tensors, from the total of the clients' `row_sum`."""
         state = self.sanitize(state)
         if total is not None:
-            # No honest total is larger, and beyond it a client could overflow the parent's arithmetic.
-            largest = 1e9 * (self.study.rows + total.noise_sd)
+            largest = _MAX_TOTAL_PER_ROW * (self.study.rows + total.noise_sd)
             values = np.clip(total.values, -largest, largest) / ROW_NORM
             total = Total(values, total.noise_sd / ROW_NORM, total.coverage, absent=total.absent)
         return self.sanitize({**state, **self.step(round_, state, total)})
@@ -162,14 +172,15 @@ class SumLearner(ABC):
     def sanitize(self, state: State) -> State:
         """Return the state as finite float64 arrays; raises InvalidTensorFile for other names or shapes."""
         shapes = {name: tensor.shape for name, tensor in state.items()}
-        wrong = sorted(name for name in {*shapes, *self._shapes} if shapes.get(name) != self._shapes.get(name))
-        if wrong:
+        mismatches = sorted(name for name in {*shapes, *self._shapes} if shapes.get(name) != self._shapes.get(name))
+        if mismatches:
+            examples = ", ".join(map(repr, mismatches[:5]))
             raise InvalidTensorFile(
                 f'expected a model of table.model = "{self.study.table.model}" with the agreed columns, but these '
-                f"tensors are missing, unexpected or of another shape: {', '.join(map(repr, wrong[:5]))}"
+                f"tensors are missing, unexpected or of another shape: {examples}"
             )
         with np.errstate(invalid="ignore"):  # a signalling NaN
-            return {name: _limit(tensor.astype(np.float64)) for name, tensor in state.items()}
+            return {name: _make_finite(tensor.astype(np.float64)) for name, tensor in state.items()}
 
     @property
     def _shapes(self) -> Mapping[str, tuple[int, ...]]:
@@ -178,8 +189,8 @@ class SumLearner(ABC):
         return self._known_shapes
 
 
-def _limit(values: Floats) -> Floats:
-    return np.fmin(np.fmax(values, -_LARGEST), _LARGEST)  # these two replace NaN, too
+def _make_finite(values: Floats) -> Floats:
+    return np.fmin(np.fmax(values, -_MAX_MAGNITUDE), _MAX_MAGNITUDE)  # unlike np.clip, this also replaces NaN
 
 
 def run_in_memory(learner: SumLearner, split: Split, normals: Callable[[int], Floats] | None = None) -> State:

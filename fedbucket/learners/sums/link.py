@@ -11,7 +11,7 @@ from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns, Parsed
 from fedbucket.tables.rows.encoding import Floats
 
-LARGEST_LOG = 200.0  # of a prediction, so that sums and squares of predictions stay finite
+LARGEST_LOG = 200.0  # limits the logarithm of a prediction, so that sums and squares of predictions stay finite
 
 
 def predict_values(table: Table, scores: Floats, rows: Parsed) -> Floats:
@@ -47,7 +47,9 @@ def measure_tweedie_loss(log_means: Floats, amounts: Floats) -> tuple[Floats, Fl
     """Return each row's loss, and its first and second derivative by the logarithm of the prediction."""
     roots = np.exp(np.clip(log_means, -LARGEST_LOG, LARGEST_LOG) / 2)
     losses = 2 * (roots - np.sqrt(amounts)) ** 2 / roots
-    return losses, roots - amounts / roots, (roots + amounts / roots) / 2
+    slopes = roots - amounts / roots
+    curvatures = (roots + amounts / roots) / 2
+    return losses, slopes, curvatures
 
 
 def find_balancing_shift(predicted: Floats, amounts: Floats) -> float:

@@ -53,25 +53,29 @@ class Cell(NamedTuple):
     is_binding: bool = True
 
     def __str__(self) -> str:
-        return count(self.size, self.unit) + (f" with {self.name}" if self.name else "")
+        size = count(self.size, self.unit)
+        return f"{size} with {self.name}" if self.name else size
 
     def is_too_small(self, min_rows: int) -> bool:
-        """Return whether it has too few persons, but more than none."""
-        return self.is_binding and 0 < self.size < (min(min_rows, MOST_FOR_A_TERM) if self.is_term else min_rows)
+        """Return whether the cell violates `min_rows`. An empty cell never does."""
+        if self.is_term:
+            min_rows = min(min_rows, MOST_FOR_A_TERM)
+        return self.is_binding and 0 < self.size < min_rows
 
 
 def count_persons(parts: Iterable[Columns]) -> int:
     """Return the number of persons or, if the rows name none, of rows. No person is in two parts."""
-    sizes = [_count_named(rows) for rows in parts if len(rows)]
+    sizes = [_count_units(rows) for rows in parts if len(rows)]
     return max(1, sum(sizes)) if sizes else 0
 
 
-def _count_named(rows: Columns) -> int:
+def _count_units(rows: Columns) -> int:
     if rows.persons is not None:
         return len(np.unique(rows.persons))
     if rows.own_persons is None:
         return len(rows)
-    return int(np.count_nonzero(np.unique(rows.own_persons)))  # a row that names nobody may be any one's
+    # Person 0 marks the rows without an identifier. They may belong to any of the others, so they are not counted.
+    return int(np.count_nonzero(np.unique(rows.own_persons)))
 
 
 def list_numbers(columns: Mapping[str, Column]) -> list[str]:
@@ -85,15 +89,23 @@ def list_cells(table: Table, rows: Columns | Iterable[Columns], splits: Iterable
     Args:
         rows: all of a site's summed rows, or parts of them that keep persons whole.
     """
-    tallies = [_Tally(split) for split in (SplitBy(()), *splits)]
+    all_rows = SplitBy(columns=())
+    tallies = [_Tally(split) for split in (all_rows, *splits)]
+    parts = [rows] if isinstance(rows, Columns) else rows
     unit = "row"
-    for part in [rows] if isinstance(rows, Columns) else rows:
+    for part in parts:
         if part.persons is not None or part.own_persons is not None:
             unit = "person"
         for tally in tallies:
             tally.add(part)
-    whole, *cells = [cell for tally in tallies for cell in tally.list_cells(table, unit)] or [Cell("", 0, unit)]
-    return [whole, *sorted(cells, key=lambda cell: cell.size)]
+
+    cells: list[Cell] = []
+    for tally in tallies:
+        cells.extend(tally.list_cells(table, unit))
+    if not cells:
+        return [Cell(name="", size=0, unit=unit)]
+    overall, *subgroups = cells
+    return [overall, *sorted(subgroups, key=lambda cell: cell.size)]
 
 
 class _Tally:
@@ -102,7 +114,7 @@ class _Tally:
     def __init__(self, split: SplitBy) -> None:
         self._split = split
         self._sizes = Counter[tuple[int, ...]]()
-        self._has_gaps = False
+        self._has_missing_values = False
 
     def add(self, rows: Columns) -> None:
         split = self._split
@@ -111,14 +123,15 @@ class _Tally:
             is_missing = np.isnan(rows.values[split.number])
             if is_missing.any():
                 counted = counted.take(~is_missing)
-                self._has_gaps = True
-        for cell in _divide(counted, split.columns):
-            self._sizes[tuple(int(cell.values[name][0]) for name in split.columns)] += _count_named(cell)
+                self._has_missing_values = True
+        for cell in _group_by(counted, split.columns):
+            levels = tuple(int(cell.values[name][0]) for name in split.columns)
+            self._sizes[levels] += _count_units(cell)
 
     def list_cells(self, table: Table, unit: str) -> Iterator[Cell]:
         split = self._split
-        if split.number is not None and not self._has_gaps:  # the cells are those without it
-            return
+        if split.number is not None and not self._has_missing_values:
+            return  # the cells would repeat those of the same split without `number`
         conditions = [] if split.number is None else [f"a value in {split.number}"]
         for levels, size in sorted(self._sizes.items()):
             texts = [_find_level(table, name, level) for name, level in zip(split.columns, levels, strict=True)]
@@ -127,12 +140,12 @@ class _Tally:
                 yield Cell(name, max(1, size), unit, split.is_term, split.is_binding)
 
 
-def _divide(rows: Columns, categories: Sequence[str]) -> Iterator[Columns]:
+def _group_by(rows: Columns, categories: Sequence[str]) -> Iterator[Columns]:
     """Yield the rows of each combination of levels that occurs."""
     if categories:
         levels = rows.values[categories[0]]
         for level in np.unique(levels):
-            yield from _divide(rows.take(levels == level), categories[1:])
+            yield from _group_by(rows.take(levels == level), categories[1:])
     elif len(rows):
         yield rows
 

@@ -1,4 +1,4 @@
-"""Results for each site beside those of all sites. The parent reads each client's own sum, so there are no masks."""
+"""Per-site results beside the overall ones. The parent reads each client's sum, so there is no secure aggregation."""
 
 from collections.abc import Collection
 from copy import copy
@@ -19,7 +19,7 @@ _ANSWERED = "sites.answered"  # shape (sites,): 1 for a site in the last round
 
 
 def describe_disclosure(is_private: bool) -> Notice:
-    """Return what a person must know before approving per-site results."""
+    """Return the notice to show before per-site results are approved."""
     if is_private:
         noise = "so each adds its full noise"
     else:
@@ -32,7 +32,7 @@ def describe_disclosure(is_private: bool) -> Notice:
 
 
 class PerSiteLearner(SumLearner):
-    """Another learner, with one more state for each site.
+    """Wraps a learner, and keeps a separate state for each site beside the common one.
 
     Under privacy, a site sends only its usual sum. All rounds adapt to the total, and the last one is also read for
     each site alone, which is post-processing. Without privacy, a site also sums under its own state in every round,
@@ -48,35 +48,44 @@ class PerSiteLearner(SumLearner):
         self._site: str | None = None
 
     def for_site(self, client: str) -> SumLearner:
-        own = copy(self)
-        own._site, own.learner = client, self.learner.for_site(client)
-        return own
+        site_learner = copy(self)
+        site_learner._site = client
+        site_learner.learner = self.learner.for_site(client)
+        return site_learner
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         if not self._is_exact:
             return self.learner.plan
-        return tuple(
-            replace(planned, size=2 * planned.size, undeclared=planned.undeclared and planned.undeclared + planned.size)
-            for planned in self.learner.plan
-        )
+        rounds = []
+        for planned in self.learner.plan:
+            # The site's own sum follows the common one, and so extends an undeclared tail.
+            undeclared = planned.undeclared
+            if undeclared:
+                undeclared += planned.size
+            rounds.append(replace(planned, size=2 * planned.size, undeclared=undeclared))
+        return tuple(rounds)
 
     def initial_state(self) -> State:
         common = self.learner.initial_state()
-        copies = {name: tensor for site in self.study.sites for name, tensor in _name_for(site, common).items()}
-        return {**common, **copies, _ANSWERED: np.zeros(len(self.study.sites))}
+        state = dict(common)
+        for site in self.study.sites:
+            state |= _prefix_with_site(site, common)
+        state[_ANSWERED] = np.zeros(len(self.study.sites))
+        return state
 
     def row_sum(self, round_: int, state: State, split: Split) -> Floats:
         state = self.sanitize(state)
-        common = self.learner.row_sum(round_, _read_common(state), split)
+        common_sum = self.learner.row_sum(round_, _read_common(state), split)
         if not self._is_exact:
-            return common
+            return common_sum
         assert self._site is not None, "a client sums with the result of `for_site`"
-        return np.append(common, self.learner.row_sum(round_, _read_site(state, self._site), split))
+        site_sum = self.learner.row_sum(round_, _read_site(state, self._site), split)
+        return np.append(common_sum, site_sum)
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
         sums = np.split(total, 2 if self._is_exact else 1)
-        return np.concatenate([self.learner.finish_sum(round_, each) for each in sums])
+        return np.concatenate([self.learner.finish_sum(round_, part) for part in sums])
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         return self.row_sum(round_, state, Split(rows, rows.take(slice(0))))
@@ -89,22 +98,30 @@ class PerSiteLearner(SumLearner):
         size = self.learner.plan[round_].size
         common = _read_common(state)
         is_last = round_ == len(self.plan) - 1
-        changed = dict(self.learner.advance(round_, common, total and replace(total, values=total.values[:size])))
-        parts = total.parts if total and (self._is_exact or is_last) else {}
+        common_total = None
+        if total is not None:
+            common_total = replace(total, values=total.values[:size])
+        updates = dict(self.learner.advance(round_, common, common_total))
+
+        advances_sites = self._is_exact or is_last
+        parts = total.parts if total and advances_sites else {}
         for site, part in parts.items():
-            before = _read_site(state, site) if self._is_exact else common
-            changed |= _name_for(site, self.learner.advance(round_, before, replace(part, values=part.values[-size:])))
+            site_state = _read_site(state, site) if self._is_exact else common
+            site_total = replace(part, values=part.values[-size:])
+            updates |= _prefix_with_site(site, self.learner.advance(round_, site_state, site_total))
         if is_last:
-            changed[_ANSWERED] = np.array([float(site in parts) for site in self.study.sites])
-        return changed
+            updates[_ANSWERED] = np.array([site in parts for site in self.study.sites], np.float64)
+        return updates
 
 
 def read_sites(state: State, sites: Collection[str]) -> dict[str, State | None]:
     """Return each site's final state, or None if it is missing from the last round; empty without per-site results."""
     if _ANSWERED not in state:
         return {}
-    answered = zip(sites, state[_ANSWERED].tolist(), strict=True)
-    return {site: _read_site(state, site) if is_there else None for site, is_there in answered}
+    states: dict[str, State | None] = {}
+    for site, has_answered in zip(sites, state[_ANSWERED].tolist(), strict=True):
+        states[site] = _read_site(state, site) if has_answered else None
+    return states
 
 
 def list_sites(state: State) -> list[str]:
@@ -112,7 +129,7 @@ def list_sites(state: State) -> list[str]:
     return sorted({name.split(".")[1] for name in state if name.startswith("sites.") and name != _ANSWERED})
 
 
-def _name_for(site: str, state: State) -> dict[str, Floats]:
+def _prefix_with_site(site: str, state: State) -> dict[str, Floats]:
     return {f"sites.{site}.{name}": tensor for name, tensor in state.items() if not name.startswith(SHARED)}
 
 

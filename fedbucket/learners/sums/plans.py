@@ -44,61 +44,70 @@ def spent_share(settings: FederationSettings, rounds: Sequence[int]) -> float:
     """Return the share of μ² that a client has spent after releasing in these rounds."""
     if not settings.uses_sums:
         return len(rounds) / settings.rounds
-    planned = [learner_of(settings).plan[round_] for round_ in rounds]
-    return min(1.0, max(sum(each.share for each in planned if each.held_out == side) for side in (False, True)))
+    released = [learner_of(settings).plan[round_] for round_ in rounds]
+    training_share = sum(planned.share for planned in released if not planned.held_out)
+    held_out_share = sum(planned.share for planned in released if planned.held_out)
+    return min(1.0, max(training_share, held_out_share))  # the two sets of rows are disjoint
 
 
 def unused_settings(settings: FederationSettings) -> list[str]:
     """Return a warning of settings that the federation's table model, or a client's script, does not read."""
     if settings.is_external and not settings.protects_examples:
         return _warn_of_unused_training(settings)
-    if settings.table is None or not settings.uses_sums or not (names := list(_unused(settings))):
+    if settings.table is None or not settings.uses_sums:
+        return []
+    names = list(_find_unused_settings(settings))
+    if not names:
         return []
     return [f'table.model = "{settings.table.model}" does not use ' + ", ".join(names)]
 
 
 def _warn_of_unused_training(settings: FederationSettings) -> list[str]:
-    given = settings.train.model_dump(exclude={"untrained", "tied"}, exclude_defaults=True)
+    overrides = settings.train.model_dump(exclude={"untrained", "tied"}, exclude_defaults=True)
     if settings.train.learning_rate == UNUSED_RATE:
-        del given["learning_rate"]
-    if not given:
+        del overrides["learning_rate"]
+    if not overrides:
         return []
-    names = series([f"train.{name}" for name in given])
+    names = series([f"train.{name}" for name in overrides])
     return [f"Each site's script does its own training, and ignores {names}. Set that in the scripts instead."]
 
 
 def warn_of_superseded(settings: FederationSettings) -> list[Notice]:
-    """Return a warning if a new study would use a method that is kept only for started ones, as omitted settings do."""
+    """Warn if a new study would use a superseded method, which is what omitted settings select."""
     table = settings.table
     if table is None or not settings.uses_sums:
         return []
     is_evaluated = table.holds_out_rows and not table.entry.is_report
-    is_superseded = {
+    needs_line = {
         "version = 2": table.version == 1,
         f"method = {NEWEST_METHOD}": table.method < NEWEST_METHOD,
         'holdout = "secret"': is_evaluated and table.holdout != "secret",
     }
     if table.has_solver_choice and settings.guarantee is not None:
-        is_superseded[f"solver = {NEWEST_SOLVER}"] = table.solver < NEWEST_SOLVER
-    lines = [line for line, is_needed in is_superseded.items() if is_needed]
+        needs_line[f"solver = {NEWEST_SOLVER}"] = table.solver < NEWEST_SOLVER
+    lines = [line for line, is_needed in needs_line.items() if is_needed]
     if not lines:
         return []
     remedy = f"For a new one, set {series(lines)} in [table]."
     return [Notice("superseded-method", "This study uses a superseded method.", remedy=remedy)]
 
 
-def _unused(settings: FederationSettings) -> Iterator[str]:
+def _find_unused_settings(settings: FederationSettings) -> Iterator[str]:
     uses_seed = settings.table is not None and settings.table.holdout == "secret"  # for a public hold-out key
+    seed = settings.train.seed if uses_seed else 0
     defaults = {
-        "train": TrainSettings(learning_rate=UNUSED_RATE, seed=settings.train.seed if uses_seed else 0),
+        "train": TrainSettings(learning_rate=UNUSED_RATE, seed=seed),
         "strategy": FedAvg(name="fedavg"),
         "stop": StopSettings(),
         "metrics": MetricsSettings(),
     }
     for section, default in defaults.items():
-        given = dict(getattr(settings, section))
-        yield from (f"{section}.{name}" for name, value in default if given.get(name, value) != value)
-    others = {
+        values = dict(getattr(settings, section))
+        for name, default_value in default:
+            if values.get(name, default_value) != default_value:
+                yield f"{section}.{name}"
+
+    is_set_by_name = {
         "round.max_update_norm": settings.round.max_update_norm is not None,
         "privacy.clip_norm": getattr(settings.privacy, "clip_norm", 1) != 1,
         "privacy.debias": getattr(settings.privacy, "debias", "exact") != "exact",
@@ -106,12 +115,12 @@ def _unused(settings: FederationSettings) -> Iterator[str]:
         "client.validation_examples": any(entry.validation_examples for entry in settings.client),
     }
     if settings.table is not None and settings.table.is_regression:  # its own section has settings like these
-        others |= {"table.pairs": bool(settings.table.pairs), "table.site_effects": settings.table.site_effects}
-    yield from (name for name, is_given in others.items() if is_given)
+        is_set_by_name |= {"table.pairs": bool(settings.table.pairs), "table.site_effects": settings.table.site_effects}
+    yield from (name for name, is_set in is_set_by_name.items() if is_set)
 
 
 def forecast_study(settings: FederationSettings, event_rate: float | None = None) -> Forecast:
-    """Return what any study can find, if this share of its rows has the outcome.
+    """Forecast the precision of any study, if the share `event_rate` of its rows has the outcome.
 
     Example:
         forecast_study(settings, event_rate=0.02).notices

@@ -12,6 +12,7 @@ import numpy as np
 
 from fedbucket.learners.sums.distribution import MOST_NEW_CELLS, Distribution, from_grid
 from fedbucket.learners.sums.learner import State, Study, Total
+from fedbucket.learners.sums.state_view import StateView, Tensor
 from fedbucket.protocol.settings import Date, Numeric
 from fedbucket.protocol.settings.tables.table import RANGE_ROUNDS
 from fedbucket.tables.rows.columns import Columns
@@ -20,86 +21,111 @@ from fedbucket.tables.rows.encoding import Floats, ends
 GRID_SHARE = 0.45  # of the budget of all range rounds: an error in the first histogram cannot be repaired later
 TARGET_WEIGHT = 2.0  # the target sets the model's intercept and scale, so its counts get less noise than an input's
 
-_POWERS = range(-12, 19)
-_EDGES = 2 * 3 * len(_POWERS) + 2  # the most that a histogram has: those of the finest grid
-_BINS = (4, 32)  # the fewest and the most of a later histogram
-_CELLS = _EDGES + RANGE_ROUNDS * (_BINS[1] + 1 + MOST_NEW_CELLS)
-_ROWS_PER_NOISE = 4  # a bin is to hold so many standard deviations of noise
+_POWERS = range(-12, 19)  # the powers of ten in the first grid
+_MAX_EDGES = 2 * 3 * len(_POWERS) + 2  # enough for the finest grid: both signs, and three edges per decade
+_MIN_BINS = 4  # in each histogram after the first
+_MAX_BINS = 32
+_MAX_CELLS = _MAX_EDGES + RANGE_ROUNDS * (_MAX_BINS + 1 + MOST_NEW_CELLS)
+_ROWS_PER_NOISE = 4  # the intended size of a bin, in standard deviations of noise
 _FINE_GRID = 20  # rows per standard deviation of noise from which the grid has three bins per decade
-_YEARS = (1, 1800, *range(1900, 2101, 10), 9999)
+_YEARS = (1, 1800, *range(1900, 2101, 10), 9999)  # the first grid of a date column
+
+
+class _RangeState(StateView):
+    """Each tensor has one row per column, padded to a fixed length."""
+
+    cuts = Tensor("ranges.cuts")  # the cuts of the next histogram
+    edges = Tensor("ranges.edges")  # `Distribution.edges` of the current estimate
+    mass = Tensor("ranges.mass")  # `Distribution.mass`; all zero before the first histogram
 
 
 class RangeFinder:
     """The range rounds of some columns.
 
     Args:
-        share: of the study's budget, for all range rounds together.
+        share: the share of the study's budget for all range rounds together.
     """
 
     def __init__(self, study: Study, columns: Mapping[str, Numeric | Date], share: float) -> None:
         self._columns = columns
         self._rows = study.rows
-        weights = np.array([TARGET_WEIGHT if name == study.table.target else 1.0 for name in columns])
-        self._scales = np.linalg.norm(weights) / weights
-        scale = self._scales.max(initial=1.0)
-        later = share * (1 - GRID_SHARE) / (RANGE_ROUNDS - 1)
-        self.shares = (share * GRID_SHARE, *[later] * (RANGE_ROUNDS - 1))
-        self.size = len(columns) * (_EDGES + 1)
-        self._is_fine = study.rows > _FINE_GRID * scale * study.noise_at(self.shares[0])
-        self._bins = int(np.clip(study.rows / (_ROWS_PER_NOISE * scale * study.noise_at(later) + 1), *_BINS))
+        is_target = [name == study.table.target for name in columns]
+        weights = np.where(is_target, TARGET_WEIGHT, 1.0)
+        self._scales = np.linalg.norm(weights) / weights  # a row adds 1 / scale to its bin in each column
+        self.size = len(columns) * (_MAX_EDGES + 1)
+
+        grid_share = share * GRID_SHARE
+        refinements = RANGE_ROUNDS - 1
+        refinement_share = share * (1 - GRID_SHARE) / refinements
+        self.shares = (grid_share, *[refinement_share] * refinements)
+
+        largest_scale = self._scales.max(initial=1.0)
+        self._is_fine = study.rows > _FINE_GRID * largest_scale * study.noise_at(grid_share)
+        rows_per_bin = _ROWS_PER_NOISE * largest_scale * study.noise_at(refinement_share) + 1
+        self._bins = int(np.clip(study.rows / rows_per_bin, _MIN_BINS, _MAX_BINS))
 
     def initial_state(self) -> State:
         """Return the tensors before the first round."""
-        grids = [pad(self._grid(column), _EDGES) for column in self._columns.values()]
+        grids = [pad(self._grid(column), _MAX_EDGES) for column in self._columns.values()]
         return {
-            "ranges.cuts": np.reshape(grids, (len(grids), _EDGES)),
-            "ranges.edges": np.zeros((len(grids), _CELLS + 1)),
-            "ranges.mass": np.zeros((len(grids), _CELLS)),
+            "ranges.cuts": np.reshape(grids, (len(grids), _MAX_EDGES)),
+            "ranges.edges": np.zeros((len(grids), _MAX_CELLS + 1)),
+            "ranges.mass": np.zeros((len(grids), _MAX_CELLS)),
         }
 
     def sum_rows(self, state: State, rows: Columns) -> Floats:
         """Return the histograms of all columns. Missing values are not counted."""
         counts = []
-        for (name, column), cuts in zip(self._columns.items(), state["ranges.cuts"], strict=True):
+        for (name, column), cuts in zip(self._columns.items(), _RangeState(state).cuts, strict=True):
             values = within_agreed_range(column, rows.values[name])
             bins = np.searchsorted(np.sort(cuts), values, "right")
-            counts.append(np.bincount(bins, rows.weights * ~np.isnan(values), _EDGES + 1))
-        return np.asarray((np.array(counts) / self._scales[:, None]).ravel(), np.float64)
+            weights = np.where(np.isnan(values), 0.0, rows.weights)
+            counts.append(np.bincount(bins, weights, minlength=_MAX_EDGES + 1))
+        scaled_counts = np.array(counts) / self._scales[:, None]
+        return np.asarray(scaled_counts.ravel(), np.float64)
 
     def step(self, state: State, total: Total) -> State:
         """Return the estimates after a histogram, and the cuts of the next one."""
         total = total.extrapolated
-        counts = self._scales[:, None] * total.values.reshape(-1, _EDGES + 1)
+        counts = self._scales[:, None] * total.values.reshape(-1, _MAX_EDGES + 1)
         noise_sds = self._scales * total.noise_sd
         estimates = []
-        columns = zip(self._estimates(state), state["ranges.cuts"], counts, noise_sds, strict=True)
-        for earlier, padded, own, noise_sd in columns:
-            cuts = np.unique(padded)
-            own = np.append(own[: len(cuts)], own[-1])  # the bins between repeated cuts are empty
-            if earlier is None:
-                estimates.append(from_grid(cuts, own[1:-1], noise_sd, self._rows))
+        columns = zip(self._estimates(state), _RangeState(state).cuts, counts, noise_sds, strict=True)
+        for previous, padded_cuts, histogram, noise_sd in columns:
+            cuts = np.unique(padded_cuts)
+            histogram = np.append(histogram[: len(cuts)], histogram[-1])  # the bins between repeated cuts are empty
+            if previous is None:
+                estimates.append(from_grid(cuts, histogram[1:-1], noise_sd, self._rows))
             else:
-                estimates.append(earlier.refine(cuts, own, noise_sd))
+                estimates.append(previous.refine(cuts, histogram, noise_sd))
         return {
-            "ranges.cuts": np.array([pad(each.cuts(self._bins), _EDGES) for each in estimates]),
-            "ranges.edges": np.array([pad(each.edges, _CELLS + 1) for each in estimates]),
-            "ranges.mass": np.array([np.pad(each.mass, (0, _CELLS - len(each.mass))) for each in estimates]),
+            "ranges.cuts": np.array([pad(estimate.cuts(self._bins), _MAX_EDGES) for estimate in estimates]),
+            "ranges.edges": np.array([pad(estimate.edges, _MAX_CELLS + 1) for estimate in estimates]),
+            "ranges.mass": np.array(
+                [np.pad(estimate.mass, (0, _MAX_CELLS - len(estimate.mass))) for estimate in estimates]
+            ),
         }
 
     def distributions(self, state: State) -> dict[str, Distribution]:
         """Return the estimate of each column. If no range round was completed, it is uniform on the grid's bins."""
-        found = {}
+        distributions = {}
         for (name, column), estimate in zip(self._columns.items(), self._estimates(state), strict=True):
             grid = self._grid(column)
-            found[name] = estimate or Distribution(grid, np.full(len(grid) - 1, self._rows / (len(grid) - 1)))
-        return found
+            bins = len(grid) - 1
+            distributions[name] = estimate or Distribution(grid, np.full(bins, self._rows / bins))
+        return distributions
 
     def _estimates(self, state: State) -> list[Distribution | None]:
-        cells = np.count_nonzero(state["ranges.mass"], axis=1)
-        return [
-            Distribution(edges[: count + 1], mass[:count]) if count else None
-            for edges, mass, count in zip(state["ranges.edges"], state["ranges.mass"], cells, strict=True)
-        ]
+        """Return each column's stored estimate without its padding, or None before the first histogram."""
+        stored = _RangeState(state)
+        estimates: list[Distribution | None] = []
+        for edges, mass in zip(stored.edges, stored.mass, strict=True):
+            cells = np.count_nonzero(mass)
+            if cells:
+                estimates.append(Distribution(edges[: cells + 1], mass[:cells]))
+            else:
+                estimates.append(None)
+        return estimates
 
     def _grid(self, column: Numeric | Date) -> Floats:
         if column.range is not None:

@@ -1,4 +1,4 @@
-"""What all kinds of study share that publish figures instead of a model."""
+"""The base class of the kinds of study that publish figures instead of a model."""
 
 from typing import ClassVar
 
@@ -18,7 +18,7 @@ class ReportKind(SumKind):
     """A study whose last round gives its results. Nothing is predicted.
 
     Attributes:
-        result_name: what it has instead of a model.
+        result_name: a plural noun for the study's results, used in errors.
     """
 
     result_name: ClassVar[str]
@@ -39,7 +39,7 @@ class ReportKind(SumKind):
     def per_site_notices(self) -> tuple[Notice, ...]:
         """The notice of per-site results, if the study has them."""
         if self.table.per_site:
-            return (describe_disclosure(self.settings.guarantee is not None),)
+            return (describe_disclosure(is_private=self.settings.guarantee is not None),)
         return ()
 
     @property
@@ -50,7 +50,7 @@ class ReportKind(SumKind):
         return "rows"
 
     def is_fitted(self, store: Store, round_: int) -> bool:
-        """Return whether the last round has counted. The model of a void round names no total."""
+        """Return whether `round_` is the final model, and its round was not void. A void round leaves no digest."""
         is_last = round_ == self.settings.total_rounds
         return is_last and SUM_DIGEST in open_model(store, self.settings.name, round_).layout.metadata
 

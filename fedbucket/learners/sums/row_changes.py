@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import numpy as np
 
-from fedbucket.learners.sums.row_flow import FATES, FLOW, FLOW_COVERAGE
+from fedbucket.learners.sums.row_flow import FATES, FLOW, FLOW_COVERAGE, FlowState
 from fedbucket.protocol.absences import purpose_of
 from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.public import open_model
@@ -13,12 +13,12 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.sums import State, SumRound
 from fedbucket.protocol.weights.file import Piece, read_all
 
-_CLEAR = 6.0  # standard deviations of noise
+_SIGNIFICANT_SDS = 6.0  # standard deviations of noise
 _ROUNDING = 0.5  # rows
 
 
 def have_rows_changed(store: Store, study: str, plan: Sequence[SumRound], round_: int, state: State) -> bool:
-    """Return whether an earlier fitting round counted clearly other rows than `state`, the tensors of model `round_`.
+    """Return whether an earlier fitting round's counts clearly differ from those of `state`, which is model `round_`.
 
     Every site must have answered every completed fitting round.
     """
@@ -33,21 +33,23 @@ def have_rows_changed(store: Store, study: str, plan: Sequence[SumRound], round_
 
 def list_compared_models(plan: Sequence[SumRound], round_: int) -> list[int]:
     """Return the models after the first, the middle and the second to last fitting round before model `round_`."""
-    models = [each + 1 for each in range(round_) if purpose_of(plan, each) == "fitting"][:-1]
-    if models:
-        return sorted({models[0], models[len(models) // 2], models[-1]})
-    return []
+    fitting_rounds = [number for number in range(round_) if purpose_of(plan, number) == "fitting"]
+    models = [number + 1 for number in fitting_rounds[:-1]]
+    if not models:
+        return []
+    return sorted({models[0], models[len(models) // 2], models[-1]})
 
 
 def counts_differ(earlier: State, later: State) -> bool:
     """Return whether a count of the flow of rows differs between two models by more than its noise explains."""
-    if not earlier[FLOW_COVERAGE][0] == later[FLOW_COVERAGE][0] == 1:
+    before = FlowState(earlier)
+    after = FlowState(later)
+    if before.coverage != 1 or after.coverage != 1:
         return False
-    (earlier_counts, earlier_sds) = earlier[FLOW]
-    (later_counts, later_sds) = later[FLOW]
     # The later counts are an inverse-variance mean that includes the earlier ones, so the variances subtract.
-    sds = np.sqrt(np.abs(np.square(earlier_sds) - np.square(later_sds)))
-    return bool((np.abs(later_counts - earlier_counts) > _CLEAR * sds + _ROUNDING).any())
+    sds = np.sqrt(np.abs(np.square(before.noise_sds) - np.square(after.noise_sds)))
+    differences = np.abs(after.counts - before.counts)
+    return bool((differences > _SIGNIFICANT_SDS * sds + _ROUNDING).any())
 
 
 def _read_counts(store: Store, study: str, model: int) -> State:

@@ -20,6 +20,7 @@ import numpy as np
 
 from fedbucket.learners.results.intervals import Estimate, around
 from fedbucket.learners.sums.learner import ROW_NORM, SumLearner
+from fedbucket.learners.sums.state_view import Scalar, StateView
 from fedbucket.protocol.absences import purpose_of
 from fedbucket.protocol.sums import State, SumRound, Total
 from fedbucket.tables.rows.columns import Columns, Split
@@ -29,17 +30,34 @@ from fedbucket.tables.rows.left_out import LeftOut
 FATES = (*LeftOut._fields, "incomplete", "used")
 FLOW = "flow.counts"  # shape (2, fates): the counts, and the standard deviation of their noise
 FLOW_COVERAGE = "flow.coverage"  # the share of the declared rows whose clients the counts are from; 0 before any
-_USED_SHARE = (0.005, 0.03)  # the least and the most of w²
+_USED_SHARE_LIMITS = (0.005, 0.03)  # the range of w²
 _USED_PRECISION = 0.02  # standard deviation of the count of used rows, relative to the declared ones
 _LEFT_OUT_SHARE = 0.1  # the squared weight of a left-out row under the secret hold-out rule
+_MAX_COUNT = 1e30  # keeps the counts finite, whatever a client sends
+
+
+class FlowState(StateView):
+    """The flow of rows in a global model."""
+
+    coverage = Scalar(FLOW_COVERAGE)
+
+    @property
+    def counts(self) -> Floats:
+        """The number of rows with each of `FATES`."""
+        return self.tensors[FLOW][0, :]
+
+    @property
+    def noise_sds(self) -> Floats:
+        """The standard deviation of each count's noise."""
+        return self.tensors[FLOW][1, :]
 
 
 class FlowCountingLearner(SumLearner):
-    """Another learner, whose fitting rounds also count the flow of rows. Without such rounds, its last one does.
+    """Wraps a learner, and counts the flow of rows in its fitting rounds or, if it has none, in its last round.
 
     Args:
-        usable_rows: returns those of some rows that the learner's fit uses, each judged by its own cells.
-        counts_used: False for a learner that counts these itself. Under privacy their count is then 0.
+        usable_rows: selects the rows that the learner's fit uses. The decision on a row depends only on that row.
+        counts_used: False for a learner that counts the used rows itself. Under privacy their count here is then 0.
     """
 
     def __init__(self, learner: SumLearner, usable_rows: Callable[[Columns], Columns], counts_used: bool) -> None:
@@ -48,37 +66,45 @@ class FlowCountingLearner(SumLearner):
         self.needs_all_rows = learner.needs_all_rows
         self.learner = learner
         self._usable_rows = usable_rows
-        self._counting = {each for each in range(len(learner.plan)) if purpose_of(learner.plan, each) == "fitting"}
-        self._weights = np.ones(len(FATES))
-        self._kept = 1.0
+        plan = learner.plan
+        self._counting_rounds = {round_ for round_ in range(len(plan)) if purpose_of(plan, round_) == "fitting"}
+
+        self._count_weights = np.ones(len(FATES))
+        self._fit_weight = 1.0  # √(1 − w²)
+        self._held_out_weight = 1.0
         self._norm = 1.0
         if self.study.noise_sd:
-            wanted = (self.study.noise_sd / (_USED_PRECISION * self.study.rows)) ** 2
-            share = float(np.clip(wanted, *_USED_SHARE)) if counts_used else 0.0
-            self._weights[-1] = math.sqrt(share)
-            self._kept = math.sqrt(1 - share)
-            self._norm = ROW_NORM
-        self._evaluated = 1.0  # the weight of a held-out row
+            self._set_private_weights(counts_used)
+
+    def _set_private_weights(self, counts_used: bool) -> None:
+        """Set the weights that bound a row's contribution, as the module's docstring derives them."""
+        used_share = 0.0
+        if counts_used:
+            needed_share = (self.study.noise_sd / (_USED_PRECISION * self.study.rows)) ** 2
+            used_share = float(np.clip(needed_share, *_USED_SHARE_LIMITS))
+        self._count_weights[FATES.index("used")] = math.sqrt(used_share)
+        self._fit_weight = math.sqrt(1 - used_share)
+        self._norm = ROW_NORM
+
         table = self.study.table
-        if self.study.noise_sd and table.holdout == "secret" and any(each.held_out for each in learner.plan):
-            self._evaluated = math.sqrt(1 - _LEFT_OUT_SHARE)
-            self._weights[: len(LeftOut._fields)] = math.sqrt(_LEFT_OUT_SHARE)
+        if table.holdout == "secret" and any(planned.held_out for planned in self.learner.plan):
+            self._held_out_weight = math.sqrt(1 - _LEFT_OUT_SHARE)
+            self._count_weights[: len(LeftOut._fields)] = math.sqrt(_LEFT_OUT_SHARE)
             if table.encoder is not None and table.person is None:  # a missing image has no set until it arrives
-                self._weights[FATES.index("incomplete")] = math.sqrt(_LEFT_OUT_SHARE)
+                self._count_weights[FATES.index("incomplete")] = math.sqrt(_LEFT_OUT_SHARE)
 
     def for_site(self, client: str) -> SumLearner:
-        own = copy(self)
-        own.learner = self.learner.for_site(client)
-        return own
+        site_learner = copy(self)
+        site_learner.learner = self.learner.for_site(client)
+        return site_learner
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        return tuple(
-            replace(planned, size=planned.size + len(FATES), undeclared=len(FATES))
-            if round_ in self._counting
-            else planned
-            for round_, planned in enumerate(self.learner.plan)
-        )
+        rounds = list(self.learner.plan)
+        for round_ in self._counting_rounds:
+            planned = rounds[round_]
+            rounds[round_] = replace(planned, size=planned.size + len(FATES), undeclared=len(FATES))
+        return tuple(rounds)
 
     def initial_state(self) -> State:
         return {**self.learner.initial_state(), FLOW: np.zeros((2, len(FATES))), FLOW_COVERAGE: np.zeros(1)}
@@ -86,31 +112,34 @@ class FlowCountingLearner(SumLearner):
     def row_sum(self, round_: int, state: State, split: Split) -> Floats:
         state = _without_flow(self.sanitize(state))
         if self.plan[round_].held_out:
-            return self._evaluated * self.learner.row_sum(round_, state, split)
-        if round_ not in self._counting:
+            return self._held_out_weight * self.learner.row_sum(round_, state, split)
+        if round_ not in self._counting_rounds:
             return self.learner.row_sum(round_, state, split)
+
         usable = self.learner.select_scored(state, self._usable_rows(split.training))
         used = self._count_units(usable)
-        counts = np.array([*split.left_out, self._count_units(split.training) - used, used])
+        incomplete = self._count_units(split.training) - used
+        counts = np.array([*split.left_out, incomplete, used])
         if self.study.noise_sd:
             counts[FATES.index("malformed")] = 0  # one record can have any number of lines
             split = Split(usable, split.held_out)  # the bound needs the other rows to add nothing
-        return np.append(self._kept * self.learner.row_sum(round_, state, split), self._norm * self._weights * counts)
+        fit_sum = self._fit_weight * self.learner.row_sum(round_, state, split)
+        return np.append(fit_sum, self._norm * self._count_weights * counts)
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
-        own, counts = np.split(total, [self.learner.plan[round_].size])
-        return np.append(self.learner.finish_sum(round_, own), counts)
+        fit_sum, counts = np.split(total, [self.learner.plan[round_].size])
+        return np.append(self.learner.finish_sum(round_, fit_sum), counts)
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
         state = self.sanitize(state)
-        if total is not None and round_ in self._counting:
+        if total is not None and round_ in self._counting_rounds:
             state = {**state, **self.step(round_, state, total)}
-            total = replace(
-                total, values=total.values[: -len(FATES)] / self._kept, noise_sd=total.noise_sd / self._kept
-            )
+            fit_total = replace(total, values=total.values[: -len(FATES)])
+            total = _undo_weight(fit_total, self._fit_weight)
         elif total is not None and self.plan[round_].held_out:
-            total = replace(total, values=total.values / self._evaluated, noise_sd=total.noise_sd / self._evaluated)
-        return self.sanitize({**state, **self.learner.advance(round_, _without_flow(state), total)})
+            total = _undo_weight(total, self._held_out_weight)
+        updates = self.learner.advance(round_, _without_flow(state), total)
+        return self.sanitize({**state, **updates})
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         return self.row_sum(round_, state, Split(rows, rows))
@@ -119,13 +148,16 @@ class FlowCountingLearner(SumLearner):
         """Return the newest counts. Those of rounds in which all clients answered are averaged, to lower the noise."""
         if total is None:
             return {}
-        units = 1 / np.where(self._weights > 0, self._norm * self._weights, np.inf)
-        counts = np.clip(total.values[-len(FATES) :], -1e30, 1e30) * units
-        sds = total.noise_sd * units
-        earlier, earlier_sds = state[FLOW]
-        if total.noise_sd and total.coverage == state[FLOW_COVERAGE][0] == 1:
-            weight = earlier_sds[0] ** 2 / (earlier_sds[0] ** 2 + sds[0] ** 2)
-            counts = earlier + weight * (counts - earlier)
+        scales = 1 / np.where(self._count_weights > 0, self._norm * self._count_weights, np.inf)
+        counts = np.clip(total.values[-len(FATES) :], -_MAX_COUNT, _MAX_COUNT) * scales
+        sds = total.noise_sd * scales
+
+        previous = FlowState(state)
+        if total.noise_sd and total.coverage == previous.coverage == 1:
+            # An inverse-variance mean. All fates have the same ratio of variances, so the first gives the weight.
+            previous_variance = previous.noise_sds[0] ** 2
+            weight = previous_variance / (previous_variance + sds[0] ** 2)
+            counts = previous.counts + weight * (counts - previous.counts)
             sds = math.sqrt(weight) * sds
         return {FLOW: np.array([counts, sds]), FLOW_COVERAGE: np.array([total.coverage])}
 
@@ -138,9 +170,17 @@ class FlowCountingLearner(SumLearner):
 
 def read_flow(state: State) -> dict[str, Estimate] | None:
     """Return the count of each of `FATES` in the newest fitting round; None if there was none, or none is counted."""
-    if FLOW not in state or not state[FLOW_COVERAGE][0]:
+    flow = FlowState(state)
+    if FLOW not in state or not flow.coverage:
         return None
-    return {fate: around(*pair).within(0) for fate, pair in zip(FATES, state[FLOW].T.tolist(), strict=True)}
+    estimates = {}
+    for fate, count, noise_sd in zip(FATES, flow.counts.tolist(), flow.noise_sds.tolist(), strict=True):
+        estimates[fate] = around(count, noise_sd).within(0)
+    return estimates
+
+
+def _undo_weight(total: Total, weight: float) -> Total:
+    return replace(total, values=total.values / weight, noise_sd=total.noise_sd / weight)
 
 
 def _without_flow(state: State) -> State:

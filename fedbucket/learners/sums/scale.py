@@ -1,4 +1,4 @@
-"""Whether a study can run on a table beyond memory. Only settings and the number of all rows decide that."""
+"""Decide whether a study can run on a table larger than memory, using only the settings and the number of rows."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,6 +14,7 @@ from fedbucket.tables.rows.parsing import count_rows_in_memory, refuse_too_many_
 from fedbucket.wording import SPACE, series
 
 _IN_FUNCTION = "a cloud function has no disk for blocks; run the client as a job (`fedbucket client job`) instead"
+_ALMOST_ALL = 0.995  # a share from which a percentage would be rounded to 100
 
 
 def find_block_obstacle(settings: FederationSettings, client: ClientSettings, is_function: bool = False) -> str | None:
@@ -29,7 +30,10 @@ def find_block_obstacle(settings: FederationSettings, client: ClientSettings, is
     # The parent could otherwise name a coarse column, whose "persons" do not fit into memory. A trial has no parent.
     if table.person is not None and client.person is None and client.state is not None:
         return f"blocks by person need the site's own declaration; set `person` to {table.person!r} in client.toml"
-    return describe_other_person(client, settings) or (_IN_FUNCTION if is_function else None)
+    person_mismatch = describe_other_person(client, settings)
+    if person_mismatch:
+        return person_mismatch
+    return _IN_FUNCTION if is_function else None
 
 
 def judge_size(
@@ -37,27 +41,30 @@ def judge_size(
 ) -> Notice | None:
     """Return a warning if a large table must be held in memory; raises LimitExceeded if it is beyond its limit."""
     table = settings.table
-    if table is None or table.version == 1 or table.encoder or not is_large(source, len(table.read_columns)):
+    if table is None or table.version == 1 or table.encoder:
         return None
+    if not is_large(source, len(table.read_columns)):
+        return None
+
     obstacle = find_block_obstacle(settings, client, is_function)
     rows = count_rows(source)
     columns = table.read_columns
     if obstacle:
-        most = count_rows_in_memory(len(columns))
+        max_rows = count_rows_in_memory(len(columns))
     else:
-        most = limits.MAX_ROWS
-    if rows > most:
+        max_rows = limits.MAX_ROWS
+    if rows > max_rows:
         remedy = f"this study holds all rows in memory, because {obstacle}"
-        refuse_too_many_rows(skipping_malformed(source), columns[0], most, remedy)
+        refuse_too_many_rows(skipping_malformed(source), columns[0], max_rows, remedy)
     if obstacle is None:
         return None
     return Notice("in-memory", "This study holds the whole table in memory.", f"That is because {obstacle}.")
 
 
 def warn_of_samples(shares: Mapping[str, float]) -> list[Notice]:
-    """Return a warning if baselines were fitted on a sample. `shares` are by whose rows they are of."""
-    sampled = [f"{100 * share:.2g}{SPACE}% for {name}" for name, share in shares.items() if share < 0.995]
-    sampled += [f"almost all for {name}" for name, share in shares.items() if 0.995 <= share < 1]
+    """Warn if baselines were fitted on a sample. `shares` has the sampled share by the name of the rows' owner."""
+    sampled = [f"{100 * share:.2g}{SPACE}% for {name}" for name, share in shares.items() if share < _ALMOST_ALL]
+    sampled += [f"almost all for {name}" for name, share in shares.items() if _ALMOST_ALL <= share < 1]
     if not sampled:
         return []
     detail = (

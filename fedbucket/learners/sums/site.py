@@ -19,7 +19,7 @@ from fedbucket.learners.personalization import Indices
 from fedbucket.learners.prediction.table_model import Predictor
 from fedbucket.learners.results.scores import ConstantScores, Scores
 from fedbucket.learners.site import Site, SiteAccess
-from fedbucket.learners.sums.learner import FITTED_ROUNDS
+from fedbucket.learners.sums.learner import count_fitted_rounds
 from fedbucket.learners.sums.link import without_negative_amounts
 from fedbucket.learners.sums.min_rows import Cell, list_cells
 from fedbucket.learners.sums.table_sums import NO_USABLE_ROWS, TableSums
@@ -101,7 +101,8 @@ class SumSite(Site[Predictor]):
 
     def check(self) -> PreflightResult:
         refuse_unfit(self.source, self.table)
-        return PreflightResult([] if self.count_summed_rows() else [str(NO_USABLE_ROWS)], {}, None)
+        notes = [] if self.count_summed_rows() else [str(NO_USABLE_ROWS)]
+        return PreflightResult(notes, {}, None)
 
     def check_test_set(self, test: str) -> None:
         if not any(map(len, self.list_scored_rows(test))):
@@ -115,7 +116,7 @@ class SumSite(Site[Predictor]):
 
     def open_model(self, data: bytes) -> Predictor | None:
         state = layout.load(data)
-        if not self.kind.has_model or not state[FITTED_ROUNDS][0]:
+        if not self.kind.has_model or not count_fitted_rounds(state):
             return None
         return self.kind.read_predictor(self.table, state)
 
@@ -128,14 +129,19 @@ class SumSite(Site[Predictor]):
         return None
 
     def check_calibration(self, model: Predictor) -> Miscalibration | None:
-        """Check all rows: a fifth of them has too few events, and a mean is hardly overfitted."""
+        """Check the calibration on all rows: the held-out fifth has too few events, and a mean is hardly overfitted."""
         if not self.kind.holds_out_rows or self.table.encoder is not None:
             return None
         model = self.kind.localize(model, self.id)
-        parts = (
-            without_negative_amounts(self.table, rows) for part in self.table_rows.parts() for rows in part if len(rows)
-        )
-        return find_miscalibration(self.table, ((model.outputs(rows.values), rows) for rows in parts))
+        return find_miscalibration(self.table, self._predict_all_rows(model))
+
+    def _predict_all_rows(self, model: Predictor) -> Iterator[tuple[Floats, Columns]]:
+        """Yield the model's outputs with their rows, one part of the table at a time."""
+        for part in self.table_rows.parts():
+            for rows in (part.training, part.held_out):
+                if len(rows):
+                    rows = without_negative_amounts(self.table, rows)
+                    yield model.outputs(rows.values), rows
 
     def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
         return self.score(model, test)
@@ -145,15 +151,15 @@ class SumSite(Site[Predictor]):
         return measure(outputs, rows.values[self.table.target])
 
     def score_constant(self, others: Sequence[Self] = (), test: str | None = None) -> ConstantScores | None:
-        rows = join_columns([self._keep_outcomes(rows) for rows in self.list_scored_rows(test)])
-        trained = (
-            without_negative_amounts(self.table, part.training)
-            for site in (self, *others)
-            for part in site.table_rows.parts()
-        )
-        if len(rows):
-            return score_constant(self.table, trained, rows)
-        return None
+        outcomes = join_columns([self._keep_outcomes(rows) for rows in self.list_scored_rows(test)])
+        if not len(outcomes):
+            return None
+        return score_constant(self.table, self._stream_training_rows(others), outcomes)
+
+    def _stream_training_rows(self, others: Sequence[Self]) -> Iterator[Columns]:
+        for site in (self, *others):
+            for part in site.table_rows.parts():
+                yield without_negative_amounts(self.table, part.training)
 
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
@@ -177,7 +183,9 @@ class SumSite(Site[Predictor]):
             outcomes.append(self._keep_outcomes(rows))
             if len(rows):
                 outputs.append(model.outputs(rows.values))
-        return np.concatenate(outputs or [np.empty((0, 1))]), join_columns(outcomes)
+        if not outputs:
+            outputs.append(np.empty((0, 1)))
+        return np.concatenate(outputs), join_columns(outcomes)
 
     def read_training_rows(self, with_held_out: bool = False) -> tuple[Columns, Indices]:
         if not isinstance(self.table_rows, BlockRows):
@@ -189,7 +197,7 @@ class SumSite(Site[Predictor]):
             return self.sampled_share
         counts = [site.table_rows.counts for site in (self, *others)]
         columns = len(self.table.columns)
-        rows = sum(each.training + each.held_out for each in counts)
+        rows = sum(site_counts.training + site_counts.held_out for site_counts in counts)
         if rows <= rows_within(limits.LARGE_VALUES, columns):
             return 1.0
         return min(1.0, rows_within(limits.POOLED_VALUES, columns) / rows)
@@ -202,7 +210,7 @@ class SumSite(Site[Predictor]):
         return [list_training_rows(site._sample_persons(share)) for site in sites]
 
     def _sample_persons(self, share: float) -> Split:
-        """Return a sample that names its persons, by the study's column or else by the site's own."""
+        """Return a sample with person identifiers, from the study's person column or else from the site's."""
         rows = self.table_rows
         client = self.access.client
         own_person = None if self.table.person else client.person
@@ -211,13 +219,15 @@ class SumSite(Site[Predictor]):
         key = self._find_holdout_key()
         with open_rows(
             self.source, self.table, with_persons=True, holdout_key=key, own_person=own_person, scratch=client.scratch
-        ) as named:
-            return named.sample_share(share)
+        ) as rows_with_persons:
+            return rows_with_persons.sample_share(share)
 
     def _keep_outcomes(self, rows: Columns) -> Columns:
-        """Return copies, because a view would keep its whole block in memory."""
+        """Return only the outcome columns. They are copies, because a view would keep its whole block in memory."""
         rows = without_negative_amounts(self.table, rows)
-        names = [self.table.target, *([self.table.survival.time] if self.table.survival else [])]
+        names = [self.table.target]
+        if self.table.survival:
+            names.append(self.table.survival.time)
         return Columns({name: rows.values[name].copy() for name in names}, rows.weights.copy())
 
     def _find_holdout_key(self) -> bytes:
@@ -227,12 +237,13 @@ class SumSite(Site[Predictor]):
         """Return the site's data. A deployed client leaves images in their bucket."""
         access = self.access
         encoder = self.table.encoder
-        if encoder is None or encoder.reads != "image" or not access.is_deployed or access.cache is None:
+        reads_images = encoder is not None and encoder.reads == "image"
+        if not reads_images or not access.is_deployed or access.cache is None:
             return client_source(access.folder, access.client, access.cache)
         return locate_images(access.folder, access.client, access.cache, self._digests, self._after_download)
 
     def _after_download(self, stamp: bytes, content: bytes) -> None:
-        """Take an image that the hold-out has downloaded."""
+        """Handle an image that was downloaded to decide whether its row is held out."""
         self._save_if_due()
 
     def _save_if_due(self) -> None:

@@ -4,6 +4,10 @@ import numpy as np
 
 from fedbucket.tables.rows.encoding import Floats
 
+_MIN_EXPONENT = -36.0
+_TAYLOR_DEGREE = 7
+_SQUARINGS = 9
+
 
 def class_probabilities(scores: Floats) -> Floats:
     """Return the softmax of scores, shape (n, classes). A single score is the log-odds of the second of two classes."""
@@ -28,10 +32,11 @@ def exp_nonpositive(values: Floats) -> Floats:
     A library's exp may round an element differently depending on its position in the array. A row could then move
     another across the edge of a histogram bin. Additions and multiplications round the same everywhere.
     """
-    small = np.maximum(values, -36.0) / 512
-    result = np.ones_like(small)
-    for degree in range(7, 0, -1):
-        result = 1 + result * small / degree
-    for _ in range(9):
-        result = result * result
-    return result
+    # e^x = (e^(x / 2^k))^(2^k), with a Taylor polynomial in Horner's form for the inner power.
+    reduced = np.maximum(values, _MIN_EXPONENT) / 2**_SQUARINGS
+    power: Floats = np.ones_like(reduced)
+    for degree in range(_TAYLOR_DEGREE, 0, -1):
+        power = 1 + power * reduced / degree
+    for _ in range(_SQUARINGS):
+        power = power * power
+    return power

@@ -39,6 +39,8 @@ from fedbucket.wording import count
 
 log = logging.getLogger(__name__)
 
+_NOTABLE_ROW_GAP = 10  # the smallest difference between declared and actual rows that is logged
+
 NO_USABLE_ROWS = Notice(
     "no-usable-rows",
     "This site has no usable row.",
@@ -48,7 +50,7 @@ NO_USABLE_ROWS = Notice(
 
 
 class SiteFacts:
-    """What rounds must know of a whole table. Each fact takes at most one pass over it, when it is first needed."""
+    """Lazily computed facts about a site's whole table. Each takes at most one pass over the rows."""
 
     def __init__(self, settings: FederationSettings, rows: TableRows) -> None:
         self.rows = rows
@@ -121,13 +123,15 @@ class TableSums:
         self._cache = cache
         self._is_function = is_function
         self._shares_memory = shares_memory
-        self._blocks = ClientBlocks(settings, None if is_deployed else cache or folder)
+        local_folder = None if is_deployed else (cache or folder)
+        self._blocks = ClientBlocks(settings, local_folder)
         self._settings = settings
         self._find_source = find_source or partial(client_source, folder, settings, cache)
         self._state = state
         self._given_key = holdout_key
         self._derived_keys: dict[str, bytes] = {}
-        self._kept: tuple[object, SiteFacts] | None = None
+        self._cached_facts: SiteFacts | None = None
+        self._cached_version: object = None
 
     def __call__(self, assignment: Assignment, /) -> Learned:
         """Return the round's sum before noise.
@@ -143,22 +147,27 @@ class TableSums:
         learner = learner_of(settings)
         if assignment.agreement.task not in BUILT_IN:
             raise task_mismatch(settings, f"task = {assignment.agreement.task!r}")
+
         facts = self.read(settings)
         uses_held_out = self._apply_min_rows(assignment, facts)
         if round_ == 0:
             for note in [*self._list_notes(facts.rows, settings), *_note_negative_amounts(facts.rows, settings)]:
                 log.warning("%s: %s", client, note)
+
         has_blocks = isinstance(facts.rows, BlockRows)
         if has_blocks and settings.sends_exact_sums:
             summary = facts.summary
         else:
             summary = np.zeros(0)
-        sums = facts.rows.map(_PartSum(settings, client, round_, assignment.model, summary, uses_held_out))
-        total = next(sums)
-        for each in sums:  # in the order of the blocks, so that the bytes do not depend on who summed which
-            total = total + each
+        sum_part = _PartSum(settings, client, round_, assignment.model, summary, uses_held_out)
+        part_sums = facts.rows.map(sum_part)
+        total = next(part_sums)
+        for part_sum in part_sums:  # in the order of the blocks, so that rounding does not depend on the workers
+            total = total + part_sum
             assignment.saves.step_done(lambda: Checkpoint({"cached": np.zeros(1)}, {}))  # lets a job shut down
-        return Learned({SUM: learner.finish_sum(round_, total) if has_blocks else total}, is_sum=True)
+        if has_blocks:
+            total = learner.finish_sum(round_, total)
+        return Learned({SUM: total}, is_sum=True)
 
     def read(self, settings: FederationSettings) -> SiteFacts:
         """Return the client's rows, whatever task its agreement names; raises TaskError."""
@@ -182,7 +191,9 @@ class TableSums:
         if not any(sum_kind_of(settings).count_summed_rows(part.training) for part in rows.parts()):
             return [str(NO_USABLE_ROWS)]
         counted = divide_as_declared(settings, trained, rows.counts.held_out_units)
-        if entry.fits(*counted) or settings.is_within_offer(entry.id, trained) or abs(trained - entry.examples) < 10:
+        if entry.fits(*counted) or settings.is_within_offer(entry.id, trained):
+            return []
+        if abs(trained - entry.examples) < _NOTABLE_ROW_GAP:
             return []
         if _is_counted_differently(settings, entry.examples, trained):
             return []
@@ -194,7 +205,8 @@ class TableSums:
         if not required:
             return True
         for cell in facts.cells:
-            if cell.is_too_small(required) and not (cell.name and assignment.began_earlier):
+            is_exempt = bool(cell.name) and assignment.began_earlier  # only the cell of all rows has no name
+            if cell.is_too_small(required) and not is_exempt:
                 raise TaskError(_describe_refusal(self._settings, cell))
         has_too_few = 0 < facts.held_out_persons < required
         if has_too_few and learner_of(assignment.settings).plan[assignment.round].held_out:
@@ -207,15 +219,18 @@ class TableSums:
         if table.holdout == "secret" and table.encoder is not None and table.encoder.reads == "image":
             return self._parse(path, settings)  # an image can change, and so its set, while the table does not
         version = (path, settings.sha256, fingerprint(Path(path)))
-        if self._kept is None or self._kept[0] != version or not self._kept[1].rows.is_intact():
-            self._kept = None  # frees the earlier rows first
-            self._kept = version, self._parse(path, settings)
-        return self._kept[1]
+        if self._cached_facts is not None and self._cached_version == version and self._cached_facts.rows.is_intact():
+            return self._cached_facts
+        self._cached_facts = None  # frees the earlier rows first
+        self._cached_facts = self._parse(path, settings)
+        self._cached_version = version
+        return self._cached_facts
 
     def _parse(self, path: str, settings: FederationSettings) -> SiteFacts:
         """Read the file. Under privacy a few malformed lines are left out, so that no record silences the client."""
         is_tolerant = settings.guarantee is not None and not declaration_of(path).skip_malformed
-        rows = self._open(skipping_malformed(path) if is_tolerant else path, settings)
+        source = skipping_malformed(path) if is_tolerant else path
+        rows = self._open(source, settings)
         skipped = rows.counts.skipped_lines
         if is_tolerant and skipped:
             malformed = f"{count(skipped, 'malformed line')} in {path}: `fedbucket check` shows the first"
@@ -225,26 +240,29 @@ class TableSums:
         return SiteFacts(settings, rows)
 
     def _open(self, source: str, settings: FederationSettings) -> TableRows:
-        own = self._settings
+        """Open the table in blocks if it is large and the study allows that, and otherwise read it into memory."""
+        client = self._settings
         table = learner_of(settings).study.table
         is_exact = settings.sends_exact_sums
         own_person = None
-        if is_exact and own.min_rows and table.person is None:
-            own_person = own.person
+        if is_exact and client.min_rows and table.person is None:
+            own_person = client.person
         plan = RowPlan(table, settings.protects_persons, is_exact, self.find_holdout_key(settings), own_person)
+
         columns = len(table.read_columns)
-        declared = sum(entry.examples for entry in settings.client)
-        is_crowded = self._shares_memory and declared * columns > limits.CROWDED_VALUES
-        if find_block_obstacle(settings, own, self._is_function):
-            judge_size(source, settings, own, self._is_function)
-        elif is_large(source, columns, limits.SAMPLE_VALUES if is_crowded else None):
-            plan = replace(plan, partition_key=derive_partition_key(settings, own, self._state, self._given_key))
+        declared_rows = sum(entry.examples for entry in settings.client)
+        is_crowded = self._shares_memory and declared_rows * columns > limits.CROWDED_VALUES
+        max_values = limits.SAMPLE_VALUES if is_crowded else None
+        if find_block_obstacle(settings, client, self._is_function):
+            judge_size(source, settings, client, self._is_function)
+        elif is_large(source, columns, max_values):
+            plan = replace(plan, partition_key=derive_partition_key(settings, client, self._state, self._given_key))
             return self._blocks.open(settings.name, source, plan, self._identify_data(Path(source)), self._folder)
-        self._blocks.delete(settings.name)  # of a table that has shrunk
+        self._blocks.delete(settings.name)  # a table that has shrunk may have left blocks behind
         return MemoryRows(plan.read(source))
 
     def _identify_data(self, path: Path) -> object:
-        """Return what changes with the data. A download is named by its objects' versions, in any job's cache."""
+        """Return a version tag of the data. A download's path within any job's cache names its objects' versions."""
         if self._cache is not None and in_bucket(self._settings.data) and path.is_relative_to(self._cache):
             return path.relative_to(self._cache)
         return fingerprint(path)
@@ -254,12 +272,19 @@ def _note_negative_amounts(rows: TableRows, settings: FederationSettings) -> lis
     table = settings.table
     if table is None or not table.has_log_link:
         return []
-    negative = sum(int((side.values[table.target] < 0).sum()) for part in rows.parts() for side in part)
-    return describe_negative_amounts(table, negative)
+    negative_rows = 0
+    for part in rows.parts():
+        for subset in (part.training, part.held_out):
+            negative_rows += int((subset.values[table.target] < 0).sum())
+    return describe_negative_amounts(table, negative_rows)
 
 
 def _is_counted_differently(settings: FederationSettings, declared: int, trained: int) -> bool:
-    """Return whether the study itself explains the gap: rows are declared with an outcome, and by a member in full."""
+    """Return whether the study's design explains a gap between the declared and the actual training rows.
+
+    Only rows with an outcome are declared, so a study without an outcome can use more. A member of a consortium
+    declares its whole table, so a study with inclusion criteria can use fewer.
+    """
     if settings.table is None:
         return False
     if trained > declared:
@@ -281,12 +306,12 @@ def required_rows(own: ClientSettings, settings: FederationSettings) -> int:
     return 0
 
 
-def _describe_refusal(own: ClientSettings, cell: Cell) -> str:
+def _describe_refusal(client: ClientSettings, cell: Cell) -> str:
     if cell.name:
         remedy = "merged levels or fewer columns"
     else:
         remedy = "wider inclusion criteria"
     return (
-        f"{own.id} sends no exact sum over {cell}: client.toml has min_rows = {own.min_rows}. "
+        f"{client.id} sends no exact sum over {cell}: client.toml has min_rows = {client.min_rows}. "
         f"Ask for differential privacy or {remedy}, or lower min_rows"
     )

@@ -11,7 +11,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 DIGITS = 8
 _BITS = 30
-_UNIT = 2.0**-15  # of a digit as it is sent: a multiple of every step, and 2¹⁵ clients fit in a word
+_UNIT = 2.0**-15  # scales a digit for sending: a multiple of every step, and 2¹⁵ clients fit in a word
 _PLACES = 2.0 ** (_BITS * (DIGITS // 2 - 1 - np.arange(DIGITS)))
 _LIMIT = 2.0 ** (_BITS * DIGITS // 2)
 
@@ -23,11 +23,11 @@ def widen(values: Floats) -> Floats:
             f"a sum over the rows is not below {_LIMIT:.1e}, so the total could wrap around. Nothing was sent: give "
             "the table's largest column another unit, with `factor` in [file]"
         )
-    rest = values.copy()
+    remainder = values.copy()
     digits = np.empty((DIGITS, len(values)))
     for digit, place in zip(digits, _PLACES, strict=True):
-        digit[:] = np.trunc(rest / place)
-        rest -= digit * place
+        digit[:] = np.trunc(remainder / place)
+        remainder -= digit * place
     return digits.ravel() * _UNIT
 
 
