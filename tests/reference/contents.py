@@ -11,7 +11,7 @@ _IGNORED_FILES = re.compile(r"__pycache__/")
 _DIGEST = re.compile(r"\b[0-9a-f]{64}\b|\b[0-9a-f]{4}(?:-[0-9a-f]{4}){7}\b")
 _MEASURED_FIELDS = (".preflight.round_seconds", ".preflight.total_seconds")
 _SOURCE_DIGEST_FIELDS = (".task_sha256", ".summary.task_sha256")  # the product supplies the scenarios' task files
-_MEASURED_TEXT = re.compile(r"  \d+:\d\d left|about \S+\ss, and all rounds \S+\ss")
+_MEASURED_TEXT = re.compile(r"  \d+:\d\d left|about \S+\ss, and all rounds \S+\ss|\S+/scenarios\.py:\d+")
 _FILE_VERSION = re.compile(r"\b\d+-\d{19}-\d{19}-")  # a folder store's inode and times
 
 
@@ -71,8 +71,8 @@ def _format_json(value):
 
 def _flatten(value, path):
     if isinstance(value, dict) and value:
-        for key, item in value.items():
-            yield from _flatten(item, f"{path}.{key}")
+        for key in _list_keys(value):
+            yield from _flatten(value[key], f"{path}.{key}")
     elif isinstance(value, list) and value:
         for index, item in enumerate(value):
             yield from _flatten(item, f"{path}[{index}]")
@@ -82,6 +82,15 @@ def _flatten(value, path):
         yield f"{path} = a digest of source code"
     else:
         yield f"{path} = {value!r}"
+
+
+def _list_keys(content):
+    """Return an object's keys in their order, which matters for columns, but not for the fields of a run's summary."""
+    is_summary = "planned_rounds" in content and "privacy" in content
+    is_its_privacy = "statement" in content and "outside" in content
+    if is_summary or is_its_privacy:
+        return sorted(content)
+    return list(content)
 
 
 def _parse_markup(markup):
