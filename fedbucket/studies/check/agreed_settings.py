@@ -26,13 +26,8 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
         ConsentRefused: the client has no agreement with that federation.
     """
     names = [agreement.federation for agreement in client.agreement]
-    if federation is not None and federation not in names and (federation.endswith(".toml") or "/" in federation):
-        if not Path(federation).is_file():
-            raise SettingsError(federation, ["expected a federation.toml or a federation's name; no such file exists"])
-        settings = read_federation(Path(federation))
-        if client.consortium and client.agreement_on(settings.name) is None:
-            return settings  # a draft, which nobody has agreed to yet
-        return _check_pin(Path(federation), settings, agreed(client, settings.name))
+    if federation is not None and federation not in names and _is_path(federation):
+        return _read_named_file(federation, client)
     if client.consortium and federation not in names:
         return _find_study(path, client, federation)
     if federation is None and len(names) != 1:
@@ -42,6 +37,20 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
         with suppress(NotFound):  # it has not started
             return read_settings(open_store(agreement.parent, client.identity), agreement.federation)
     return _read_nearby(path, agreement)
+
+
+def _is_path(text: str) -> bool:
+    return text.endswith(".toml") or "/" in text
+
+
+def _read_named_file(name: str, client: ClientSettings) -> FederationSettings:
+    path = Path(name)
+    if not path.is_file():
+        raise SettingsError(name, ["expected a federation.toml or a federation's name; no such file exists"])
+    settings = read_federation(path)
+    if client.consortium and client.agreement_on(settings.name) is None:
+        return settings  # a draft, which nobody has agreed to yet
+    return _check_pin(path, settings, agreed(client, settings.name))
 
 
 def find_task_file(folder: Path, client: ClientSettings, settings: FederationSettings) -> Path | None:
@@ -55,7 +64,8 @@ def find_task_file(folder: Path, client: ClientSettings, settings: FederationSet
     agreement = client.agreement_on(settings.name)
     if agreement is not None:
         return task_file(folder, agreement.task)
-    return task_file(folder, find_task(Installed(tasks=list_task_files(folder), has_torch=True), settings))
+    installed = Installed(tasks=list_task_files(folder), has_torch=True)
+    return task_file(folder, find_task(installed, settings))
 
 
 def _find_study(path: Path, client: ClientSettings, wanted: str | None) -> FederationSettings:
@@ -78,21 +88,27 @@ def _find_study(path: Path, client: ClientSettings, wanted: str | None) -> Feder
 
 
 def _read_nearby(path: Path, agreement: Agreement) -> FederationSettings:
+    """Return the agreed settings from the federation.toml beside or above the client.toml."""
     folder = path.resolve().parent
     candidates = [folder / "federation.toml", folder.parent / "federation.toml"]
-    mismatch = None
-    for candidate in filter(Path.is_file, candidates):
+    mismatches = []
+    for candidate in candidates:
+        if not candidate.is_file():
+            continue
         settings = read_federation(candidate)
         if settings.name == agreement.federation:
             return _check_pin(candidate, settings, agreement)
         problem = f"expected the settings of {agreement.federation}, got those of {settings.name}"
-        mismatch = mismatch or SettingsError(str(candidate), [problem])
+        mismatches.append(SettingsError(str(candidate), [problem]))
+    if mismatches:
+        raise mismatches[0]
+
     if agreement.parent:
         cause = f"it has not started in {agreement.parent}: expected"
     else:
         cause = "parent: is missing: expected the parent's bucket there, or"
     problem = f"{cause} the agreed settings in {candidates[0]} or {candidates[1]}, or --study with their file"
-    raise mismatch or SettingsError(str(path), [f"agreement on {agreement.federation}: {problem}"])
+    raise SettingsError(str(path), [f"agreement on {agreement.federation}: {problem}"])
 
 
 def _check_pin(path: Path, settings: FederationSettings, agreement: Agreement) -> FederationSettings:

@@ -1,4 +1,4 @@
-"""The preflight of `run`, for `check` and `approve`. Real rows decide it, so its result must stay with the client."""
+"""Try a task on a client's data, for `check` and `approve`. Real rows decide the result, so it stays at the client."""
 
 import sys
 import time
@@ -53,10 +53,13 @@ class Preflight:
                     f"rounds {duration(self.total_seconds)}"
                 )
             labels = {notice.sentence: notice.label for notice in self.notices}
-            yield from (f"{labels.get(sentence(note), 'note')}: {note}" for note in self.messages)
+            for message in self.messages:
+                label = labels.get(sentence(message), "note")
+                yield f"{label}: {message}"
         else:
             yield f"preflight {self.outcome}: {'; '.join(self.messages)}"
-        yield from (line for notice in self.notices for line in notice.snippet_lines)
+        for notice in self.notices:
+            yield from notice.snippet_lines
 
 
 def run_preflight(
@@ -74,7 +77,7 @@ def run_preflight(
         folder: the folder of the client.toml.
         task: the task's file or folder; None for a model that is fitted from sums.
         cache: a folder for data that are downloaded from a bucket.
-        is_table_judged: as in `SiteAccess`.
+        is_table_judged: whether the caller has already decided that the table fits, so that the site need not.
     """
     if task is None or task == BUILT_IN["statistics"]:
         return None
@@ -91,41 +94,53 @@ def run_preflight(
     agreement = Agreement(federation=settings.name, task=str(task))  # names the task, and consents to nothing
     try:
         with redirect_stdout(sys.stderr):  # what a task prints would corrupt --json
-            own = client.model_copy(update={"agreement": (agreement,)})
-            access = SiteAccess(own, folder, cache, clock=time.monotonic, is_table_judged=is_table_judged)
+            trial_client = client.model_copy(update={"agreement": (agreement,)})
+            access = SiteAccess(trial_client, folder, cache, clock=time.monotonic, is_table_judged=is_table_judged)
             return _check_and_time(open_site(settings, access, task))
     except (FedbucketError, OSError) as error:
-        return Preflight("not run" if _is_local_fault(error) else "refused", [str(error)])
+        outcome: Outcome = "not run" if _is_local_fault(error) else "refused"
+        return Preflight(outcome, [str(error)])
 
 
 def _check_and_time(site: Site[Any]) -> Preflight:
-    notes = site.check().notes
+    notes = list(site.check().notes)
     guarantee = site.settings.guarantee
     dependence = None
     if guarantee is not None and guarantee.unit == "example":
         dependence = site.find_row_dependence()
     if dependence is not None:
         return Preflight("refused", [str(dependence)], notices=(dependence,))
+
     estimate = site.estimate_round()
     deadline = site.settings.round.deadline
-    seconds = total = None
+    round_seconds = None
+    total_seconds = None
     if estimate is not None:
-        seconds = float(f"{estimate.seconds:.2g}")
-        total = round(seconds * site.settings.rounds, 3)
-        if seconds > deadline:
-            notes = [*notes, f"a round may take longer than round.deadline, {duration(deadline)}: agree on a later one"]
-        notes = [*notes, *estimate.notes]
-    if notes:
-        warnings = {notice.sentence: notice for notice in site.list_model_notices()}
-    else:
-        warnings = {}
-    notices = tuple(
-        warnings.get(text) or Notice("task-remark", "The trial of the task has a remark.", text)
-        for text in map(sentence, notes)
-    )
-    return Preflight("passed", notes, seconds, total, notices)
+        round_seconds = float(f"{estimate.seconds:.2g}")  # two significant digits
+        total_seconds = round(round_seconds * site.settings.rounds, 3)
+        if round_seconds > deadline:
+            notes.append(f"a round may take longer than round.deadline, {duration(deadline)}: agree on a later one")
+        notes += estimate.notes
+    return Preflight("passed", notes, round_seconds, total_seconds, _to_notices(site, notes))
+
+
+def _to_notices(site: Site[Any], notes: list[str]) -> tuple[Notice, ...]:
+    """Return a notice for each note: the model's own warning with that text, or else a remark."""
+    if not notes:
+        return ()
+    model_warnings = {notice.sentence: notice for notice in site.list_model_notices()}
+    notices = []
+    for note in notes:
+        text = sentence(note)
+        remark = Notice("task-remark", "The trial of the task has a remark.", text)
+        notices.append(model_warnings.get(text, remark))
+    return tuple(notices)
 
 
 def _is_local_fault(error: BaseException | None) -> bool:
     """Return whether the cause lies with this machine, so that the task may still train where it is deployed."""
-    return error is not None and (isinstance(error, _LOCAL_FAULTS) or _is_local_fault(error.__cause__))
+    while error is not None:
+        if isinstance(error, _LOCAL_FAULTS):
+            return True
+        error = error.__cause__
+    return False
