@@ -15,7 +15,7 @@ from fedbucket.learners.additive.amounts.magnitudes import Amounts
 from fedbucket.learners.additive.basis import Block
 from fedbucket.learners.additive.model import class_probabilities
 from fedbucket.learners.additive.nodes import Position
-from fedbucket.learners.additive.state import AdditiveState
+from fedbucket.learners.additive.state import AdditiveState, AmountState
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.link import measure_tweedie_loss, read_offsets
 from fedbucket.protocol.settings import Table
@@ -239,7 +239,7 @@ def fit_sum(
 
 def centre_offsets(table: Table, rows: Columns, state: State) -> Floats:
     """Return the logarithm of each row's exposure over the mean exposure, shape (n, 1)."""
-    return read_offsets(table, rows) - state["amounts.log_exposure"]
+    return read_offsets(table, rows) - AmountState(state).log_exposure
 
 
 def scale_amounts(scores: Floats, amounts: Floats, state: State) -> tuple[Floats, Floats]:

@@ -56,3 +56,37 @@ class AdditiveState(StateView):
     # The evaluation rounds.
     evaluation_completed = Scalar("evaluation.completed")  # 0 until the evaluation is complete
     evaluation_noise_sd = Scalar("evaluation.noise_sd")
+
+
+class AmountState(AdditiveState):
+    """The state of a model with the log link. `Amounts.from_state` reads the description of the target."""
+
+    magnitudes = Tensor("amounts.magnitudes")  # the denoised histogram; all zero if noise hides the amounts
+    log_exposure = Tensor("amounts.log_exposure")  # (1,): the logarithm of the mean exposure
+    mean_amount = Scalar("level.mean")  # the newest estimate
+    level_caps = Tensor("level.caps")  # (2,): the caps on a row's residual and on its prediction
+    residual_cap = Scalar("level.caps", 0)
+    level_rounds = Scalar("level.completed")
+    last_level_factor = Scalar("level.last_factor")  # the last level round multiplied all predictions by this
+    evaluation_cap = Scalar("evaluation.cap")  # the cap on an amount in `evaluation_totals`
+    evaluation_totals = Tensor("evaluation.totals")
+
+
+class PairState(AdditiveState):
+    """The state of a model with interactions."""
+
+    # Screening.
+    screening_basis = Tensor("pairs.screening_basis")  # (nodes, width)
+    candidates = Tensor("pairs.candidates")  # (inputs, inputs): 1 above the diagonal for a pair that is still screened
+    pair_scales = Tensor("pairs.scales")  # (pairs,): the factor of each chosen pair's features
+    curve_scales = Tensor("pairs.curve_scales")  # (inputs,): the factor of each column's own features
+    residual_squares = Scalar("pairs.statistics", 0)  # summed over the rows; 0 before screening
+    total_slope = Scalar("pairs.statistics", 1)  # the residuals' derivatives, summed over the rows
+
+    # Nesterov's method. The vectors have the layout of `pair_sums.Parts`.
+    iterate = Tensor("pairs.weights")
+    lookahead = Tensor("pairs.ahead")  # the point at which the clients compute the next gradient
+    average_iterate = Tensor("pairs.average")
+    last_pair_gradient = Tensor("pairs.gradient")  # zero after a step that overshot
+    step_size = Scalar("pairs.rate")
+    steps = Scalar("pairs.steps")

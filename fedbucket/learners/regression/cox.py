@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 from fedbucket.learners.evaluation.concordance import count_concordant
 from fedbucket.tables.rows.encoding import Floats
 
-_LOG_SPAN = 600.0  # of the relative hazards in one stratum, so that none rounds to 0
+_LOG_SPAN = 600.0  # the widest range of log hazards in one stratum, so that no hazard rounds to 0
 
 
 class PartialLikelihood(NamedTuple):
-    """The logarithm, the information matrix, and each row's score residual, which add up to the gradient."""
+    """The log partial likelihood, the information matrix, and the rows' score residuals, which sum to the gradient."""
 
     value: float
     information: Floats
@@ -27,47 +27,62 @@ def partial_likelihood(
     matrix: Floats, times: Floats, events: Floats, weights: Floats, efron: bool
 ) -> PartialLikelihood:
     """Return the partial likelihood at the coefficients `weights`, for inputs of shape (n, terms)."""
-    died = np.flatnonzero(events)
-    if not len(died):
+    event_rows = np.flatnonzero(events)
+    if not len(event_rows):
         return PartialLikelihood(0.0, np.zeros((len(weights), len(weights))), np.zeros_like(matrix))
     matrix = matrix - matrix.mean(axis=0)  # the likelihood is the same, and its differences cancel less
     linear = matrix @ weights
     linear = np.maximum(linear - linear.max(), -_LOG_SPAN)
     hazards = np.exp(linear)
-    died = died[np.argsort(times[died], kind="stable")]
-    moments, group, ties = np.unique(times[died], return_inverse=True, return_counts=True)
-    starts = np.cumsum(ties) - ties
-    fraction = np.zeros(len(died))  # of the tied events that have left the risk set
+
+    # Sort the events by time, and group the tied ones.
+    event_rows = event_rows[np.argsort(times[event_rows], kind="stable")]
+    event_times, group, ties = np.unique(times[event_rows], return_inverse=True, return_counts=True)
+    group_starts = np.cumsum(ties) - ties
+    departed = np.zeros(len(event_rows))  # the share of the tied events that have left the risk set
     if efron:
-        fraction = (np.arange(len(died)) - starts[group]) / ties[group]
-    passed = np.searchsorted(moments, times, "right")  # how many event times a row was at risk for
+        departed = (np.arange(len(event_rows)) - group_starts[group]) / ties[group]
+    times_at_risk = np.searchsorted(event_times, times, "right")  # how many event times a row was at risk for
 
+    def sum_ties(by_event: Floats) -> Floats:
+        return np.add.reduceat(by_event, group_starts)
+
+    # Sum the hazard (S₀, column 0) and the hazard times the inputs (S₁) over each event's risk set.
     weighted = np.column_stack([hazards, hazards[:, None] * matrix])
-    at_risk = np.cumsum(_sum_by(passed, weighted, len(moments) + 1)[:0:-1], axis=0)[::-1]
-    totals = at_risk[group] - fraction[:, None] * np.add.reduceat(weighted[died], starts)[group]
-    means = totals[:, 1:] / totals[:, :1]
+    by_last_time = _sum_by(times_at_risk, weighted, len(event_times) + 1)[1:]
+    at_risk = np.cumsum(by_last_time[::-1], axis=0)[::-1]
+    totals = at_risk[group] - departed[:, None] * sum_ties(weighted[event_rows])[group]
+    means = totals[:, 1:] / totals[:, :1]  # x̄ = S₁ / S₀
+    log_likelihood = float(linear[event_rows].sum() - np.log(totals[:, 0]).sum())
 
-    steps = np.column_stack([np.ones(len(died)), means]) / totals[:, :1]  # of the cumulative hazard, and times the mean
-    cumulative = np.vstack([np.zeros(steps.shape[1]), np.cumsum(np.add.reduceat(steps, starts), axis=0)])[passed]
-    cumulative[died] -= np.add.reduceat(fraction[:, None] * steps, starts)[group]
-    expected = hazards[:, None] * cumulative
-    scores = expected[:, 1:] - expected[:, :1] * matrix
-    scores[died] += matrix[died] - (np.add.reduceat(means, starts) / ties[:, None])[group]
-    information = matrix.T @ (expected[:, :1] * matrix) - means.T @ means
-    return PartialLikelihood(float(linear[died].sum() - np.log(totals[:, 0]).sum()), information, scores)
+    # Accumulate the baseline hazard dΛ = 1 / S₀ (column 0) and x̄·dΛ over each row's time at risk.
+    increments = np.column_stack([np.ones(len(event_rows)), means]) / totals[:, :1]
+    by_time = np.vstack([np.zeros(increments.shape[1]), np.cumsum(sum_ties(increments), axis=0)])
+    cumulative = by_time[times_at_risk]
+    cumulative[event_rows] -= sum_ties(departed[:, None] * increments)[group]
+    expected_events, expected_means = np.hsplit(hazards[:, None] * cumulative, [1])
+
+    scores = expected_means - expected_events * matrix
+    group_means = sum_ties(means) / ties[:, None]
+    scores[event_rows] += matrix[event_rows] - group_means[group]
+    information = matrix.T @ (expected_events * matrix) - means.T @ means
+    return PartialLikelihood(log_likelihood, information, scores)
 
 
 def baseline_hazard(linear: Floats, times: Floats, events: Floats, horizon: float) -> float:
     """Return Breslow's cumulative hazard at `horizon` of a row whose linear predictor is 0."""
     order = np.argsort(times)
-    at_risk = np.cumsum(np.exp(linear[order])[::-1])[::-1]
-    return float((1 / at_risk[np.searchsorted(times[order], times[(events > 0) & (times <= horizon)])]).sum())
+    hazards = np.exp(linear[order])
+    hazard_at_risk = np.cumsum(hazards[::-1])[::-1]
+    event_times = times[(events > 0) & (times <= horizon)]
+    first_at_risk = np.searchsorted(times[order], event_times)
+    return float((1 / hazard_at_risk[first_at_risk]).sum())
 
 
 def concordance(risks: Floats, times: Floats, events: Floats) -> float:
     """Return Harrell's C: how often the earlier event of two rows has the higher risk; NaN without such pairs."""
-    agreeing, pairs, _ = count_concordant(risks, times, events)
-    return agreeing / pairs if pairs else float("nan")
+    concordant_pairs, pairs, _ = count_concordant(risks, times, events)
+    return concordant_pairs / pairs if pairs else float("nan")
 
 
 def _sum_by(groups: NDArray[np.intp], values: Floats, count: int) -> Floats:

@@ -6,6 +6,7 @@ import numpy as np
 
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.life_table import LifeTable
+from fedbucket.learners.regression.state import FitCounts
 from fedbucket.learners.regression.status import Status, model_tensors
 from fedbucket.learners.sums.learner import State, SumLearner, Total
 from fedbucket.protocol.sums import SumRound
@@ -38,7 +39,7 @@ class CurveLearner(SumLearner):
         else:
             status = Status.TOO_FEW_ROWS
         return life_table.step(total) | {
-            "model.counts": np.array([rows, events, 0.0, 0.0]),
+            "model.counts": np.array(FitCounts(rows, responses=events)),
             "model.status": np.array([float(status)]),
             "model.fitted_rounds": np.ones(1),
         }

@@ -4,11 +4,13 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.ranges import within_agreed_range
 from fedbucket.protocol.errors import SettingsError
@@ -18,7 +20,7 @@ from fedbucket.tables.rows.columns import Columns, Parsed
 from fedbucket.tables.rows.encoding import Floats
 
 MAX_TERMS = 200  # a round's sum grows with their square
-_LARGEST = 1e12  # of a standardised value, so that products stay finite
+_LARGEST_VALUE = 1e12  # limits a standardised value, so that products stay finite
 _SMALLEST_SCALE = 1e-100
 _VALUE = -1
 _IS_MISSING = -2
@@ -34,12 +36,12 @@ class Factor(NamedTuple):
 
     @property
     def is_value(self) -> bool:
-        """Whether it is a number itself."""
+        """Whether the factor is the value of a numeric column."""
         return self.level == _VALUE
 
     @property
     def is_missing(self) -> bool:
-        """Whether it indicates a missing number."""
+        """Whether the factor indicates a missing number."""
         return self.level == _IS_MISSING
 
 
@@ -62,13 +64,16 @@ class Design:
         names = self.table.regression.inputs
         if names is None:
             return {name: column for name, column in self.table.features.items() if name != self.table.exposure}
-        return {name: self._describe_input(name) for name in sorted(names, key=lambda name: (self.source(name), name))}
+        by_source = sorted(names, key=lambda name: (self.source(name), name))
+        return {name: self._describe_input(name) for name in by_source}
 
     @cached_property
     def numbers(self) -> dict[str, Numeric | Date]:
         """The numeric and date inputs and the exposure, in the order of `design.centres` and `design.scales`."""
-        used = self.inputs | {name: self.table.columns[name] for name in filter(None, [self.table.exposure])}
-        return {name: column for name, column in sorted(used.items()) if not isinstance(column, Category)}
+        columns = dict(self.inputs)
+        if self.table.exposure:
+            columns[self.table.exposure] = self.table.columns[self.table.exposure]
+        return {name: column for name, column in sorted(columns.items()) if not isinstance(column, Category)}
 
     @property
     def sites(self) -> tuple[str, ...]:
@@ -79,7 +84,11 @@ class Design:
     @property
     def main_input(self) -> str | None:
         """The input that was named beforehand, or the only one."""
-        return self.table.regression.main_input or (next(iter(self.inputs)) if len(self.inputs) == 1 else None)
+        if self.table.regression.main_input:
+            return self.table.regression.main_input
+        if len(self.inputs) == 1:
+            return next(iter(self.inputs))
+        return None
 
     @cached_property
     def terms(self) -> list[Term]:
@@ -87,11 +96,11 @@ class Design:
         terms: list[Term] = [()]
         for name, column in self.inputs.items():
             terms += [(factor,) for factor in self.factors_of(name)]
-            is_missing = (Factor(self.source(name), _IS_MISSING),)
-            if not isinstance(column, Category) and column.missing == "column" and is_missing not in terms:
-                terms.append(is_missing)
+            missing_term = (Factor(self.source(name), _IS_MISSING),)
+            if not isinstance(column, Category) and column.missing == "column" and missing_term not in terms:
+                terms.append(missing_term)
         for first, second in self.table.regression.interactions:
-            terms += [(one, other) for one in self.factors_of(first) for other in self.factors_of(second)]
+            terms += product(self.factors_of(first), self.factors_of(second))
         terms += [(Factor(SITE, index),) for index in range(1, len(self.sites))]
         if len(terms) > MAX_TERMS:
             remedy = "move columns to `ignore`, or merge levels"
@@ -106,7 +115,7 @@ class Design:
     @cached_property
     def has_number(self) -> NDArray[np.bool_]:
         """Which terms have a numeric factor, and so no bound."""
-        return np.array([any(factor.level == _VALUE for factor in term) for term in self.terms])
+        return np.array([any(factor.is_value for factor in term) for term in self.terms])
 
     def is_site_effect(self, term: Term) -> bool:
         """Return whether a term compares a site with the reference site."""
@@ -117,7 +126,7 @@ class Design:
         return source_column(name, self.table.columns)
 
     def at_site(self, rows: Columns, client: str) -> Columns:
-        """Return a client's rows with what the site effects need; unchanged if it has no intercept of its own."""
+        """Add a column with the client's index in `sites`, if the client has an intercept of its own."""
         if client not in self.sites:
             return rows
         return replace(rows, values={**rows.values, SITE: np.full(len(rows), self.sites.index(client))})
@@ -126,8 +135,8 @@ class Design:
         """Return the agreed centres and scales, 0 and 1 where there are none, and those of the target."""
         columns = self.numbers.values()
         return {
-            "design.centres": np.array([getattr(each, "centre", None) or 0.0 for each in columns]),
-            "design.scales": np.array([getattr(each, "scale", None) or 1.0 for each in columns]),
+            "design.centres": np.array([getattr(column, "centre", None) or 0.0 for column in columns]),
+            "design.scales": np.array([getattr(column, "scale", None) or 1.0 for column in columns]),
             "design.target": np.array([0.0, 1.0]),
         }
 
@@ -142,7 +151,10 @@ class Design:
         if column.reference is not None:
             return column.levels.index(column.reference)
         included = self.table.included_levels(name)
-        return next((index for index in included if column.levels[index]), included[0])
+        for index in included:
+            if column.levels[index]:
+                return index
+        return included[0]
 
     def values_of(self, name: str, parsed: Parsed) -> Floats:
         """Return a number or date column within its agreed range, with the agreed substitute for missing values."""
@@ -156,22 +168,22 @@ class Design:
 
     def lacks_logarithm(self, parsed: Parsed) -> NDArray[np.bool_]:
         """Return which rows have a number of 0 or less where a term takes its logarithm."""
-        lacks = np.zeros(len(next(iter(parsed.values()))), np.bool_)
+        is_undefined = np.zeros(count_parsed_rows(parsed), np.bool_)
         for name in self.inputs.keys() - self.table.columns.keys():
-            lacks |= self.values_of(self.source(name), parsed) <= 0
-        return lacks
+            is_undefined |= self.values_of(self.source(name), parsed) <= 0
+        return is_undefined
 
     @property
     def required_columns(self) -> list[str]:
-        """The columns by whose cells `complete_rows` can leave out a row."""
+        """The columns whose values can make `complete_rows` leave out a row."""
         table = self.table
         inputs = [name for name, column in self.inputs.items() if getattr(column, "missing", None) is None]
         logarithms = self.inputs.keys() - table.columns.keys()
+        columns = {self.source(name) for name in [*inputs, *logarithms]}
+        columns.update(table.non_negative)
         if table.survival and table.survival.group:
-            group = [table.survival.group]
-        else:
-            group = []
-        return sorted({*map(self.source, [*inputs, *logarithms]), *table.non_negative, *group})
+            columns.add(table.survival.group)
+        return sorted(columns)
 
     def complete_rows(self, rows: Columns) -> Columns:
         """Return the rows that have every input, and a valid time, exposure or count."""
@@ -197,7 +209,8 @@ class Design:
 
         Rows that name no site belong to all sites in equal parts.
         """
-        return np.ascontiguousarray(self._multiply_factors(state, parsed, lambda _: (0.0, 1.0)).T)
+        terms = self._multiply_factors(state, parsed, standardise=lambda _: (0.0, 1.0))
+        return np.ascontiguousarray(terms.T)
 
     def balanced_matrix(self, state: State, parsed: Parsed) -> Floats:
         """Return the terms, shape (terms, n), with indicators standardised as if all levels were equally frequent."""
@@ -209,63 +222,76 @@ class Design:
 
     def to_own_units(self, state: State) -> Floats:
         """Return the matrix that maps standardised coefficients to those of the columns as they are written."""
-        pairs = dict(zip(self.numbers, zip(state["design.centres"], self._scales(state), strict=True), strict=True))
-        return self._expand(lambda factor: pairs[factor.column] if factor.level == _VALUE else (0.0, 1.0))
+        scalings = self._read_scalings(state)
+
+        def standardise(factor: Factor) -> tuple[float, float]:
+            return scalings[factor.column] if factor.is_value else (0.0, 1.0)
+
+        return self._expand(standardise)
 
     def _multiply_factors(self, state: State, parsed: Parsed, standardise: Standardise) -> Floats:
-        standard = {}
-        for name, centre, scale in zip(self.numbers, state["design.centres"], self._scales(state), strict=True):
+        """Return the terms, shape (terms, n). Numbers are standardised by the state before `standardise` applies."""
+        standard_numbers = {}
+        for name, (centre, scale) in self._read_scalings(state).items():
             with np.errstate(over="ignore"):
                 values = (self.values_of(name, parsed) - centre) / scale
-            standard[name] = np.clip(np.nan_to_num(values), -_LARGEST, _LARGEST)
-        matrix = np.ones((len(self.terms), len(next(iter(parsed.values())))))
+            standard_numbers[name] = np.clip(np.nan_to_num(values), -_LARGEST_VALUE, _LARGEST_VALUE)
+
+        matrix = np.ones((len(self.terms), count_parsed_rows(parsed)))
+        cells: NDArray[Any] | float
         for index, term in enumerate(self.terms):
             for factor in term:
-                is_unplaced = factor.column == SITE and SITE not in parsed
-                centre, scale = standardise(factor)
-                if is_unplaced:
+                if factor.column == SITE and SITE not in parsed:
                     cells = 1 / len(self.sites)
                 else:
-                    cells = _evaluate(factor, parsed, standard)
+                    cells = _evaluate(factor, parsed, standard_numbers)
+                centre, scale = standardise(factor)
                 matrix[index] *= (cells - centre) / scale
         return matrix
 
     def _expand(self, standardise: Standardise) -> Floats:
-        places = {term: index for index, term in enumerate(self.terms)}
+        """Return the matrix whose columns write each standardised term as a combination of the plain terms."""
+        term_indices = {term: index for index, term in enumerate(self.terms)}
         transform = np.zeros((len(self.terms), len(self.terms)))
         for index, term in enumerate(self.terms):
             expansion: list[tuple[Term, float]] = [((), 1.0)]
             for factor in term:  # (x − centre)/scale is the sum of x/scale and −centre/scale
                 centre, scale = standardise(factor)
                 with_factor = [((*part, factor), weight / scale) for part, weight in expansion]
-                expansion = with_factor + [(part, -weight * centre / scale) for part, weight in expansion]
+                without_factor = [(part, -weight * centre / scale) for part, weight in expansion]
+                expansion = with_factor + without_factor
             for part, weight in expansion:
-                transform[places[part], index] += weight
+                transform[term_indices[part], index] += weight
         return transform
 
     def _balance(self, factor: Factor) -> tuple[float, float]:
-        if factor.level == _VALUE:
+        """Return an indicator's mean and standard deviation if all levels were equally frequent."""
+        if factor.is_value:
             return 0.0, 1.0
-        if factor.level == _IS_MISSING:
+        if factor.is_missing:
             share = _MISSING_SHARE
+        elif factor.column == SITE:
+            share = 1 / len(self.sites)
         else:
-            if factor.column == SITE:
-                levels = self.sites
-            else:
-                levels = self.table.included_levels(factor.column)
-            share = 1 / len(levels)
+            share = 1 / len(self.table.included_levels(factor.column))
         return share, math.sqrt(share * (1 - share))
 
     def _describe_input(self, name: str) -> Numeric | Category | Date:
         """Return an input's column. That of a logarithm has the agreed centre and scale on the log scale."""
         column = self.table.columns[self.source(name)]
-        if name in self.table.columns or not isinstance(column, Numeric) or column.centre is None or not column.scale:
+        is_logarithm = name not in self.table.columns
+        if not is_logarithm or not isinstance(column, Numeric):
+            return column
+        if column.centre is None or not column.scale:
             return column
         centre = column.centre if column.centre > 0 else column.scale
         return column.model_copy(update={"centre": math.log(centre), "scale": math.log1p(column.scale / centre)})
 
-    def _scales(self, state: State) -> Floats:
-        return np.maximum(state["design.scales"], _SMALLEST_SCALE)
+    def _read_scalings(self, state: State) -> dict[str, tuple[float, float]]:
+        """Return the centre and the scale of each of `numbers`."""
+        fit = RegressionState(state)
+        scales = np.maximum(fit.scales, _SMALLEST_SCALE)
+        return {name: (centre, scale) for name, centre, scale in zip(self.numbers, fit.centres, scales, strict=True)}
 
     def factors_of(self, name: str) -> list[Factor]:
         """Return an input's value, or the indicator of each level but the reference."""
@@ -276,20 +302,28 @@ class Design:
 
     def _name_factor(self, factor: Factor) -> str:
         if factor.column == SITE:
-            return f"{'client' if 'site' in self.inputs else 'site'}: {self.sites[factor.level]}"
+            noun = "client" if "site" in self.inputs else "site"
+            return f"{noun}: {self.sites[factor.level]}"
         column = self.inputs.get(factor.column)
         if isinstance(column, Category):
-            return f"{factor.column}: {column.levels[factor.level] or '(empty)'}"
-        if factor.level == _VALUE:
+            level = column.levels[factor.level] or "(empty)"
+            return f"{factor.column}: {level}"
+        if factor.is_value:
             return factor.column
         return f"{factor.column}: (missing)"
 
 
-def _evaluate(factor: Factor, parsed: Parsed, standard: Mapping[str, Floats]) -> NDArray[Any]:
-    if factor.level == _VALUE:
-        return standard[factor.column]
+def count_parsed_rows(parsed: Parsed) -> int:
+    """Return the common length of parsed columns."""
+    any_column = next(iter(parsed.values()))
+    return len(any_column)
+
+
+def _evaluate(factor: Factor, parsed: Parsed, standard_numbers: Mapping[str, Floats]) -> NDArray[Any]:
+    if factor.is_value:
+        return standard_numbers[factor.column]
     cells = parsed[factor.column]
-    indicator: NDArray[Any] = np.isnan(cells) if factor.level == _IS_MISSING else cells == factor.level
+    indicator: NDArray[Any] = np.isnan(cells) if factor.is_missing else cells == factor.level
     return indicator
 
 
@@ -300,7 +334,7 @@ def pack_symmetric(matrix: Floats) -> Floats:
 
 
 def unpack_symmetric(packed: Floats, size: int) -> Floats:
-    """Return the matrix that `pack_symmetric` made a vector of."""
+    """Invert `pack_symmetric` for a matrix of shape (size, size)."""
     rows, columns = np.triu_indices(size)
     matrix = np.zeros((size, size))
     matrix[rows, columns] = matrix[columns, rows] = packed / np.where(rows == columns, 1.0, np.sqrt(2))

@@ -10,6 +10,7 @@ from fedbucket.learners.regression.life_table import Z95, LifeTable
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.output.notes import list_notes
 from fedbucket.learners.regression.site_estimates import estimate_by_site
+from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.regression.status import USABLE, Status, Withheld
 from fedbucket.learners.sums.row_flow import read_flow
 
@@ -32,94 +33,126 @@ _WITHHELD_TERM = {
     Withheld.DEPENDS_ON_WITHHELD: "it depends on a term whose interval is withheld",
 }
 _LATE_REFRESH = "If a table changed in the last rounds, that can be the cause: repeat the study."
+_LARGEST_LOG = 700  # its exponential is still a finite float
 
 
 def estimate(model: RegressionModel) -> Estimates:
     """Return the results of a model at any round."""
     table = model.table
     problem = describe_problem(model)
-    rows, cases = (max(0, round(float(each))) for each in model.state["model.counts"][:2])
-    if model.is_noised and (flow := read_flow(model.state)):  # it is less noisy, and is printed beside this one
+    fit = RegressionState(model.state)
+    rows = max(0, round(float(fit.counts.rows)))
+    cases = max(0, round(float(fit.counts.responses)))
+    flow = read_flow(model.state) if model.is_noised else None
+    if flow:  # its count is less noisy, and is printed beside this one
         rows = round(flow["used"].value)
-    curves = LifeTable(table).curves(model.state) if table.survival else {}
+
+    curve_points = []
+    curve_rows = {}
+    if table.survival:
+        life_table = LifeTable(table)
+        for group, points in life_table.curves(model.state).items():
+            curve_points += [CurvePoint(group=group, **point._asdict()) for point in points]
+        curve_rows = life_table.count_groups(model.state)
+
     coefficients = () if problem else tuple(_list_coefficients(model))
-    is_all_withheld = model.is_noised and bool(coefficients) and all(each.withheld for each in coefficients)
+    withheld = None
+    if model.is_noised and coefficients and all(coefficient.withheld for coefficient in coefficients):
+        withheld = _WITHHELD.get(model.status, _WITHHELD[Status.TOO_NOISY])
+    goodness = model.goodness
+    goodness_fields = goodness._asdict() if goodness else {}
     return Estimates(
         model=_describe_model(model),
         ratio=_RATIOS.get(table.family),
         rows=rows,
         cases=None if table.family == "gaussian" else cases,
         problem=problem,
-        withheld=_WITHHELD.get(model.status, _WITHHELD[Status.TOO_NOISY]) if is_all_withheld else None,
+        withheld=withheld,
         coefficients=coefficients,
         grouped_by=table.survival.group if table.survival else None,
-        curves=tuple(
-            CurvePoint(group=group, **point._asdict()) for group, points in curves.items() for point in points
-        ),
+        curves=tuple(curve_points),
         notes=tuple(list_notes(model)),
-        spreads=dict(zip(model.design.numbers, model.state["design.scales"].tolist(), strict=True)),
-        curve_rows=LifeTable(table).count_groups(model.state) if table.survival else {},
+        spreads=dict(zip(model.design.numbers, fit.scales.tolist(), strict=True)),
+        curve_rows=curve_rows,
         by_site=tuple(estimate_by_site(model)),
-        **(goodness._asdict() if (goodness := model.goodness) else {}),
+        **goodness_fields,
     )
 
 
 def describe_problem(model: RegressionModel) -> str | None:
-    """Return why a model has no estimates; None if it has."""
+    """Return why a model has no estimates, or None if it has estimates."""
     if not model.fitted_rounds:
         return "No fitting round was completed."
     if model.status in USABLE:
         return None
-    flagged = [term for term, flag in zip(model.design.terms, model.state["model.flagged"], strict=True) if flag]
-    named = list_some([model.design.name_term(term) for term in flagged if term] or ["the intercept"])
-    return {
+    flags = RegressionState(model.state).flagged
+    flagged_terms = [term for term, flag in zip(model.design.terms, flags, strict=True) if flag]
+    term_names = [model.design.name_term(term) for term in flagged_terms if term]
+    culprits = list_some(term_names or ["the intercept"])
+    noun = "round" if model.fitted_rounds == 1 else "rounds"
+    problems = {
         Status.COLLINEAR: (
-            f"Collinear terms, which are constant, empty or combinations of each other: {named}. Remove one, or "
+            f"Collinear terms, which are constant, empty or combinations of each other: {culprits}. Remove one, or "
             "set a ridge penalty."
         ),
         Status.SEPARATED: (
-            f"Separation: the coefficients of {named} grow without limit, as they predict some outcomes perfectly. "
+            f"Separation: the coefficients of {culprits} grow without limit, as they predict some outcomes perfectly. "
             f"Merge rare levels, remove the term, or set a ridge penalty. {_LATE_REFRESH}"
         ),
         Status.TOO_FEW_ROWS: "There are too few complete rows, or no events among them, for this number of terms.",
         Status.NOT_CONVERGED: (
-            f"The fit has not converged after {model.fitted_rounds} fitting round{'s' * (model.fitted_rounds != 1)}: "
-            f"it needs more. {_LATE_REFRESH}"
+            f"The fit has not converged after {model.fitted_rounds} fitting {noun}: it needs more. {_LATE_REFRESH}"
         ),
-    }[model.status]
+    }
+    return problems[model.status]
 
 
 def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
-    (centre, scale) = model.state["design.target"]
+    """Yield the coefficients in the columns' own units."""
+    fit = RegressionState(model.state)
     design = model.design
-    transform = scale * design.to_own_units(model.state)
-    estimates = transform @ model.state["model.coefficients"] + centre * np.eye(len(transform))[0]
-    errors = np.sqrt(np.maximum(np.einsum("ij,jk,ik->i", transform, model.state["model.covariance"], transform), 0))
+    transform = fit.target_scale * design.to_own_units(model.state)
+    intercept_indicator = np.eye(len(transform))[0]
+    estimates = transform @ fit.coefficients + fit.target_centre * intercept_indicator
+    variances = np.einsum("ij,jk,ik->i", transform, fit.covariance, transform)  # the diagonal of T·Σ·Tᵀ
+    errors = np.sqrt(np.maximum(variances, 0))
+
     for term, value, error, code in zip(design.terms, estimates.tolist(), errors.tolist(), model.withheld, strict=True):
-        if code == Withheld.NOT_ESTIMABLE or (not term and model.table.survival):  # the baseline hazard replaces it
+        is_intercept = not term
+        if is_intercept and model.table.survival:  # the baseline hazard replaces it
+            continue
+        if code == Withheld.NOT_ESTIMABLE:
             continue
         withheld = _WITHHELD.get(model.status) or _WITHHELD_TERM.get(code)
-        has_interval = withheld is None
-        has_ratio = bool(term) and model.table.family != "gaussian" and code != Withheld.INSEPARABLE
-        low, high = (value - Z95 * error, value + Z95 * error) if has_interval else (None, None)
-        ratio, ratio_low, ratio_high = (_exp(each) if has_ratio else None for each in (value, low, high))
-        yield Coefficient(
-            term=design.name_term(term),
-            estimate=value,
-            standard_error=error if has_interval else None,
-            low=low,
-            high=high,
-            p_value=math.erfc(abs(value) / error / math.sqrt(2)) if has_interval and error else None,
-            ratio=ratio,
-            ratio_low=ratio_low,
-            ratio_high=ratio_high,
-            withheld=withheld,
-        )
+        has_ratio = not is_intercept and model.table.family != "gaussian" and code != Withheld.INSEPARABLE
+        yield _make_coefficient(design.name_term(term), value, error, withheld, has_ratio)
+
+
+def _make_coefficient(term: str, value: float, error: float, withheld: str | None, has_ratio: bool) -> Coefficient:
+    """Return a coefficient with its Wald interval and test, unless there is a reason to withhold them."""
+    low = high = p_value = None
+    if withheld is None:
+        low = value - Z95 * error
+        high = value + Z95 * error
+        if error:
+            p_value = math.erfc(abs(value) / error / math.sqrt(2))
+    return Coefficient(
+        term=term,
+        estimate=value,
+        standard_error=None if withheld else error,
+        low=low,
+        high=high,
+        p_value=p_value,
+        ratio=_exp(value) if has_ratio else None,
+        ratio_low=_exp(low) if has_ratio else None,
+        ratio_high=_exp(high) if has_ratio else None,
+        withheld=withheld,
+    )
 
 
 def _exp(value: float | None) -> float | None:
-    """Return None for a ratio that no float holds, as per unit of a column of tiny numbers."""
-    if value is not None and abs(value) < 700:
+    """Return the exponential, or None if no float holds it. That happens per unit of a column of tiny numbers."""
+    if value is not None and abs(value) < _LARGEST_LOG:
         return math.exp(value)
     return None
 
@@ -137,4 +170,5 @@ def _describe_model(model: RegressionModel) -> str:
     if table.family == "binomial":
         return f"Logistic regression of {table.target} = {table.positive_class}"
     per = f" per {table.exposure}" if table.exposure else ""
-    return f"{'Linear' if table.family == 'gaussian' else 'Poisson'} regression of {table.target}{per}"
+    method = "Linear" if table.family == "gaussian" else "Poisson"
+    return f"{method} regression of {table.target}{per}"

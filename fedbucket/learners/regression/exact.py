@@ -16,6 +16,7 @@ from fedbucket.learners.regression import families
 from fedbucket.learners.regression.cox import partial_likelihood
 from fedbucket.learners.regression.design import SITE, Design, pack_symmetric, packed_size, unpack_symmetric
 from fedbucket.learners.regression.life_table import LifeTable
+from fedbucket.learners.regression.state import ExactState, FitCounts, LastStep
 from fedbucket.learners.regression.status import Status, Withheld, model_tensors
 from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
 from fedbucket.learners.sums.wide_sums import DIGITS, narrow, widen
@@ -28,29 +29,26 @@ from fedbucket.tables.rows.encoding import Floats
 OUTCOME_VARIES = "\0varies"
 """A column that marks a block of a site whose outcomes differ, even if those in the block do not."""
 
-_COUNTS = 5  # in front of a fitting round's sum: those of `model.counts`, and the log-likelihood
-_GOODNESS = 3  # at the end of that sum, from version 2 on: `model.goodness`
+_HEAD_SIZE = 5  # a fitting round's sum starts with the `FitCounts` and the log-likelihood
+_GOODNESS_SIZE = 3  # from version 2 on, that sum ends with the elements of `model.goodness`
 _CONVERGED = 1e-6  # largest standardised step; the error that remains is about its square
 _SINGULAR = 1e-11  # eigenvalue of the information matrix, scaled to a unit diagonal
-_EARLY = 5  # rounds whose steps may be large in any fit
+_EARLY_ROUNDS = 5  # rounds whose steps may be large in any fit
 _DIVERGING = 0.3  # standardised step that keeps its size while a coefficient grows without limit
+_SLOW_DECAY = 0.7  # a step keeps its size if it exceeds this share of the previous one
+_LIKELIHOOD_TOLERANCE = 1e-9  # a smaller relative decrease is rounding
+_LARGEST_DIGIT = 2.0**40  # no honest total of digits is larger
 
 
-class _Counts(NamedTuple):
-    """The tensor `model.counts`. `responses` is their sum: the events or positive cases."""
+class _LikelihoodSums(NamedTuple):
+    """The total of a fitting round. `meat` is Σ score·scoreᵀ, which only robust standard errors need."""
 
-    rows: float
-    responses: float
-    incomplete: float
-    persons: float
-
-
-class _LastStep(NamedTuple):
-    """The tensor `fit.last`: the best penalised log-likelihood, its rows, and the size of the step from it."""
-
-    objective: float
-    rows: float
-    size: float
+    counts: FitCounts
+    log_likelihood: float
+    gradient: Floats
+    information: Floats
+    meat: Floats | None
+    goodness: Floats
 
 
 class ExactLearner(SumLearner):
@@ -64,27 +62,31 @@ class ExactLearner(SumLearner):
         self._design = Design(study.table)
         self.adds_up = study.table.survival is None
         self._terms = len(self._design.terms)
-        self._free = slice(1 if study.table.survival else 0, self._terms)  # Cox's model has no intercept
+        first_free = 1 if study.table.survival else 0  # Cox's model has no intercept
+        self._free = slice(first_free, self._terms)
         self._standardised = list(self._design.numbers)
         if study.table.family == "gaussian":
             self._standardised.append(study.table.target)
         self._has_meat = bool(study.table.person or study.table.regression.robust)
-        self._goodness = _GOODNESS if study.table.regression.version > 1 else 0
+        self._goodness_size = _GOODNESS_SIZE if study.table.regression.version > 1 else 0
         self._withholds = study.table.regression.version >= WITHHOLDING_VERSION
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        matrices = packed_size(self._terms) * (2 if self._has_meat else 1)
+        matrices = 2 if self._has_meat else 1
+        fit_size = _HEAD_SIZE + self._terms + matrices * packed_size(self._terms) + self._goodness_size
         sizes = [("moments", 2 * len(self._standardised) + 1)] * MOMENT_ROUNDS
-        sizes += [(FIT, _COUNTS + self._terms + matrices + self._goodness)] * self.study.rounds
+        sizes += [(FIT, fit_size)] * self.study.rounds
         if self._table.survival:
             sizes.append(("curves", LifeTable(self._table).size))
         return tuple(SumRound(kind, DIGITS * size, 1 / len(sizes)) for kind, size in sizes)
 
     def initial_state(self) -> State:
-        """`fit.accepted` has the coefficients with the best likelihood, and `fit.last` is their `_LastStep`."""
-        own = {"fit.accepted": np.zeros(self._terms), "fit.last": np.zeros(3), "fit.is_centred": np.zeros(1)}
-        return model_tensors(self._design, is_noised=False) | own
+        return model_tensors(self._design, is_noised=False) | {
+            "fit.accepted": np.zeros(self._terms),
+            "fit.last": np.zeros(len(LastStep._fields)),
+            "fit.is_centred": np.zeros(1),
+        }
 
     def row_sum(self, round_: int, state: State, split: Split) -> Floats:
         return widen(self.sum_rows(round_, self.sanitize(state), split.training))
@@ -96,9 +98,10 @@ class ExactLearner(SumLearner):
         state = self.sanitize(state)
         if total is None:
             return state
-        values = narrow(np.clip(total.values, -(2.0**40), 2.0**40))  # no honest digit is larger
+        values = narrow(np.clip(total.values, -_LARGEST_DIGIT, _LARGEST_DIGIT))
         with np.errstate(all="ignore"):  # a client may send any numbers
-            return self.sanitize({**state, **self.step(round_, state, Total(values, 0.0, total.coverage))})
+            updates = self.step(round_, state, Total(values, noise_sd=0.0, coverage=total.coverage))
+            return self.sanitize({**state, **updates})
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         """Return the sum over all of a site's rows: risk sets and persons do not divide into chunks."""
@@ -109,7 +112,7 @@ class ExactLearner(SumLearner):
         with np.errstate(over="ignore", invalid="ignore"):  # `widen` refuses the result
             if kind == "moments":
                 return self._sum_moments(state, complete)
-            return self._sum_likelihood(state, complete, len(rows) - len(complete))
+            return self._sum_likelihood(state, complete, incomplete=len(rows) - len(complete))
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         if total is None:
@@ -118,66 +121,77 @@ class ExactLearner(SumLearner):
             return LifeTable(self._table).step(total)
         if self.plan[round_].kind == "moments":
             return self._standardise(state, total.values)
-        return {**self._take_step(state, total.values), "model.fitted_rounds": state["model.fitted_rounds"] + 1}
-
-    def _centres(self, state: State) -> Floats:
-        return np.append(state["design.centres"], state["design.target"][0])[: len(self._standardised)]
+        fit = ExactState(state)
+        updates = self._take_step(fit, self._unpack(total.values))
+        return updates | {"model.fitted_rounds": np.array([fit.fitted_rounds + 1])}
 
     def _sum_moments(self, state: State, rows: Columns) -> Floats:
-        """Return each column's count, and its sum until its mean is known, and then its squared deviations."""
+        """Return each column's count and sum. Once the means are known, the sums are of squared deviations."""
+        fit = ExactState(state)
+        centres = list(fit.centres)
+        if self._table.family == "gaussian":
+            centres.append(fit.target_centre)
+
         sums = []
-        is_centred = bool(state["fit.is_centred"][0])
-        for name, centre in zip(self._standardised, self._centres(state), strict=True):
+        for name, centre in zip(self._standardised, centres, strict=True):
             values = self._design.values_of(name, rows.values)
-            known = values[~np.isnan(values)]
-            sums += [len(known), np.square(known - centre).sum() if is_centred else known.sum()]
+            values = values[~np.isnan(values)]
+            if fit.is_centred:
+                values = np.square(values - centre)
+            sums += [len(values), values.sum()]
         return np.array([*sums, len(rows)], np.float64)
 
     def _standardise(self, state: State, total: Floats) -> State:
+        """Return the centres after the first round of moments, and the scales after the second."""
+        fit = ExactState(state)
         counts, sums = total[:-1].reshape(-1, 2).T
         means = sums / np.maximum(counts, 1)
         inputs = len(self._design.numbers)
-        target = state["design.target"].copy()
-        if not state["fit.is_centred"][0]:
-            target[: len(means) - inputs] = means[inputs:]
+        has_target = self._table.family == "gaussian"  # its moments follow those of the inputs
+        if not fit.is_centred:
+            target_centre = means[-1] if has_target else fit.target_centre
+            target = np.array([target_centre, fit.target_scale])
             return {"design.centres": means[:inputs], "design.target": target, "fit.is_centred": np.ones(1)}
+
         scales = np.where(means > 0, np.sqrt(np.abs(means)), 1.0)
-        target[1 : 1 + len(means) - inputs] = scales[inputs:]
-        return {"design.scales": scales[:inputs], "design.target": target}
+        target_scale = scales[-1] if has_target else fit.target_scale
+        return {"design.scales": scales[:inputs], "design.target": np.array([fit.target_centre, target_scale])}
 
     def _sum_likelihood(self, state: State, rows: Columns, incomplete: int) -> Floats:
         """Return the counts, the log-likelihood, its gradient, the information, Σ score·scoreᵀ and the goodness."""
         if rows.persons is not None:
-            persons = np.unique(rows.persons, return_inverse=True)[1]
+            _, persons = np.unique(rows.persons, return_inverse=True)
         else:
             persons = np.arange(len(rows))
         person_count = persons.max(initial=-1) + 1 if self._table.person else 0
-        by_person = np.zeros((person_count, self._terms))
+        person_scores = np.zeros((person_count, self._terms))
         responses = families.response_of(self._design, state, rows.values)
-        value = 0.0
+
+        log_likelihood = 0.0
         gradient = np.zeros(self._terms)
-        goodness = np.zeros(_GOODNESS)
+        goodness = np.zeros(_GOODNESS_SIZE)
+        information = np.zeros((self._terms, self._terms))
+        meat = np.zeros((self._terms, self._terms))
         start = 0
-        information, meat = np.zeros((2, self._terms, self._terms))
         for chunk in self._divide(rows, responses):
             span = slice(start, start + len(chunk))
             start = span.stop
-            chunk_value, chunk_information, scores = self._likelihood(state, chunk, responses[span])
-            value += chunk_value
+            chunk_likelihood, chunk_information, scores = self._likelihood(state, chunk, responses[span])
+            log_likelihood += chunk_likelihood
             gradient += scores.sum(axis=0)
             information += chunk_information
-            goodness += self._sum_goodness(state, chunk, responses[span], chunk_value)
+            goodness += self._sum_goodness(state, chunk, responses[span], chunk_likelihood)
             if self._table.person:
-                np.add.at(by_person, persons[span], scores)
+                np.add.at(person_scores, persons[span], scores)
             elif self._has_meat:
                 meat += scores.T @ scores
+
+        matrices = [information]
         if self._has_meat:
-            matrices = [information, meat + by_person.T @ by_person]
-        else:
-            matrices = [information]
-        counts = _Counts(len(rows), responses.sum(), incomplete, len(by_person))
+            matrices.append(meat + person_scores.T @ person_scores)
+        counts = FitCounts(len(rows), responses.sum(), incomplete, len(person_scores))
         packed = map(pack_symmetric, matrices)
-        return np.concatenate([counts, [value], gradient, *packed, goodness[: self._goodness]])
+        return np.concatenate([counts, [log_likelihood], gradient, *packed, goodness[: self._goodness_size]])
 
     def _divide(self, rows: Columns, responses: Floats) -> Iterable[Columns]:
         """Return the chunks that have a likelihood. A site's own intercept fits all 0s or all 1s perfectly."""
@@ -189,89 +203,120 @@ class ExactLearner(SumLearner):
             return []
         return rows.chunks()
 
-    def _sum_goodness(self, state: State, rows: Columns, response: Floats, value: float) -> Floats:
-        if self._table.family is None or not self._goodness or not state["model.fitted_rounds"][0]:
-            return np.array([value, 0.0, 0.0])
-        linear = self._design.matrix(state, rows.values) @ state["model.coefficients"]
-        return families.sum_goodness(
-            self._table.family, response, linear + families.offset_of(self._design, rows.values)
-        )
+    def _sum_goodness(self, state: State, rows: Columns, response: Floats, log_likelihood: float) -> Floats:
+        fit = ExactState(state)
+        if self._table.family is None or not self._goodness_size or not fit.fitted_rounds:
+            return np.array([log_likelihood, 0.0, 0.0])
+        linear = self._design.matrix(state, rows.values) @ fit.coefficients
+        offset = families.offset_of(self._design, rows.values)
+        return families.sum_goodness(self._table.family, response, linear + offset)
 
     def _likelihood(self, state: State, rows: Columns, response: Floats) -> tuple[float, Floats, Floats]:
+        """Return the log-likelihood, the information matrix, and each row's score, shape (n, terms)."""
+        fit = ExactState(state)
         matrix = self._design.matrix(state, rows.values)
-        coefficients = state["model.coefficients"]
+        coefficients = fit.coefficients
         survival = self._table.survival
         if survival is not None:
             times = rows.values[survival.time]
             return partial_likelihood(matrix, times, response, coefficients, efron=survival.ties == "efron")
+
         family = self._table.family
         offset = families.offset_of(self._design, rows.values)
         assert family is not None
-        if state["model.fitted_rounds"][0]:
+        if fit.fitted_rounds:
             linear = matrix @ coefficients + offset
             mean = families.mean_of(family, linear)
-            behind = np.zeros(len(rows))
+            unexplained = np.zeros(len(rows))
         else:  # iteratively reweighted least squares starts at means near the responses, which saves several rounds
-            mean = {"binomial": (response + 0.5) / 2, "poisson": response + 0.1, "gaussian": response}[family]
+            starting_means = {"binomial": (response + 0.5) / 2, "poisson": response + 0.1, "gaussian": response}
+            mean = starting_means[family]
             linear = families.link_of(family, mean)
-            behind = linear - offset
-        variance = families.variance_of(family, mean)
-        scores = matrix * (response - mean + variance * behind)[:, None]
-        return families.log_likelihood(family, response, linear), matrix.T @ (variance[:, None] * matrix), scores
+            unexplained = linear - offset  # the coefficients are still 0, so the step must also cover this part
 
-    def _take_step(self, state: State, total: Floats) -> State:
-        ends = [_COUNTS, _COUNTS + self._terms, len(total) - self._goodness]
+        variance = families.variance_of(family, mean)
+        scores = matrix * (response - mean + variance * unexplained)[:, None]
+        information = matrix.T @ (variance[:, None] * matrix)
+        return families.log_likelihood(family, response, linear), information, scores
+
+    def _unpack(self, total: Floats) -> _LikelihoodSums:
+        ends = [_HEAD_SIZE, _HEAD_SIZE + self._terms, len(total) - self._goodness_size]
         head, gradient, matrices, goodness = np.split(total, ends)
-        counts = _Counts(*head[:-1])
-        value = head[-1]
-        information, *meat = (
-            unpack_symmetric(each, self._terms) for each in matrices.reshape(-1, packed_size(self._terms))
-        )
-        ridge = np.where(self._design.is_intercept, 0.0, self._table.regression.ridge)
-        coefficients = state["model.coefficients"]
-        changed = {"model.counts": np.array(counts), "model.flagged": np.zeros(self._terms)}
-        information = information + np.diag(ridge)
-        inverse, aliased, rank = self._invert(information)
+        *counts, log_likelihood = head
+        packed_information, packed_meat = np.split(matrices, [packed_size(self._terms)])
+        information = unpack_symmetric(packed_information, self._terms)
+        meat = None
+        if self._has_meat:
+            meat = unpack_symmetric(packed_meat, self._terms)
+        return _LikelihoodSums(FitCounts(*counts), log_likelihood, gradient, information, meat, goodness)
+
+    @cached_property
+    def _ridge(self) -> Floats:
+        """Each term's penalty. Intercepts have none."""
+        return np.where(self._design.is_intercept, 0.0, self._table.regression.ridge)
+
+    def _take_step(self, fit: ExactState, sums: _LikelihoodSums) -> dict[str, Floats]:
+        """Check that the model is identified, and then take a Newton step."""
+        counts = sums.counts
+        updates = {"model.counts": np.array(counts), "model.flagged": np.zeros(self._terms)}
+        inverse, aliased, rank = self._invert(sums.information + np.diag(self._ridge))
         parameters = rank if self._withholds else self._terms
-        if counts.rows <= parameters or (self._table.family != "gaussian" and counts.responses <= 0):
-            return changed | _status(Status.TOO_FEW_ROWS)
+        lacks_events = self._table.family != "gaussian" and counts.responses <= 0
+        if counts.rows <= parameters or lacks_events:
+            return updates | _status(Status.TOO_FEW_ROWS)
+
+        # An aliased term whose interval is withheld does not stop the fit.
+        has_aliased_slope = (aliased & ~self._design.is_intercept).any()
         if self._withholds:
-            changed["model.withheld"] = self._withhold(state, aliased, counts)
-            aliased &= changed["model.withheld"] == Withheld.GIVEN
-        elif self._design.sites and not (aliased & ~self._design.is_intercept).any():  # some sites added nothing
-            changed["model.withheld"] = np.where(aliased, float(Withheld.NOT_ESTIMABLE), float(Withheld.GIVEN))
+            updates["model.withheld"] = self._withhold(fit, aliased, counts)
+            aliased &= updates["model.withheld"] == Withheld.GIVEN
+        elif self._design.sites and not has_aliased_slope:  # some sites may have added nothing
+            updates["model.withheld"] = np.where(aliased, float(Withheld.NOT_ESTIMABLE), float(Withheld.GIVEN))
             aliased = np.zeros_like(aliased)
-        if self._goodness:
-            changed["model.goodness"] = goodness
-        is_first = not state["model.fitted_rounds"][0]
-        last = _LastStep(*state["fit.last"])
-        if aliased.any() and (is_first or state["model.status"][0] == Status.COLLINEAR):
-            return changed | _status(Status.COLLINEAR) | {"model.flagged": aliased.astype(np.float64)}
-        objective = value - ridge @ np.square(coefficients) / 2
-        is_worse = objective < last.objective - 1e-9 * (1 + abs(last.objective))
-        if not is_first and last.rows == counts.rows and is_worse:  # the last step overshot
-            halved = (coefficients + state["fit.accepted"]) / 2
-            return changed | _status(Status.NOT_CONVERGED) | {"model.coefficients": halved}
-        step = inverse @ (gradient - ridge * coefficients)
+        if self._goodness_size:
+            updates["model.goodness"] = sums.goodness
+
+        if aliased.any() and (not fit.fitted_rounds or fit.status == Status.COLLINEAR):
+            return updates | _status(Status.COLLINEAR) | {"model.flagged": aliased.astype(np.float64)}
+        return updates | self._newton_step(fit, sums, inverse, aliased, parameters)
+
+    def _newton_step(
+        self, fit: ExactState, sums: _LikelihoodSums, inverse: Floats, aliased: NDArray[np.bool_], parameters: int
+    ) -> dict[str, Floats]:
+        """Return the next coefficients and the status. A previous step that lowered the likelihood is halved."""
+        is_first = not fit.fitted_rounds
+        last = fit.last_step
+        objective = sums.log_likelihood - self._ridge @ np.square(fit.coefficients) / 2
+        is_comparable = not is_first and last.rows == sums.counts.rows
+        if is_comparable and objective < last.objective - _LIKELIHOOD_TOLERANCE * (1 + abs(last.objective)):
+            halfway = (fit.coefficients + fit.accepted_coefficients) / 2
+            return _status(Status.NOT_CONVERGED) | {"model.coefficients": halfway}
+
+        step = inverse @ (sums.gradient - self._ridge * fit.coefficients)
         size = float(np.abs(step).max())
-        is_diverging = state["model.fitted_rounds"][0] >= _EARLY and size > max(_DIVERGING, 0.7 * last.size)
+        is_diverging = fit.fitted_rounds >= _EARLY_ROUNDS and size > max(_DIVERGING, _SLOW_DECAY * last.size)
         if aliased.any() or is_diverging:
             flagged = aliased | (np.abs(step) > size / 4)
-            changed |= _status(Status.SEPARATED) | {"model.flagged": flagged.astype(np.float64)}
+            updates = _status(Status.SEPARATED) | {"model.flagged": flagged.astype(np.float64)}
+        elif size < _CONVERGED and not is_first:
+            updates = _status(Status.CONVERGED)
         else:
-            changed |= _status(Status.CONVERGED if size < _CONVERGED and not is_first else Status.NOT_CONVERGED)
-        is_start = is_first and not self._table.survival  # its likelihood is not that of any coefficients
-        return changed | {
-            "model.coefficients": coefficients + step,
-            "model.covariance": self._covariance(inverse, meat, counts, value, parameters),
-            "fit.accepted": coefficients,
-            "fit.last": np.array(_LastStep(objective, -1.0 if is_start else counts.rows, size)),
+            updates = _status(Status.NOT_CONVERGED)
+
+        rows = sums.counts.rows
+        if is_first and not self._table.survival:
+            rows = -1.0  # prevents a comparison: the likelihood of the starting means is not that of any coefficients
+        return updates | {
+            "model.coefficients": fit.coefficients + step,
+            "model.covariance": self._covariance(inverse, sums, parameters),
+            "fit.accepted": fit.coefficients,
+            "fit.last": np.array(LastStep(objective, rows, size)),
         }
 
-    def _withhold(self, state: State, aliased: NDArray[np.bool_], counts: _Counts) -> Floats:
-        """Return a `Withheld` for each term. One that loses its information later, on the same rows, is separated."""
-        if state["model.fitted_rounds"][0] and _Counts(*state["model.counts"]).rows == counts.rows:
-            return state["model.withheld"]
+    def _withhold(self, fit: ExactState, aliased: NDArray[np.bool_], counts: FitCounts) -> Floats:
+        """Return each term's `Withheld`. A term that loses its information later, on the same rows, is separated."""
+        if fit.fitted_rounds and fit.counts.rows == counts.rows:
+            return fit.withheld
         if (aliased & ~self._design.is_intercept).any():
             reason = Withheld.INSEPARABLE
         else:
@@ -279,35 +324,37 @@ class ExactLearner(SumLearner):
         return np.where(aliased, float(reason), float(Withheld.GIVEN))
 
     def _invert(self, information: Floats) -> tuple[Floats, NDArray[np.bool_], int]:
-        """Return the inverse over the free terms, which are linear combinations of others, and the rank."""
+        """Return the pseudo-inverse over the free terms, a mask of the linearly dependent terms, and the rank."""
         free = information[self._free, self._free]
         diagonal = np.diag(free)
-        scales = np.where(diagonal > _SINGULAR * max(diagonal.max(), 1.0), np.abs(diagonal) ** -0.5, 0.0)
-        values, vectors = np.linalg.eigh(np.nan_to_num(scales[:, None] * free * scales, posinf=0.0, neginf=0.0))
-        inverse = np.zeros_like(information)
-        aliased = np.zeros(self._terms, np.bool_)
-        regular = values > _SINGULAR
-        kept = scales[:, None] * vectors[:, regular]
-        inverse[self._free, self._free] = kept / values[regular] @ kept.T
-        aliased[self._free] = np.square(vectors[:, ~regular]).sum(axis=1) > 1e-6
-        return inverse, aliased, int(regular.sum())
+        has_information = diagonal > _SINGULAR * max(diagonal.max(), 1.0)
+        scales = np.where(has_information, np.abs(diagonal) ** -0.5, 0.0)
+        unit_diagonal = np.nan_to_num(scales[:, None] * free * scales, posinf=0.0, neginf=0.0)
+        eigenvalues, eigenvectors = np.linalg.eigh(unit_diagonal)
+        is_regular = eigenvalues > _SINGULAR
 
-    def _covariance(
-        self, inverse: Floats, meat: list[Floats], counts: _Counts, value: float, parameters: int
-    ) -> Floats:
+        directions = scales[:, None] * eigenvectors[:, is_regular]
+        inverse = np.zeros_like(information)
+        inverse[self._free, self._free] = directions / eigenvalues[is_regular] @ directions.T
+
+        null_space = eigenvectors[:, ~is_regular]
+        aliased = np.zeros(self._terms, np.bool_)
+        aliased[self._free] = np.square(null_space).sum(axis=1) > 1e-6
+        return inverse, aliased, int(is_regular.sum())
+
+    def _covariance(self, inverse: Floats, sums: _LikelihoodSums, parameters: int) -> Floats:
         """Return the covariance; a sandwich has the small-sample factors of Stata and statsmodels for persons."""
-        rows = counts.rows
-        persons = counts.persons
-        if meat:
+        rows = sums.counts.rows
+        persons = sums.counts.persons
+        if sums.meat is not None:
             factor = 1.0
             if self._table.person and not self._table.survival:
                 factor = persons / max(persons - 1, 1) * (rows - 1) / (rows - parameters)
-            return np.asarray(factor * inverse @ meat[0] @ inverse)
+            return np.asarray(factor * inverse @ sums.meat @ inverse)
         if self._table.family == "gaussian":
-            dispersion = -2 * value / (rows - parameters)
-        else:
-            dispersion = 1.0
-        return inverse * dispersion
+            dispersion = -2 * sums.log_likelihood / (rows - parameters)
+            return inverse * dispersion
+        return inverse
 
 
 def _status(status: Status) -> dict[str, Floats]:

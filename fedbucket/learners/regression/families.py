@@ -5,12 +5,13 @@ import math
 import numpy as np
 
 from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.settings.tables.regression import Family
 from fedbucket.tables.rows.columns import Parsed
 from fedbucket.tables.rows.encoding import Floats
 
-LARGEST_LOG = 40.0  # of a mean or a hazard
+LARGEST_LOG = 40.0  # limits the logarithm of a mean or a hazard
 
 
 def response_of(design: Design, state: State, parsed: Parsed) -> Floats:
@@ -18,8 +19,11 @@ def response_of(design: Design, state: State, parsed: Parsed) -> Floats:
     table = design.table
     if table.classes:
         return np.asarray(parsed[table.target] == table.classes.index(table.positive_class), np.float64)
-    centre, scale = state["design.target"] if table.family == "gaussian" else (0.0, 1.0)
-    return np.asarray((design.values_of(table.target, parsed) - centre) / scale)
+    values = design.values_of(table.target, parsed)
+    if table.family != "gaussian":
+        return values.copy()
+    fit = RegressionState(state)
+    return (values - fit.target_centre) / fit.target_scale
 
 
 def offset_of(design: Design, parsed: Parsed) -> Floats | float:
@@ -67,11 +71,11 @@ def log_likelihood(family: Family, response: Floats, linear: Floats) -> float:
 def sum_goodness(family: Family, response: Floats, linear: Floats) -> Floats:
     """Return the log-likelihood, the deviance and Pearson's χ². For "gaussian", only the latter two are complete."""
     mean = mean_of(family, linear)
-    value = log_likelihood(family, response, linear)
+    likelihood = log_likelihood(family, response, linear)
     pearson = (np.square(response - mean) / np.maximum(variance_of(family, mean), 1e-15)).sum()
     if family != "poisson":
-        return np.array([value, -2 * value, pearson])
+        return np.array([likelihood, -2 * likelihood, pearson])
     counts, repeats = np.unique(response[response > 0], return_counts=True)
-    factorials = repeats @ np.array([math.lgamma(min(count, 1e300) + 1) for count in counts.tolist()])
-    saturated = repeats @ (counts * np.log(counts) - counts)
-    return np.array([value - factorials, 2 * (saturated - value), pearson])
+    log_factorials = repeats @ np.array([math.lgamma(min(count, 1e300) + 1) for count in counts.tolist()])
+    saturated_likelihood = repeats @ (counts * np.log(counts) - counts)
+    return np.array([likelihood - log_factorials, 2 * (saturated_likelihood - likelihood), pearson])

@@ -63,24 +63,28 @@ class RegressionKind(SumKind):
         if table.has_only_curves:
             model = "Survival curves"
         else:
-            model = METHOD_NAMES[table.family][0]
+            model, _ = METHOD_NAMES[table.family]
         notices = [*self.reconstruction_notices, *warn_of_event_times(self.settings)]
         if table.per_site:
             notices.append(describe_own_fits(table))
         elif table.regression.site_effects:
-            notices.append(NOISED_SITE_DISCLOSURE if self.settings.guarantee else SITE_DISCLOSURE)
+            is_private = self.settings.guarantee is not None
+            notices.append(NOISED_SITE_DISCLOSURE if is_private else SITE_DISCLOSURE)
         return Description(f"{model} of {table.target!r}, on all complete rows", notices=tuple(notices))
 
     def list_splits(self) -> list[SplitBy]:
         table = self.table
+        splits = []
         if table.survival and table.survival.group:
-            groups = [SplitBy((table.survival.group,))]
-        else:
-            groups = []
-        groups += [SplitBy((*group.columns, table.target), is_binding=False) for group in groups]
-        terms = [(table.target,), *((name,) for name in table.features), *table.regression.interactions]
-        categorical = (term for term in terms if all(isinstance(table.columns.get(name), Category) for name in term))
-        return groups + [SplitBy(term, is_term=True) for term in categorical] + super().list_splits()
+            group = table.survival.group
+            splits += [SplitBy((group,)), SplitBy((group, table.target), is_binding=False)]
+
+        terms: list[tuple[str, ...]] = [(name,) for name in (table.target, *table.features)]
+        terms += table.regression.interactions
+        for term in terms:
+            if all(isinstance(table.columns.get(name), Category) for name in term):
+                splits.append(SplitBy(term, is_term=True))
+        return splits + super().list_splits()
 
     def forecast(self, event_rate: float | None = None) -> Forecast:
         return forecast_regression(self.settings, event_rate)
@@ -96,20 +100,24 @@ class RegressionKind(SumKind):
         own: Mapping[str, Estimate],
         used: Mapping[str, Estimate | None] | None = None,
     ) -> dict[str, Any]:
-        flows = {site: read_flow(each or {}) for site, each in read_sites(state, self.settings.roster).items()}
-        used = {site: flow["used"] for site, flow in flows.items() if flow}
-        return super().describe_rows(store, round_, state, own, used)
+        used_by_site = {}
+        for site, site_state in read_sites(state, self.settings.roster).items():
+            flow = read_flow(site_state or {})
+            if flow:
+                used_by_site[site] = flow["used"]
+        return super().describe_rows(store, round_, state, own, used_by_site)
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:
         return Design(self.table).at_site(rows, client)
 
     def summarize_block(self, rows: Columns) -> Floats:
-        """Return how many complete rows have a response of 0, and how many another, if exact site effects need that."""
+        """Count the complete rows with a zero and with a non-zero response, if exact site effects need these counts."""
         design = Design(self.table)
         if self.settings.guarantee or not design.sites or self.table.family not in ("binomial", "poisson"):
             return np.zeros(0)
         responses = response_of(design, {}, design.complete_rows(rows).values)
-        return np.bincount(responses != 0, minlength=2).astype(np.float64)
+        non_zero = np.count_nonzero(responses)
+        return np.array([len(responses) - non_zero, non_zero], np.float64)
 
     def mark_block(self, rows: Columns, summary: Floats) -> Columns:
         if not len(summary) or not summary.all():

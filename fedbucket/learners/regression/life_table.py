@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Columns
@@ -16,6 +17,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 Z95 = 1.959963984540054
 _SIGNIFICANT = 5.0  # standard deviations of noise that the rows at risk must exceed
+_NO_ROWS = 1e-9  # a smaller count is rounding
 
 
 class CurvePoint(NamedTuple):
@@ -71,18 +73,21 @@ class LifeTable:
         valid = (rows.values[survival.time] >= 0) & (groups < len(self.groups))
         times = rows.values[survival.time][valid]
         weights = rows.weights[valid]
-        start = groups[valid] * (2 * len(grid) - 1)  # of the group's cells
         has_event = rows.values[self.table.target][valid] == self.table.classes.index(survival.event)
-        died = has_event & (times <= grid[-1])
-        interval = np.clip(np.searchsorted(grid, times) - 1, 0, len(grid) - 2)
-        observed = (np.minimum(times, grid[-1]) - grid[interval]) / np.diff(grid)[interval]
-        left = start + len(grid) - 1 + interval
-        cells = [
-            (start + interval, died.astype(np.float64)),
-            (left, np.where(died, 0.0, 1 - observed)),
-            (left + 1, np.where(died, 0.0, observed)),
-        ]
-        return np.asarray(sum(np.bincount(cell, weights * share, self.size) for cell, share in cells), np.float64)
+        has_event &= times <= grid[-1]
+
+        intervals = len(grid) - 1
+        interval = np.clip(np.searchsorted(grid, times) - 1, 0, intervals - 1)
+        observed_share = (np.minimum(times, grid[-1]) - grid[interval]) / np.diff(grid)[interval]
+
+        # A group's cells are the events of each interval, followed by the exits at each time of the grid.
+        event_cell = groups[valid] * (intervals + len(grid)) + interval
+        exit_cell = event_cell + intervals
+        counts = np.zeros(self.size)
+        counts += np.bincount(event_cell, weights * np.where(has_event, 1.0, 0.0), self.size)
+        counts += np.bincount(exit_cell, weights * np.where(has_event, 0.0, 1 - observed_share), self.size)
+        counts += np.bincount(exit_cell + 1, weights * np.where(has_event, 0.0, observed_share), self.size)
+        return counts
 
     def step(self, total: Total) -> dict[str, Floats]:
         """Return the tensors after the round."""
@@ -95,36 +100,43 @@ class LifeTable:
 
     def count_groups(self, state: State) -> dict[str, float]:
         """Return the rows of each group at time 0."""
-        totals = state["curves.counts"].reshape(len(self.groups), -1).sum(axis=1)
+        totals = RegressionState(state).curve_counts.reshape(len(self.groups), -1).sum(axis=1)
         return dict(zip(self.groups, totals.tolist(), strict=True))
 
     def curves(self, state: State) -> dict[str, list[CurvePoint]]:
         """Return each group's curve, up to the last interval that has clearly more rows at risk than noise."""
-        counts = state["curves.counts"].reshape(len(self.groups), -1)
-        noise_sd = float(state["curves.noise_sd"][0])
-        return {group: self._curve(own, noise_sd) for group, own in zip(self.groups, counts, strict=True)}
+        fit = RegressionState(state)
+        counts = fit.curve_counts.reshape(len(self.groups), -1)
+        return {group: self._curve(counts[index], fit.curve_noise_sd) for index, group in enumerate(self.groups)}
 
     def _curve(self, counts: Floats, noise_sd: float) -> list[CurvePoint]:
-        """The variance of log S is by the delta method. Without noise it is Greenwood's formula."""
+        """Return one group's curve. The delta method gives the variance of log S: Greenwood's formula, plus noise."""
         intervals = len(self.grid) - 1
         points = list[CurvePoint]()
-        hazard = 0.0
-        gradient = np.zeros(len(counts))
+        cumulative_hazard = 0.0
+        gradient = np.zeros(len(counts))  # the derivative of the cumulative hazard with respect to each count
+        count_variances = np.maximum(counts, 0) + noise_sd**2
         cells = np.arange(len(counts))
         for interval, time in enumerate(self.grid[1:].tolist()):
-            survivors = ((cells > interval) & (cells < intervals)) | (cells > intervals + interval)
-            at_risk = survivors | (cells == interval)
-            entered = counts[at_risk].sum()
-            remaining = counts[survivors].sum()
-            if entered <= max(1e-9, _SIGNIFICANT * noise_sd * np.sqrt(at_risk.sum())):
+            is_later_event = (cells > interval) & (cells < intervals)
+            is_later_exit = cells > intervals + interval
+            survives = is_later_event | is_later_exit
+            is_at_risk = survives | (cells == interval)
+            at_risk = counts[is_at_risk].sum()
+            survivors = counts[survives].sum()
+            if at_risk <= max(_NO_ROWS, _SIGNIFICANT * noise_sd * np.sqrt(is_at_risk.sum())):
                 break
-            if remaining <= 1e-9:
-                points.append(CurvePoint(time, 0.0, 0.0, points[-1].high if points else 1.0, entered))
+            if survivors <= _NO_ROWS:
+                high = points[-1].high if points else 1.0
+                points.append(CurvePoint(time, survival=0.0, low=0.0, high=high, at_risk=at_risk))
                 break
-            hazard += np.log(entered / remaining)
-            gradient += at_risk / entered - survivors / remaining
-            margin = Z95 * np.sqrt(np.square(gradient) @ (np.maximum(counts, 0) + noise_sd**2))
-            estimate, low, high = np.minimum(1, np.exp(-hazard + np.array([0, -margin, margin]))).tolist()
-            estimate = min(estimate, points[-1].survival) if points else estimate  # noise must not let it rise
-            points.append(CurvePoint(time, estimate, min(low, estimate), high, float(entered)))
+
+            cumulative_hazard += np.log(at_risk / survivors)
+            gradient += np.where(is_at_risk, 1 / at_risk, 0.0) - np.where(survives, 1 / survivors, 0.0)
+            margin = Z95 * np.sqrt(np.square(gradient) @ count_variances)
+            log_survival = -cumulative_hazard + np.array([0, -margin, margin])
+            survival, low, high = np.minimum(1, np.exp(log_survival)).tolist()
+            if points:  # noise must not let the curve rise
+                survival = min(survival, points[-1].survival)
+            points.append(CurvePoint(time, survival, min(low, survival), high, float(at_risk)))
         return points

@@ -1,4 +1,4 @@
-"""Which method fits a regression study."""
+"""Select the method that fits a regression study."""
 
 from fedbucket.learners.regression.curves import CurveLearner
 from fedbucket.learners.regression.exact import ExactLearner

@@ -10,8 +10,9 @@ import numpy as np
 
 from fedbucket.learners.regression import families
 from fedbucket.learners.regression.cox import baseline_hazard
-from fedbucket.learners.regression.design import SITE, Design
-from fedbucket.learners.regression.private_fit.clipped_newton import FitScale, LateTally
+from fedbucket.learners.regression.design import SITE, Design, count_parsed_rows
+from fedbucket.learners.regression.private_fit.state import ClippedState
+from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.regression.status import Status, Withheld
 from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.errors import TaskError
@@ -19,16 +20,21 @@ from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns, Parsed
 from fedbucket.tables.rows.encoding import Floats, ends
 
-# Shares of `_explain_by_sites`: from which an interval is withheld, and from which site is why it was withheld.
-_INSEPARABLE = 0.99
-_NEARLY_INSEPARABLE = 0.95
-_LEAST_INFORMATION = 0.1  # of that which the whitening expects
+# Thresholds for the share of a term's variance that the site effects explain.
+_INSEPARABLE = 0.99  # above it, the interval is withheld
+_NEARLY_INSEPARABLE = 0.95  # above it, site is given as the reason for an interval that is withheld anyway
+
+_LEAST_INFORMATION = 0.1  # the floor of an eigenvalue, relative to the information that the whitening expects
 _PLAUSIBLE = 6  # scales from the centre, beyond which a value is reported as unusual
+_LARGEST_LOG = 700  # its exponential is still a finite float
 
 
 class Goodness(NamedTuple):
-    """How well an exact fit describes its rows, as statsmodels defines these. The dispersion is Pearson's χ² over the
-    residual degrees of freedom. Cox's model has a partial likelihood only, and a penalised fit no AIC."""
+    """The goodness of an exact fit, as statsmodels defines it.
+
+    The dispersion is Pearson's χ² over the residual degrees of freedom. Cox's model has only a partial likelihood, and
+    a penalised fit has no AIC.
+    """
 
     log_likelihood: float | None
     deviance: float | None
@@ -42,7 +48,8 @@ class RegressionModel:
 
     Attributes:
         state: the tensors of `status.model_tensors`.
-        cumulative_hazard: at a horizon, of a row whose standardised inputs are 0; None to predict hazard ratios.
+        cumulative_hazard: the baseline hazard up to a horizon, for standardised inputs of 0. None predicts hazard
+            ratios instead of risks.
         site: the client whose intercept predictions use; None takes the mean of the sites' intercepts.
     """
 
@@ -53,49 +60,60 @@ class RegressionModel:
 
     @cached_property
     def design(self) -> Design:
-        """Its terms."""
+        """The model's terms."""
         return Design(self.table)
+
+    @property
+    def tensors(self) -> RegressionState:
+        """Named access to `state`."""
+        return RegressionState(self.state)
 
     @property
     def status(self) -> Status:
         """How the fit ended; raises ValueError for a damaged file."""
-        return Status(int(self.state["model.status"][0]))
+        return Status(int(self.tensors.status))
 
     @property
     def is_noised(self) -> bool:
-        """Whether it was fitted under differential privacy."""
-        return bool(self.state["model.is_noised"][0])
+        """Whether the model was fitted under differential privacy."""
+        return bool(self.tensors.is_noised)
 
     @property
     def fitted_rounds(self) -> int:
         """How many fitting rounds were completed."""
-        return int(self.state["model.fitted_rounds"][0])
+        return int(self.tensors.fitted_rounds)
 
     @property
     def withheld(self) -> list[Withheld]:
         """Why each term has no interval although the fit converged."""
         codes = self.state.get("model.withheld", np.zeros(len(self.design.terms)))
-        if "late.information" in self.state and len(self.design.sites) > 1 and self.status == Status.CONVERGED:
+        is_clipped_fit = "late.information" in self.state
+        if is_clipped_fit and len(self.design.sites) > 1 and self.status == Status.CONVERGED:
             limits = np.where(codes == Withheld.GIVEN, _INSEPARABLE, _NEARLY_INSEPARABLE)
             codes = np.where(self._explain_by_sites() > limits, Withheld.INSEPARABLE, codes)
         inseparable = codes == Withheld.INSEPARABLE
         if inseparable.any():  # in the columns' own units, an interaction enters its main effects
             depends = (self.design.to_own_units(self.state)[:, inseparable] != 0).any(axis=1)
             codes = np.where(depends, Withheld.INSEPARABLE, codes)
-        return [Withheld(int(code)) if code in list(Withheld) else Withheld.NO_INFORMATION for code in codes]
+        codes = np.where(np.isin(codes, list(Withheld)), codes, Withheld.NO_INFORMATION)
+        return [Withheld(int(code)) for code in codes]
 
     def _explain_by_sites(self) -> Floats:
         """Return the share of each term's variance that the errors of the site effects explain; 0 for intercepts.
 
         Noise hides that the information is singular. It then shows as model-based errors that move together.
         """
-        state = self.state
+        fit = ClippedState(self.state)
         is_site = self.design.is_intercept[1:]
-        expected = LateTally(*state["late.tally"]).rounds * FitScale(*state["fit.scale"]).rows
-        values, vectors = np.linalg.eigh(state["late.information"] / max(expected, 1.0))
-        errors = state["fit.whitening"].T[: len(is_site)] @ vectors / np.sqrt(np.maximum(values, _LEAST_INFORMATION))
-        explained = np.square(errors @ np.linalg.qr(errors[is_site].T)[0]).sum(axis=1)
-        return np.append(0.0, np.where(is_site, 0.0, explained / np.maximum(np.square(errors).sum(axis=1), 1e-100)))
+        expected_information = fit.tally.rounds * fit.scale.rows
+        eigenvalues, eigenvectors = np.linalg.eigh(fit.late_information / max(expected_information, 1.0))
+        # Each row writes one slope's error as a combination of independent errors.
+        errors = fit.whitening.T[: len(is_site)] @ eigenvectors / np.sqrt(np.maximum(eigenvalues, _LEAST_INFORMATION))
+
+        site_basis, _ = np.linalg.qr(errors[is_site].T)
+        explained_variances = np.square(errors @ site_basis).sum(axis=1)
+        shares = explained_variances / np.maximum(np.square(errors).sum(axis=1), 1e-100)
+        return np.append(0.0, np.where(is_site, 0.0, shares))
 
     @property
     def goodness(self) -> Goodness | None:
@@ -104,37 +122,36 @@ class RegressionModel:
         if not is_measured or self.status != Status.CONVERGED:
             return None
         has_all_terms = Withheld.INSEPARABLE not in self.withheld
-        value, deviance, pearson = self.state["model.goodness"].tolist()
-        rows = float(self.state["model.counts"][0])
+        log_likelihood, deviance, pearson = self.tensors.goodness.tolist()
+        rows = float(self.tensors.counts.rows)
         parameters = len(self.design.terms)
         if self.table.survival:
             parameters -= 1  # Cox's model has no intercept
         if self.table.family == "gaussian":
-            deviance = pearson = deviance * float(self.state["design.target"][1]) ** 2
+            deviance = pearson = deviance * self.tensors.target_scale**2
             if not 0 < deviance < math.inf:
                 return None
-            value = -rows / 2 * (math.log(2 * math.pi * deviance / max(rows, 1)) + 1)
+            log_likelihood = -rows / 2 * (math.log(2 * math.pi * deviance / max(rows, 1)) + 1)
+
         aic = None
         if has_all_terms and not self.table.regression.ridge:
-            aic = 2 * (parameters - value)
+            aic = 2 * (parameters - log_likelihood)
         if self.table.survival:
-            return Goodness(value, None, aic, None)
-        return Goodness(value, deviance, aic, pearson / max(rows - parameters, 1))
+            return Goodness(log_likelihood, deviance=None, aic=aic, dispersion=None)
+        return Goodness(log_likelihood, deviance, aic, dispersion=pearson / max(rows - parameters, 1))
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
         """The agreed range of each number and date, or else the span around its centre in which values are usual."""
-        columns = zip(
-            self.design.numbers.items(), self.state["design.centres"], self.state["design.scales"], strict=True
-        )
+        columns = zip(self.design.numbers.items(), self.tensors.centres, self.tensors.scales, strict=True)
         ranges = {}
         for (name, column), centre, scale in columns:
             low = centre - _PLAUSIBLE * scale
             high = centre + _PLAUSIBLE * scale
             source = self.design.source(name)
-            if source != name:
-                low = math.exp(min(low, 700))
-                high = math.exp(min(high, 700))
+            if source != name:  # the input is a logarithm
+                low = math.exp(min(low, _LARGEST_LOG))
+                high = math.exp(min(high, _LARGEST_LOG))
             ranges[source] = ends(column) if column.range else (low, high)
         return ranges
 
@@ -146,14 +163,14 @@ class RegressionModel:
         logarithm is a term, is above 0.
         """
         parsed = self._at_site(parsed)
-        linear = self.design.matrix(self.state, parsed) @ self.state["model.coefficients"]
-        return np.where(self.design.lacks_logarithm(parsed)[:, None], np.nan, self._respond(linear, parsed))
+        linear = self.design.matrix(self.state, parsed) @ self.tensors.coefficients
+        return np.where(self.design.lacks_logarithm(parsed)[:, None], np.nan, self._apply_inverse_link(linear, parsed))
 
     def split_linear(self, row: Parsed) -> dict[tuple[str, ...], float]:
         """Return the terms of one row's linear predictor, without the intercept, added up by the columns they read."""
         design = self.design
         parts = defaultdict[tuple[str, ...], float](float)
-        effects = design.matrix(self.state, self._at_site(row))[0] * self.state["model.coefficients"]
+        effects = design.matrix(self.state, self._at_site(row))[0] * self.tensors.coefficients
         for term, effect in zip(design.terms[1:], effects[1:].tolist(), strict=True):
             columns = dict.fromkeys(design.source(factor.column) for factor in term if factor.column != SITE)
             parts[tuple(columns)] += effect
@@ -162,12 +179,14 @@ class RegressionModel:
     def _at_site(self, parsed: Parsed) -> Parsed:
         if self.site not in self.design.sites:
             return parsed
-        return {**parsed, SITE: np.full(len(next(iter(parsed.values()))), self.design.sites.index(self.site))}
+        site_index = self.design.sites.index(self.site)
+        return {**parsed, SITE: np.full(count_parsed_rows(parsed), site_index)}
 
-    def _respond(self, linear: Floats, parsed: Parsed) -> Floats:
+    def _apply_inverse_link(self, linear: Floats, parsed: Parsed) -> Floats:
         family = self.table.family
-        if family is None:
-            ratios = families.mean_of("poisson", linear - self.state["model.coefficients"][0])
+        if family is None:  # a survival model
+            intercept = self.tensors.coefficients[0]
+            ratios = families.mean_of("poisson", linear - intercept)
             if self.cumulative_hazard is None:
                 return ratios[:, None]
             risks = -np.expm1(-self.cumulative_hazard * ratios)
@@ -175,10 +194,10 @@ class RegressionModel:
         offset = families.offset_of(self.design, parsed)
         mean = families.mean_of(family, linear + np.where(np.isfinite(offset), offset, np.nan))
         if family == "binomial":
-            is_first = self.table.positive_class == self.table.classes[0]
-            return np.column_stack([mean, 1 - mean] if is_first else [1 - mean, mean])
-        centre, scale = self.state["design.target"]
-        return np.asarray(centre + scale * mean)[:, None]
+            if self.table.positive_class == self.table.classes[0]:
+                return np.column_stack([mean, 1 - mean])
+            return np.column_stack([1 - mean, mean])
+        return np.asarray(self.tensors.target_centre + self.tensors.target_scale * mean)[:, None]
 
     def at_horizon(self, horizon: float, own_rows: Columns | None = None) -> "RegressionModel":
         """Return the model that predicts the risk of an event up to `horizon`.
@@ -187,7 +206,7 @@ class RegressionModel:
             own_rows: a site's rows, from which a Cox model takes that site's baseline hazard.
 
         Raises:
-            TaskError: it is no survival model, the horizon lies beyond the data, or a Cox model has no rows.
+            TaskError: this is not a survival model, the horizon lies beyond the data, or a Cox model has no rows.
         """
         survival = self.table.survival
         if survival is None:
@@ -197,8 +216,11 @@ class RegressionModel:
         if self.is_noised:
             _check_horizon(horizon, survival.grid[-1], "the end of the agreed time grid")
             grid = np.array([0.0, *survival.grid])
-            rates = families.mean_of("poisson", self.state["model.coefficients"][0] + self.state["model.log_hazards"])
-            return replace(self, cumulative_hazard=float(rates @ np.clip(horizon - grid[:-1], 0, np.diff(grid))))
+            intercept = self.tensors.coefficients[0]
+            rates = families.mean_of("poisson", intercept + self.tensors.log_hazards)
+            time_at_risk = np.clip(horizon - grid[:-1], 0, np.diff(grid))
+            return replace(self, cumulative_hazard=float(rates @ time_at_risk))
+
         if own_rows is None:
             raise TaskError(
                 "this Cox model is stratified by site, so a risk needs your site's own baseline hazard: pass your "
@@ -210,10 +232,11 @@ class RegressionModel:
         if not events.any():
             raise TaskError("your site has no complete row with an event, so it has no baseline hazard")
         _check_horizon(horizon, float(times.max()), "your site's longest follow-up")
-        linear = np.log(replace(self, cumulative_hazard=None).outputs(rows)[:, 0])
+        hazard_ratios = replace(self, cumulative_hazard=None).outputs(rows)[:, 0]
+        linear = np.log(hazard_ratios)
         return replace(self, cumulative_hazard=baseline_hazard(linear, times, events, horizon))
 
 
-def _check_horizon(horizon: float, longest: float, what: str) -> None:
+def _check_horizon(horizon: float, longest: float, limit_name: str) -> None:
     if not 0 < horizon <= longest:
-        raise TaskError(f"horizon: expected a time above 0 and up to {longest:g}, {what}, got {horizon:g}")
+        raise TaskError(f"horizon: expected a time above 0 and up to {longest:g}, {limit_name}, got {horizon:g}")

@@ -30,7 +30,7 @@ class RegressionSite(SumSite):
         notices = []
         for term in sorted(design.inputs.keys() - self.table.columns.keys()):
             arguments = (design.values_of(design.source(term), part.training.values) for part in rows.parts())
-            lost = sum(int((each <= 0).sum()) for each in arguments)
+            lost = sum(int((values <= 0).sum()) for values in arguments)
             if lost:
                 doubt = f"The term {term!r} leaves out the rows with 0 or less, which can bias the estimates."
                 notices.append(Notice("data-doubt", doubt, f"That is {lost:,} of {rows.counts.training:,} rows here."))
@@ -39,12 +39,13 @@ class RegressionSite(SumSite):
     def _warn_of_event_rate(self) -> list[Notice]:
         """Return the forecast's further warnings if all sites had this site's event rate."""
         rate = measure_event_rate(self.table, (part.training for part in self.table_rows.parts()))
-        assumed = self.kind.forecast()
-        if rate is None or assumed.precision is None:  # the study's own description warns already
+        if rate is None:
             return []
-        further = [each for each in self.kind.forecast(rate).notices if each.code == "excess-noise"]
+        if self.kind.forecast().precision is None:  # the study's own description warns already
+            return []
+        warnings = [notice for notice in self.kind.forecast(rate).notices if notice.code == "excess-noise"]
         doubt = "The study may give no answer if the other sites have the event rate of this table."
-        return [Notice("rare-outcome", doubt, str(each)) for each in further]
+        return [Notice("rare-outcome", doubt, str(warning)) for warning in warnings]
 
     def list_scored_rows(self, test: str | None) -> Iterator[Columns]:
         return map(Design(self.table).complete_rows, super().list_scored_rows(test))

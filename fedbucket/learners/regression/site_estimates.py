@@ -5,11 +5,13 @@ from collections.abc import Iterator
 
 from fedbucket.learners.prediction.coefficients import SiteEstimate
 from fedbucket.learners.regression.model import RegressionModel
+from fedbucket.learners.regression.state import ExactState
 from fedbucket.learners.regression.status import Status, Withheld
 from fedbucket.learners.sums.per_site import list_sites, read_sites
 
-_SETTLED = 1e-3  # the last standardised step of a term whose estimate stands while another term diverges
-_LARGEST_ERROR = 5.0  # of such a term. A larger one has lost its information with the separated rows
+# While another term diverges, a term keeps its estimate if its last standardised step and its error are small.
+_LARGEST_STEP = 1e-3
+_LARGEST_ERROR = 5.0  # a term with a larger error has lost its information with the separated rows
 
 
 def estimate_by_site(model: RegressionModel) -> Iterator[SiteEstimate]:
@@ -25,34 +27,39 @@ def estimate_by_site(model: RegressionModel) -> Iterator[SiteEstimate]:
             if state is None:
                 yield SiteEstimate(site=site, term=term, rows=None, problem="no answer")
                 continue
-            rows = round(state["model.counts"][0])
+            fit = ExactState(state)
+            rows = round(fit.counts.rows)
             problem = _find_problem(RegressionModel(model.table, state), index)
             if problem is not None:
                 yield SiteEstimate(site=site, term=term, rows=rows, problem=problem)
                 continue
-            scale = float(state["design.target"][1] * design.to_own_units(state)[index, index])
-            value = scale * float(state["model.coefficients"][index])
-            error = scale * math.sqrt(state["model.covariance"][index, index])
+            scale = float(fit.target_scale * design.to_own_units(state)[index, index])
+            value = scale * float(fit.coefficients[index])
+            error = scale * math.sqrt(fit.covariance[index, index])
             yield SiteEstimate(site=site, term=term, rows=rows, estimate=value, standard_error=error)
 
 
-def _find_problem(own: RegressionModel, index: int) -> str | None:
-    rows, events = own.state["model.counts"][:2]
+def _find_problem(site_model: RegressionModel, index: int) -> str | None:
+    """Return why a site has no estimate of the term `index`, or None if it has one."""
+    fit = ExactState(site_model.state)
+    rows = fit.counts.rows
+    events = fit.counts.responses
     if not rows:
         return "no usable rows"
-    if own.table.family != "gaussian" and not events:
+    if site_model.table.family != "gaussian" and not events:
         return "no events"
-    if own.table.family == "binomial" and events == rows:
+    if site_model.table.family == "binomial" and events == rows:
         return "only events"
-    if own.withheld[index] != Withheld.GIVEN:
+    if site_model.withheld[index] != Withheld.GIVEN:
         return "constant or collinear"
-    variance = own.state["model.covariance"][index, index]
-    if own.status == Status.TOO_FEW_ROWS or not variance > 1e-20:
+
+    variance = fit.covariance[index, index]
+    if site_model.status == Status.TOO_FEW_ROWS or not variance > 1e-20:
         return "too few rows"
-    step = abs(own.state["model.coefficients"][index] - own.state["fit.accepted"][index])
-    has_settled = step < _SETTLED and variance < _LARGEST_ERROR**2 and not own.state["model.flagged"][index]
-    if own.status == Status.CONVERGED or has_settled:
+    step = abs(fit.coefficients[index] - fit.accepted_coefficients[index])
+    has_settled = step < _LARGEST_STEP and variance < _LARGEST_ERROR**2 and not fit.flagged[index]
+    if site_model.status == Status.CONVERGED or has_settled:
         return None
-    if own.status == Status.SEPARATED:
+    if site_model.status == Status.SEPARATED:
         return "separation"
     return "not converged"

@@ -1,4 +1,4 @@
-"""What a regression's model file records of its fit, and the tensors that all such files have."""
+"""The status codes in a regression's model file, and the tensors that all such files have."""
 
 from enum import IntEnum
 
@@ -23,7 +23,7 @@ class Status(IntEnum):
 
 
 class Withheld(IntEnum):
-    """Why a term of a converged fit has no interval."""
+    """Why a term of a converged fit has no interval. `GIVEN` means that it has one."""
 
     GIVEN = 0
     NO_INFORMATION = 1
@@ -40,13 +40,7 @@ USABLE = (Status.CONVERGED, Status.TOO_NOISY, Status.INCOMPLETE, Status.UNSETTLE
 
 
 def model_tensors(design: Design, is_noised: bool) -> dict[str, Floats]:
-    """Return the tensors that the results and predictions are read from, before the first round.
-
-    Coefficients and their covariance are standardised. `model.counts` has the rows used, their events or positive
-    cases, the rows left out as incomplete, and the persons. `model.flagged` marks the terms behind a bad status.
-    From version 2 on, `model.withheld` has each term's `Withheld`, and `model.goodness` an exact fit's log-likelihood,
-    deviance and Pearson's χ².
-    """
+    """Return the initial values of the tensors that results and predictions read. `state.py` describes them."""
     terms = len(design.terms)
     survival = design.table.survival
     tensors = design.initial_state() | {

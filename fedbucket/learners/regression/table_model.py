@@ -14,6 +14,7 @@ from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import describe_problem, estimate
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.output.notes import list_warnings
+from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.regression.status import Status, Withheld, model_tensors
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import TableModelFile
@@ -109,7 +110,7 @@ class RegressionTableModel(TableModel):
     def explain_row(self, row: Parsed) -> Explanation:
         family = self.table.family
         if family == "gaussian":
-            unit = float(self.predictor.state["design.target"][1])
+            unit = self.predictor.tensors.target_scale
         else:
             unit = 1.0
         terms = {columns: (unit * effect,) for columns, effect in self.predictor.split_linear(row).items()}
@@ -125,7 +126,8 @@ class RegressionTableModel(TableModel):
         return replace(self, predictor=self.predictor.at_horizon(horizon, rows), horizon=horizon)
 
     def at_site(self, client: str) -> TableModel:
-        client = client if client in self.predictor.design.sites else make_id(str(client))
+        if client not in self.predictor.design.sites:
+            client = make_id(str(client))
         if client not in self.predictor.design.sites:
             return self
         notices = [notice for notice in self.notices if notice != _MEAN_SITE]
@@ -133,10 +135,10 @@ class RegressionTableModel(TableModel):
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
         """Return the predictions. A row that has no probabilities, for lack of a logarithm, gets an empty class."""
-        decided = super().decide(outputs)
+        predictions = super().decide(outputs)
         if self.classes:
-            return np.where(np.isnan(outputs[:, 0]), "", decided)
-        return decided
+            return np.where(np.isnan(outputs[:, 0]), "", predictions)
+        return predictions
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
         raise TaskError(f'a "{self.table.model}" model has no ONNX form: `export --to csv` writes its coefficients')
@@ -148,20 +150,22 @@ def _find_average_risk(estimates: Estimates, horizon: float | None) -> tuple[flo
     rows = {group: count for group, count in estimates.curve_rows.items() if count > 0}
     if not rows or not rows.keys() <= survival.keys():
         return None
-    return (1 - sum(count * survival[group] for group, count in rows.items()) / sum(rows.values()),)
+    survivors = sum(count * survival[group] for group, count in rows.items())
+    return (1 - survivors / sum(rows.values()),)
 
 
 def load_regression(file: TableModelFile, source: str) -> RegressionTableModel:
     """Return the model in a file; raises InvalidTensorFile if it is damaged."""
     shapes = {name: tensor.shape for name, tensor in model_tensors(Design(file.table), is_noised=False).items()}
     check_tensors(file, shapes, source)
-    if file.state["model.status"][0] not in list(Status):
+    if RegressionState(file.state).status not in list(Status):
         raise InvalidTensorFile(f"{source}: 'model.status' is damaged")
     model = RegressionModel(file.table, file.state)
-    applies = {
-        _SHRUNK: model.status == Status.TOO_NOISY,
-        _MEAN_SITE: bool(model.design.sites),
-        _LACKING_SITE: Withheld.NOT_ESTIMABLE in model.withheld,
-    }
-    notices = (*list_warnings(model), *(notice for notice, is_true in applies.items() if is_true))
-    return RegressionTableModel(model, file.privacy, model.fitted_rounds > 0, notices=notices)
+    notices = list(list_warnings(model))
+    if model.status == Status.TOO_NOISY:
+        notices.append(_SHRUNK)
+    if model.design.sites:
+        notices.append(_MEAN_SITE)
+    if Withheld.NOT_ESTIMABLE in model.withheld:
+        notices.append(_LACKING_SITE)
+    return RegressionTableModel(model, file.privacy, is_fitted=model.fitted_rounds > 0, notices=tuple(notices))

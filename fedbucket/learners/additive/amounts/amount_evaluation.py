@@ -8,6 +8,7 @@ import numpy as np
 
 from fedbucket.learners.additive.amounts.magnitudes import LARGEST_CAP, Amounts
 from fedbucket.learners.additive.model import AdditiveModel
+from fedbucket.learners.additive.state import AmountState
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.figures import SHARES, Evaluation
@@ -20,10 +21,10 @@ from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.rows.holdout import HELD_OUT
 
 PART_WEIGHT = math.sqrt(0.5)  # the errors and the totals each get half of the second round
-_NOISE_LIMITS = (0.025, 0.06)  # of the observed total, relative to it
-_TOLERATED = 0.1  # the relative error of a predicted total that needs no warning
+_NOISE_LIMITS = (0.025, 0.06)  # the acceptable relative noise in the observed total
+_TOTAL_TOLERANCE = 0.1  # the relative error of a predicted total that needs no warning
 _NOTABLE_LOSS = 0.03  # share of the total above the cap in a log-normal tail; real tails can hold several times that
-_SETTLED_FACTORS = (0.6, 1.6)  # of the last level round
+_SETTLED_FACTORS = (0.6, 1.6)  # a last level round with a factor outside this range has not converged
 _REMEDY = "Before adding them up, correct the model with `fedbucket client personalize`."
 
 
@@ -49,11 +50,11 @@ class AmountEvaluationSums:
         table = self._study.table
         predicted = AdditiveModel.from_state(table, state).outputs(rows.values)[:, 0]
         observed = rows.values[table.target]
-        centre = state["level.mean"][0]
+        centre = AmountState(state).mean_amount
         scale = max(Amounts.from_state(state).deviation, 1e-100)
-        errors = self._errors.sum_rows(
-            index, state, (predicted - centre) / scale, (observed - centre) / scale, rows.weights
-        )
+        scaled_predicted = (predicted - centre) / scale
+        scaled_observed = (observed - centre) / scale
+        errors = self._errors.sum_rows(index, state, scaled_predicted, scaled_observed, rows.weights)
         if index == 0:
             return np.pad(errors, (0, len(WEIGHTS)))
         totals = sum_totals(self._choose_cap(state), predicted, observed, rows.weights)
@@ -71,11 +72,13 @@ class AmountEvaluationSums:
         }
 
     def _choose_cap(self, state: State) -> float:
-        mean = float(state["level.mean"][0])
+        fit = AmountState(state)
+        mean = fit.mean_amount
         if not self._study.noise_sd:
             return LARGEST_CAP * mean
         noise_sd = self._study.noise_at(SHARES[-1]) / (PART_WEIGHT * WEIGHTS.max())
-        rows_per_noise = float(state["fit.rows"][0]) / (HELD_OUT - 1) / noise_sd
+        held_out_rows = fit.rows / (HELD_OUT - 1)
+        rows_per_noise = held_out_rows / noise_sd
         return Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)
 
 
@@ -83,34 +86,37 @@ def read_amount_figures(state: State) -> Evaluation:
     """Return the figures in the sums of completed evaluation rounds."""
     amounts = Amounts.from_state(state)
     errors = evaluate_errors(read_error_moments(state), amounts.deviation)
-    cap = float(state["evaluation.cap"][0])
-    noise_sd = float(state["evaluation.noise_sd"][0])
-    lost_share = 0.0  # without noise, the count of the rows above the cap is exact
-    if noise_sd:
-        if state["amounts.magnitudes"].any():
-            lost_share = amounts.estimate_lost_share(cap)
-        else:
-            lost_share = 1.0
-    return add_totals(errors, state["evaluation.totals"], noise_sd, cap, lost_share)
+    fit = AmountState(state)
+    if not fit.evaluation_noise_sd:
+        lost_share = 0.0  # without noise, the count of the rows above the cap is exact
+    elif fit.magnitudes.any():
+        lost_share = amounts.estimate_lost_share(fit.evaluation_cap)
+    else:
+        lost_share = 1.0
+    return add_totals(errors, fit.evaluation_totals, fit.evaluation_noise_sd, fit.evaluation_cap, lost_share)
 
 
 def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterator[Notice]:
     """Yield the most serious reason why the predictions may not add up to the observed total, if there is one."""
     subject = f"The predictions of {table.target!r}"
-    low, high = evaluation.metrics[RATIO].ends if RATIO in evaluation.metrics else (0.0, math.inf)
-    is_settled = _SETTLED_FACTORS[0] < state["level.last_factor"][0] < _SETTLED_FACTORS[1]
-    if not state["amounts.magnitudes"].any():
+    fit = AmountState(state)
+    ratio = evaluation.metrics.get(RATIO)
+    low, high = (0.0, math.inf) if ratio is None else ratio.ends
+    min_factor, max_factor = _SETTLED_FACTORS
+    is_settled = min_factor < fit.last_level_factor < max_factor
+
+    if not fit.magnitudes.any():
         detail = "Too few positive amounts were counted to find their size."
         yield Notice("excess-noise", f"{subject} can be far off.", detail, "Use more rows or a larger ε.")
-    elif high < 1 - _TOLERATED or low > 1 + _TOLERATED:
+    elif high < 1 - _TOTAL_TOLERANCE or low > 1 + _TOTAL_TOLERANCE:
         side = "low" if high < 1 else "high"
         yield Notice("clipped-values", f"{subject} are too {side} on average on held-out rows.", remedy=_REMEDY)
-    elif not state["level.completed"][0] or not is_settled:
+    elif not fit.level_rounds or not is_settled:
         detail = "The rounds that set their level are missing, or ended with a large correction."
         yield Notice("clipped-values", f"{subject} can be far off on average.", detail, _REMEDY)
-    elif Amounts.from_state(state).estimate_lost_share(float(state["level.caps"][0])) > _NOTABLE_LOSS:
+    elif Amounts.from_state(state).estimate_lost_share(fit.residual_cap) > _NOTABLE_LOSS:
         detail = "Its largest amounts exceed what a bounded sum can count, and noise can move their total either way."
         yield Notice("clipped-values", f"{subject} may be too low on average.", detail, _REMEDY)
-    elif low <= 0:  # noise can hide a long tail from the histogram, so its silence alone is no evidence
+    elif low <= 0:  # noise can hide a long tail from the histogram, so the evaluation must confirm the total
         detail = "The held-out rows could not confirm their total."
         yield Notice("clipped-values", f"{subject} may be off on average.", detail, _REMEDY)

@@ -1,4 +1,4 @@
-"""What the log link adds to the additive learner: the unit of the fit, and two rounds that set the level.
+"""The additional rounds of the log link: one finds the unit of the fit, and two set the level of the predictions.
 
 Clipped residuals give the curves a good shape, but make all predictions too low. A level round releases only two
 numbers, so it can afford a cap of many times the mean amount. The parent then multiplies all predictions by one factor.
@@ -19,17 +19,18 @@ from fedbucket.learners.additive.amounts.magnitudes import (
 )
 from fedbucket.learners.additive.model import CEILING, AdditiveModel
 from fedbucket.learners.additive.nodes import KNOTS, terms_of
+from fedbucket.learners.additive.state import AmountState
 from fedbucket.learners.sums.learner import State, Study, Total
 from fedbucket.protocol.sums import SumRound
 from fedbucket.tables.rows.encoding import Floats
 
 LEVEL = "level"
-_LEVEL_SHARES = (0.2, 0.8)  # of the budget of both level rounds
-_WEIGHTS = np.sqrt([0.9, 0.1])  # of a row's residual and of its prediction
-_NOISE_LIMITS = (0.015, 0.07)  # of a level round, relative to the total amount
+_LEVEL_SHARES = (0.2, 0.8)  # how the two level rounds divide their budget
+_WEIGHTS = np.sqrt([0.9, 0.1])  # the weights of a row's residual and of its prediction
+_NOISE_LIMITS = (0.015, 0.07)  # the acceptable noise of a level round, relative to the total amount
 _PREDICTION_CAP = 20.0  # in mean amounts
-_LEAST_PREDICTED = 0.05  # share of the expected total
-_FACTOR_LIMITS = (0.2, 20.0)  # of one round
+_LEAST_PREDICTED = 0.05  # the floor of the predicted total, as a share of the expected total
+_FACTOR_LIMITS = (0.2, 20.0)  # how far one round may rescale the predictions
 _SITE_EFFECT_LIMITS = (-5.0, 5.0)
 _HEADROOM = 2.0  # the largest prediction before the level rounds, over `Amounts.top`
 
@@ -61,16 +62,19 @@ class AmountRounds:
 
     def start(self, state: State) -> State:
         """Return the unit of the fit, its first threshold, and the caps of the first level round."""
-        counts = state["amounts.magnitudes"]
+        fit = AmountState(state)
+        counts = fit.magnitudes
         if not counts.any():  # the round was void, or noise hides the amounts
             values, rows = self._read_marginal(state, self._study.table.target)
             counts = count_magnitudes(values, rows)
         if not counts.any():
-            counts = np.eye(len(CENTRES))[0]
+            counts = np.zeros(len(CENTRES))
+            counts[0] = 1.0  # `describe_amounts` needs an occupied bin
+
         noise_sd = self._study.noise_at(self.before_fit[0].share)
-        amounts = describe_amounts(counts, float(state["fit.rows"][0]), noise_sd)
+        amounts = describe_amounts(counts, fit.rows, noise_sd)
         exposure = self._estimate_exposure(state)
-        changed = {
+        updates = {
             "amounts.description": np.array(amounts),
             "amounts.log_exposure": np.log([exposure]),
             "fit.target": np.array([math.log(amounts.mean / exposure), 1.0]),
@@ -78,8 +82,9 @@ class AmountRounds:
             "level.mean": np.array([amounts.mean]),
         }
         if self._study.noise_sd:
-            changed["fit.threshold"] = np.array([1 / amounts.positive_share])
-        return changed | {"level.caps": self._choose_caps({**state, **changed}, self.after_fit[0])}
+            updates["fit.threshold"] = np.array([1 / amounts.positive_share])
+        updates["level.caps"] = self._choose_caps({**state, **updates}, self.after_fit[0])
+        return updates
 
     def localize(self, state: State, client: str | None) -> State:
         """Return the state in which a site's residuals are relative to its own level.
@@ -95,43 +100,46 @@ class AmountRounds:
         return {
             **state,
             "amounts.description": np.array(amounts._replace(mean=factor * amounts.mean)),
-            "amounts.log_exposure": state["amounts.log_exposure"] + math.log(factor),
+            "amounts.log_exposure": AmountState(state).log_exposure + math.log(factor),
         }
 
     def sum_level(self, state: State, predicted: Floats, amounts: Floats, weights: Floats) -> Floats:
         """Return the sums of the residuals and of the predictions, each divided by its cap and clipped to ±1."""
-        caps = np.maximum(state["level.caps"], 1e-100)
+        caps = np.maximum(AmountState(state).level_caps, 1e-100)
         parts = np.nan_to_num(np.column_stack([amounts - predicted, predicted]))
-        return np.asarray(_WEIGHTS * (weights @ (np.clip(parts, -caps, caps) / caps)), np.float64)
+        bounded_parts = np.clip(parts, -caps, caps) / caps
+        return np.asarray(_WEIGHTS * (weights @ bounded_parts), np.float64)
 
     def step_level(self, index: int, state: State, total: Total) -> State:
         """Return the model after level round `index`. Absent sites get the factor of the present ones."""
-        rows = float(state["fit.rows"][0])
-        missed, predicted = state["level.caps"] * total.extrapolated.values / _WEIGHTS
-        predicted = max(predicted, _LEAST_PREDICTED * rows * state["level.mean"][0])
-        factor = float(np.clip(1 + missed / predicted, *_FACTOR_LIMITS))
-        changed = {
-            "model.intercept": state["model.intercept"] + math.log(factor),
+        fit = AmountState(state)
+        residual_total, predicted_total = fit.level_caps * total.extrapolated.values / _WEIGHTS
+        predicted_total = max(predicted_total, _LEAST_PREDICTED * fit.rows * fit.mean_amount)
+        factor = float(np.clip(1 + residual_total / predicted_total, *_FACTOR_LIMITS))
+        updates = {
+            "model.intercept": fit.intercept + math.log(factor),
             CEILING: state[CEILING] + math.log(factor),
-            "level.mean": np.array([factor * predicted / rows]),
-            "level.completed": state["level.completed"] + 1,
+            "level.mean": np.array([factor * predicted_total / fit.rows]),
+            "level.completed": np.array([fit.level_rounds + 1]),
             "level.last_factor": np.array([factor]),
         }
         if index == 0:
-            changed["level.caps"] = self._choose_caps({**state, **changed}, self.after_fit[1])
-        return changed
+            updates["level.caps"] = self._choose_caps({**state, **updates}, self.after_fit[1])
+        return updates
 
     def _choose_caps(self, state: State, planned: SumRound) -> Floats:
-        mean = float(state["level.mean"][0])
+        """Return the caps on a row's residual and on its prediction in the level round `planned`."""
+        fit = AmountState(state)
+        mean = fit.mean_amount
         if not self._study.noise_sd:
             return np.full(len(_WEIGHTS), LARGEST_CAP * mean)
-        rows_per_noise = float(state["fit.rows"][0]) / self._study.noise_at(planned.share)
+        rows_per_noise = fit.rows / self._study.noise_at(planned.share)
         cap = Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)
-        prediction_cap = mean * max(_NOISE_LIMITS[0] * rows_per_noise, _PREDICTION_CAP)
+        prediction_cap = mean * max(min(_NOISE_LIMITS) * rows_per_noise, _PREDICTION_CAP)
         return np.array([cap, min(cap, prediction_cap)])
 
     def _estimate_exposure(self, state: State) -> float:
-        """Return about the mean exposure, by which the fit starts near the mean amount; 1 without an exposure."""
+        """Estimate the mean exposure, so that the fit can start near the mean amount; 1 without an exposure."""
         name = self._study.table.exposure_column
         if name is None:
             return 1.0
@@ -142,5 +150,7 @@ class AmountRounds:
     def _read_marginal(self, state: State, name: str) -> tuple[Floats, Floats]:
         """Return a column's knots within its learned range, and the rows at each."""
         term = self._terms[name]
-        low, high = state["model.ranges"][list(self._terms).index(name)]
-        return np.clip(term.knots(state["model.knots"]), low, high), state["model.mass"][term.nodes][:KNOTS]
+        marginals = AmountState(state)
+        low, high = marginals.ranges[list(self._terms).index(name)]
+        knots = np.clip(term.knots(marginals.knots), low, high)
+        return knots, marginals.mass[term.nodes][:KNOTS]

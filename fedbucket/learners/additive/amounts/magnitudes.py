@@ -15,16 +15,20 @@ from fedbucket.learners.sums.link import measure_tweedie_loss
 from fedbucket.tables.rows.encoding import Floats
 
 MAGNITUDES = "magnitudes"
-CENTRES = 2.0 ** np.arange(-40, 61)  # of the bins
+CENTRES = 2.0 ** np.arange(-40, 61)  # the geometric centre of each bin
 _EDGES = math.sqrt(2) * CENTRES[:-1]
 _WINDOW = 5  # bins that are added up to find the bulk of the amounts
-_CLEAR_WINDOW = 4.0  # standard deviations of noise from which a window holds rows
-_CLEAR_BIN = 5.0  # the same for a single bin anywhere
-_CLEAR_NEIGHBOUR = 1.5  # and for a bin beside an occupied one
-_LEAST_NOISE = 1e-3  # rows: stands in for no noise
-_LEAST_TAIL = 0.001  # of the positive amounts: so many outliers do not move the mean
+
+# The standard deviations of noise from which a count is significant.
+_CLEAR_WINDOW = 4.0  # for a window of bins
+_CLEAR_BIN = 5.0  # for a single bin anywhere
+_CLEAR_NEIGHBOUR = 1.5  # for a bin beside an occupied one
+
+_LEAST_NOISE = 1e-3  # in rows: stands in for no noise
+_TAIL_LIMITS = (0.001, 0.2)  # the share of the positive amounts that are treated as outliers
+_MAX_SHOULDER = 0.6  # the share of the positive amounts above the second quantile of the log-normal fit
 _HIDDEN_TAIL = 1.5  # the rows in a tail over the counted ones: the last bins vanish in the noise
-_LEAST_LOG_SD = 0.2  # that of values within one bin
+_LEAST_LOG_SD = 0.2  # the standard deviation of the logarithms within one bin
 _LEAST_POSITIVE_SHARE = 0.02
 _MOST_DISPERSION = 5.0
 _CAP_STEPS = 20
@@ -39,7 +43,7 @@ class Amounts(NamedTuple):
 
     Attributes:
         top: a value that few rows exceed.
-        log_median, log_sd: of a log-normal distribution that matches the upper tail of the positive amounts.
+        log_median, log_sd: the parameters of a log-normal distribution that matches the amounts' upper tail.
         dispersion: the variance over the mean deviance. A long tail raises it above 1.
     """
 
@@ -80,13 +84,15 @@ class Amounts(NamedTuple):
         def estimate_error(noise: float) -> float:
             return math.hypot(noise, _TAIL_CAUTION * self.estimate_lost_share(find_cap(noise)))
 
-        return find_cap(min(np.linspace(*noise_limits, _CAP_STEPS).tolist(), key=estimate_error))
+        noise_levels = np.linspace(*noise_limits, _CAP_STEPS).tolist()
+        return find_cap(min(noise_levels, key=estimate_error))
 
 
 def count_magnitudes(amounts: Floats, weights: Floats) -> Floats:
     """Return a client's histogram. A row adds 1 to one bin, or nothing if its amount is 0."""
     bins = np.searchsorted(_EDGES, amounts)
-    return np.asarray(np.bincount(bins, weights * (amounts > 0), len(CENTRES)), np.float64)
+    positive_weights = np.where(amounts > 0, weights, 0.0)
+    return np.asarray(np.bincount(bins, positive_weights, minlength=len(CENTRES)), np.float64)
 
 
 def denoise_magnitudes(total: Total) -> Floats:
@@ -97,17 +103,20 @@ def denoise_magnitudes(total: Total) -> Floats:
     is_occupied = counts > _CLEAR_BIN * noise_sd
     is_plausible = counts > _CLEAR_NEIGHBOUR * noise_sd
     if windows.max() > _CLEAR_WINDOW * math.sqrt(_WINDOW) * noise_sd:
-        is_occupied |= is_plausible & (np.abs(np.arange(len(counts)) - windows.argmax()) <= _WINDOW // 2)
+        in_fullest_window = np.abs(np.arange(len(counts)) - windows.argmax()) <= _WINDOW // 2
+        is_occupied |= is_plausible & in_fullest_window
     for _ in range(_WINDOW):
-        is_occupied |= is_plausible & (np.convolve(is_occupied, np.ones(3), "same") > 0)
+        has_occupied_neighbour = np.convolve(is_occupied, np.ones(3), "same") > 0
+        is_occupied |= is_plausible & has_occupied_neighbour
     return np.where(is_occupied, counts, 0.0)
 
 
 def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
-    """Return what a histogram with at least one occupied bin says about so many rows."""
+    """Describe the target of `rows` rows, from a histogram of its positive values with at least one occupied bin."""
+    # Fit a log-normal distribution through two upper quantiles: the top and the shoulder.
     positives = float(counts.sum())
-    tail = float(np.clip(3 * noise_sd / positives, _LEAST_TAIL, 0.2))
-    shoulder = min(2 * math.sqrt(tail), 0.6)
+    tail = float(np.clip(3 * noise_sd / positives, *_TAIL_LIMITS))
+    shoulder = min(2 * math.sqrt(tail), _MAX_SHOULDER)
     log_top = _find_log_quantile(counts, 1 - tail)
     log_shoulder = _find_log_quantile(counts, 1 - shoulder)
     top_score = _NORMAL.inv_cdf(1 - _HIDDEN_TAIL * tail)
@@ -115,6 +124,7 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     log_sd = max((log_top - log_shoulder) / (top_score - shoulder_score), _LEAST_LOG_SD)
     log_median = log_top - top_score * log_sd
 
+    # Compute the moments with the zeros in front, and with outliers capped at four times the top.
     values = np.append(0.0, np.minimum(CENTRES, 4 * math.exp(log_top)))
     shares = np.append(max(rows - positives, 0.0), counts) / max(rows, positives)
     mean = float(shares @ values)
@@ -135,7 +145,7 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
 def _find_log_quantile(counts: Floats, share: float) -> float:
     """Return the logarithm of a quantile, with the logarithms spread evenly within each bin."""
     cumulative = np.cumsum(counts)
-    wanted = share * cumulative[-1]
-    index = int(np.searchsorted(cumulative, wanted))
-    above = (cumulative[index] - wanted) / counts[index]
-    return float(math.log(CENTRES[index]) + math.log(2) * (0.5 - above))
+    rank = share * cumulative[-1]
+    index = int(np.searchsorted(cumulative, rank))
+    share_above = (cumulative[index] - rank) / counts[index]
+    return float(math.log(CENTRES[index]) + math.log(2) * (0.5 - share_above))

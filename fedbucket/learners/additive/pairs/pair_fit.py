@@ -11,6 +11,7 @@ from fedbucket.learners.additive.nodes import Term
 from fedbucket.learners.additive.pairs.pair_basis import FITTED, SCREENED, build_basis, decompose
 from fedbucket.learners.additive.pairs.pair_screening import choose_pairs
 from fedbucket.learners.additive.pairs.pair_sums import LEVEL, PairSums, Parts
+from fedbucket.learners.additive.state import PairState
 from fedbucket.learners.sums.learner import State, Study, Total
 from fedbucket.protocol.settings.tables.pairs import SCREENING_ROUNDS
 from fedbucket.protocol.sums import PAIRS, SumRound
@@ -19,18 +20,25 @@ from fedbucket.tables.rows.encoding import Floats
 SCREENING = "screening"
 _SCREENING_SHARE = 0.2  # of the interactions' budget
 _MOMENTUM = 0.75
-_OVERLAP, _FLOOR = 3.0, 0.04  # allow for correlated features: a factor of each variance, and a share of their total
-_PRIOR, _RIDGE = 1.0, 0.5  # the penalty for the sampling error, and per variance of the noise
-_AMPLE_SLOPE = 2500.0  # below it, as with a rare outcome, the penalty rises
+_OVERSHOOT = 0.5  # a step overshot if the slope along it has reversed by more than this share
+
+# The assumed curvature is raised to allow for correlated features.
+_OVERLAP = 3.0  # multiplies each variance
+_FLOOR = 0.04  # the share of the total variance that is added
+_LEVEL_CAUTION = 0.2  # scales that floor for the intercepts
+
+_PRIOR = 1.0  # the ridge penalty for the sampling error
+_RIDGE = 0.5  # the further penalty per variance of the noise
+_AMPLE_SLOPE = 2500.0  # the penalty rises if the total slope is smaller, as with a rare outcome
 
 
 class PairFit:
     """The rounds of interactions.
 
     Args:
-        terms: of the inputs.
-        sites: how many have an effect of their own.
-        share: of μ², for all these rounds.
+        terms: the terms of the inputs.
+        sites: the number of sites that have an effect of their own.
+        share: the share of μ² for all these rounds.
     """
 
     def __init__(self, study: Study, terms: list[Term], sites: int, share: float) -> None:
@@ -57,75 +65,98 @@ class PairFit:
             "pairs.statistics": np.zeros(2),
             "pairs.rate": np.ones(1),
             "pairs.steps": np.zeros(1),
-            **{f"pairs.{name}": zeros for name in ("weights", "ahead", "average", "gradient")},
+            "pairs.weights": zeros,
+            "pairs.ahead": zeros,
+            "pairs.average": zeros,
+            "pairs.gradient": zeros,
         }
 
     def screen(self, state: State, total: Total) -> State:
         """Return the tensors that a screening round changes."""
-        return choose_pairs(self.sums, state, total, bool(self._study.table.classes))
+        return choose_pairs(self.sums, state, total, has_classes=bool(self._study.table.classes))
 
     def step(self, state: State, total: Total) -> State:
         """Return the tensors that a fitting round changes; none if every screening round was void.
 
         The total is not extrapolated, so a round with absent sites takes a shorter step.
         """
-        if not state["pairs.statistics"].all():
+        fit = PairState(state)
+        if not fit.residual_squares or not fit.total_slope:
             return {}
-        spectra = [decompose(term, state["model.pair_basis"], state["model.mass"]) for term in self._terms]
-        length = float(self.sums.measure_lengths(state, np.array([[variances.sum() for variances, _ in spectra]]))[0])
-        penalty = length * self._choose_penalty(state)
-        ahead = state["pairs.ahead"]
-        earlier = state["pairs.gradient"]
-        rate = state["pairs.rate"]
-        gradient = total.values - penalty * ahead
-        self.sums.split(gradient).levels[self._share_levels(state, total.absent) == 0] = 0.0
-        direction, last = (self._precondition(state, each, spectra, length, penalty) for each in (gradient, earlier))
-        has_overshot = gradient @ last < -0.5 * (earlier @ last)
+        spectra = [decompose(term, fit.pair_basis, fit.mass) for term in self._terms]
+        mean_squares = np.array([[variances.sum() for variances, _ in spectra]])
+        length = self.sums.measure_lengths(state, mean_squares).item()  # the feature norm of a typical row
+        penalty = length * self._choose_penalty(fit)
+
+        gradient = total.values - penalty * fit.lookahead
+        has_no_rows = self._share_levels(state, total.absent) == 0
+        self.sums.split(gradient).levels[has_no_rows] = 0.0  # `split` returns views, so this changes the gradient
+        direction = self._precondition(state, gradient, spectra, length, penalty)
+
+        # After an overshoot, halve the step size and restart the momentum.
+        last_direction = self._precondition(state, fit.last_pair_gradient, spectra, length, penalty)
+        has_overshot = gradient @ last_direction < -_OVERSHOOT * (fit.last_pair_gradient @ last_direction)
+        step_size = fit.step_size
+        momentum = _MOMENTUM
         if has_overshot:
-            rate = rate / 2
-        weights = ahead + rate * direction
-        averaged = max(1.0, state["pairs.steps"][0] + 1 - self._steps // 3)
+            step_size /= 2
+            momentum = 0.0
+            gradient *= 0.0
+
+        iterate = fit.lookahead + step_size * direction
+        burn_in = self._steps // 3
+        averaged_steps = max(1.0, fit.steps + 1 - burn_in)
         return {
-            "pairs.weights": weights,
-            "pairs.ahead": weights + _MOMENTUM * (not has_overshot) * (weights - state["pairs.weights"]),
-            "pairs.average": state["pairs.average"] + (weights - state["pairs.average"]) / averaged,
-            "pairs.gradient": gradient * (not has_overshot),
-            "pairs.rate": rate,
-            "pairs.steps": state["pairs.steps"] + 1,
+            "pairs.weights": iterate,
+            "pairs.ahead": iterate + momentum * (iterate - fit.iterate),
+            "pairs.average": fit.average_iterate + (iterate - fit.average_iterate) / averaged_steps,
+            "pairs.gradient": gradient,
+            "pairs.rate": np.array([step_size]),
+            "pairs.steps": np.array([fit.steps + 1]),
         }
 
     def read_fitted(self, state: State) -> Parts:
         """Return the averaged weights for the unscaled features, in the units of the fit."""
-        return self.sums.scale(state, self.sums.split(state["pairs.average"]))
+        return self.sums.scale(state, self.sums.split(PairState(state).average_iterate))
 
-    def _choose_penalty(self, state: State) -> float:
-        squares, slope = state["pairs.statistics"].tolist()
-        noise = self._study.noise_at(self._fitting_share) ** 2
+    def _choose_penalty(self, fit: PairState) -> float:
+        noise_variance = self._study.noise_at(self._fitting_share) ** 2
+        scarcity = max(1.0, _AMPLE_SLOPE / fit.total_slope)
         if self._study.table.classes:
-            return float((_PRIOR + _RIDGE * noise) * max(1.0, _AMPLE_SLOPE / slope))
-        spread = min(1.0, 2 * np.sqrt(squares / state["fit.rows"][0]))  # small where residuals are hardly clipped
-        return float(_PRIOR * spread + _RIDGE * noise * max(1.0, _AMPLE_SLOPE / slope))
+            return float((_PRIOR + _RIDGE * noise_variance) * scarcity)
+        spread = min(1.0, 2 * np.sqrt(fit.residual_squares / fit.rows))  # small where residuals are hardly clipped
+        return float(_PRIOR * spread + _RIDGE * noise_variance * scarcity)
 
     def _share_levels(self, state: State, absent: tuple[str, ...] = ()) -> Floats:
         """Return the share of all rows that each of `Parts.levels` has, without the absent sites."""
         if "fit.site_rows" not in state:
             return np.ones(1)
-        rows = state["fit.site_rows"]
-        return np.append(rows * [site not in absent for site in self._study.sites] / max(rows.sum(), 1e-12), 0.0)
+        rows = PairState(state).site_rows
+        is_absent = [site in absent for site in self._study.sites]
+        shares = np.where(is_absent, 0.0, rows) / max(rows.sum(), 1e-12)
+        return np.append(shares, 0.0)
 
     def _precondition(
         self, state: State, gradient: Floats, spectra: list[tuple[Floats, Floats]], length: float, penalty: float
     ) -> Floats:
+        """Divide the gradient by the curvature of independent columns, which is diagonal in their eigenbases."""
+        slope = PairState(state).total_slope
+
         def estimate_curvature(variances: Floats, caution: float = 1.0) -> Floats:
-            slope = float(state["pairs.statistics"][1])
             return slope * (_OVERLAP * variances / length + caution * _FLOOR * length) + 2 * penalty
 
         parts = self.sums.split(gradient.copy())
-        (pair_scales, curve_scales) = self.sums.read_scales(state)
-        for own, scale, pair in zip(parts.pairs, pair_scales, read_pairs(state, len(self._terms)), strict=True):
-            (first, left), (second, right) = (spectra[column] for column in pair)
-            own[:] = left @ (left.T @ own @ right / estimate_curvature(scale**2 * np.outer(first, second))) @ right.T
-        for own, scale, (variances, directions) in zip(parts.curves, curve_scales, spectra, strict=True):
-            own[:] = directions @ (own @ directions / estimate_curvature(scale**2 * variances))
-        parts.levels[:] /= estimate_curvature(LEVEL**2 * length * self._share_levels(state), 0.2)
+        pair_scales, curve_scales = self.sums.read_scales(state)
+        for index, (first, second) in enumerate(read_pairs(state, len(self._terms))):
+            left_variances, left = spectra[first]
+            right_variances, right = spectra[second]
+            curvature = estimate_curvature(pair_scales[index] ** 2 * np.outer(left_variances, right_variances))
+            rotated = left.T @ parts.pairs[index] @ right
+            parts.pairs[index] = left @ (rotated / curvature) @ right.T
+
+        for index, (variances, directions) in enumerate(spectra):
+            curvature = estimate_curvature(curve_scales[index] ** 2 * variances)
+            parts.curves[index] = directions @ (parts.curves[index] @ directions / curvature)
+
+        parts.levels[:] /= estimate_curvature(LEVEL**2 * length * self._share_levels(state), _LEVEL_CAUTION)
         return parts.join()

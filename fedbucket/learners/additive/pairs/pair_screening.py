@@ -1,4 +1,4 @@
-"""The parent's choice of pairs: those whose gradient promises most, beyond what sampling and noise would give."""
+"""The parent's choice of pairs: those with the largest gain in loss, beyond what sampling and noise would give."""
 
 import math
 
@@ -6,63 +6,87 @@ import numpy as np
 
 from fedbucket.learners.additive.pairs.pair_basis import SCREENED, count_features, decompose
 from fedbucket.learners.additive.pairs.pair_sums import CLIPPING, STATISTICS, PairSums
+from fedbucket.learners.additive.state import PairState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
 _CANDIDATES = 24  # pairs that a further screening round measures again
-_TYPICAL_WEIGHT = {True: 0.3, False: 0.15}  # of a feature that matters: in log-odds, or in the target's deviation
-_DOUBT = 2.0  # standard deviations that are subtracted from each promise
-_PAIRED_CURVE, _ANY_CURVE = 0.12, 0.1  # the squared scale of a column's own features: by its pairs, and of all columns
+_TYPICAL_LOG_ODDS = 0.3  # the weight of a feature that matters, for two classes
+_TYPICAL_DEVIATIONS = 0.15  # the same for a regression, in standard deviations of the target
+_GAIN_MARGIN = 2.0  # standard deviations that are subtracted from each gain
+
+# The squared scale of a column's own features has two parts.
+_PAIRED_CURVE = 0.12  # in proportion to the column's pairs
+_ANY_CURVE = 0.1  # divided equally among all columns
 
 
 def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) -> State:
     """Return the remaining candidates, the best pairs with the scales of their features, and the two statistics."""
     total = total.extrapolated
-    squares, slopes = np.maximum(total.values[-2:], max(2 * total.noise_sd, 1e-9)) / math.sqrt(STATISTICS / 2)
-    slope = slopes / (2.0 if has_classes else CLIPPING * float(state["fit.threshold"][0]))
-    promises, deviations = _estimate_promises(sums, state, total, (squares, slope), _TYPICAL_WEIGHT[has_classes])
-    pairs = np.argwhere(np.triu(state["pairs.candidates"] > 0, 1))
-    assured = (promises - _DOUBT * deviations)[tuple(pairs.T)]
-    # Copies of a column give equal promises, whose order must not depend on a machine's last digits.
-    order = np.argsort(-assured.astype(np.float32), kind="stable")
-    candidates = np.zeros_like(promises)
-    candidates[tuple(pairs[order[:_CANDIDATES]].T)] = 1.0
-    chosen = pairs[order[: sums.pairs]]
-    shares = np.maximum(assured[order[: sums.pairs]], 0.0)
-    trust = shares.sum() / max(shares.sum() + deviations[tuple(chosen.T)].sum(), 1e-100)
-    shares *= trust / max(shares.sum(), 1e-100)
-    by_column = np.bincount(chosen.ravel(), np.repeat(shares, 2), len(sums.terms))
+    fit = PairState(state)
+    floor = max(2 * total.noise_sd, 1e-9)
+    squares, relative_slope = np.maximum(total.values[-2:], floor) / math.sqrt(STATISTICS / 2)
+    if has_classes:
+        slope = relative_slope / 2.0
+        typical_weight = _TYPICAL_LOG_ODDS
+    else:
+        slope = relative_slope / (CLIPPING * fit.threshold)
+        typical_weight = _TYPICAL_DEVIATIONS
+    gains, gain_sds = _estimate_gains(sums, fit, total, squares, slope, typical_weight)
+
+    pairs = np.argwhere(np.triu(fit.candidates > 0, 1))
+    first, second = pairs.T
+    lower_bounds = gains[first, second] - _GAIN_MARGIN * gain_sds[first, second]
+    # Copies of a column give equal gains, whose order must not depend on a machine's last digits.
+    ranking = np.argsort(-lower_bounds.astype(np.float32), kind="stable")
+    shortlist = ranking[:_CANDIDATES]
+    candidates = np.zeros_like(gains)
+    candidates[first[shortlist], second[shortlist]] = 1.0
+
+    # The best pairs share a row's length by their gains, and get less of it if the gains are uncertain.
+    best = ranking[: sums.pairs]
+    shares = np.maximum(lower_bounds[best], 0.0)
+    uncertainty = gain_sds[first[best], second[best]].sum()
+    confidence = shares.sum() / max(shares.sum() + uncertainty, 1e-100)
+    shares *= confidence / max(shares.sum(), 1e-100)
+    by_column = np.bincount(pairs[best].ravel(), np.repeat(shares, 2), len(sums.terms))
     return {
         "pairs.candidates": candidates,
-        "model.pair_columns": chosen.astype(np.float64),
+        "model.pair_columns": pairs[best].astype(np.float64),
         "pairs.scales": np.sqrt(shares),
         "pairs.curve_scales": np.sqrt(_PAIRED_CURVE * by_column + _ANY_CURVE / len(sums.terms)),
         "pairs.statistics": np.array([squares, slope]),
     }
 
 
-def _estimate_promises(
-    sums: PairSums, state: State, total: Total, statistics: tuple[float, float], typical_weight: float
+def _estimate_gains(
+    sums: PairSums, fit: PairState, total: Total, squares: float, slope: float, typical_weight: float
 ) -> tuple[Floats, Floats]:
     """Return the loss that each pair would remove, and its standard deviation by chance, shape (inputs, inputs).
 
     The curvature is that of independent columns. Each direction counts as far as a typical weight would show in it.
     """
+    # Rotate the gradient into the eigenbasis of each column's features.
     variances = np.zeros(len(sums.owners))
     rotation = np.zeros(sums.is_screened.shape)
     for index, term in enumerate(sums.terms):
-        own = sums.owners == index
-        basis = state["pairs.screening_basis"][:, : count_features(term, SCREENED)]
-        variances[own], rotation[np.ix_(own, own)] = decompose(term, basis, state["model.mass"])
+        in_term = sums.owners == index
+        basis = fit.screening_basis[:, : count_features(term, SCREENED)]
+        eigenvalues, eigenvectors = decompose(term, basis, fit.mass)
+        variances[in_term] = eigenvalues
+        rotation[np.ix_(in_term, in_term)] = eigenvectors
     gradient = np.zeros(sums.is_screened.shape)
     gradient[sums.is_screened] = total.values[:-2]
     gradient = rotation.T @ gradient @ rotation
-    products = np.outer(variances, variances) * state["pairs.candidates"][np.ix_(sums.owners, sums.owners)]
+
+    products = np.outer(variances, variances) * fit.candidates[np.ix_(sums.owners, sums.owners)]
     unit = math.sqrt((1 - STATISTICS) / max(products.sum(), 1e-12))
-    squares, slope = statistics
     curvature = unit * slope * products
-    chance = unit**2 * squares * (products + 1e-6) + total.noise_sd**2
-    worth = typical_weight**2 * curvature / ((typical_weight * curvature) ** 2 + chance)
-    members = np.eye(len(sums.terms))[sums.owners]
-    promises = members.T @ (worth * (gradient**2 - chance)) @ members
-    return promises, np.sqrt(2 * members.T @ (worth * chance) ** 2 @ members)
+    null_variance = unit**2 * squares * (products + 1e-6) + total.noise_sd**2  # if there is no interaction
+    weights = typical_weight**2 * curvature / ((typical_weight * curvature) ** 2 + null_variance)
+
+    # Add up the directions of each pair of columns.
+    membership = np.eye(len(sums.terms))[sums.owners]
+    gains = membership.T @ (weights * (gradient**2 - null_variance)) @ membership
+    gain_sds = np.sqrt(2 * membership.T @ (weights * null_variance) ** 2 @ membership)
+    return gains, gain_sds

@@ -14,17 +14,19 @@ from fedbucket.learners.additive.model import class_probabilities, read_pairs
 from fedbucket.learners.additive.nodes import Position, Term, interpolate_table
 from fedbucket.learners.additive.pairs.pair_basis import SCREENED, WIDTH, count_features, count_pairs
 from fedbucket.learners.additive.site_effects import SITE
+from fedbucket.learners.additive.state import PairState
 from fedbucket.learners.sums.learner import State
 from fedbucket.learners.sums.link import measure_tweedie_loss
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-STATISTICS = 0.04  # of a screening round's budget: for the sums of squared residuals and of slopes
+STATISTICS = 0.04  # the share of a screening round's budget for the sums of squared residuals and of slopes
 LEVEL = 0.2  # the part of a row's length that keeps the mean prediction of its site right
-CLIPPING = 0.7  # of the additive model's threshold for residuals, which interactions make smaller
+CLIPPING = 0.7  # scales the additive model's threshold for residuals, which interactions make smaller
 _SHORTEST = 0.2  # added to a row's length in quadrature, so that very average rows do not dominate
-_LARGEST_FEATURE, _LARGEST_WEIGHT = 100.0, 1e6  # that a client accepts from the parent
+_LARGEST_FEATURE = 100.0  # a client clips the parent's features and weights to these magnitudes
+_LARGEST_WEIGHT = 1e6
 
 
 class Parts(NamedTuple):
@@ -41,7 +43,7 @@ class Parts(NamedTuple):
     levels: Floats
 
     def join(self) -> Floats:
-        """Return them as one vector."""
+        """Return all parts as one vector."""
         return np.concatenate([part.ravel() for part in self])
 
 
@@ -71,62 +73,75 @@ class PairSums:
 
     def read_scales(self, state: State) -> tuple[Floats, Floats]:
         """Return the factors of each pair's and each column's features."""
-        return np.clip(state["pairs.scales"], 0, 1), np.clip(state["pairs.curve_scales"], 0, 1)
+        fit = PairState(state)
+        return np.clip(fit.pair_scales, 0, 1), np.clip(fit.curve_scales, 0, 1)
 
     def scale(self, state: State, parts: Parts) -> Parts:
         """Return each part times the factor of its features."""
-        of_pairs, of_curves = self.read_scales(state)
-        return Parts(of_pairs[:, None, None] * parts.pairs, of_curves[:, None] * parts.curves, LEVEL * parts.levels)
+        pair_scales, curve_scales = self.read_scales(state)
+        return Parts(
+            pair_scales[:, None, None] * parts.pairs, curve_scales[:, None] * parts.curves, LEVEL * parts.levels
+        )
 
     def screen(self, state: State, rows: Columns, positions: list[Position], scores: Floats) -> Floats:
         """Return the gradient of each candidate pair at the additive model's `scores`, and the two statistics."""
-        basis = np.clip(state["pairs.screening_basis"], -_LARGEST_FEATURE, _LARGEST_FEATURE)
-        located = zip(self.terms, positions, strict=False)
-        features = [at.interpolate(basis[term.nodes, : count_features(term, SCREENED)]) for term, at in located]
-        candidates = np.triu(state["pairs.candidates"] > 0, 1)
+        fit = PairState(state)
+        basis = np.clip(fit.screening_basis, -_LARGEST_FEATURE, _LARGEST_FEATURE)
+        features = []
+        for term, position in zip(self.terms, positions, strict=False):
+            width = count_features(term, SCREENED)
+            features.append(position.interpolate(basis[term.nodes, :width]))
+        candidates = np.triu(fit.candidates > 0, 1)
         squares = _square_lengths(features)
         lengths = np.sqrt(1e-12 + (squares @ candidates * squares).sum(axis=1))
+
         residuals, slopes = _differentiate(self._table, self._target, scores, rows, state, CLIPPING)
         dense = np.hstack(features)
         products = dense.T @ (dense * (rows.weights * residuals / lengths)[:, None])
-        gradient = np.where(candidates[np.ix_(self.owners, self.owners)], products, 0.0)[self.is_screened]
+        is_candidate = candidates[np.ix_(self.owners, self.owners)]
+        gradient = np.where(is_candidate, products, 0.0)[self.is_screened]
         statistics = np.array([rows.weights @ residuals**2, rows.weights @ slopes])
         return np.append(math.sqrt(1 - STATISTICS) * gradient, math.sqrt(STATISTICS / 2) * statistics)
 
     def fit(self, state: State, rows: Columns, positions: list[Position], scores: Floats) -> Floats:
         """Return the direction in which the weights improve on the additive model's `scores`."""
-        basis = np.clip(state["model.pair_basis"], -_LARGEST_FEATURE, _LARGEST_FEATURE)
+        fit = PairState(state)
+        basis = np.clip(fit.pair_basis, -_LARGEST_FEATURE, _LARGEST_FEATURE)
         matrices = [basis[term.nodes] for term in self.terms]
         pairs = read_pairs(state, len(self.terms))
-        weights = self.scale(state, self.split(np.clip(state["pairs.ahead"], -_LARGEST_WEIGHT, _LARGEST_WEIGHT)))
+        lookahead = np.clip(fit.lookahead, -_LARGEST_WEIGHT, _LARGEST_WEIGHT)
+        weights = self.scale(state, self.split(lookahead))
+
         sites = rows.values.get(SITE, np.zeros(len(rows), np.int64))
         scores = scores + weights.levels[sites]
-        for at, matrix, own in zip(positions, matrices, weights.curves, strict=False):
-            scores += at.interpolate(matrix @ own[:, None])[:, 0]
-        for (first, second), own in zip(pairs, weights.pairs, strict=True):
-            scores += interpolate_table(positions[first], positions[second], matrices[first] @ own @ matrices[second].T)
+        for position, matrix, curve_weights in zip(positions, matrices, weights.curves, strict=False):
+            scores += position.interpolate(matrix @ curve_weights[:, None])[:, 0]
+        for (first, second), pair_weights in zip(pairs, weights.pairs, strict=True):
+            effects = matrices[first] @ pair_weights @ matrices[second].T
+            scores += interpolate_table(positions[first], positions[second], effects)
 
-        features = [at.interpolate(matrix) for at, matrix in zip(positions, matrices, strict=False)]
+        features = [position.interpolate(matrix) for position, matrix in zip(positions, matrices, strict=False)]
+        lengths = self.measure_lengths(state, _square_lengths(features))
         residuals, _ = _differentiate(self._table, self._target, scores, rows, state, CLIPPING)
-        unscaled, _ = _differentiate(self._table, self._target, scores, rows, state, 1.0)
-        residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / self.measure_lengths(state, _square_lengths(features))
+        residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / lengths
+        level_residuals, _ = _differentiate(self._table, self._target, scores, rows, state, clipping=1.0)
         gradient = Parts(
-            np.array([features[first].T @ (residuals[:, None] * features[second]) for first, second in pairs]),
-            np.array([residuals @ own for own in features]),
-            np.asarray(np.bincount(sites, rows.weights * unscaled, self._levels), np.float64),
+            pairs=np.array([features[first].T @ (residuals[:, None] * features[second]) for first, second in pairs]),
+            curves=np.array([residuals @ matrix for matrix in features]),
+            levels=np.asarray(np.bincount(sites, rows.weights * level_residuals, self._levels), np.float64),
         )
         return self.scale(state, gradient).join()
 
     def measure_lengths(self, state: State, squares: Floats) -> Floats:
-        """Return the length of all fitted features of each row, from the squared ones by input, shape (n, inputs)."""
-        of_pairs, of_curves = self.read_scales(state)
+        """Return the norm of each row's fitted features. `squares` has each input's squared norm, shape (n, inputs)."""
+        pair_scales, curve_scales = self.read_scales(state)
         first, second = read_pairs(state, len(self.terms)).T
         products = squares[:, first] * squares[:, second]
-        return np.asarray(np.sqrt(_SHORTEST**2 + squares @ of_curves**2 + products @ of_pairs**2))
+        return np.asarray(np.sqrt(_SHORTEST**2 + squares @ curve_scales**2 + products @ pair_scales**2))
 
 
 def _square_lengths(features: list[Floats]) -> Floats:
-    return np.column_stack([np.einsum("ij,ij->i", own, own) for own in features])
+    return np.column_stack([np.einsum("ij,ij->i", matrix, matrix) for matrix in features])
 
 
 def _differentiate(
@@ -136,9 +151,11 @@ def _differentiate(
     targets = rows.values[target]
     if np.issubdtype(targets.dtype, np.integer):
         risks = class_probabilities(scores[:, None])[:, 1]
-        largest = np.maximum(risks, 1 - risks)  # does not depend on the class, so risks stay calibrated
-        return ((targets == 1) - risks) / largest, 2 * (1 - largest)
-    threshold = clipping * np.clip(state["fit.threshold"][0], 1e-6, LARGEST_RESIDUAL)
+        bound = np.maximum(risks, 1 - risks)  # does not depend on the class, so risks stay calibrated
+        outcomes = (targets == 1).astype(np.float64)
+        return (outcomes - risks) / bound, 2 * (1 - bound)
+
+    threshold = clipping * np.clip(PairState(state).threshold, 1e-6, LARGEST_RESIDUAL)
     if table is not None and table.has_log_link:
         scores, amounts = scale_amounts(scores + centre_offsets(table, rows, state)[:, 0], targets, state)
         _, residuals, _ = measure_tweedie_loss(scores, amounts)

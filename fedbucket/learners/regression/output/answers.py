@@ -12,16 +12,19 @@ from fedbucket.wording import count, sentence, series
 def find_answers(terms: TermTable, curves: Curves | None) -> tuple[Answer | None, list[Answer]]:
     """Return the answer, and the other finding of a survival study that has both curves and a main input."""
     main = terms.design.main_input
-    if not terms.coefficients:
-        return (curves.answer() if curves else None), []
-    if main is None:
-        return (curves.answer() if curves else _count_associations(terms)), []
-    effect = _describe_main_effect(terms, main)
-    return effect, [curves.answer()] if curves else []
+    if terms.coefficients and main is not None:
+        effect = _describe_main_effect(terms, main)
+        other_findings = [curves.answer()] if curves else []
+        return effect, other_findings
+    if curves:
+        return curves.answer(), []
+    if terms.coefficients:
+        return _count_associations(terms), []
+    return None, []
 
 
 def _describe_adjustment(terms: TermTable, inputs: int = 0) -> str:
-    """Return the end of an answer: how it allows for site, and for so many other inputs."""
+    """Return the end of an answer, which states the adjustment for site and for `inputs` other inputs."""
     others = count(inputs, "other input")
     adjusted = f", adjusted for {others}" if inputs else ""
     if len(terms.names.settings.roster) < 2:
@@ -30,24 +33,28 @@ def _describe_adjustment(terms: TermTable, inputs: int = 0) -> str:
         if inputs:
             return f", adjusted for site and {others}."
         return ", adjusted for site."
-    return f"{adjusted}, {'stratified by' if terms.is_stratified else 'not adjusted for'} site."
+    if terms.is_stratified:
+        return f"{adjusted}, stratified by site."
+    return f"{adjusted}, not adjusted for site."
 
 
 def _count_associations(terms: TermTable) -> Answer:
     no_effect = 1.0 if terms.estimates.ratio else 0.0
     effects = [terms.effect(term) for term in terms.coefficients if not terms.design.is_site_effect(term)]
-    given = [effect for effect in effects if effect is not None]
+    reported = [effect for effect in effects if effect is not None]
     outcome = describe_outcome(terms.design.table, terms.names)
-    if not given:
+    if not reported:
         return Answer("", f"No {terms.measure} can be given", f" for {outcome}.")
-    clear = sum(not effect.ends[0] <= no_effect <= effect.ends[1] for effect in given)
+    intervals = [effect.ends for effect in reported]
+    significant = sum(not low <= no_effect <= high for low, high in intervals)
+    verb = "has" if significant == 1 else "have"
     withheld = ""
-    if len(given) < len(effects):
-        withheld = f" ({len(effects) - len(given)} more withheld)"
+    if len(reported) < len(effects):
+        withheld = f" ({len(effects) - len(reported)} more withheld)"
     return Answer(
         f"For {outcome}, ",
-        f"{clear} of {len(given)} {terms.measure}s",
-        f" {'has' if clear == 1 else 'have'} a {CI} that excludes {no_effect:g}{withheld}{_describe_adjustment(terms)}",
+        f"{significant} of {len(reported)} {terms.measure}s",
+        f" {verb} a {CI} that excludes {no_effect:g}{withheld}{_describe_adjustment(terms)}",
     )
 
 
@@ -58,29 +65,38 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
     outcome = describe_outcome(design.table, names)
     pairs = [pair for pair in design.table.regression.interactions if main in pair]
     if pairs:
-        others = series([names.phrase(design.source(name)) for pair in pairs for name in pair if name != main])
+        partners = [name for pair in pairs for name in pair if name != main]
+        others = series([names.phrase(design.source(name)) for name in partners])
         key = f"has no single {terms.measure}"
         return Answer(f"For {outcome}, {subject} ", key, f", because the model lets it vary with {others}.")
-    effects = {term: effect for term in terms.main_effects(main) if (effect := terms.effect(term)) is not None}
+
+    effects = {}
+    for term in terms.main_effects(main):
+        effect = terms.effect(term)
+        if effect is not None:
+            effects[term] = effect
     if not effects:
         return Answer("", f"No {terms.measure} can be given", f" for {subject}.")
+
     adjusted = _describe_adjustment(terms, len(design.inputs) - 1)
     order = sorted(effects, key=lambda term: effects[term].value)
     if len(order) > 1:
-        first, last = (
-            f"{terms.format_effect(effects[term], name)} for {terms.level(term[0])}"
-            for term, name in ((order[0], CI), (order[-1], ""))
-        )
+        lowest, *_, highest = order
+        first = f"{terms.format_effect(effects[lowest], CI)} for {terms.level(lowest[0])}"
+        last = f"{terms.format_effect(effects[highest])} for {terms.level(highest[0])}"
         before = f"Against {subject} = {terms.reference(main)}, the {terms.measure}s for {outcome} ranged "
         return Answer(before, f"from {first} to {last}", adjusted)
-    value, interval = terms.format_effect(effects[order[0]], CI).split(" ", 1)
-    contrast = _describe_contrast(terms, order[0], subject)
+
+    (term,) = order
+    value, interval = terms.format_effect(effects[term], CI).split(" ", 1)
+    contrast = _describe_contrast(terms, term, subject)
     if not terms.estimates.ratio:
         unit = names.unit(design.table.target)
         key = f"differed by {value} {unit}" if unit else f"differed by {value}"
         return Answer(f"{contrast}, the mean of {outcome} ", key, f" {interval}{adjusted}")
     quantity = terms.measure.removesuffix(" ratio")
-    before = f"{contrast}, the {quantity} of {outcome} {'were' if quantity == 'odds' else 'was'} "
+    verb = "were" if quantity == "odds" else "was"
+    before = f"{contrast}, the {quantity} of {outcome} {verb} "
     return Answer(before, f"{value} times as high", f" {interval}{adjusted}")
 
 

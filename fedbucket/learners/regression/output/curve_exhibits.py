@@ -22,7 +22,7 @@ from fedbucket.wording import SPACE, brief, sentence, short
 _MOST_ROWS = 12  # times in the table
 _STRIDES = (1, 2, 4, 6)  # these keep months and quarters on whole years
 _MOST_AT_RISK = 8  # numbers below a curve
-_MATURE = 0.1  # the share of a group that must still be at risk at the time that the answer names
+_MIN_SHARE_AT_RISK = 0.1  # the share of a group that must still be at risk at the time that the answer names
 _MEDIAN_NOTE = (
     "The median is interpolated within its interval. Its confidence interval spans the intervals in which the band "
     "crosses one half. NR, not reached."
@@ -66,9 +66,7 @@ class Curves:
     def answer(self) -> Answer:
         """Return survival at the horizon, or else at the last time at which each group still has a tenth at risk."""
         time = self._choose_time()
-        shares = {
-            group: _share(point) for group, points in self.groups.items() for point in points if point.time == time
-        }
+        shares = {group: _share(point) for group, point in self._find_points(time).items()}
         if self.unit:
             when = f"At {short(time)} {self.unit}"
         else:
@@ -76,8 +74,10 @@ class Curves:
         if self.survival.group is None:
             value, interval = format_share(shares[""], CI).split(" ", 1)
             return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval}.")
+
         order = sorted(shares, key=lambda group: shares[group].value)
-        lowest, highest = (self.names.condition(self.survival.group, group) for group in (order[0], order[-1]))
+        lowest = self.names.condition(self.survival.group, order[0])
+        highest = self.names.condition(self.survival.group, order[-1])
         value, interval = format_share(shares[order[0]], CI).split(" ", 1)
         if len(order) == 1:
             return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval} with {lowest}.")
@@ -97,37 +97,50 @@ class Curves:
         series = []
         footer = []
         stride = math.ceil(len(self.survival.grid) / _MOST_AT_RISK)
-        for group, own in self.groups.items():
-            points = [Point(0, 1, 1, 1), *(Point(each.time, each.survival, each.low, each.high) for each in own)]
+        for group, curve in self.groups.items():
+            points = [Point(0, 1, 1, 1)]
+            numbers_at_risk = []
+            for point in curve:
+                midpoint = (points[-1].x + point.time) / 2
+                numbers_at_risk.append((midpoint, self._format_count(point.at_risk)))
+                points.append(Point(point.time, point.survival, point.low, point.high))
             series.append(Series(self.name_group(group), tuple(points)))
-            numbers = [
-                ((start.x + end.time) / 2, self._format_count(end.at_risk))
-                for start, end in zip(points, own, strict=False)
-            ]
-            footer.append((self._name_with_size(group), tuple(numbers[::stride])))
+            footer.append((self._name_with_size(group), tuple(numbers_at_risk[::stride])))
+
         lowest = min(point.low for point in self.estimates.curves)
         x = Axis(self.time_label, limits=(0, max(point.time for point in self.estimates.curves)))
-        y = Axis("Without the event", "percent", (0.0 if lowest < 0.8 else 0.75, 1.0))
+        bottom = 0.0 if lowest < 0.8 else 0.75  # zoom in on curves that stay high
+        y = Axis("Without the event", "percent", limits=(bottom, 1.0))
         title = "Number at risk in each interval"
         plot = LinePlot("Survival curves", x, y, tuple(series), footer_title=title, footer=tuple(footer))
         return Figure("survival-curves", caption, (plot,), self._list_notes())
 
     def table(self, notes: tuple[str, ...]) -> Table:
         """Return survival at each time of the grid, and the number at risk in the interval that ends there."""
-        head = [sentence(self.unit) if self.unit else self.names.label(self.survival.time)]
+        if self.unit:
+            head = [sentence(self.unit)]
+        else:
+            head = [self.names.label(self.survival.time)]
         for group in self.groups:
             head += [f"{self.name_group(group)}\n% event-free ({CI})", "At risk\nin the interval"]
+
         rows = []
         for time in self._list_times():
             cells = []
-            for points in self.groups.values():
-                point = next((each for each in points if each.time == time), None)
-                cells.append(format_share(_share(point), sign=False) if point else NOT_GIVEN)
-                cells.append(self._format_count(point.at_risk) if point else NOT_GIVEN)
+            points = self._find_points(time)
+            for group in self.groups:
+                point = points.get(group)
+                if point is None:
+                    cells += [NOT_GIVEN, NOT_GIVEN]
+                else:
+                    cells += [format_share(_share(point), sign=False), self._format_count(point.at_risk)]
             rows.append(Row(short(time), tuple(cells)))
         if any(NOT_GIVEN in row.cells for row in rows):
             notes = (f"{NOT_GIVEN}: too few {self.names.nouns} remain at risk.", *notes)
-        medians = [cell for points in self.groups.values() for cell in (_format_median(find_median(points)), "")]
+
+        medians = []
+        for curve in self.groups.values():
+            medians += [_format_median(find_median(curve)), ""]
         rows.append(Row("Median time", tuple(medians), is_strong=True))
         notes = (_MEDIAN_NOTE, *notes)
         return Table("survival", "Unadjusted event-free survival over time", tuple(head), tuple(rows), notes)
@@ -136,46 +149,53 @@ class Curves:
     def median_data(self) -> DataTable:
         """Each group's median time, with every digit."""
         columns = ["group", "median", "low", "high"]
-        return DataTable("median-survival", columns, [[group, *find_median(own)] for group, own in self.groups.items()])
+        rows = [[group, *find_median(curve)] for group, curve in self.groups.items()]
+        return DataTable("median-survival", columns, rows)
 
     def list_notices(self) -> Iterator[Notice]:
-        """Yield that the answer is not for the named horizon."""
+        """Warn if the answer is for an earlier time than the requested horizon."""
         horizon = self.survival.horizon
         if horizon is not None and horizon != self._choose_time():
             reason = f"Too few {self.names.nouns} remain at risk, so survival is stated for an earlier time."
             yield Notice("withheld", f"Not every curve reaches the horizon of {short(horizon)}.", reason)
 
+    def _find_points(self, time: float) -> dict[str, CurvePoint]:
+        """Return the point at `time` of each group whose curve reaches that far."""
+        return {point.group: point for point in self.estimates.curves if point.time == time}
+
     @property
     def _round_times(self) -> tuple[float, ...]:
         grid = self.survival.grid
-        stride = next(each for each in _STRIDES if len(grid) <= each * _MOST_ROWS)
+        stride = min(stride for stride in _STRIDES if len(grid) <= stride * _MOST_ROWS)
         return grid[stride - 1 :: stride]
 
     def _list_times(self) -> list[float]:
-        shown = {*self._round_times, self._choose_time(), self.survival.horizon}
-        return sorted({point.time for point in self.estimates.curves if point.time in shown})
+        listed_times = {*self._round_times, self._choose_time(), self.survival.horizon}
+        return sorted({point.time for point in self.estimates.curves if point.time in listed_times})
 
     def _choose_time(self) -> float:
-        common = [point.time for point in min(self.groups.values(), key=len)]
-        if self.survival.horizon is not None and self.survival.horizon in common:
+        common_times = [point.time for point in min(self.groups.values(), key=len)]
+        if self.survival.horizon is not None and self.survival.horizon in common_times:
             return self.survival.horizon
-        mature = [
-            time
-            for index, time in enumerate(common)
-            if all(points[index].at_risk >= _MATURE * points[0].at_risk for points in self.groups.values())
-        ]
-        return max(set(mature) & set(self._round_times), default=mature[-1])  # the first time always qualifies
+        mature_times = []  # never empty, because the first time qualifies
+        for index, time in enumerate(common_times):
+            if all(curve[index].at_risk >= _MIN_SHARE_AT_RISK * curve[0].at_risk for curve in self.groups.values()):
+                mature_times.append(time)
+        return max(set(mature_times) & set(self._round_times), default=mature_times[-1])
 
     def _name_with_size(self, group: str) -> str:
         if group not in self.estimates.curve_rows:
             return self.name_group(group)
         sign = "≈" if self.names.settings.guarantee else "="
-        return f"{brief(self.name_group(group), 24)} (n {sign} {self._format_count(self.estimates.curve_rows[group])})"
+        label = brief(self.name_group(group), 24)
+        size = self._format_count(self.estimates.curve_rows[group])
+        return f"{label} (n {sign} {size})"
 
     def _format_count(self, count: float) -> str:
         if self.names.settings.guarantee is None:
             return format_count(around(max(count, 0.0), 0.0))
-        return f"{max(round(count, -1), 0):,.0f}"
+        nearest_ten = max(round(count, -1), 0)
+        return f"{nearest_ten:,.0f}"
 
     def _list_notes(self) -> tuple[str, ...]:
         is_private = self.names.settings.guarantee is not None
@@ -183,11 +203,12 @@ class Curves:
             covered = "sampling error and privacy noise"
         else:
             covered = "sampling error"
+        noise_note = " The numbers contain noise." if is_private else ""
         return (
             f"Unadjusted life-table estimates. Bands are pointwise 95{SPACE}% confidence intervals, which include "
             f"{covered}. A curve ends where too few {self.names.nouns} are at risk.",
             "Each number at risk stands below the middle of its interval. A censored row counts by the part of the "
-            f"interval in which it was observed.{' The numbers contain noise.' if is_private else ''}",
+            f"interval in which it was observed.{noise_note}",
         )
 
 
@@ -205,21 +226,25 @@ class Median(NamedTuple):
 
 def find_median(points: Sequence[CurvePoint]) -> Median:
     """Return a curve's median. The interval is Brookmeyer and Crowley's (1982), widened to the times of the grid."""
-    low = max((point.time for point in takewhile(lambda point: point.low > 0.5, points)), default=0.0)
-    high = next((point.time for point in points if point.high < 0.5), None)
-    start = 0.0
-    before = 1.0
+    clearly_above = takewhile(lambda point: point.low > 0.5, points)
+    low = max((point.time for point in clearly_above), default=0.0)
+    high = min((point.time for point in points if point.high < 0.5), default=None)
+
+    previous_time = 0.0
+    previous_survival = 1.0
     for point in points:
         if point.survival <= 0.5:
-            share = (before - 0.5) / (before - point.survival)
-            return Median(start + share * (point.time - start), low, high)
-        start = point.time
-        before = point.survival
+            share = (previous_survival - 0.5) / (previous_survival - point.survival)
+            return Median(previous_time + share * (point.time - previous_time), low, high)
+        previous_time = point.time
+        previous_survival = point.survival
     return Median(None, low, high)
 
 
 def _format_median(median: Median) -> str:
     if median.time is None:
         return "NR"
-    time = short(round(median.time, max(decimals_for(median.time, 3), 0)))
-    return f"{time} ({short(median.low)} to {'NR' if median.high is None else short(median.high)})"
+    decimals = max(decimals_for(median.time, 3), 0)
+    time = short(round(median.time, decimals))
+    high = "NR" if median.high is None else short(median.high)
+    return f"{time} ({short(median.low)} to {high})"

@@ -34,10 +34,9 @@ def describe_methods(settings: FederationSettings) -> Iterator[str]:
         yield f"A ridge penalty of {table.regression.ridge:g} shrank the estimates, and the intervals ignore that bias."
     if is_private:
         if table.regression.version == 1:
-            bounded = "Records were weighted by their inputs"
+            yield "Records were weighted by their inputs, to bound their influence."
         else:
-            bounded = "The scores of extreme records were clipped"
-        yield f"{bounded}, to bound their influence."
+            yield "The scores of extreme records were clipped, to bound their influence."
     yield _describe_intervals(table, is_private)
     if table.per_site:
         yield (
@@ -50,7 +49,8 @@ def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
     assert table.survival is not None, "only a survival model has curves"
     survival = table.survival
     by = f", by {names.phrase(survival.group)}" if survival.group else ""
-    end = f"{short(survival.grid[-1])} {names.unit(survival.time) or f'in the unit of {names.phrase(survival.time)}'}"
+    unit = names.unit(survival.time) or f"in the unit of {names.phrase(survival.time)}"
+    end = f"{short(survival.grid[-1])} {unit}"
     if is_private:
         intervals = "intervals that include the privacy noise"
     else:
@@ -74,9 +74,9 @@ def _describe_model(design: Design, names: Names, is_private: bool) -> str:
         return f"the logarithm of {source}"
 
     terms = [name_input(name) for name in design.inputs]
-    terms += [
-        f"the interaction of {name_input(one)} with {name_input(other)}" for one, other in table.regression.interactions
-    ]
+    for first, second in table.regression.interactions:
+        terms.append(f"the interaction of {name_input(first)} with {name_input(second)}")
+
     if design.sites:
         sites = "an intercept for each site"
     else:
@@ -116,4 +116,5 @@ def _describe_intervals(table: Table, is_private: bool) -> str:
         errors = "robust standard errors"
     else:
         errors = "model-based standard errors"
-    return f"Wald confidence intervals use {errors}{' and include the privacy noise' if is_private else ''}."
+    noise = " and include the privacy noise" if is_private else ""
+    return f"Wald confidence intervals use {errors}{noise}."

@@ -1,4 +1,4 @@
-"""What a reader of a regression's results must know: warnings first, then how the rows and terms were treated."""
+"""The notes below a regression's results: warnings first, then how the rows and terms were treated."""
 
 import math
 from collections.abc import Iterator
@@ -31,7 +31,7 @@ _OVERDISPERSED = 1.2  # dispersion from which standard errors are a tenth too sm
 
 
 def describe_own_fits(table: Table) -> Notice:
-    """Return what a person must know before approving per-site estimates."""
+    """Return the notice to show before per-site estimates are approved."""
     curves = ""
     if table.survival:
         curves = ", and its events in each step of the curves"
@@ -51,17 +51,25 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
         yield IGNORED_TAIL
     if model.is_noised and counts_disagree(model.table, model.state):
         yield from _warn_of_counts(model)
-    if model.is_noised or model.table.family != "poisson" or section.robust or model.table.person:
-        return
+    has_robust_errors = model.is_noised or section.robust or model.table.person
+    if model.table.family == "poisson" and not has_robust_errors:
+        yield from _warn_of_overdispersion(model)
+
+
+def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
     remedy = "Pass --robust to `fedbucket new`, or set robust = true."
-    if section.version == 1:
+    if model.table.regression.version == 1:
         yield Notice(
             "narrow-intervals",
             "This study did not measure dispersion.",
             "Counts often vary more than its errors assume.",
             remedy,
         )
-    elif (goodness := model.goodness) is not None and (dispersion := goodness.dispersion or 0) > _OVERDISPERSED:
+        return
+
+    goodness = model.goodness
+    dispersion = goodness.dispersion if goodness else None
+    if dispersion is not None and dispersion > _OVERDISPERSED:
         yield Notice(
             "narrow-intervals",
             f"The counts are overdispersed (dispersion {dispersion:.3g}, where a Poisson model assumes 1).",
@@ -71,11 +79,11 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
 
 
 def _warn_of_counts(model: RegressionModel) -> Iterator[Notice]:
-    """Yield what it means that a private fit's totals are from another number of rows or persons than its estimates."""
+    """Warn that a private fit's totals cover another number of rows or persons than its estimates."""
     if not model.table.person:
         yield CHANGED_ROWS
     elif model.table.family != "gaussian":
-        persons = max(0, round(float(model.state["model.counts"][0]), -1))
+        persons = max(0, round(float(model.tensors.counts.rows), -1))
         yield Notice(
             "outcome-count",
             f"The outcome was counted in the equivalent of about {persons:,.0f} persons, which differs from the fit.",
@@ -90,7 +98,10 @@ def list_notes(model: RegressionModel) -> Iterator[str]:
     if not model.table.has_only_curves:
         yield from _describe_terms(model)
         yield from _describe_sites(model)
-    yield from _describe_private(model) if model.is_noised else _describe_exact(model)
+    if model.is_noised:
+        yield from _describe_private(model)
+    else:
+        yield from _describe_exact(model)
 
 
 def _describe_terms(model: RegressionModel) -> Iterator[str]:
@@ -112,18 +123,21 @@ def _describe_terms(model: RegressionModel) -> Iterator[str]:
 
 
 def _describe_missing(model: RegressionModel) -> Iterator[str]:
-    if model.is_noised:
-        left_out = ""
-    else:
-        left_out = f" ({model.state['model.counts'][2]:.0f} rows), and more may lack the outcome"
-    if not model.is_noised and (flow := read_flow(model.state)):
-        left_out = f" ({flow['without_outcome'].value + flow['incomplete'].value:.0f} rows)"
+    left_out = ""
+    if not model.is_noised:
+        flow = read_flow(model.state)
+        if flow:
+            rows = flow["without_outcome"].value + flow["incomplete"].value
+            left_out = f" ({rows:.0f} rows)"
+        else:
+            left_out = f" ({model.tensors.counts.incomplete:.0f} rows), and more may lack the outcome"
     yield f"Missing values: rows with no outcome, a missing input or an unlisted category are left out{left_out}."
+
     inputs = model.design.inputs.items()
-    kept = [name for name, column in inputs if "" in getattr(column, "levels", ())]
-    if kept:
-        yield f"As an exception, an empty cell is a level of its own in {list_some(kept)}."
-    for (name, column), centre in zip(model.design.numbers.items(), model.state["design.centres"], strict=True):
+    with_empty_level = [name for name, column in inputs if "" in getattr(column, "levels", ())]
+    if with_empty_level:
+        yield f"As an exception, an empty cell is a level of its own in {list_some(with_empty_level)}."
+    for (name, column), centre in zip(model.design.numbers.items(), model.tensors.centres, strict=True):
         if column.missing == "column":
             yield f"A missing {name} counts as {centre:.6g}, and has a term of its own."
         elif column.missing is not None:
@@ -135,7 +149,7 @@ def _describe_sites(model: RegressionModel) -> Iterator[str]:
     if design.sites:
         yield f"Each site has an intercept of its own, and is compared with {design.sites[0]}."
     elif model.is_noised or model.table.survival is None:  # Cox's model is stratified
-        yield ("Sites are not adjusted for, so differences between them can confound the estimates.")
+        yield "Sites are not adjusted for, so differences between them can confound the estimates."
     reasons = zip(design.terms, model.withheld, strict=True)
     lacking = [design.name_term(term) for term, reason in reasons if reason == Withheld.NOT_ESTIMABLE]
     if lacking:
@@ -149,12 +163,17 @@ def _describe_exact(model: RegressionModel) -> Iterator[str]:
     table = model.table
     goodness = model.goodness
     if goodness is not None:
-        names = ("log-likelihood" if table.glm else "log partial likelihood", "deviance", "AIC", "dispersion")
-        digits = (".7g", ".7g", ".7g", ".4g")
-        figures = zip(names, goodness, digits, strict=True)
-        yield f"Fit: {', '.join(f'{name} {value:{form}}' for name, value, form in figures if value is not None)}."
+        likelihood_name = "log-likelihood" if table.glm else "log partial likelihood"
+        figures = [
+            (likelihood_name, goodness.log_likelihood, ".7g"),
+            ("deviance", goodness.deviance, ".7g"),
+            ("AIC", goodness.aic, ".7g"),
+            ("dispersion", goodness.dispersion, ".4g"),
+        ]
+        text = ", ".join(f"{name} {value:{spec}}" for name, value, spec in figures if value is not None)
+        yield f"Fit: {text}."
     if table.person and not table.has_only_curves:
-        yield f"Standard errors are clustered by {table.person} ({model.state['model.counts'][3]:.0f} persons)."
+        yield f"Standard errors are clustered by {table.person} ({model.tensors.counts.persons:.0f} persons)."
     elif table.regression.robust:
         yield "Standard errors are robust (sandwich, HC0)."
     if table.person and table.survival:
@@ -174,10 +193,11 @@ def _describe_private(model: RegressionModel) -> Iterator[str]:
     elif table.person:
         yield "Each person has the same weight and counts as one row. Standard errors allow for correlated rows."
     if table.survival and not table.has_only_curves:
-        shape = ""
         if model.design.sites:
-            shape = "the sites' baseline hazards are proportional"
-        yield f"Follow-up ends at {table.survival.grid[-1]:g}, and {shape or 'all sites share one baseline hazard'}."
+            baseline = "the sites' baseline hazards are proportional"
+        else:
+            baseline = "all sites share one baseline hazard"
+        yield f"Follow-up ends at {table.survival.grid[-1]:g}, and {baseline}."
     if has_pooled_fit:
         yield (
             "The intervals are robust, and are for the fit of the pooled rows without noise. A few extreme rows count "

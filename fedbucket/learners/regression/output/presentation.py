@@ -38,27 +38,38 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
     methods = tuple(describe_methods(settings))
     if not summary.get("regression"):
         return StudyResult(title, methods=methods)
+
     estimates = parse_field(Estimates, summary["regression"], "regression")
     terms = TermTable(Design(table), estimates, names)
     curves = None
     if table.survival and estimates.curves:
         curves = Curves(table.survival, estimates, names)
-    remarks, recorded = estimates.split_notes()
-    answer, second = find_answers(terms, curves)
+    remarks, stored_notices = estimates.split_notes()
+    answer, other_findings = find_answers(terms, curves)
     forest = SiteForest(terms)
+
+    context = []
+    if answer:
+        context = [*forest.describe(), *map(str, other_findings), *_describe_rows(terms, summary)]
+    notices = [*_list_warnings(terms, curves), *forest.list_notices(), *stored_notices, *_note_sites(terms)]
+    details = []
+    if estimates.coefficients:
+        details.append(tabulate_coefficients(estimates, remarks))
+    data = [*_list_data(estimates), *forest.list_data()]
+    if curves:
+        data.append(curves.median_data)
+    has_hazard_ratios = table.survival and not table.has_only_curves
     return StudyResult(
         title=title,
         answer=answer,
-        context=(*forest.describe(), *map(str, second), *_describe_rows(terms, summary)) if answer else (),
-        notices=without_repeats(
-            [*_list_warnings(terms, curves), *forest.list_notices(), *recorded, *_note_sites(terms)]
-        ),
+        context=tuple(context),
+        notices=without_repeats(notices),
         exhibits=tuple(_list_exhibits(terms, curves, remarks)),
-        details=(tabulate_coefficients(estimates, remarks),) if estimates.coefficients else (),
+        details=tuple(details),
         methods=(*methods, *_describe_idle_sites(terms)),
-        data=(*_list_data(estimates), *forest.list_data(), *([curves.median_data] if curves else [])),
+        data=tuple(data),
         main_figures=_tabulate_estimates(estimates),
-        last_stage="Analysed for hazard ratios" if table.survival and not table.has_only_curves else "Analysed",
+        last_stage="Analysed for hazard ratios" if has_hazard_ratios else "Analysed",
     )
 
 
@@ -70,29 +81,32 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
     counts = read_counts(summary)
     if counts is not None:
         rows = describe_count(counts["used"], names.nouns)
+    elif is_private:
+        rows = f"about {estimates.rows:,} {names.nouns}"
     else:
-        rows = f"{'about ' if is_private else ''}{estimates.rows:,} {names.nouns}"
+        rows = f"{estimates.rows:,} {names.nouns}"
+    text = sentence(rows)
     if estimates.cases is None:
-        yield f"{sentence(rows)}."
+        yield f"{text}."
+        return
+
+    cases = _format_cases(estimates.cases, names.settings)
+    outcome = describe_outcome(table, names)
+    if table.survival and terms.coefficients:
+        text += " in the hazard ratios"
+    if table.family == "poisson":
+        text += f"; {outcome} adds up to {cases}"
     else:
-        cases = _format_cases(estimates.cases, names.settings)
-        outcome = describe_outcome(table, names)
-        if table.family == "poisson":
-            counted = f"{outcome} adds up to {cases}"
-        else:
-            counted = f"{cases} had {outcome}"
-        where = ""
-        if table.survival and terms.coefficients:
-            where = " in the hazard ratios"
-        divided = ""
-        if names.settings.protects_persons:
-            divided = ", with each person divided equally among their rows, and incomplete rows not counted"
-        yield f"{sentence(rows)}{where}; {counted}{divided}."
+        text += f"; {cases} had {outcome}"
+    if names.settings.protects_persons:
+        text += ", with each person divided equally among their rows, and incomplete rows not counted"
+    yield f"{text}."
 
 
 def _note_sites(terms: TermTable) -> Iterator[Notice]:
     settings = terms.names.settings
-    if terms.coefficients and not (terms.design.sites or terms.is_stratified) and len(settings.roster) > 1:
+    is_adjusted = terms.design.sites or terms.is_stratified
+    if terms.coefficients and not is_adjusted and len(settings.roster) > 1:
         yield Notice("not-adjusted-for-site", "Not adjusted for site.")
 
 
@@ -100,18 +114,14 @@ def _describe_idle_sites(terms: TermTable) -> Iterator[str]:
     """Yield which sites added nothing to the estimates, as far as site effects or per-site results show."""
     design = terms.design
     estimates = terms.estimates
-    idle = [
-        each.site
-        for each in estimates.by_site
-        if each.rows == 0 or (terms.is_stratified and each.problem == "no events")
-    ]
+    idle = []
+    for estimate in estimates.by_site:
+        if estimate.rows == 0 or (terms.is_stratified and estimate.problem == "no events"):
+            idle.append(estimate.site)
     if design.sites and terms.coefficients and design.table.survival is None:
         if estimates.coefficients[0].term == _INTERCEPT:
-            idle += [
-                terms.level(term[0])
-                for term in design.terms
-                if design.is_site_effect(term) and term not in terms.coefficients
-            ]
+            site_terms = [term for term in design.terms if design.is_site_effect(term)]
+            idle += [terms.level(term[0]) for term in site_terms if term not in terms.coefficients]
         else:  # the reference is idle, so no site can be compared with it
             idle.append(design.sites[0])
     if idle:
@@ -125,7 +135,8 @@ def _format_cases(cases: float, settings: FederationSettings) -> str:
         return format_count(around(cases, 0.0))
     study = study_of(settings)
     if study.table.regression.version == 1 or study.table.has_only_curves:  # these measure it in other rounds
-        return f"about {format_significant(float(f'{cases:.2g}'), 1)}"
+        rounded_cases = float(f"{cases:.2g}")
+        return f"about {format_significant(rounded_cases, 1)}"
     return format_count(around(cases, noise_in_cases(study)), with_margin=True)
 
 
@@ -137,23 +148,31 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
         yield WEIGHTED_ROWS
     if estimates.problem:
         yield Notice("not-converged", estimates.problem)
-    design = terms.design  # the answer does not rest on the sites' own intercepts, and the table marks withheld ones
-    of_sites = {design.name_term(term) for term in design.terms if design.is_site_effect(term)}
-    withheld: dict[str, list[str]] = defaultdict(list)
-    for each in estimates.coefficients:
-        if each.withheld and each.term not in of_sites:
-            withheld[each.withheld].append(each.term)
-    if len(withheld) > 1 or of_sites:  # the main table has no intercept, which any other withheld term takes along
-        withheld = {reason: named for reason, named in withheld.items() if named != [_INTERCEPT]}
     if estimates.withheld:
         yield Notice("withheld", f"No standard errors or intervals: {estimates.withheld}.", remedy=_UNRELIABLE)
     else:
-        for reason, named in withheld.items():
-            yield Notice("withheld", f"No interval for {list_some(named)}.", sentence(reason), _UNRELIABLE)
+        for reason, term_names in _group_withheld_terms(terms).items():
+            yield Notice("withheld", f"No interval for {list_some(term_names)}.", sentence(reason), _UNRELIABLE)
     if table.survival is not None and not estimates.problem:
         yield from _list_missing_curves(table, curves, names)
     if curves is not None:
         yield from curves.list_notices()
+
+
+def _group_withheld_terms(terms: TermTable) -> dict[str, list[str]]:
+    """Return the names of the withheld terms that need a warning, by reason."""
+    # The answer does not rest on the sites' own intercepts, and the table marks the withheld ones.
+    design = terms.design
+    site_terms = {design.name_term(term) for term in design.terms if design.is_site_effect(term)}
+    withheld: dict[str, list[str]] = defaultdict(list)
+    for coefficient in terms.estimates.coefficients:
+        if coefficient.withheld and coefficient.term not in site_terms:
+            withheld[coefficient.withheld].append(coefficient.term)
+
+    # Any withheld term also withholds the intercept, which the main table does not show.
+    if len(withheld) > 1 or site_terms:
+        return {reason: names for reason, names in withheld.items() if names != [_INTERCEPT]}
+    return withheld
 
 
 def _list_missing_curves(table: Table, curves: Curves | None, names: Names) -> Iterator[Notice]:
@@ -182,17 +201,15 @@ def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, 
             by = f", by {names.phrase(curves.survival.group)}"
         yield curves.figure(f"Unadjusted survival without {outcome}{by}")
     if terms.coefficients:
-        is_adjusted = len(terms.design.inputs) > 1 or bool(terms.design.sites)
         if terms.estimates.ratio:
-            measure = f"{terms.measure}s of"
+            caption = f"{terms.measure}s of {outcome}"
         else:
-            measure = "differences in the mean of"
-        if terms.estimates.ratio or not names.unit(table.target):
-            unit = ""
-        else:
-            unit = f", {names.unit(table.target)}"
-        caption = sentence(f"{'adjusted ' if is_adjusted else ''}{measure} {outcome}{unit}")
-        yield terms.tabulate(caption, tuple(_list_notes(terms)), table.regression.main_input)
+            caption = f"differences in the mean of {outcome}"
+            if names.unit(table.target):
+                caption += f", {names.unit(table.target)}"
+        if len(terms.design.inputs) > 1 or terms.design.sites:
+            caption = f"adjusted {caption}"
+        yield terms.tabulate(sentence(caption), tuple(_list_notes(terms)), table.regression.main_input)
     yield from SiteForest(terms).list_tables()
     if curves is not None:
         yield curves.table(() if terms.coefficients else remarks)
@@ -200,7 +217,8 @@ def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, 
 
 def _list_notes(terms: TermTable) -> Iterator[str]:
     is_private = terms.names.settings.guarantee is not None
-    yield f"CI, confidence interval, which includes sampling error{' and privacy noise' if is_private else ''}."
+    noise = " and privacy noise" if is_private else ""
+    yield f"CI, confidence interval, which includes sampling error{noise}."
     adjusted = ""
     if len(terms.design.inputs) > 1:
         adjusted = "is adjusted for all others, and "
@@ -221,22 +239,25 @@ def _list_data(estimates: Estimates) -> Iterator[DataTable]:
     ):
         rows = [record.model_dump() for record in records]
         if rows:
-            yield DataTable(name, list(rows[0]), [list(row.values()) for row in rows])
+            yield DataTable(name, columns=list(rows[0]), rows=[list(row.values()) for row in rows])
 
 
 def _tabulate_estimates(estimates: Estimates) -> DataTable:
     """Return the coefficients with their ratios, or else the points of the curves."""
     if not estimates.coefficients and estimates.curves:
-        points = [(each.group, each.survival, each.low, each.high, None, each.time) for each in estimates.curves]
+        points = [(point.group, point.survival, point.low, point.high, None, point.time) for point in estimates.curves]
         return DataTable("estimates", (*ESTIMATE_COLUMNS, "time"), points)
-    further = ["standard_error"]
+
+    extra_fields = ["standard_error"]
     if estimates.ratio:
-        further += ["ratio", "ratio_low", "ratio_high"]
-    if any(each.withheld for each in estimates.coefficients):
-        further.append("withheld")
-    fields = ["term", "estimate", "low", "high", "p_value", *further]
-    rows = [[getattr(each, name) for name in fields] for each in estimates.coefficients]
-    for row, each in zip(rows, estimates.coefficients, strict=True):
-        if each.low is None:  # without its interval, a number would look more reliable than it is
-            row[1:] = [cell if isinstance(cell, str) else None for cell in row[1:]]
-    return DataTable("estimates", (*ESTIMATE_COLUMNS, *further), rows)
+        extra_fields += ["ratio", "ratio_low", "ratio_high"]
+    if any(coefficient.withheld for coefficient in estimates.coefficients):
+        extra_fields.append("withheld")
+    fields = ["term", "estimate", "low", "high", "p_value", *extra_fields]
+    rows = []
+    for coefficient in estimates.coefficients:
+        row = [getattr(coefficient, name) for name in fields]
+        if coefficient.low is None:  # without its interval, a number would look more reliable than it is
+            row = [cell if isinstance(cell, str) else None for cell in row]
+        rows.append(row)
+    return DataTable("estimates", (*ESTIMATE_COLUMNS, *extra_fields), rows)

@@ -34,17 +34,24 @@ class SiteForest:
         """The sites' estimates of each term of the main input."""
         design = self.terms.design
         estimates = self.terms.estimates.by_site
-        if design.main_input and estimates:
-            factors = design.factors_of(design.main_input)
-        else:
-            factors = []
-        return {(each,): [own for own in estimates if own.term == design.name_term((each,))] for each in factors}
+        if not design.main_input or not estimates:
+            return {}
+        by_term: dict[Term, list[SiteEstimate]] = {}
+        for factor in design.factors_of(design.main_input):
+            term = (factor,)
+            by_term[term] = [estimate for estimate in estimates if estimate.term == design.name_term(term)]
+        return by_term
 
     @cached_property
     def summaries(self) -> dict[Term, Pooled]:
-        """On the scale of the link, for the terms that two sites or more could estimate."""
-        pooled = {term: pool([*filter(None, map(_read, own))], "identity") for term, own in self.by_term.items()}
-        return {term: summary for term, summary in pooled.items() if summary is not None}
+        """The random-effects summary of each term that at least two sites could estimate, on the link scale."""
+        summaries = {}
+        for term, sites in self.by_term.items():
+            estimates = [estimate for estimate in map(_to_estimate, sites) if estimate is not None]
+            summary = pool(estimates, "identity")
+            if summary is not None:
+                summaries[term] = summary
+        return summaries
 
     def list_tables(self) -> Iterator[Table]:
         """Yield the forest plot."""
@@ -64,29 +71,29 @@ class SiteForest:
 
     def list_notices(self) -> Iterator[Notice]:
         """Yield which sites have no estimate."""
-        unfitted = {each.site: f"{each.site} ({each.problem})" for each in self.terms.estimates.by_site if each.problem}
+        unfitted = {}
+        for estimate in self.terms.estimates.by_site:
+            if estimate.problem:
+                unfitted[estimate.site] = f"{estimate.site} ({estimate.problem})"
         if unfitted:
-            lacking = f"There is no per-site estimate for {list_some(list(unfitted.values()))}."
-            yield Notice("withheld", lacking, "The random-effects summary leaves such sites out.")
+            warning = f"There is no per-site estimate for {list_some(list(unfitted.values()))}."
+            yield Notice("withheld", warning, "The random-effects summary leaves such sites out.")
 
     def list_data(self) -> Iterator[DataTable]:
         """Yield the summaries with every digit, per unit and on the scale of the link."""
         columns = ["term", "estimate", "low", "high", "tau_squared", "i_squared", "sites"]
-        name = self.terms.design.name_term
-        if self.summaries:
-            yield DataTable(
-                "random-effects",
-                columns,
-                [
-                    [name(term), each.mean.value, *each.mean.ends, each.tau_squared, each.i_squared, each.sites]
-                    for term, each in self.summaries.items()
-                ],
-            )
+        rows = []
+        for term, summary in self.summaries.items():
+            name = self.terms.design.name_term(term)
+            low, high = summary.mean.ends
+            rows.append([name, summary.mean.value, low, high, summary.tau_squared, summary.i_squared, summary.sites])
+        if rows:
+            yield DataTable("random-effects", columns, rows)
 
     def _list_rows(self, term: Term) -> Iterator[Row]:
         yield Row(self.terms.name_factor(term[0]))
         for site in self.by_term[term]:
-            estimate = _read(site)
+            estimate = _to_estimate(site)
             if site.rows is None:
                 size = NOT_GIVEN
             else:
@@ -95,10 +102,13 @@ class SiteForest:
                 yield Row(site.site, (f"not fitted: {site.problem}", size), is_indented=True)
             else:
                 yield self._make_row(site.site, self.terms.per_step(term, estimate), size)
+
         summary = self.summaries.get(term)
         if summary is not None:
             label = f"Random effects, I² = {format_percent(summary.i_squared)}"
-            yield replace(self._make_row(label, self.terms.per_step(term, summary.mean), ""), is_strong=True)
+            row = self._make_row(label, self.terms.per_step(term, summary.mean), size="")
+            yield replace(row, is_strong=True)
+
         joint = None
         if term in self.terms.coefficients:
             joint = self.terms.effect(term)
@@ -109,7 +119,7 @@ class SiteForest:
         return Row(label, (self.terms.format_effect(effect), size), Mark(effect.value, *effect.ends), is_indented=True)
 
 
-def _read(site: SiteEstimate) -> Estimate | None:
+def _to_estimate(site: SiteEstimate) -> Estimate | None:
     if site.estimate is None or site.standard_error is None:
         return None
     return around(site.estimate, site.standard_error)

@@ -25,7 +25,7 @@ from fedbucket.protocol.settings import Category, Date
 from fedbucket.wording import sentence
 
 _YEAR = 365.25  # days
-_LARGEST_LOG = 700.0  # whose exponential is a finite float
+_LARGEST_LOG = 700.0  # its exponential is still a finite float
 
 
 class Step(NamedTuple):
@@ -45,7 +45,7 @@ class TermTable:
 
     @property
     def measure(self) -> str:
-        """What each term's figure is: a ratio, or a difference in the mean."""
+        """The name of each term's effect measure: a ratio, or a difference in the mean."""
         return self.estimates.ratio or "difference"
 
     @property
@@ -85,14 +85,16 @@ class TermTable:
     def per_step(self, term: Term, coefficient: Estimate) -> Estimate:
         """Return the ratio or difference per step for a term's coefficient per unit."""
         size = math.prod(self.step(factor.column).size for factor in term if factor.is_value)
-        figures = [size * each for each in (coefficient.value, *coefficient.ends)]
+        figures = [size * figure for figure in (coefficient.value, *coefficient.ends)]
         if self.estimates.ratio:
-            figures = [math.exp(min(each, _LARGEST_LOG)) for each in figures]
+            figures = [math.exp(min(figure, _LARGEST_LOG)) for figure in figures]
         return between(*figures)
 
     def format_effect(self, effect: Estimate, interval_name: str = "") -> str:
         """Return an effect with its interval."""
-        return (format_ratio if self.estimates.ratio else format_estimate)(effect, interval_name)
+        if self.estimates.ratio:
+            return format_ratio(effect, interval_name)
+        return format_estimate(effect, interval_name)
 
     def step(self, name: str) -> Step:
         """Return a round step for a numeric input: 1 unless its values typically differ by much more or much less."""
@@ -129,16 +131,24 @@ class TermTable:
     def tabulate(self, caption: str, notes: tuple[str, ...], main: str | None) -> Table:
         """Return the table with its forest plot. The rows of the input `main` come first."""
         inputs = sorted(self.design.inputs, key=lambda name: name != main)
-        rows = [row for name in inputs for row in self._list_rows(name, self.main_effects(name), name == main)]
-        others = [term for term in self.coefficients if len(term) > 1 or term[0].is_missing]
-        rows += [self._make_row(" × ".join(map(self.name_factor, term)), term) for term in others]
-        rows += self._list_rows(SITE, [term for term in self.coefficients if term[0].column == SITE], False)
+        rows: list[Row] = []
+        for name in inputs:
+            rows += self._list_rows(name, self.main_effects(name), is_main=name == main)
+        for term in self.coefficients:
+            if len(term) > 1 or term[0].is_missing:
+                label = " × ".join(map(self.name_factor, term))
+                rows.append(self._make_row(label, term))
+        site_terms = [term for term in self.coefficients if self.design.is_site_effect(term)]
+        rows += self._list_rows(SITE, site_terms, is_main=False)
+
         head = ("Characteristic", f"{sentence(self.measure)} ({CI})", "p")
-        return Table(f"{self.measure.replace(' ', '-')}s", caption, head, tuple(rows), notes, self.axis)
+        table_name = self.measure.replace(" ", "-") + "s"
+        return Table(table_name, caption, head, tuple(rows), notes, self.axis)
 
     def _list_rows(self, name: str, terms: list[Term], is_main: bool) -> Iterator[Row]:
         if len(terms) == 1:
-            yield self._make_row(self.name_factor(terms[0][0]), terms[0], is_strong=is_main)
+            (term,) = terms
+            yield self._make_row(self.name_factor(term[0]), term, is_strong=is_main)
         elif terms:
             no_effect = 1.0 if self.estimates.ratio else 0.0
             yield Row(self._label(name), is_strong=is_main)
@@ -178,8 +188,13 @@ def tabulate_coefficients(estimates: Estimates, notes: tuple[str, ...]) -> Table
     head: tuple[str, ...] = ("Term", "Coefficient", "Standard error", CI, "p")
     if estimates.ratio:
         head += (f"{sentence(estimates.ratio)} ({CI})",)
-    rows = tuple(Row(each.term, _format_coefficient(each)[: len(head) - 1]) for each in estimates.coefficients)
-    return Table("coefficients", "Coefficients per unit", head, rows, notes)
+    rows = []
+    for coefficient in estimates.coefficients:
+        *cells, ratio = _format_coefficient(coefficient)
+        if estimates.ratio:
+            cells.append(ratio)
+        rows.append(Row(coefficient.term, tuple(cells)))
+    return Table("coefficients", "Coefficients per unit", head, tuple(rows), notes)
 
 
 def _format_coefficient(row: Coefficient) -> tuple[str, ...]:
@@ -191,6 +206,8 @@ def _format_coefficient(row: Coefficient) -> tuple[str, ...]:
     if row.low is None:
         return write(row.estimate), NOT_GIVEN, WITHHELD, NOT_GIVEN, NOT_GIVEN
     p_value = NOT_GIVEN if row.p_value is None else format_p(row.p_value)
-    ratio = f"{write(row.ratio)} ({write(row.ratio_low)} to {write(row.ratio_high)})"
+    ratio = NOT_GIVEN
+    if row.ratio is not None:
+        ratio = f"{write(row.ratio)} ({write(row.ratio_low)} to {write(row.ratio_high)})"
     interval = f"{write(row.low)} to {write(row.high)}"
-    return write(row.estimate), write(row.standard_error), interval, p_value, NOT_GIVEN if row.ratio is None else ratio
+    return write(row.estimate), write(row.standard_error), interval, p_value, ratio

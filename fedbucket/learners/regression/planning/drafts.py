@@ -1,4 +1,4 @@
-"""What a consortium's new regression study takes from its roster and from today's defaults."""
+"""Complete the draft of a consortium's regression study from its roster and the current defaults."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -17,29 +17,42 @@ def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed
     """Give the unvalidated content of a study's settings the newest method, and site effects for its own roster.
 
     Args:
-        examples: what each client declares.
+        examples: the number of rows that each client declares.
         changed: the paths of the settings that the user has set.
     """
     section = _find_section(content)
     if section is None:
         return
-    version = choose_version(section.get("family"), not is_exact(content))
+    _update_version(content, section, changed)
+
+    sites = section.get("site_effects")
+    is_stratified = content["table"]["model"] == "survival" and is_exact(content)
+    has_other_roster = isinstance(sites, list) and bool(sites) and sorted(map(str, sites)) != sorted(examples)
+    if is_stratified and isinstance(sites, list) and "table.survival.site_effects" not in changed:
+        del section["site_effects"]  # inherited from a private study
+    elif sites is True or has_other_roster:
+        counts = {}
+        for client, count in examples.items():
+            counts[client] = count if isinstance(count, int) else 0  # the draft is not validated yet
+        section["site_effects"] = list(order_sites(counts))
+
+
+def _update_version(content: dict[str, Any], section: dict[str, Any], changed: Collection[str]) -> None:
+    """Set the model section's version, and the rounds that it needs, unless the user has set them."""
+    is_private = not is_exact(content)
+    version = choose_version(section.get("family"), is_private)
     if section.get("version") == 2 and "table.glm.version" not in changed:
         section["version"] = version
     if "version" not in section:
         section["version"] = version
-        if not is_exact(content) and "rounds" not in changed and isinstance(rounds := content.get("rounds"), int):
+        rounds = content.get("rounds")
+        if is_private and "rounds" not in changed and isinstance(rounds, int):
             content["rounds"] = max(rounds, PRIVATE_ROUNDS)
-    sites = section.get("site_effects")
-    is_set = f"table.{content['table']['model']}.version" in changed
-    if sites == AUTO and is_exact(content) and section["version"] == 2 and not is_set:
+
+    model = content["table"]["model"]
+    has_default_version = section["version"] == 2 and f"table.{model}.version" not in changed
+    if section.get("site_effects") == AUTO and not is_private and has_default_version:
         section["version"] = WITHHOLDING_VERSION  # the pilot rows need not be those of the members
-    is_stratified = content["table"]["model"] == "survival" and is_exact(content)
-    if is_stratified and isinstance(sites, list) and "table.survival.site_effects" not in changed:
-        del section["site_effects"]  # inherited from a private study
-    elif sites is True or (isinstance(sites, list) and sites and sorted(map(str, sites)) != sorted(examples)):
-        counts = {client: count if isinstance(count, int) else 0 for client, count in examples.items()}
-        section["site_effects"] = list(order_sites(counts))
 
 
 def is_exact(content: Mapping[str, Any]) -> bool:

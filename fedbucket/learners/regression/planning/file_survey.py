@@ -1,8 +1,8 @@
-"""What a proposed regression takes from the sites' files: event codes, a time grid, and remarks on the inputs."""
+"""Survey the sites' files for a proposed regression: event codes, a time grid, and remarks on the inputs."""
 
 from collections import Counter
 from collections.abc import Iterable
-from itertools import islice
+from itertools import chain, islice
 
 import numpy as np
 
@@ -19,23 +19,25 @@ from fedbucket.tables.rows.parsing import ParsedCells, parse_raw
 from fedbucket.tables.schema.sites import Sites
 
 _MOST_CODES = 12  # distinct numbers that may be the codes of a category
-_LEAST_FILLED = 0.25  # of the bounds of a target
-_INTERVALS = 5  # of a private study's grid, each of which costs a parameter and its noise
+_LEAST_FILLED = 0.25  # a target that spans a smaller share of its bounds gets a remark
+_INTERVALS = 5  # the intervals of a private study's grid. Each costs a parameter and its noise
 
 
 def is_flag(sites: Sites, name: str) -> bool:
     """Return whether a column holds only 0 and 1."""
-    return all(number(text) in (0, 1) for cells in _count_cells(sites, name) for text in cells)
+    texts = chain.from_iterable(_count_cells(sites, name))
+    return all(number(text) in (0, 1) for text in texts)
 
 
 def require_numbers(sites: Sites, name: str, expected: str, lowest: float = 0.0) -> None:
-    """Raise TaskError for a cell that is no number, or below `lowest`. `expected` words that for the error."""
+    """Raise TaskError unless each cell is a number of at least `lowest`. `expected` describes that in the error."""
     for file, source, cells in zip(sites.files, sites.sources, _count_cells(sites, name), strict=True):
-        invalid = [text for text in cells if not number(text) >= lowest]
-        example = next(iter(invalid), "")
+        invalid = [text for text in cells if not number(text) >= lowest]  # includes NaN
+        example = invalid[0] if invalid else ""
         rows = sum(cells[text] for text in invalid)
         if sites.is_large and sites.is_sampled(name):
-            example, rows = _find_invalid(source, name, Numeric.model_validate(sites.describe_number(name)), lowest)
+            column = Numeric.model_validate(sites.describe_number(name))
+            example, rows = _find_invalid(source, name, column, lowest)
         if rows:
             raise TaskError(
                 f"{file}: expected {expected} in {name!r}, got {example!r} ({rows} rows): correct these cells"
@@ -43,7 +45,7 @@ def require_numbers(sites: Sites, name: str, expected: str, lowest: float = 0.0)
 
 
 def _find_invalid(source: Source, name: str, column: Numeric, lowest: float) -> tuple[str, int]:
-    """Return the first cell of a whole table that is no number from `lowest` on, and how many there are."""
+    """Scan a whole table for cells that are not numbers of at least `lowest`; return the first, and their count."""
     example = ""
     rows = 0
     for block in read_raw(source, [name]):
@@ -70,7 +72,8 @@ def propose_grid(sites: Sites, time: str) -> list[float]:
     """Return round, equally spaced times that cover most of the follow-up."""
     cells = sum(_count_cells(sites, time), Counter[str]())
     if cells:
-        end = find_quantiles([*map(number, cells)], [*cells.values()], [FOLLOWED])[0]
+        times = [number(text) for text in cells]
+        (end,) = find_quantiles(times, list(cells.values()), [FOLLOWED])
     else:
         end = 0.0
     if not end > 0:
@@ -84,7 +87,9 @@ def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
     codes = {}
     design = Design(table)
     for name in sorted(design.numbers.keys() & design.inputs.keys() & table.columns.keys()):
-        numbers = {number(text) for cells in sites.values(name) for text in islice(cells, 10 * _MOST_CODES)}
+        numbers: set[float] = set()
+        for cells in sites.values(name):
+            numbers.update(map(number, islice(cells, 10 * _MOST_CODES)))
         values = sorted(filter(np.isfinite, numbers))
         if 2 < len(values) <= _MOST_CODES and all(value.is_integer() for value in values):
             codes[name] = values
@@ -94,40 +99,52 @@ def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
 def describe_incomplete_rows(table: Table, parts: Iterable[Columns]) -> dict[str, str]:
     """Return a remark on each input for which rows are left out; raises RequestError if too few rows remain."""
     design = Design(table)
-    remarks = {}
-    total = 0
-    complete = 0
-    lacking = Counter[str]()
+    total_rows = 0
+    complete_rows = 0
+    missing = Counter[str]()
     not_positive = Counter[str]()
     for rows in parts:
-        total += len(rows)
-        complete += len(design.complete_rows(rows))
+        total_rows += len(rows)
+        complete_rows += len(design.complete_rows(rows))
         for name, column in design.inputs.items():
             cells = rows.values[design.source(name)]
             if isinstance(column, Category):
-                is_lacking = cells == len(column.levels)
+                is_missing = cells == len(column.levels)
             else:
-                is_lacking = np.isnan(cells)
-            lacking[name] += int(np.count_nonzero(is_lacking))
+                is_missing = np.isnan(cells)
+            missing[name] += int(np.count_nonzero(is_missing))
             not_positive[name] += int(np.count_nonzero(cells <= 0))
+
+    remarks = _describe_left_out(design, missing, not_positive)
+    terms = len(design.terms)
+    if complete_rows <= terms:
+        causes = []
+        for name, remark in remarks.items():
+            first_clause, _, _ = remark.partition(",")
+            causes.append(f"{name!r} {first_clause}")
+        problem = f"expected more complete rows than the {terms} terms, got {complete_rows} of {total_rows}"
+        raise RequestError("inputs", f"{problem}: choose fewer columns. {'; '.join(causes)}")
+    return remarks
+
+
+def _describe_left_out(design: Design, missing: Counter[str], not_positive: Counter[str]) -> dict[str, str]:
+    """Return remarks by column, from the number of missing and of non-positive values in each input."""
+    remarks = {}
     for name, column in design.inputs.items():
         source = design.source(name)
-        if lacking[name]:
+        if missing[name]:
             if isinstance(column, Category):
                 remedy = "add its levels"
             else:
                 remedy = 'set missing = "column"'
             remarks[source] = (
-                f"is missing or rare in {lacking[name]} rows, which are left out: {remedy}, or leave it out"
+                f"is missing or rare in {missing[name]} rows, which are left out: {remedy}, or leave it out"
             )
         if source != name and not_positive[name]:
             remark = f"is 0 or less in {not_positive[name]} rows, which have no logarithm and are left out"
-            remarks[source] = "; it also ".join(filter(None, [remarks.get(source), remark]))
-    terms = len(design.terms)
-    if complete <= terms:
-        causes = "; ".join(f"{name!r} {remark.partition(',')[0]}" for name, remark in remarks.items())
-        problem = f"expected more complete rows than the {terms} terms, got {complete} of {total}"
-        raise RequestError("inputs", f"{problem}: choose fewer columns. {causes}")
+            if source in remarks:
+                remark = f"{remarks[source]}; it also {remark}"
+            remarks[source] = remark
     return remarks
 
 
@@ -147,7 +164,7 @@ def describe_loose_bounds(table: Table, parts: Iterable[Columns]) -> dict[str, s
 def _count_cells(sites: Sites, name: str) -> list[Counter[str]]:
     """Return each site's cells that are not empty, in their standard spelling."""
     by_site = []
-    for counts, standard in zip(sites.values(name), sites.standardise(name, False), strict=True):
+    for counts, standard in zip(sites.values(name), sites.standardise(name, is_target=False), strict=True):
         cells = Counter[str]()
         for text, rows in counts.items():
             if not is_absent(standard[text]):

@@ -1,4 +1,4 @@
-"""What a private regression can find, from its declared rows, its terms and, if that is known, its event rate."""
+"""Forecast a private regression's precision from its declared rows, its terms and its event rate."""
 
 import math
 from collections.abc import Iterable, Iterator
@@ -22,7 +22,8 @@ from fedbucket.wording import SPACE, count
 ASSUMED_RATE = 0.2
 _LEAST_RATE = 1e-6
 _PER_LEVEL = 3.0  # a level's error over that of a standardised input, if one row in eight has it
-_ROWS_PER_NOISE = 8.0  # over parameters^1.5, from which the information stands out of its noise
+_ROWS_PER_NOISE = 8.0  # the information exceeds its noise from this many rows per (noise × parameters^1.5)
+_MAX_SUGGESTED_ROWS = 1e15
 # Fitted to the median widths of `benchmarks.tables.regression_coverage`: the least, and factors on the expected noise.
 _LEAST_WIDTH = 1.4
 _EVENT_NOISE = 1.4
@@ -35,7 +36,7 @@ class PlannedFit:
     """A private fit before it runs.
 
     Attributes:
-        noise_sd: of a total that spent the fit's whole budget.
+        noise_sd: the standard deviation of the noise in a total that spent the fit's whole budget.
         event_rate: the share of the rows with an event. A number or a count ignores it.
     """
 
@@ -58,19 +59,22 @@ class PlannedFit:
     @property
     def width(self) -> float:
         """A typical interval's width over that of an exact study."""
-        if self.sums.design.table.survival:
+        if self.sums.may_have_tail:
+            factor = _NUMBER_NOISE
+        elif self.sums.design.table.survival:
             factor = _SURVIVAL_NOISE
         else:
             factor = _EVENT_NOISE
-        factor = _NUMBER_NOISE if self.sums.may_have_tail else factor
         return math.hypot(_LEAST_WIDTH, factor * self._noise / self._sampling_error)
 
     @property
     def _variance(self) -> float:
         if self.sums.may_have_tail:
             return 1.0
-        is_binomial = self.sums.design.table.family == "binomial"
-        return max(self.event_rate * (1 - self.event_rate * is_binomial), _LEAST_RATE)
+        variance = self.event_rate
+        if self.sums.design.table.family == "binomial":
+            variance *= 1 - self.event_rate
+        return max(variance, _LEAST_RATE)
 
     @property
     def _noise(self) -> float:
@@ -82,7 +86,7 @@ class PlannedFit:
 
 
 def forecast_regression(settings: FederationSettings, event_rate: float | None = None) -> Forecast:
-    """Return what to know before a regression's budget is spent. Without `event_rate`, `ASSUMED_RATE` stands in."""
+    """Forecast a private regression's interval width. `event_rate` defaults to `ASSUMED_RATE`."""
     study = study_of(settings)
     table = study.table
     if not study.noise_sd or table.has_only_curves:
@@ -91,11 +95,9 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
         return Forecast(notices=(WEIGHTED_ROWS,))
     notices = [IGNORED_TAIL] if ignores_tail(table) else []
     if settings.rounds < PRIVATE_ROUNDS:
-        notices.append(
-            Notice(
-                "few-rounds", f"With fewer than {PRIVATE_ROUNDS} rounds, intervals are wider and more often withheld."
-            )
-        )
+        warning = f"With fewer than {PRIVATE_ROUNDS} rounds, intervals are wider and more often withheld."
+        notices.append(Notice("few-rounds", warning))
+
     rate = ASSUMED_RATE if event_rate is None else event_rate
     fit = PlannedFit(ClippedSums(Design(table)), study.rows, study.noise_at(fit_share(table)), rate)
     condition = "" if fit.sums.may_have_tail else _describe_rate(event_rate)
@@ -106,23 +108,21 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
             caveat = condition
         precision = f"Expect intervals about {fit.width:.1f} times as wide as those of an exact study{caveat}."
         return Forecast(precision, tuple(notices))
+
     unit = "person" if settings.protects_persons else "row"
     remedies = "; ".join(_list_remedies(settings, fit, unit))
-    notices.append(
-        Notice(
-            "excess-noise",
-            f"Intervals are likely to be withheld with {count(study.rows, f'declared {unit}')} and "
-            f"{count(fit.sums.slopes, 'term')}{condition}.",
-            remedy=f"What would help: {remedies}.",
-        )
-    )
+    rows = count(study.rows, f"declared {unit}")
+    terms = count(fit.sums.slopes, "term")
+    warning = f"Intervals are likely to be withheld with {rows} and {terms}{condition}."
+    notices.append(Notice("excess-noise", warning, remedy=f"What would help: {remedies}."))
     return Forecast(notices=tuple(notices))
 
 
 def measure_event_rate(table: Table, rows: Columns | Iterable[Columns]) -> float | None:
     """Return the share of the complete rows with an event; None if there are none. It has no noise: never send it."""
     total = events = 0
-    for part in map(Design(table).complete_rows, [rows] if isinstance(rows, Columns) else rows):
+    parts = [rows] if isinstance(rows, Columns) else rows
+    for part in map(Design(table).complete_rows, parts):
         outcomes = part.values[table.target]
         if table.classes:
             has_event = outcomes == table.classes.index(table.positive_class)
@@ -138,14 +138,17 @@ def measure_event_rate(table: Table, rows: Columns | Iterable[Columns]) -> float
 def _describe_rate(event_rate: float | None) -> str:
     if event_rate is None:
         return ", if about one in five has the outcome"
-    return f", if {float(f'{100 * event_rate:.2g}'):g}{SPACE}% have the outcome"
+    percent = float(f"{100 * event_rate:.2g}")
+    return f", if {percent:g}{SPACE}% have the outcome"
 
 
 def _list_remedies(settings: FederationSettings, fit: PlannedFit, unit: str) -> Iterator[str]:
     larger = fit
-    while not larger.expects_intervals and larger.rows < 1e15:
+    while not larger.expects_intervals and larger.rows < _MAX_SUGGESTED_ROWS:
         larger = replace(larger, rows=1.05 * larger.rows)
-    yield f"about {round(larger.rows, 1 - int(math.log10(larger.rows))):,.0f} {unit}s"
+    needed_rows = round(larger.rows, 1 - int(math.log10(larger.rows)))  # two significant digits
+    yield f"about {needed_rows:,.0f} {unit}s"
+
     clients = len(settings.client)
     if clients > 2 and (settings.secure_aggregation is None or settings.round.quorum < clients):
         yield "secure aggregation with all sites required"

@@ -93,21 +93,22 @@ class RegressionRequest(Specification, ModelRequest):
                 raise RequestError(field, "does not apply to a survival model", related=["time"])
 
     def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
-        request = self._within(scope, sites.names)
+        request = self._resolve(scope, sites.names)
+        valid_terms = [*sites.names, *(f"log({name})" for name in sites.names)]
         for term in request.inputs or ():
-            refuse_formula("inputs", term, [*sites.names, *(f"log({name})" for name in sites.names)])
+            refuse_formula("inputs", term, valid_terms)
         return propose_regression(
             sites,
             scope.target,
             scope.person,
             request,
-            scope.include or (),
-            scope.event_level,
-            scope.units.get(request.time or ""),
+            include=scope.include or (),
+            event_level=scope.event_level,
+            time_unit=scope.units.get(request.time or ""),
         )
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
-        request = self._within(scope, schema.columns)
+        request = self._resolve(scope, schema.columns)
         content = _adapt_schema(schema, scope.target, request)
         if request.time and not request.grid:
             request = replace(request, grid=_find_agreed_grid(schema, request.time))
@@ -115,6 +116,7 @@ class RegressionRequest(Specification, ModelRequest):
         table, _ = specify_table(content, ignored, request, include=None)
         if request.chooses_references and not schema.is_regression:
             table = choose_references(table)
+
         if table.survival is not None:
             unit = _find_unit(table, scope.units.get(table.survival.time))
             if request.steps:
@@ -122,7 +124,9 @@ class RegressionRequest(Specification, ModelRequest):
             else:
                 grid = request.grid
             table = _set_grid(table, grid, request, is_chosen=True)
-        if not request.private and not table.has_only_curves and (table.survival or self.site_effects is not False):
+
+        adjusts_for_site = table.survival is not None or self.site_effects is not False
+        if not request.private and not table.has_only_curves and adjusts_for_site:
             table = change_section(table, version=WITHHOLDING_VERSION)  # no rows show what is constant within sites
         table = _propose_site_effects(table, request)
         return self.adapt_to_roster(table, {_ANY_SITE: 1}, request.private)
@@ -168,7 +172,8 @@ class RegressionRequest(Specification, ModelRequest):
         """Return whether the fit is exact: its estimates should then be those of all rows."""
         return drafts.is_exact(content)
 
-    def _within(self, scope: Scope, names: Collection[str]) -> Self:
+    def _resolve(self, scope: Scope, names: Collection[str]) -> Self:
+        """Return the request with its columns spelled as in `names`, and with the scope's choice of privacy."""
         return replace(self.matched_with(names), private=self.private and scope.is_private)
 
 
@@ -185,38 +190,41 @@ def propose_regression(
 
     Args:
         include: inclusion criteria, such as `age >= 18`. Their columns need not be inputs.
-        event_level: as in `Scope`.
-        time_unit: that of the time column, if the user names it.
+        event_level: the level of the target that counts as the event.
+        time_unit: the unit of the time column, if the user names it.
     """
     event = None
     if request.event:
-        event = split_level(request.event, sites.names)[0]
+        event, _ = split_level(request.event, sites.names)
     for field, name in {"time": request.time, "event": event, "exposure": request.exposure}.items():
         if name and name not in sites.names:
             raise RequestError(field, f"expected a column of every table, got {name!r}: {', '.join(sites.names[:10])}")
+
     levels = None
     has_grid = bool(request.grid)
     if request.time and event:
         file_survey.require_numbers(sites, request.time, "times that are numbers from 0 on")
         levels = file_survey.read_event_levels(sites, event)
         request = replace(request, grid=request.grid or file_survey.propose_grid(sites, request.time))
-    categories = [split_level(each, sites.names)[0] for each in request.references]
-    categories += [request.group] if request.group else []
+
+    categories = []
+    for reference in request.references:
+        column, _ = split_level(reference, sites.names)
+        categories.append(column)
+    if request.group:
+        categories.append(request.group)
     proposal = propose(sites, event or target, DEFAULT_MODEL, person, categories)
     content = _adapt_files(sites, proposal.table, request, levels)
     ignored = {name: reason for name, reason in proposal.ignored.items() if name not in content["columns"]}
     table, unused = specify_table(content, ignored, request, include)
     table = with_event(table, event_level)
+
     rows = PooledRows(sites.sources, table)
     table = _adapt_grid(table, rows, request, has_grid, time_unit)
     if request.chooses_references:
-        table = choose_references(table, rows.sample(), [name for name in table.features if sites.list_orders(name)])
-    doubtful = _describe_codes(sites, table) | file_survey.describe_incomplete_rows(table, rows)
-    for name in table.non_negative:  # a prediction may have ignored these columns
-        for doubt in sites.list_time_doubts(name):
-            doubtful[name] = doubt
-    if request.private:
-        doubtful |= file_survey.describe_loose_bounds(table, rows)
+        ordered_categories = [name for name in table.features if sites.list_orders(name)]
+        table = choose_references(table, rows.sample(), ordered_categories)
+    doubtful = _find_doubts(sites, table, rows, request)
     table, notices = _adjust_for_site(table, rows.by_site, request)
     return replace(
         RegressionProposal(**vars(proposal), event_rate=measure_event_rate(table, rows)),
@@ -229,20 +237,32 @@ def propose_regression(
     )
 
 
+def _find_doubts(sites: Sites, table: Table, rows: PooledRows, request: Specification) -> dict[str, str]:
+    """Return a remark on each column that the user should check."""
+    doubtful = _describe_codes(sites, table) | file_survey.describe_incomplete_rows(table, rows)
+    for name in table.non_negative:  # a prediction may have ignored these columns
+        for doubt in sites.list_time_doubts(name):
+            doubtful[name] = doubt
+    if request.private:
+        doubtful |= file_survey.describe_loose_bounds(table, rows)
+    return doubtful
+
+
 def with_site_effects(table: Table, examples: Mapping[str, int]) -> Table:
-    """Return the table with an intercept for each of the clients, which declare so many examples."""
+    """Return the table with an intercept for each client. `examples` has each client's declared rows."""
     table = change_section(table, site_effects=order_sites(examples))
-    _ = Design(table).terms  # refuses too many
+    _ = Design(table).terms  # raises SettingsError if there are too many terms
     return table
 
 
 def count_rounds(table: Table, is_private: bool) -> int:
     """Return the setting `rounds`."""
-    return table.entry.fixed_rounds(table) or (PRIVATE_ROUNDS if is_private else _EXACT_ROUNDS)
+    default_rounds = PRIVATE_ROUNDS if is_private else _EXACT_ROUNDS
+    return table.entry.fixed_rounds(table) or default_rounds
 
 
 def describe_regression(settings: FederationSettings) -> Iterator[str]:
-    """Yield the regression in one phrase, and then what to know before it runs."""
+    """Yield a phrase that names the regression, and a sentence on its adjustment for site."""
     table = settings.table
     assert table is not None, "a regression has a schema"
     if table.classes:
@@ -274,8 +294,8 @@ def _adjust_for_site(table: Table, sites: list[StoredRows], request: Specificati
     if request.site_effects is False and not is_required:
         return table, []
     inseparable = site_adjustment.find_inseparable_inputs(table, sites)
-    is_unseen = request.site_effects and len(sites) == 1  # one file cannot show it
-    if (inseparable or is_unseen) and is_required and not request.private:
+    cannot_check = request.site_effects and len(sites) == 1  # one file cannot show what is constant within sites
+    if (inseparable or cannot_check) and is_required and not request.private:
         table = change_section(table, version=WITHHOLDING_VERSION)
     if not inseparable:
         return _propose_site_effects(table, request), []
@@ -283,7 +303,7 @@ def _adjust_for_site(table: Table, sites: list[StoredRows], request: Specificati
 
 
 def _adapt_grid(table: Table, rows: PooledRows, request: Specification, is_given: bool, unit: str | None) -> Table:
-    """Return the table with the grid that suits the rows. A private study keeps its few steps unless it asks."""
+    """Return the table with a grid that suits the rows. A private study keeps its coarse grid without `steps`."""
     if table.survival is None:
         return table
     longest = [np.nanmax(part.values[table.survival.time], initial=0.0) for part in rows]
@@ -295,15 +315,17 @@ def _adapt_grid(table: Table, rows: PooledRows, request: Specification, is_given
 
 
 def _set_grid(table: Table, grid: Sequence[float], request: Specification, is_chosen: bool) -> Table:
-    is_fine = not request.private and (request.steps is not None or (is_chosen and time_grid.is_fine(grid)))
+    """Store the grid with the horizon in it. `is_chosen` means that it comes from the user or from a schema."""
+    asks_for_fine_grid = request.steps is not None or (is_chosen and time_grid.is_fine(grid))
+    is_fine = not request.private and asks_for_fine_grid
     grid = time_grid.add_horizon(grid, request.horizon, request.steps)
     return change_section(table, grid=grid, horizon=request.horizon, fine_grid=is_fine)
 
 
-def _find_unit(table: Table, named: str | None) -> str | None:
+def _find_unit(table: Table, requested_unit: str | None) -> str | None:
     assert table.survival is not None, "only a survival model has a time"
     time = table.survival.time
-    return time_grid.find_time_unit(named or getattr(table.columns[time], "unit", None) or time)
+    return time_grid.find_time_unit(requested_unit or getattr(table.columns[time], "unit", None) or time)
 
 
 def _adapt_files(sites: Sites, proposed: Table, request: Specification, events: list[str] | None) -> dict[str, Any]:
@@ -315,7 +337,7 @@ def _adapt_files(sites: Sites, proposed: Table, request: Specification, events: 
     content = proposed.model_dump(mode="json")
     target = proposed.target
     columns = content["columns"]
-    numeric_outcomes = {*filter(None, [request.time, request.exposure])} - {target}
+    numeric_outcomes = {name for name in (request.time, request.exposure) if name and name != target}
     for name, column in columns.items():
         column.pop("missing", None)
         # A flag with a rare value is proposed as a number, and its scale is known.
@@ -323,28 +345,34 @@ def _adapt_files(sites: Sites, proposed: Table, request: Specification, events: 
             column |= {"centre": 0, "scale": 1}
     columns |= {name: sites.describe_number(name) for name in numeric_outcomes}
     content["ignore"] = [name for name in proposed.ignore if name not in numeric_outcomes]
+
     family = request.choose_family(has_classes=bool(proposed.classes))
     if events is not None:
         columns[target] = {"kind": "category", "levels": events}
     elif family != "binomial":
-        expected, lowest = ("counts from 0 on", 0.0) if family == "poisson" else ("numbers", -math.inf)
-        file_survey.require_numbers(sites, target, expected, lowest)
+        if family == "poisson":
+            file_survey.require_numbers(sites, target, "counts from 0 on")
+        else:
+            file_survey.require_numbers(sites, target, "numbers", lowest=-math.inf)
         if request.exposure:
             file_survey.require_numbers(sites, request.exposure, "exposures that are numbers from 0 on")
-        content["task"], columns[target] = "regression", sites.describe_number(target)
+        content["task"] = "regression"
+        columns[target] = sites.describe_number(target)
     return content
 
 
 def _adapt_schema(schema: Table, target: str | None, request: Specification) -> dict[str, Any]:
     """Return the content of a table with the request's outcome, on the columns of a schema."""
     if request.event:
-        target = find_column(schema, "event", split_level(request.event, schema.columns)[0])
+        event, _ = split_level(request.event, schema.columns)
+        target = find_column(schema, "event", event)
     else:
         target = find_column(schema, "target", target or schema.target)
-    named = {"time": request.time, "exposure": request.exposure, "group": request.group}
-    kept = {find_column(schema, field, name) for field, name in named.items() if name}
-    kept |= {source_column(name, schema.columns) for name in request.inputs}
-    content = retarget(schema, "survival" if request.time else "glm", target, kept)
+    column_fields = {"time": request.time, "exposure": request.exposure, "group": request.group}
+    needed_columns = {find_column(schema, field, name) for field, name in column_fields.items() if name}
+    needed_columns |= {source_column(name, schema.columns) for name in request.inputs}
+    model = "survival" if request.time else "glm"
+    content = retarget(schema, model, target, needed_columns)
     if not schema.is_regression:  # a prediction encodes a missing value, whereas a regression leaves out its row
         for column in content["columns"].values():
             column.pop("missing", None)

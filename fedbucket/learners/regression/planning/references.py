@@ -15,7 +15,7 @@ from fedbucket.tables.schema.levels import find_baseline
 # The least size of a reference over that of the largest level. A rare one widens the interval of every other level.
 _LEAST_NATURAL = 0.1
 _LEAST_ARBITRARY = 0.5
-_GRADED = re.compile(r"(?i).*(\d|\b(i{1,3}|iv|v)[abc]?$).*")
+_GRADED = re.compile(r"(?i).*(\d|\b(i{1,3}|iv|v)[abc]?$).*")  # has a digit, or ends with a stage such as "IIIa"
 
 
 def choose_references(table: Table, rows: Columns | None = None, ordered: Collection[str] = ()) -> Table:
@@ -32,16 +32,14 @@ def choose_references(table: Table, rows: Columns | None = None, ordered: Collec
         if not isinstance(column, Category) or column.reference is not None:
             continue
         if complete is None:
-            places = np.arange(len(column.levels))
+            counts = np.ones(len(column.levels), np.int64)
         else:
-            places = complete.values[name]
-        counts = np.bincount(places, minlength=len(column.levels))
-        sizes = {
-            column.levels[index]: int(counts[index]) for index in table.included_levels(name) if column.levels[index]
-        }
+            counts = np.bincount(complete.values[name], minlength=len(column.levels))
+        sizes = {column.levels[index]: int(counts[index]) for index in table.included_levels(name)}
+        sizes.pop("", None)
         if len(sizes) < 2:
             continue
-        reference = _choose_level(sizes, name in ordered)
+        reference = _choose_level(sizes, is_ordered=name in ordered)
         if reference != column.levels[design.reference_of(name)]:
             columns[name] = column.model_copy(update={"reference": reference})
     return table.model_copy(update={"columns": columns})
@@ -49,8 +47,10 @@ def choose_references(table: Table, rows: Columns | None = None, ordered: Collec
 
 def _choose_level(sizes: Mapping[str, int], is_ordered: bool) -> str:
     levels = list(sizes)
-    largest = max(sizes, key=sizes.__getitem__)
-    natural = find_baseline(levels) or (levels[0] if is_ordered else _find_lowest_grade(levels))
+    largest = max(sizes, key=lambda level: sizes[level])
+    natural = find_baseline(levels)
+    if not natural:
+        natural = levels[0] if is_ordered else _find_lowest_grade(levels)
     if natural is None:
         if sizes[levels[0]] >= _LEAST_ARBITRARY * sizes[largest]:
             return levels[0]
@@ -65,5 +65,12 @@ def _find_lowest_grade(levels: Sequence[str]) -> str | None:
     if not any(math.isnan(number(level)) for level in levels):
         return min(levels, key=number)
     if all(map(_GRADED.fullmatch, levels)):
-        return min(levels, key=lambda level: (level[0] not in "<≤", [*map(float, re.findall(r"\d+\.?\d*", level))]))
+        return min(levels, key=_rank_grade)
     return None
+
+
+def _rank_grade(level: str) -> tuple[int, list[float]]:
+    """Return a sort key that puts a level such as "<40" first, and orders the others by their numbers."""
+    priority = 0 if level.startswith(("<", "≤")) else 1
+    numbers = [float(text) for text in re.findall(r"\d+\.?\d*", level)]
+    return priority, numbers

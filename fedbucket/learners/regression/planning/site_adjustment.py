@@ -1,7 +1,8 @@
-"""Whether a new regression can have the site effects that it gets by default."""
+"""Decide whether a new regression can have the site effects that it gets by default."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import chain
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +14,7 @@ from fedbucket.learners.regression.planning.forecast import forecast_regression
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
+from fedbucket.protocol.sums import State
 from fedbucket.tables.blocks.streaming import StoredRows
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
@@ -27,47 +29,67 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
     if len(sites) < 2 or not design.inputs:
         return []
 
-    def read_chunks(*chosen: StoredRows) -> Iterator[Columns]:
-        return (chunk for site in chosen for rows in site for chunk in design.complete_rows(rows).chunks())
-
     sizes = Counter[StoredRows]()
     sums = np.zeros(len(design.numbers))
     for site in sites:
-        for chunk in read_chunks(site):
+        for chunk in _read_chunks(design, [site]):
             sizes[site] += len(chunk)
             sums += [np.nan_to_num(design.values_of(name, chunk.values)).sum() for name in design.numbers]
     if len(sizes) < 2:
         return []
+
     state = design.initial_state()
     state["design.centres"] = sums / sizes.total()
-    totals = {site: sum(design.matrix(state, each.values).sum(axis=0) for each in read_chunks(site)) for site in sizes}
+    totals = {}
+    for site in sizes:
+        totals[site] = sum(design.matrix(state, chunk.values).sum(axis=0) for chunk in _read_chunks(design, [site]))
 
-    def scatter(*chosen: StoredRows) -> Floats:
-        means = sum(totals[site] for site in chosen) / sum(sizes[site] for site in chosen)
-        centred = (design.matrix(state, chunk.values) - means for chunk in read_chunks(*chosen))
-        return np.asarray(sum(each.T @ each for each in centred))
+    def scatter(group: Sequence[StoredRows]) -> Floats:
+        """Return Σ (x − mean)·(x − mean)ᵀ over the rows of a group of sites."""
+        means = sum(totals[site] for site in group) / sum(sizes[site] for site in group)
+        centred = (design.matrix(state, chunk.values) - means for chunk in _read_chunks(design, group))
+        return np.asarray(sum(matrix.T @ matrix for matrix in centred))
 
-    def is_informative(site: StoredRows) -> bool:
-        events = sum(int(np.count_nonzero(response_of(design, state, each.values))) for each in read_chunks(site))
-        return table.family == "gaussian" or (events > 0 and not (table.family == "binomial" and events == sizes[site]))
+    pooled_scatter = scatter(list(sizes))
+    within_scatter = np.zeros_like(pooled_scatter)
+    for site, rows in sizes.items():
+        if _has_varying_outcome(design, state, site, rows):
+            within_scatter += scatter([site])
 
-    total = scatter(*sizes)
-    within = sum((scatter(site) for site in sizes if is_informative(site)), np.zeros_like(total))
-    lost = _find_aliased(within, np.diag(total)) & ~_find_aliased(total, np.diag(total))
-    return sorted({design.source(factor.column) for index in np.flatnonzero(lost) for factor in design.terms[index]})
+    variances = np.diag(pooled_scatter)
+    is_lost = _find_aliased(within_scatter, variances) & ~_find_aliased(pooled_scatter, variances)
+    lost_factors = chain.from_iterable(design.terms[index] for index in np.flatnonzero(is_lost))
+    return sorted({design.source(factor.column) for factor in lost_factors})
+
+
+def _read_chunks(design: Design, sites: Sequence[StoredRows]) -> Iterator[Columns]:
+    for site in sites:
+        for rows in site:
+            yield from design.complete_rows(rows).chunks()
+
+
+def _has_varying_outcome(design: Design, state: State, site: StoredRows, rows: int) -> bool:
+    """Return whether a site informs the slopes. Its own intercept would fit no events, or only events, perfectly."""
+    if design.table.family == "gaussian":
+        return True
+    events = 0
+    for chunk in _read_chunks(design, [site]):
+        events += int(np.count_nonzero(response_of(design, state, chunk.values)))
+    has_only_events = design.table.family == "binomial" and events == rows
+    return events > 0 and not has_only_events
 
 
 def _find_aliased(scatter: Floats, variances: Floats) -> NDArray[np.bool_]:
     scales = np.sqrt(np.where(variances > 0, variances, 1.0))
-    values, vectors = np.linalg.eigh(scatter / np.outer(scales, scales))
-    return np.asarray(np.square(vectors[:, values < _SINGULAR]).sum(axis=1) > 1e-6)
+    eigenvalues, eigenvectors = np.linalg.eigh(scatter / np.outer(scales, scales))
+    null_space = eigenvectors[:, eigenvalues < _SINGULAR]
+    return np.asarray(np.square(null_space).sum(axis=1) > 1e-6)
 
 
 def warn_of_inseparable(inputs: Sequence[str], is_adjusted: bool) -> Notice:
-    """Return what follows from inputs that cannot be separated from site."""
-    cause = (
-        f"{list_some([*map(repr, inputs)])} cannot be separated from site, as when an input is constant within sites."
-    )
+    """Return the warning of inputs that cannot be separated from site."""
+    names = list_some([repr(name) for name in inputs])
+    cause = f"{names} cannot be separated from site, as when an input is constant within sites."
     if is_adjusted:
         return Notice("withheld", cause, "Such terms will have no estimate.")
     return Notice("site-confounding", _UNADJUSTED, cause, "To adjust for site, choose other inputs.")

@@ -1,4 +1,4 @@
-"""What a regression is asked for, and the `[table]` that this gives on some columns. No data are read."""
+"""The specification of a regression, and its translation into a `[table]`. No data are read."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -67,16 +67,17 @@ class Specification:
     steps: int | None = None
 
     def matched_with(self, names: Collection[str]) -> Self:
-        """Return the same with its columns spelled as in `names`."""
+        """Return the specification with its columns spelled as in `names`."""
         columns = {"exposure": self.exposure, "time": self.time, "event": self.event, "group": self.group}
-        matched: dict[str, Any] = {field: text and match_leading_name(text, names) for field, text in columns.items()}
+        matched: dict[str, Any] = {field: match_leading_name(text, names) for field, text in columns.items() if text}
+        if self.main_input:
+            matched["main_input"] = match_term(self.main_input, names)
         return replace(
             self,
             **matched,
             interactions=[match_term(each, names) for each in self.interactions],
             references=[match_leading_name(each, names) for each in self.references],
             inputs=[match_term(each, names) for each in self.inputs],
-            main_input=self.main_input and match_term(self.main_input, names),
         )
 
     def choose_family(self, has_classes: bool) -> str:
@@ -94,13 +95,15 @@ def specify_table(
     """Return the regression's table, and the columns that it does not use with the reason; raises RequestError.
 
     Args:
-        content: of a table with the outcome's columns and every possible input. It is changed.
+        content: the settings of a table with the outcome's columns and every possible input. It is changed in place.
         ignored: why each of the other columns cannot be an input.
         include: inclusion criteria, whose columns need not be inputs; None keeps those of `content`.
     """
     columns = content["columns"]
     names = {*columns, *ignored}
-    _require_inputs("group", [asked.group] if asked.group else [], columns, ignored)
+    if asked.group:
+        _require_inputs("group", [asked.group], columns, ignored)
+
     content["model"] = "survival" if asked.time else "glm"
     if asked.time:
         section = _specify_survival(content, asked, names)
@@ -113,14 +116,19 @@ def specify_table(
         content["method"] = NEWEST_METHOD
         section["version"] = WITHHOLDING_VERSION
     content[content["model"]] = section
+
     unused = _select_inputs(content, ignored, asked, include)
     section["main_input"] = _find_main_input(asked.main_input, section.get("inputs", ()))
-    section["interactions"] = [_split_pair(each, names) for each in asked.interactions]
-    for name, level in (split_level(each, names) for each in asked.references):
+    section["interactions"] = [_split_pair(text, names) for text in asked.interactions]
+    for reference in asked.references:
+        name, level = split_level(reference, names)
         _require_inputs("references", [name], columns, {**ignored, **unused})
         columns[name] |= {"reference": word(level or "")}
+
     table = build_table(content, FIELDS)
-    return table if include is None else with_criteria(table, include), unused
+    if include is not None:
+        table = with_criteria(table, include)
+    return table, unused
 
 
 def change_section(table: Table, **changes: Any) -> Table:
@@ -130,13 +138,13 @@ def change_section(table: Table, **changes: Any) -> Table:
     return build_table(content, FIELDS)
 
 
-def _specify_survival(content: dict[str, Any], asked: Specification, names: Collection[str]) -> dict[str, Any]:
-    target, level = split_level(asked.event or "", names)
+def _specify_survival(content: dict[str, Any], request: Specification, names: Collection[str]) -> dict[str, Any]:
+    target, level = split_level(request.event or "", names)
     levels = content["columns"][content["target"]].get("levels", ())
     if len(levels) != 2:
         raise RequestError("event", f"expected a category with two levels, and {target!r} has {len(levels)}")
     event = _guess_event(target, levels) if level is None else word(level)
-    return {"time": asked.time, "event": event, "group": asked.group, "grid": list(asked.grid)}
+    return {"time": request.time, "event": event, "group": request.group, "grid": list(request.grid)}
 
 
 def _guess_event(name: str, levels: Sequence[str]) -> str:
@@ -146,21 +154,21 @@ def _guess_event(name: str, levels: Sequence[str]) -> str:
     raise RequestError("event", f"which of {levels[0]!r} and {levels[1]!r} is the event? Give it as {name}=LEVEL")
 
 
-def _specify_glm(content: dict[str, Any], asked: Specification) -> dict[str, Any]:
+def _specify_glm(content: dict[str, Any], request: Specification) -> dict[str, Any]:
     target = content["columns"][content["target"]]
-    family = asked.choose_family(has_classes=target["kind"] == "category")
-    if family == "binomial" and asked.bounds:
+    family = request.choose_family(has_classes=target["kind"] == "category")
+    if family == "binomial" and request.bounds:
         raise RequestError("bounds", "expected the gaussian or the poisson family", related=["family"])
     if family != "binomial" and target["kind"] == "numeric":
-        target["range"] = asked.bounds or target.get("range")
-        if asked.private and target["range"] is None:
+        target["range"] = request.bounds or target.get("range")
+        if request.private and target["range"] is None:
             problem = f"differential privacy needs public bounds on {content['target']!r}: give them, or turn it off"
             raise RequestError("bounds", problem, related=["bounds", "is_private"])
-    return {"family": family, "exposure": asked.exposure}
+    return {"family": family, "exposure": request.exposure}
 
 
 def _select_inputs(
-    content: dict[str, Any], ignored: Mapping[str, str], asked: Specification, include: Sequence[str] | None
+    content: dict[str, Any], ignored: Mapping[str, str], request: Specification, include: Sequence[str] | None
 ) -> dict[str, str]:
     """Move the columns that neither an input nor a criterion needs to `ignore`, and return them with the reason.
 
@@ -168,31 +176,35 @@ def _select_inputs(
     """
     columns = content["columns"]
     section = content[content["model"]]
-    outcomes = {content["target"], *filter(None, [asked.time, asked.exposure])}
-    if asked.inputs:
-        inputs = {name for name in asked.inputs if name}
+    outcomes = {content["target"]} | {name for name in (request.time, request.exposure) if name}
+    if request.inputs:
+        inputs = {name for name in request.inputs if name}
     else:
         inputs = columns.keys() - outcomes
-    if inputs and asked.group:
-        inputs.add(asked.group)
+    if inputs and request.group:
+        inputs.add(request.group)
     sources = {source_column(name, {*columns, *ignored}) for name in inputs}
     _require_inputs("inputs", sorted(sources), columns, ignored)
     inputs -= outcomes
     termless = {name for name in inputs if len(columns.get(name, {}).get("levels", ())) == 1}
     inputs = inputs - termless
     sources = sources - termless
+
     if include is None:
         criteria = content.get("include", {})
     else:
         criteria = _parse_criteria(content, include)
-    unused = [name for name in columns if name not in {*outcomes, *sources, *criteria, asked.group}]
+    needed = {*outcomes, *sources, *criteria, request.group}
+    unused = [name for name in columns if name not in needed]
     for name in unused:
         del columns[name]
     content["ignore"] = [*content["ignore"], *unused]
     content["learned"] = [name for name in content["learned"] if name not in unused]
     if not inputs or inputs != columns.keys() - outcomes:
         section["inputs"] = sorted(inputs)
-    return {name: _TERMLESS if name in termless else "is not among the chosen inputs" for name in unused}
+
+    reasons = dict.fromkeys(unused, "is not among the chosen inputs")
+    return reasons | {name: _TERMLESS for name in unused if name in termless}
 
 
 def _parse_criteria(content: Mapping[str, Any], include: Sequence[str]) -> Collection[str]:
@@ -209,8 +221,9 @@ def _find_main_input(name: str | None, inputs: Collection[str]) -> str | None:
 
 
 def _split_pair(text: str, names: Collection[str]) -> list[str]:
-    for place, letter in enumerate(text):
-        pair = [text[:place], text[place + 1 :]]
+    """Split FIRST:SECOND at the colon that leaves two known inputs. A column's name may itself contain colons."""
+    for index, letter in enumerate(text):
+        pair = [text[:index], text[index + 1 :]]
         if letter == ":" and all(source_column(name, names) in names for name in pair):
             return pair
     raise RequestError("interactions", f"expected two columns as FIRST:SECOND, got {text!r}")

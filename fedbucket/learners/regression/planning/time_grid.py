@@ -16,7 +16,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 FOLLOWED = 0.95  # the quantile of the times up to which a grid reaches
 _EVENTS_PER_STEP = 10  # in each group
-_COARSE = 7  # steps that any study may have, as a private one does
+_COARSE_STEPS = 7  # steps that any study may have, as a private one does
 _MONTH = 365.25 / 12  # days
 _MONTHS = (1, 2, 3, 6, 12, 24, 60, 120)
 _CALENDAR_STEPS: dict[str, Sequence[float]] = {
@@ -46,21 +46,24 @@ def choose_grid(table: Table, rows: Columns, unit: str | None, steps: int | None
         return list(survival.grid)
     times = rows.values[survival.time]
     end = max(float(np.quantile(times, FOLLOWED)), horizon or 0.0)
-    grids = _list_grids(end, unit, is_whole=not (times % 1).any())
+    are_whole_numbers = not (times % 1).any()
+    grids = _list_grids(end, unit, is_whole=are_whole_numbers)
     if steps is not None:
         return next(grid for grid in grids if len(grid) <= steps)
+
     has_event = rows.values[table.target] == table.classes.index(survival.event)
     if survival.group:
         groups = rows.values[survival.group]
     else:
         groups = np.zeros(len(rows))
     events = [times[has_event & (groups == group)] for group in range(len(LifeTable(table).groups))]
-    return next(grid for grid in grids if len(grid) <= _COARSE or _has_enough_events(grid, events))
+    return next(grid for grid in grids if len(grid) <= _COARSE_STEPS or _has_enough_events(grid, events))
 
 
 def divide_grid(grid: Sequence[float], unit: str | None, steps: int) -> list[float]:
-    """Return at most so many calendar steps up to about the end of another grid."""
-    return next(each for each in _list_grids(grid[-1], unit, is_whole=False) if len(each) <= steps)
+    """Return at most `steps` calendar steps up to about the end of `grid`."""
+    candidates = _list_grids(grid[-1], unit, is_whole=False)
+    return next(candidate for candidate in candidates if len(candidate) <= steps)
 
 
 def add_horizon(grid: Sequence[float], horizon: float | None, steps: int | None = None) -> list[float]:
@@ -68,8 +71,11 @@ def add_horizon(grid: Sequence[float], horizon: float | None, steps: int | None 
     if horizon is None:
         return list(grid)
     nearest = min(grid, key=lambda time: abs(time - horizon))
-    is_replaced = abs(nearest - horizon) < grid[0] / 2 or len(grid) >= (steps or MOST_STEPS)
-    return sorted([horizon, *(time for time in grid if time != nearest or not is_replaced)])
+    is_near = abs(nearest - horizon) < grid[0] / 2
+    is_full = len(grid) >= (steps or MOST_STEPS)
+    if is_near or is_full:
+        grid = [time for time in grid if time != nearest]
+    return sorted([horizon, *grid])
 
 
 def check_horizon(times: Floats, horizon: float | None) -> None:
@@ -80,13 +86,13 @@ def check_horizon(times: Floats, horizon: float | None) -> None:
 
 
 def warn_of_event_times(settings: FederationSettings) -> Iterator[Notice]:
-    """Yield a notice for exact curves whose grid was asked to be fine, or must be by the declared rows."""
+    """Warn of exact curves whose grid is fine, either by request or in relation to the declared rows."""
     table = settings.table
     if table is None or table.survival is None or settings.guarantee is not None:
         return
     steps = len(table.survival.grid)
     rows = sum(entry.examples for entry in settings.client)
-    if table.survival.fine_grid or (steps > _COARSE and rows < _EVENTS_PER_STEP * steps):
+    if table.survival.fine_grid or (steps > _COARSE_STEPS and rows < _EVENTS_PER_STEP * steps):
         yield Notice(
             "event-times",
             f"With {steps} exact steps, the curves can show single patients' event times.",
@@ -96,26 +102,37 @@ def warn_of_event_times(settings: FederationSettings) -> Iterator[Notice]:
 
 def is_fine(grid: Sequence[float]) -> bool:
     """Return whether a grid has more steps than a study gets regardless of its events."""
-    return len(grid) > _COARSE
+    return len(grid) > _COARSE_STEPS
 
 
 def _has_enough_events(grid: Sequence[float], events: Sequence[Floats]) -> bool:
-    """Judge by the median too, because the mean hides a long tail of steps with a single event."""
-    counts = [np.diff(np.searchsorted(np.sort(own), [0, *grid], "right")) for own in events if len(own)]
-    return bool(counts) and all(
-        own.mean() >= _EVENTS_PER_STEP and np.median(own) >= _EVENTS_PER_STEP / 2 for own in counts
-    )
+    """Return whether each group with events has enough of them per step. `events` has each group's event times."""
+    groups = [times for times in events if len(times)]
+    for times in groups:
+        counts = np.diff(np.searchsorted(np.sort(times), [0, *grid], "right"))
+        # The mean alone would hide a long tail of steps with a single event.
+        if counts.mean() < _EVENTS_PER_STEP or np.median(counts) < _EVENTS_PER_STEP / 2:
+            return False
+    return bool(groups)
 
 
 def _list_grids(end: float, unit: str | None, is_whole: bool) -> Iterator[list[float]]:
     """Yield equally spaced grids up to about `end`, from the finest that is allowed to a single step."""
     power = math.floor(math.log10(end))
-    steps = [factor * 10.0**exponent for exponent in range(power - 2, power + 2) for factor in (1, 2, 5)]
+    steps = []
+    for exponent in range(power - 2, power + 2):
+        steps += [factor * 10.0**exponent for factor in (1, 2, 5)]
     calendar = _CALENDAR_STEPS.get(unit or "")
     if calendar:
-        steps = sorted([*calendar, *(step for step in steps if not calendar[0] <= step <= calendar[-1])])
+        beyond_calendar = [step for step in steps if not calendar[0] <= step <= calendar[-1]]
+        steps = sorted([*calendar, *beyond_calendar])
+
     for step in steps:
         count = max(round(end / step), 1)
-        if count <= MOST_STEPS and (step >= 1 or not is_whole):
-            times = (step * index for index in range(1, count + 1))
-            yield [float(round(time)) if step >= 1 else float(f"{time:.12g}") for time in times]
+        if count > MOST_STEPS:
+            continue
+        times = [step * index for index in range(1, count + 1)]
+        if step >= 1:
+            yield [float(round(time)) for time in times]
+        elif not is_whole:
+            yield [float(f"{time:.12g}") for time in times]

@@ -16,9 +16,10 @@ import numpy as np
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.private_fit.clipped_intervals import conclude, publish_point
-from fedbucket.learners.regression.private_fit.clipped_newton import MEASUREMENTS, ClippedNewton, LateTally
+from fedbucket.learners.regression.private_fit.clipped_newton import MEASUREMENTS, ClippedNewton
 from fedbucket.learners.regression.private_fit.clipped_sums import EDGES, ClippedSums
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
+from fedbucket.learners.regression.private_fit.state import ClippedState
 from fedbucket.learners.regression.status import Status, model_tensors
 from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
 from fedbucket.learners.sums.ranges import RangeFinder
@@ -30,14 +31,18 @@ from fedbucket.tables.rows.encoding import Floats
 
 Stage = Literal["ranges", "totals", "histogram", "step", "last histogram", "measurement", "curves"]
 
-# Shares of μ². Ranges and curves come off the top, and the others divide the rest.
+# Shares of μ². Ranges and curves come off the top. The others, with `MEASUREMENTS`, divide the rest.
 _RANGES_SHARE = 0.1
 _CURVES_SHARE = 0.1
-_TOTALS, _HISTOGRAMS, _STEPS, _LAST_HISTOGRAM = 0.02, 0.09, 0.235, 0.035  # and MEASUREMENTS
+_TOTALS_SHARE = 0.02
+_HISTOGRAMS_SHARE = 0.09
+_STEPS_SHARE = 0.235
+_LAST_HISTOGRAM_SHARE = 0.035
+
 _STEPS_PER_ROUND = 0.3
 _QUANTILES = np.array([0.025, 0.16, 0.5, 0.84, 0.975])
-_LEAST_SPREAD = 1e-3  # of a column, over its median
-_NO_SPREAD = 1e-11  # the range rounds saw zeros only
+_LEAST_SPREAD = 1e-3  # the smallest scale of a column, relative to its median
+_NO_SPREAD = 1e-11  # a smaller spread means that the range rounds saw only zeros
 _DISAGREEMENT = 6  # standard deviations
 
 
@@ -54,7 +59,9 @@ def fit_share(table: Table) -> float:
 def noise_in_cases(study: Study) -> float:
     """Return the standard deviation of the noise in the number of events, or in the total of a count."""
     sums = ClippedSums(Design(study.table))
-    per_total = study.noise_at(fit_share(study.table) * _TOTALS / 3)  # rows, responses and exposures share the round
+    per_total = study.noise_at(
+        fit_share(study.table) * _TOTALS_SHARE / 3
+    )  # rows, responses and exposures share the round
     return float(sums.largest_response * np.sqrt(sums.pieces) * per_total)
 
 
@@ -66,12 +73,12 @@ def counts_disagree(table: Table, state: State) -> bool:
     if table.has_only_curves or table.regression.version == 1:
         return False
     flow = read_flow(state)
-    first = float(state["model.counts"][0])
-    if flow is None or not first:  # the round of the totals was void
+    first_count = float(ClippedState(state).counts.rows)
+    if flow is None or not first_count:  # the round of the totals was void
         return False
     # Incomplete rows are counted with at most the fit's whole budget, so their noise bounds that of the totals.
-    first_sd = flow["incomplete"].error * np.sqrt(3 / _TOTALS)
-    return bool(abs(first - flow["used"].value) > _DISAGREEMENT * np.hypot(first_sd, flow["used"].error))
+    first_sd = flow["incomplete"].error * np.sqrt(3 / _TOTALS_SHARE)
+    return bool(abs(first_count - flow["used"].value) > _DISAGREEMENT * np.hypot(first_sd, flow["used"].error))
 
 
 class ClippedLearner(SumLearner):
@@ -105,9 +112,11 @@ class ClippedLearner(SumLearner):
         if rows.persons is None or not len(rows):
             yield from rows.chunks()
             return
-        groups = rows.persons % len(list(rows.chunks()))
+        chunk_count = len(list(rows.chunks()))
+        groups = rows.persons % chunk_count
         order = np.argsort(groups.astype(np.min_scalar_type(groups.max())), kind="stable")  # a radix sort
-        for members in np.split(order, np.cumsum(np.bincount(groups))[:-1]):
+        group_ends = np.cumsum(np.bincount(groups))
+        for members in np.split(order, group_ends[:-1]):
             if len(members):
                 yield rows.take(members)
 
@@ -135,73 +144,91 @@ class ClippedLearner(SumLearner):
         try:
             with np.errstate(all="ignore"):  # a client may send any numbers
                 return self._fit(round_, state, total)
-        except np.linalg.LinAlgError:  # these overflowed: the round counts as void
+        except np.linalg.LinAlgError:  # the totals caused an overflow, so the round counts as void
             return {}
 
     def _list_stages(self) -> Iterator[tuple[Stage, SumRound]]:
         sums = self._sums
-        totals = self._fit_share * _TOTALS / sums.totals_share
-        rest = (self._fit_share - totals) / (1 - _TOTALS)
+        totals_share = self._fit_share * _TOTALS_SHARE / sums.totals_share
+        rest = (self._fit_share - totals_share) / (1 - _TOTALS_SHARE)
         for share in self._ranges.shares[: self._table.range_rounds]:
             yield "ranges", SumRound("ranges", self._ranges.size, share)
-        yield "totals", SumRound("totals", sums.totals_size, totals)
+        yield "totals", SumRound("totals", sums.totals_size, totals_share)
         weights = range(2, self._steps + 2)  # later steps need more precision
         for weight in weights:
-            yield "histogram", SumRound(FIT, len(EDGES), rest * _HISTOGRAMS / self._steps)
-            yield "step", SumRound(FIT, sums.moments_size(with_meat=False), rest * _STEPS * weight / sum(weights))
-        yield "last histogram", SumRound(FIT, len(EDGES), rest * _LAST_HISTOGRAM)
-        measurement = sums.moments_size(with_meat=True)
+            yield "histogram", SumRound(FIT, len(EDGES), rest * _HISTOGRAMS_SHARE / self._steps)
+            yield "step", SumRound(FIT, sums.moments_size(with_meat=False), rest * _STEPS_SHARE * weight / sum(weights))
+        yield "last histogram", SumRound(FIT, len(EDGES), rest * _LAST_HISTOGRAM_SHARE)
+        measurement_size = sums.moments_size(with_meat=True)
         for _ in range(self._measurements):
-            yield "measurement", SumRound(FIT, measurement, rest * MEASUREMENTS / self._measurements)
+            yield "measurement", SumRound(FIT, measurement_size, rest * MEASUREMENTS / self._measurements)
         if self._table.survival:
             yield "curves", SumRound("curves", LifeTable(self._table).size, _CURVES_SHARE)
 
     def _standardise(self, state: State) -> State:
         """Return the state with each learned input's median as its centre, and a spread as its scale."""
-        centres = state["design.centres"].copy()
-        scales = state["design.scales"].copy()
+        fit = ClippedState(state)
+        centres = fit.centres.copy()
+        scales = fit.scales.copy()
         distributions = self._ranges.distributions(state)
-        for place, name in enumerate(self._design.numbers):
+        for index, name in enumerate(self._design.numbers):
             distribution = distributions.get(self._design.source(name))
             if distribution is None:
                 continue
             quantiles = distribution.quantiles(_QUANTILES)
             if name not in distributions:  # a logarithm. Noise may have put the lower quantiles below 0
                 quantiles = np.log(np.maximum(quantiles, max(quantiles[-2], 1e-100) / 100))
-            least, low, median, high, most = quantiles
-            centres[place] = median
-            # The next round widens a scale that is too small, but nothing repairs one that is far too large.
-            spreads = (max((high - low) / 2, _LEAST_SPREAD * abs(median)), min((most - least) / 6, 1.0), 1.0)
-            scales[place] = next(spread for spread in spreads if spread > _NO_SPREAD)
+            centres[index], scales[index] = _choose_centre_and_scale(quantiles)
         return {**state, "design.centres": centres, "design.scales": scales}
 
     def _fit(self, round_: int, state: State, total: Total) -> State:
         stage, planned = self._stages[round_]
-        whole = total.extrapolated
-        whole = Total(whole.values, max(whole.noise_sd, self.study.noise_at(planned.share)))
+        fit = ClippedState(state)
+        extrapolated = total.extrapolated
+        noise_sd = max(extrapolated.noise_sd, self.study.noise_at(planned.share))
+        full_total = Total(extrapolated.values, noise_sd)
         if stage == "totals":
-            return self._newton.start(state, whole)
+            return self._newton.start(state, full_total)
         if stage in ("histogram", "last histogram"):
             is_late = stage == "last histogram"
             rounds_with_caps = self._measurements if is_late else 1
             share = self.plan[round_ + 1].share * rounds_with_caps
-            return self._newton.choose_caps(state, whole, self.study.noise_at(share), is_late)
+            return self._newton.choose_caps(state, full_total, self.study.noise_at(share), is_late)
+
         if stage == "step":
-            changed = self._newton.approach(state, whole, int(state["model.fitted_rounds"][0]))
-            changed |= self._newton.squeeze({**state, **changed})
-            changed |= publish_point(self._sums, state, changed["fit.point"])
+            updates = self._newton.approach(state, full_total, int(fit.fitted_rounds))
+            updates |= self._newton.squeeze({**state, **updates})
+            updates |= publish_point(self._sums, state, ClippedState(updates).point)
             status = Status.INCOMPLETE
-        elif self._newton.is_too_noisy(state):
-            changed = self._newton.measure(state, whole, total.coverage)
-            changed |= publish_point(self._sums, state, self._newton.solve({**state, **changed}).point)
-            status = Status.TOO_NOISY
         else:
-            changed = self._newton.measure(state, whole, total.coverage)
-            changed |= conclude(self._sums, state, self._newton.solve({**state, **changed}))
-            measured_rounds = LateTally(*changed["late.tally"]).rounds
-            if measured_rounds > self._measurements / 2:
-                status = Status.CONVERGED
-            else:
-                status = Status.INCOMPLETE
-        fitted_rounds = state["model.fitted_rounds"] + 1
-        return changed | {"model.status": np.array([float(status)]), "model.fitted_rounds": fitted_rounds}
+            updates, status = self._take_measurement(state, full_total, total.coverage)
+        updates["model.status"] = np.array([float(status)])
+        updates["model.fitted_rounds"] = np.array([fit.fitted_rounds + 1])
+        return updates
+
+    def _take_measurement(self, state: State, total: Total, coverage: float) -> tuple[dict[str, Floats], Status]:
+        updates = self._newton.measure(state, total, coverage)
+        solution = self._newton.solve({**state, **updates})
+        if self._newton.is_too_noisy(state):
+            updates |= publish_point(self._sums, state, solution.point)
+            return updates, Status.TOO_NOISY
+
+        updates |= conclude(self._sums, state, solution)
+        if ClippedState(updates).tally.rounds > self._measurements / 2:
+            return updates, Status.CONVERGED
+        return updates, Status.INCOMPLETE
+
+
+def _choose_centre_and_scale(quantiles: Floats) -> tuple[float, float]:
+    """Return the median and a scale from a column's `_QUANTILES`.
+
+    The next round widens a scale that is too small, but nothing repairs one that is far too large.
+    """
+    least, low, median, high, most = quantiles
+    central_spread = max((high - low) / 2, _LEAST_SPREAD * abs(median))
+    if central_spread > _NO_SPREAD:
+        return median, central_spread
+    outer_spread = min((most - least) / 6, 1.0)
+    if outer_spread > _NO_SPREAD:
+        return median, outer_spread
+    return median, 1.0

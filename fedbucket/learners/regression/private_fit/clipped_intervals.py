@@ -9,9 +9,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.private_fit.clipped_newton import FitScale, LateTally, Solution
-from fedbucket.learners.regression.private_fit.clipped_sums import Caps, ClippedSums
+from fedbucket.learners.regression.private_fit.clipped_newton import Solution
+from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
+from fedbucket.learners.regression.private_fit.state import ClippedState
 from fedbucket.learners.regression.status import Withheld
 from fedbucket.learners.sums.learner import State
 from fedbucket.tables.rows.encoding import Floats
@@ -19,11 +20,11 @@ from fedbucket.tables.rows.encoding import Floats
 LARGEST_ERROR = 0.4  # on a log or logit scale, per level or per scale. Beyond it, the normal approximation fails
 # With the allowance for a long tail. A lower limit would leave mainly the studies that happened not to see the tail.
 _LARGEST_TAIL_ERROR = 0.7
-_LARGEST_REACH = 1000.0  # scales
+_LARGEST_REACH = 1000.0  # an input with outliers beyond this many scales withholds all intervals
 _CURVATURE = 4.0  # widening per squared error: on a log scale, noise in a small count is skewed
-_NEAR_THRESHOLD = 0.62
-_LEAST_INFORMATION = 0.5  # of that which the whitening expects
-_PRIOR_SD = 0.4  # of a balanced coefficient, towards which withheld terms are shrunk
+_NEAR_THRESHOLD = 0.62  # an event's score counts as clipped from this share of the threshold
+_LEAST_INFORMATION = 0.5  # relative to the information that the whitening expects
+_PRIOR_SD = 0.4  # the prior of a balanced coefficient, by which withheld terms are shrunk
 
 
 def publish_point(sums: ClippedSums, state: State, point: Floats) -> dict[str, Floats]:
@@ -40,28 +41,40 @@ def publish_point(sums: ClippedSums, state: State, point: Floats) -> dict[str, F
 def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, Floats]:
     """Return the model's coefficients, their covariance, and why each term's interval is withheld."""
     design = sums.design
+    fit = ClippedState(state)
+    is_gaussian = design.table.family == "gaussian"
     to_terms = _to_terms(sums)
     standardise = design.from_balanced()
+
+    # The sandwich, with the meat's negative eigenvalues set to 0, and the noise.
     bread = to_terms @ solution.bread
-    values, vectors = np.linalg.eigh(solution.meat)
-    sampling = bread @ (vectors * np.maximum(values, 0)) @ (bread @ vectors).T
-    twice_for_numbers = 1 + np.outer(design.has_number, design.has_number)
+    eigenvalues, eigenvectors = np.linalg.eigh(solution.meat)
+    sampling = bread @ (eigenvectors * np.maximum(eigenvalues, 0)) @ (bread @ eigenvectors).T
+    twice_for_numbers = np.where(np.outer(design.has_number, design.has_number), 2, 1)
     noise = bread @ solution.noise @ bread.T * twice_for_numbers
     step = to_terms @ solution.step
     covariance = standardise @ (sampling + noise + np.outer(step, step) / 2) @ standardise.T
     withheld = _judge_terms(design, covariance, standardise @ step, standardise @ bread, solution.unmeasured)
-    covariance = covariance + standardise @ (bread @ solution.unseen @ bread.T * twice_for_numbers) @ standardise.T
-    if sums.allows_for_tail and design.table.family != "gaussian":
-        withheld[(withheld == Withheld.GIVEN) & ~(np.diag(covariance) < _LARGEST_TAIL_ERROR**2)] = Withheld.LONG_TAIL
-    if sums.allows_for_tail and _has_lost_information(state):
+
+    # The allowance for a long tail of the response.
+    unseen = bread @ solution.unseen @ bread.T * twice_for_numbers
+    covariance = covariance + standardise @ unseen @ standardise.T
+    if sums.allows_for_tail and not is_gaussian:
+        is_precise = np.diag(covariance) < _LARGEST_TAIL_ERROR**2
+        withheld[(withheld == Withheld.GIVEN) & ~is_precise] = Withheld.LONG_TAIL
+    if sums.allows_for_tail and _has_lost_information(fit):
         withheld[withheld == Withheld.GIVEN] = Withheld.NO_INFORMATION
-    if (state["fit.reach"] > _LARGEST_REACH).any():  # many rows are clipped away, which concerns every term
+
+    if (fit.reach > _LARGEST_REACH).any():  # many rows are clipped away, which concerns every term
         withheld[:] = Withheld.OUTLIERS
-    if design.table.family != "gaussian":
-        is_rare = _has_clipped_events(design, state, standardise @ bread, standardise @ to_terms)
+    if not is_gaussian:
+        is_rare = _has_clipped_events(design, fit, standardise @ bread, standardise @ to_terms)
         withheld[is_rare & (withheld == Withheld.GIVEN)] = Withheld.NO_INFORMATION
         covariance = _widen(covariance, standardise @ noise @ standardise.T)
-    point = _shrink(sums, solution, np.flatnonzero(withheld[1:]), (sampling + noise)[1:, 1:])
+
+    withheld_slopes = np.flatnonzero(withheld[1:])
+    slope_covariance = (sampling + noise)[1:, 1:]
+    point = _shrink(sums, solution, withheld_slopes, slope_covariance)
     withheld = _withhold_dependents(design, state, withheld)
     return publish_point(sums, state, point) | {"model.covariance": covariance, "model.withheld": withheld}
 
@@ -74,25 +87,25 @@ def _to_terms(sums: ClippedSums) -> Floats:
     return matrix
 
 
-def _has_lost_information(state: State) -> bool:
+def _has_lost_information(fit: ClippedState) -> bool:
     """Return whether the late rounds measured far less information than the whitening expects.
 
     Then most rows were clipped, or the fit was still far from the solution, and no term's error can be trusted.
     """
-    mean_eigenvalue = np.diag(state["late.information"]).mean() / LateTally(*state["late.tally"]).rounds
-    return bool(mean_eigenvalue < _LEAST_INFORMATION * FitScale(*state["fit.scale"]).rows)
+    mean_eigenvalue = np.diag(fit.late_information).mean() / fit.tally.rounds
+    return bool(mean_eigenvalue < _LEAST_INFORMATION * fit.scale.rows)
 
 
-def _has_clipped_events(design: Design, state: State, bread: Floats, to_terms: Floats) -> NDArray[np.bool_]:
-    """Return the levels that, or whose reference, have so few events that each one's score is near the threshold.
+def _has_clipped_events(design: Design, fit: ClippedState, bread: Floats, to_terms: Floats) -> NDArray[np.bool_]:
+    """Mark the levels whose events, or whose reference's, are so few that each event's score nears the threshold.
 
     Such an event has a whitened score of about √(rows × the term's model-based variance).
     """
-    variances = np.diag(bread @ state["fit.whitening"] @ to_terms.T)
-    is_level = ~design.has_number & (np.arange(len(variances)) > 0)
-    rows = FitScale(*state["fit.scale"]).rows
-    threshold = Caps(*state["fit.caps"]).score
-    return np.asarray(is_level & (rows * variances > (_NEAR_THRESHOLD * threshold) ** 2))
+    variances = np.diag(bread @ fit.whitening @ to_terms.T)
+    is_level = ~design.has_number
+    is_level[0] = False  # the intercept
+    squared_scores = fit.scale.rows * variances
+    return np.asarray(is_level & (squared_scores > (_NEAR_THRESHOLD * fit.caps.score) ** 2))
 
 
 def _widen(covariance: Floats, noise: Floats) -> Floats:
@@ -103,21 +116,25 @@ def _widen(covariance: Floats, noise: Floats) -> Floats:
 
 
 def _judge_terms(design: Design, covariance: Floats, step: Floats, bread: Floats, unmeasured: Floats) -> Floats:
-    """Return a `Withheld` for each standardised term."""
+    """Return a `Withheld` for each standardised term. A term with NaN fails the checks, and is withheld."""
     withheld = np.zeros(len(step))
     if design.table.family != "gaussian":
-        withheld[~(np.diag(covariance) + np.square(step) < LARGEST_ERROR**2)] = Withheld.TOO_WIDE
-    in_noise = np.square(bread @ unmeasured).sum(axis=1)
-    withheld[~(in_noise < np.square(bread).sum(axis=1) / 2)] = Withheld.NO_INFORMATION
+        is_precise = np.diag(covariance) + np.square(step) < LARGEST_ERROR**2
+        withheld[~is_precise] = Withheld.TOO_WIDE
+    unmeasured_variances = np.square(bread @ unmeasured).sum(axis=1)
+    is_measured = unmeasured_variances < np.square(bread).sum(axis=1) / 2
+    withheld[~is_measured] = Withheld.NO_INFORMATION
     if design.table.survival is not None:
-        withheld[0] = Withheld.GIVEN  # it is not reported
+        withheld[0] = Withheld.GIVEN  # the intercept is not reported
     return withheld
 
 
 def _withhold_dependents(design: Design, state: State, withheld: Floats) -> Floats:
     """Withhold also the terms that a withheld one enters, in the columns' own units: intercepts and main effects."""
     enters = (design.to_own_units(state) != 0) | (design.from_balanced() != 0)
-    return np.where((withheld == 0) & enters[:, withheld > 0].any(axis=1), Withheld.DEPENDS_ON_WITHHELD, withheld)
+    has_interval = withheld == Withheld.GIVEN
+    depends_on_withheld = enters[:, ~has_interval].any(axis=1)
+    return np.where(has_interval & depends_on_withheld, Withheld.DEPENDS_ON_WITHHELD, withheld)
 
 
 def _shrink(sums: ClippedSums, solution: Solution, slopes: NDArray[np.intp], covariance: Floats) -> Floats:
@@ -127,10 +144,14 @@ def _shrink(sums: ClippedSums, solution: Solution, slopes: NDArray[np.intp], cov
     """
     if not len(slopes):
         return solution.point
-    prior_variance = _PRIOR_SD**2 * (solution.dispersion if sums.design.table.family == "gaussian" else 1.0)
-    errors = covariance[np.ix_(slopes, slopes)]
+    prior_variance = _PRIOR_SD**2
+    if sums.design.table.family == "gaussian":
+        prior_variance *= solution.dispersion
+    error_covariance = covariance[np.ix_(slopes, slopes)]
+    marginal_covariance = error_covariance + prior_variance * np.eye(len(slopes))
+
     point = solution.point.copy()
-    change = -errors @ np.linalg.pinv(errors + prior_variance * np.eye(len(slopes)), hermitian=True) @ point[slopes]
+    change = -error_covariance @ np.linalg.pinv(marginal_covariance, hermitian=True) @ point[slopes]
     point[slopes] += change
     point[sums.slopes :] -= solution.means[slopes] @ change
     return point

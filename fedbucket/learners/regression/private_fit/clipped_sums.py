@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from fedbucket.learners.regression import families
 from fedbucket.learners.regression.design import Design, pack_symmetric, packed_size
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
+from fedbucket.learners.regression.private_fit.state import Caps, ClippedState
 from fedbucket.learners.regression.private_fit.tails import TAIL_EDGES, count_outliers
 from fedbucket.learners.sums.learner import State
 from fedbucket.tables.rows.columns import Columns
@@ -27,17 +28,9 @@ from fedbucket.tables.rows.encoding import Floats
 
 EDGES = 2.0 ** np.arange(-9, 10, 0.5)  # the upper ends of the bins of whitened score norms
 OUTLIER_SHARE = 2 / 3  # of the first round's budget, if any term is numeric
-_LARGEST = 1e12  # of the parent's whitening, coefficients and caps, and of an exposure: all products stay finite
+_LARGEST = 1e12  # limits the parent's whitening, coefficients and caps, and an exposure: all products stay finite
 _LARGEST_LOG = 30.0
 _TILE = 1024  # rows that stay in the CPU cache
-
-
-class Caps(NamedTuple):
-    """The tensor `fit.caps`: C, T and M."""
-
-    score: float
-    information: float
-    meat: float
 
 
 class Moments(NamedTuple):
@@ -77,7 +70,7 @@ class _Rows:
         """Return the sums of each unit's columns."""
         if self.units is None:
             return values
-        return np.array([np.bincount(self.units, each, len(self.weights)) for each in values], np.float64)
+        return np.array([np.bincount(self.units, line, len(self.weights)) for line in values], np.float64)
 
     def scores(self) -> Floats:
         """Return each unit's whitened and squeezed score, shape (parameters, units)."""
@@ -119,7 +112,8 @@ class ClippedSums:
     @property
     def largest_response(self) -> float:
         """The agreed bound on a count, or else 1."""
-        return BoundedResponses(self.design).response_range[1]
+        _, largest = BoundedResponses(self.design).response_range
+        return largest
 
     @property
     def may_have_tail(self) -> bool:
@@ -166,28 +160,35 @@ class ClippedSums:
         norms = np.sqrt(_squared_norms(evaluated.scores()))
         bins = np.searchsorted(EDGES, norms)
         if is_late and self.allows_for_tail:
-            bins[norms > Caps(*state["fit.caps"]).score] = len(EDGES) - 1
+            bins[norms > ClippedState(state).caps.score] = len(EDGES) - 1
         return np.bincount(bins, evaluated.weights, len(EDGES) + 1)[:-1].astype(np.float64)
 
     def sum_moments(self, state: State, rows: Columns, with_meat: bool) -> Floats:
         """Return the score, the packed information and, if asked, the packed meat, each over its cap."""
-        caps = Caps(*np.clip(state["fit.caps"], 1 / _LARGEST, _LARGEST))
+        caps = Caps(*np.clip(ClippedState(state).caps, 1 / _LARGEST, _LARGEST))
         evaluated = self._evaluate(state, rows)
         scores = evaluated.scores()
         squares = _squared_norms(scores)
-        divisors = np.maximum(np.sqrt(squares), caps.score)
-        room = np.sqrt(np.maximum(1 - squares / np.square(divisors), 0))
+        divisors = np.maximum(np.sqrt(squares), caps.score)  # max(C, ‖s‖)
+        score_sum = scores @ (evaluated.weights / divisors)
+
+        # Shrink each unit's matrices into the room that its clipped score leaves.
+        room = np.sqrt(np.maximum(1 - squares / np.square(divisors), 0))  # √(1 − ‖a‖²)
         meat_norms = squares / caps.meat if with_meat else 0.0
-        wanted = np.hypot(evaluated.traces() / caps.information, meat_norms)
-        kept = evaluated.weights * np.minimum(1, room / np.maximum(wanted, 1 / _LARGEST))
-        by_row = kept if evaluated.units is None else kept[evaluated.units]
+        matrix_norms = np.hypot(evaluated.traces() / caps.information, meat_norms)
+        shrinkage = np.minimum(1, room / np.maximum(matrix_norms, 1 / _LARGEST))
+        unit_weights = evaluated.weights * shrinkage
+        row_weights = unit_weights
+        if evaluated.units is not None:
+            row_weights = unit_weights[evaluated.units]
+
         information = np.zeros((self.parameters, self.parameters))
         for vectors, variances in zip(evaluated.vectors(), evaluated.variances, strict=True):
-            information += (vectors * (variances * by_row)) @ vectors.T
+            information += (vectors * (variances * row_weights)) @ vectors.T
         matrices = [information / caps.information]
         if with_meat:
-            matrices.append((scores * kept) @ scores.T / caps.meat)
-        return np.concatenate([scores @ (evaluated.weights / divisors), *map(pack_symmetric, matrices)])
+            matrices.append((scores * unit_weights) @ scores.T / caps.meat)
+        return np.concatenate([score_sum, *map(pack_symmetric, matrices)])
 
     def _outcomes(self, state: State, rows: Columns) -> tuple[Floats, Floats]:
         """Return responses and exposures, shape (pieces, n). Time is in units of the whole grid."""
@@ -197,9 +198,10 @@ class ClippedSums:
         if table.survival is not None:
             ends = np.array([0.0, *table.survival.grid])
             times = rows.values[table.survival.time]
-            is_last = np.maximum(np.searchsorted(ends, times), 1) == np.arange(1, len(ends))[:, None]
+            last_piece = np.maximum(np.searchsorted(ends, times) - 1, 0)
+            is_last = last_piece == np.arange(self.pieces)[:, None]
             time_at_risk = np.clip(times - ends[:-1, None], 0, np.diff(ends)[:, None])
-            return responses * is_last, time_at_risk / ends[-1]
+            return np.where(is_last, responses, 0.0), time_at_risk / ends[-1]
         if table.exposure is None:
             return responses, np.ones_like(responses)
         with np.errstate(over="ignore"):
@@ -210,7 +212,11 @@ class ClippedSums:
         rows = self.design.complete_rows(rows)
         slopes = self.slopes
         family = self.design.table.family or "poisson"
-        whitening, point = (np.clip(state[name], -_LARGEST, _LARGEST) for name in ("fit.whitening", "fit.point"))
+        fit = ClippedState(state)
+        whitening = np.clip(fit.whitening, -_LARGEST, _LARGEST)
+        point = np.clip(fit.point, -_LARGEST, _LARGEST)
+
+        # One product gives the whitened terms and, in its last row, the linear predictor without the intercepts.
         terms = self.design.balanced_matrix(state, rows.values)[1:]
         products = _multiply(np.vstack([whitening[:, :slopes], point[:slopes]]), terms)
         linear = products[-1] + point[slopes:, None]
@@ -218,18 +224,20 @@ class ClippedSums:
         if family != "gaussian":
             linear = np.clip(linear, -_LARGEST_LOG, _LARGEST_LOG)
         means = exposures * families.mean_of(family, linear)
-        if rows.persons is None:
-            units = None
-        else:
-            units = np.unique(rows.persons, return_inverse=True)[1]
+
+        units = None
+        weights = rows.weights
+        if rows.persons is not None:
+            persons, units = np.unique(rows.persons, return_inverse=True)
+            weights = np.ones(len(persons))
         return _Rows(
             inputs=products[:-1],
             pieces=whitening.T[slopes:, :, None],
             residuals=responses - means,
             variances=families.variance_of(family, means),
             units=units,
-            weights=rows.weights if units is None else np.ones(units.max(initial=-1) + 1),
-            squeeze=np.clip(state["fit.squeeze"], -1, 1),
+            weights=weights,
+            squeeze=np.clip(fit.squeeze, -1, 1),
         )
 
 
@@ -252,6 +260,7 @@ def _multiply(matrix: Floats, columns: Floats) -> Floats:
 
 
 def _squared_norms(columns: Floats) -> Floats:
+    """Return each column's squared norm, summed in a fixed order."""
     squares = np.zeros(columns.shape[1])
     for line in columns:
         squares += line * line

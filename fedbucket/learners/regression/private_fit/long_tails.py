@@ -17,7 +17,8 @@ from functools import cached_property
 import numpy as np
 
 from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.private_fit.clipped_sums import Caps, ClippedSums
+from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
+from fedbucket.learners.regression.private_fit.state import ClippedState
 from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
@@ -34,16 +35,20 @@ _CLEARLY_CLIPPED = 2.0  # standard deviations of noise, beyond which clipped uni
 _CLIPPED_NORM = 3.5  # the assumed score norm of a clipped unit, in thresholds
 _MANY_CLIPPED = 5.0  # standard deviations. With more, the steps have fitted a heap of zeros, and the norms are larger
 _COLLAPSED = 0.15  # share of clipped units, beyond which the histogram says nothing about the tail
-_TINY_THRESHOLD = 0.005  # of the score norm at the bound, below which it says nothing either
-_TAIL_SCALES, _TAIL_DEVIATIONS = 20.0, 13.0  # gamma scales and standard deviations, up to which the tail reaches
-_LEAST_OF_RANGE = 0.3  # of the distance to the bound, the least that a number's tail is taken to reach
-_THRESHOLD_SHARE = 0.75  # of the score norm of a typical row at the tail's end
+_TINY_THRESHOLD = 0.005  # a threshold below this share of the score norm at the bound is uninformative too
+_TAIL_SCALES = 20.0  # the tail reaches at most this many gamma scales
+_TAIL_DEVIATIONS = 13.0  # the tail reaches at most this many standard deviations
+_LEAST_OF_RANGE = 0.3  # a number's tail reaches at least this share of the distance to the bound
+_THRESHOLD_SHARE = 0.75  # the least threshold, over the score norm of a typical row at the tail's end
 _LARGEST_LEVERAGE = 2.0  # the score norm of an unusual row at the bound, over that of a typical one
-_FULLY_COUNTED = 0.5  # of the threshold. A larger score lacks room for its whole meat
-_UNSEEN_ROWS = 1.25  # of a level at the tail's end, per standard deviation of noise
-_UNSEEN_SURPLUS = 6.0  # times the meat that a level shows beyond the average
-_ROWS_AT_BOUND, _NEARER_OUTLIERS = 0.6, 3.0  # per standard deviation of noise
-_NEARER_EXCESS = 3.0  # thresholds, the most that each of the nearer outliers loses
+_FULLY_COUNTED = 0.5  # a score above this share of the threshold lacks room for its whole meat
+_UNSEEN_SURPLUS = 6.0  # multiplies the meat that a level shows beyond the average
+_NEARER_EXCESS = 3.0  # the most thresholds that each of the nearer outliers loses
+
+# The rows that noise is assumed to hide, per standard deviation.
+_UNSEEN_ROWS = 1.25  # in a level, at the tail's end
+_ROWS_AT_BOUND = 0.6
+_NEARER_OUTLIERS = 3.0
 
 
 @dataclass(frozen=True)
@@ -63,19 +68,20 @@ class _FittedResponse:
         return float(np.sqrt(self.sums.parameters / self._variance))
 
     @cached_property
-    def _with_intercept(self) -> Floats:
+    def _intercept_information(self) -> Floats:
         """The intercept's row of the mean information: each term's mean, times the rows' mean variance."""
-        whitening = self.state["fit.whitening"]
+        whitening = ClippedState(self.state).whitening
         return np.asarray(np.linalg.inv(whitening.T @ whitening)[-1])
 
     @property
     def _variance(self) -> np.float64:
-        return np.float64(self._with_intercept[-1])
+        return np.float64(self._intercept_information[-1])
 
     @property
     def _offset(self) -> float:
         """How far a Gaussian response's mean is from the middle of its range, which is −1 to 1."""
-        return min(abs(float(self._with_intercept @ self.state["fit.point"] / self._variance)), 1 - 1e-6)
+        mean = float(self._intercept_information @ ClippedState(self.state).point / self._variance)
+        return min(abs(mean), 1 - 1e-6)
 
     @property
     def _distance_to_bound(self) -> float:
@@ -112,15 +118,16 @@ class LongTail(_FittedResponse):
     def find_excess(self, threshold: float) -> Floats:
         """Return for each slope how many thresholds a row of its level loses at the tail's end; 0 for a number."""
         design = self.sums.design
-        jumps = (np.diag(design.from_balanced()) * ~design.has_number)[1:]
+        jumps = np.where(design.has_number, 0.0, np.diag(design.from_balanced()))[1:]
+        whitened_jumps = ClippedState(self.state).whitening[:, :-1] * jumps
         # With a share p of the rows, a level's squared jump is 1/(p(1 − p)). Less 3, that is about (1 − p)/p.
-        leverages = np.square(self.state["fit.whitening"][:, :-1] * jumps).sum(axis=0) - 3 / self._variance
+        leverages = np.square(whitened_jumps).sum(axis=0) - 3 / self._variance
         norms = self._largest_residual * np.sqrt(np.maximum(leverages, 0))
         return np.asarray(np.maximum(norms / threshold - _FULLY_COUNTED, 0))
 
     @property
     def _early_threshold(self) -> float:
-        return Caps(*self.state["fit.caps"]).score
+        return ClippedState(self.state).caps.score
 
     @property
     def _clearly_clipped(self) -> float:
@@ -141,12 +148,17 @@ class LongTail(_FittedResponse):
         """
         if self._has_collapsed:
             return self._distance_to_bound
-        norm = _CLIPPED_NORM * self._early_threshold * np.square(max(self.clipped / (_MANY_CLIPPED * self.noise_sd), 1))
-        dispersion = float(self.squares + self._clearly_clipped * np.square(norm)) / self.rows / self.sums.parameters
+        clipped_ratio = max(self.clipped / (_MANY_CLIPPED * self.noise_sd), 1)
+        clipped_norm = _CLIPPED_NORM * self._early_threshold * np.square(clipped_ratio)
+        all_squares = float(self.squares + self._clearly_clipped * np.square(clipped_norm))
+        dispersion = all_squares / self.rows / self.sums.parameters
+
         by_variance = float(_TAIL_DEVIATIONS * np.sqrt(dispersion * self._variance))
         if self.sums.design.table.family != "gaussian":
-            return min(self._distance_to_bound, _TAIL_SCALES * max(dispersion - 1, 0), by_variance)
-        predicted = min(self._distance_to_bound, _TAIL_SCALES * dispersion / (1 - self._offset), by_variance)
+            by_scale = _TAIL_SCALES * max(dispersion - 1, 0)
+            return min(self._distance_to_bound, by_scale, by_variance)
+        by_scale = _TAIL_SCALES * dispersion / (1 - self._offset)
+        predicted = min(self._distance_to_bound, by_scale, by_variance)
         return max(predicted, _LEAST_OF_RANGE * self._distance_to_bound)
 
 
@@ -156,8 +168,8 @@ def estimate_unseen(sums: ClippedSums, state: State, meat: Floats, noise_sd: flo
 
 
 def _estimate_outliers(sums: ClippedSums, state: State, noise_sd: float) -> Floats:
-    """Return the meat that the few rows which the noise hides would lose. They may lie in any direction."""
-    threshold = Caps(*state["fit.caps"]).score
+    """Return the meat lost by the few outliers that noise hides. They may lie in any direction."""
+    threshold = ClippedState(state).caps.score
     at_bound = np.maximum(_FittedResponse(sums, state).norm_at_bound - _FULLY_COUNTED * threshold, 0)
     nearer = np.minimum(at_bound, _NEARER_EXCESS * threshold)
     squares = noise_sd * (_ROWS_AT_BOUND * np.square(at_bound) + _NEARER_OUTLIERS * np.square(nearer))
@@ -165,15 +177,17 @@ def _estimate_outliers(sums: ClippedSums, state: State, noise_sd: float) -> Floa
 
 
 def _estimate_level_tails(state: State, meat: Floats, noise_sd: float) -> Floats:
-    """Return what the levels may have lost at the tail's end.
+    """Return the covariance of the score that the levels may have lost at the tail's end.
 
     A level whose measured scores vary more than the average has a longer tail of its own, and loses more.
     """
-    excess = state["fit.excess"]
-    directions = state["fit.whitening"][:, : len(excess)]
+    fit = ClippedState(state)
+    excess = fit.excess
+    directions = fit.whitening[:, : len(excess)]
     directions = directions / np.linalg.norm(directions, axis=0)
-    below_noise = np.square(_UNSEEN_ROWS * Caps(*state["fit.caps"]).score * noise_sd * excess)
-    surplus = np.maximum(np.diag(directions.T @ meat @ directions) - np.trace(meat) / len(meat), 0)
+    below_noise = np.square(_UNSEEN_ROWS * fit.caps.score * noise_sd * excess)
+    level_meats = np.diag(directions.T @ meat @ directions)
+    surplus = np.maximum(level_meats - np.trace(meat) / len(meat), 0)
     variances = below_noise + _UNSEEN_SURPLUS * np.minimum(excess, 1) * surplus
     return np.asarray((directions * variances) @ directions.T)
 

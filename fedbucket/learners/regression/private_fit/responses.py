@@ -6,13 +6,14 @@ import numpy as np
 
 from fedbucket.learners.regression import families
 from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.settings import Numeric
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-EXPOSURE_SPAN = 4.0  # times its centre, up to which an exposure counts in the starting rate
-_LARGEST = 1e12  # of the parent's bound on a count
+EXPOSURE_SPAN = 4.0  # in the starting rate, an exposure is capped at this multiple of its centre
+_LARGEST = 1e12  # limits the parent's bound on a count
 
 
 @dataclass(frozen=True)
@@ -33,10 +34,10 @@ class BoundedResponses:
 
     def target_state(self) -> dict[str, Floats]:
         """Return the centre and scale that map a Gaussian response's agreed range to [−1, 1]."""
-        if self.design.table.family != "gaussian":
-            return {"design.target": np.array([0.0, 1.0])}
         target = self.design.table.columns[self.design.table.target]
-        low, high = target.range if isinstance(target, Numeric) and target.range else (-1.0, 1.0)
+        if self.design.table.family != "gaussian" or not isinstance(target, Numeric) or not target.range:
+            return {"design.target": np.array([0.0, 1.0])}
+        low, high = target.range
         return {"design.target": np.array([low / 2 + high / 2, high / 2 - low / 2])}
 
     def exposure_unit(self, state: State) -> float:
@@ -44,7 +45,8 @@ class BoundedResponses:
         name = self.design.table.exposure
         if name is None:
             return 1.0
-        centre = float(state["design.centres"][list(self.design.numbers).index(name)])
+        index = list(self.design.numbers).index(name)
+        centre = float(RegressionState(state).centres[index])
         return EXPOSURE_SPAN * max(centre, 1e-100)
 
     def response(self, rows: Columns) -> Floats:

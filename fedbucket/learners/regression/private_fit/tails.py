@@ -10,15 +10,21 @@ from numpy.typing import NDArray
 from fedbucket.tables.rows.encoding import Floats
 
 TAIL_EDGES = 3.0 * 2 ** np.array([*range(5), *range(5, 20, 2)])  # the bins' lower ends, in scales from the centre
-_CLEAR, _CLEAR_IN_PAIRS, _CLEAR_ALONE = 2.5, 3.0, 4.5  # standard deviations of noise
-_INDICES = (2.0, 5.0)  # the least and the largest of a Pareto tail
+_PARETO_INDEX_LIMITS = (2.0, 5.0)
+
+# The standard deviations of noise from which a bin's count is significant.
+_CLEAR = 2.5  # if no earlier bin is empty
+_CLEAR_IN_PAIRS = 3.0  # if a neighbour is as large
+_CLEAR_ALONE = 4.5
 
 
 def count_outliers(terms: Floats, weights: Floats) -> Floats:
     """Return the histograms of standardised terms, shape (terms, n), in one vector. A row adds a norm of at most 1."""
     bins = np.searchsorted(TAIL_EDGES, np.abs(terms), "right")
-    shares = weights / np.sqrt(np.maximum(np.count_nonzero(bins, axis=0), 1))
-    return np.array([np.bincount(own, shares, len(TAIL_EDGES) + 1)[1:] for own in bins], np.float64).ravel()
+    outliers_per_row = np.count_nonzero(bins, axis=0)  # bin 0 holds the ordinary values, and is not sent
+    shares = weights / np.sqrt(np.maximum(outliers_per_row, 1))
+    histograms = [np.bincount(term_bins, shares, len(TAIL_EDGES) + 1)[1:] for term_bins in bins]
+    return np.array(histograms, np.float64).ravel()
 
 
 def estimate_reach(counts: Floats, noise_sd: float, beyond: float) -> Floats:
@@ -27,31 +33,36 @@ def estimate_reach(counts: Floats, noise_sd: float, beyond: float) -> Floats:
     The tail is extrapolated as Pareto's from each bin that is clear of the noise, and is taken to be heavy unless the
     next bin clearly shows otherwise. The reach is infinite if the open bin holds rows.
     """
-    return np.array([_extrapolate(own, noise_sd, beyond) for own in counts.reshape(-1, len(TAIL_EDGES))])
+    return np.array([_extrapolate(histogram, noise_sd, beyond) for histogram in counts.reshape(-1, len(TAIL_EDGES))])
 
 
 def estimate_spread(counts: Floats, noise_sd: float, rows: float) -> Floats:
     """Return for each term the root mean square that its clearly seen outliers alone give it, in scales."""
-    histograms = counts.reshape(-1, len(TAIL_EDGES))
-    squares = [2 * np.square(TAIL_EDGES) @ (own * _find_clear(own, noise_sd)) for own in histograms]
+    squares = []
+    for histogram in counts.reshape(-1, len(TAIL_EDGES)):
+        clear_counts = np.where(_find_clear(histogram, noise_sd), histogram, 0.0)
+        squares.append(2 * np.square(TAIL_EDGES) @ clear_counts)
     return np.sqrt(np.array(squares, np.float64) / rows)
 
 
 def _find_clear(counts: Floats, noise_sd: float) -> NDArray[np.bool_]:
-    """Return the bins that hold rows. A false one far out would spoil the term, so these need more evidence."""
-    scores = counts / noise_sd
-    continues_bulk = np.append(True, np.logical_and.accumulate(scores > _CLEAR - 1)[:-1])
-    neighbours = np.maximum(np.append(scores[1:], 0), np.append(0, scores[:-1]))
-    is_pair = np.minimum(scores, neighbours) > _CLEAR_IN_PAIRS
-    return np.asarray((continues_bulk & (scores > _CLEAR)) | is_pair | (scores > _CLEAR_ALONE))
+    """Mark the bins that hold rows. A false positive far out would spoil the term, so it needs more evidence."""
+    z_scores = counts / noise_sd
+    has_no_gap_so_far = np.logical_and.accumulate(z_scores > _CLEAR - 1)
+    continues_bulk = np.append([True], has_no_gap_so_far[:-1])
+    neighbours = np.maximum(np.append(z_scores[1:], 0), np.append(0, z_scores[:-1]))
+    is_pair = np.minimum(z_scores, neighbours) > _CLEAR_IN_PAIRS
+    return np.asarray((continues_bulk & (z_scores > _CLEAR)) | is_pair | (z_scores > _CLEAR_ALONE))
 
 
 def _extrapolate(counts: Floats, noise_sd: float, beyond: float) -> float:
     clear = np.flatnonzero(_find_clear(counts, noise_sd))
     if len(counts) - 1 in clear:
         return np.inf
-    following = np.maximum(counts[clear + 1], 0)
-    least_fall = 1 + counts[clear] / (following + 1.5 * noise_sd)
-    indices = np.clip(np.log(least_fall) / np.log(TAIL_EDGES[clear + 1] / TAIL_EDGES[clear]), *_INDICES)
-    reaches = TAIL_EDGES[clear] * np.maximum((counts[clear] + following) / beyond, 1) ** (1 / indices)
+    next_counts = np.maximum(counts[clear + 1], 0)
+    least_fall = 1 + counts[clear] / (next_counts + 1.5 * noise_sd)
+    log_widths = np.log(TAIL_EDGES[clear + 1] / TAIL_EDGES[clear])
+    pareto_indices = np.clip(np.log(least_fall) / log_widths, *_PARETO_INDEX_LIMITS)
+    tail_rows = counts[clear] + next_counts
+    reaches = TAIL_EDGES[clear] * np.maximum(tail_rows / beyond, 1) ** (1 / pareto_indices)
     return float(reaches.max(initial=0.0))

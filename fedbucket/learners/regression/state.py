@@ -1,0 +1,70 @@
+"""Named access to the tensors in a global model of a regression. `status.model_tensors` creates them."""
+
+from typing import NamedTuple
+
+from fedbucket.learners.sums.learner import FITTED_ROUNDS
+from fedbucket.learners.sums.state_view import Scalar, StateView, Tensor
+
+
+class FitCounts(NamedTuple):
+    """The tensor `model.counts`.
+
+    Attributes:
+        rows: the rows that the fit uses.
+        responses: the sum of their responses, such as the events or positive cases.
+        incomplete: the rows that are left out for a missing input.
+        persons: the clusters of the standard errors.
+    """
+
+    rows: float
+    responses: float
+    incomplete: float = 0.0
+    persons: float = 0.0
+
+
+class LastStep(NamedTuple):
+    """The tensor `fit.last`: the best penalised log-likelihood, its rows, and the size of the step from it."""
+
+    objective: float
+    rows: float
+    size: float
+
+
+class RegressionState(StateView):
+    """The tensors that all methods share. Coefficients and their covariance are standardised."""
+
+    centres = Tensor("design.centres")  # one for each of `Design.numbers`
+    scales = Tensor("design.scales")
+    target_centre = Scalar("design.target", 0)  # 0 unless the family is Gaussian
+    target_scale = Scalar("design.target", 1)  # 1 unless the family is Gaussian
+
+    coefficients = Tensor("model.coefficients")  # (terms,), the intercept first
+    covariance = Tensor("model.covariance")  # (terms, terms)
+    status = Scalar("model.status")  # a `Status`
+    flagged = Tensor("model.flagged")  # (terms,): 1 for a term that causes a bad status
+    fitted_rounds = Scalar(FITTED_ROUNDS)
+    is_noised = Scalar("model.is_noised")
+
+    # From version 2 on.
+    withheld = Tensor("model.withheld")  # (terms,): each term's `Withheld`
+    goodness = Tensor("model.goodness")  # an exact fit's log-likelihood, deviance and Pearson's χ²
+
+    # Survival models.
+    log_hazards = Tensor("model.log_hazards")  # (intervals,): a private fit's baseline
+    curve_counts = Tensor("curves.counts")  # the total of `LifeTable.sum_rows`
+    curve_noise_sd = Scalar("curves.noise_sd")
+
+    @property
+    def counts(self) -> FitCounts:
+        return FitCounts(*self.tensors["model.counts"])
+
+
+class ExactState(RegressionState):
+    """The state of a fit without noise."""
+
+    accepted_coefficients = Tensor("fit.accepted")  # the coefficients with the best likelihood so far
+    is_centred = Scalar("fit.is_centred")  # 1 once the columns' means are known
+
+    @property
+    def last_step(self) -> LastStep:
+        return LastStep(*self.tensors["fit.last"])
