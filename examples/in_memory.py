@@ -26,7 +26,8 @@ from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.rounds import Client
 from fedbucket.learners.neural.assessment.baseline import train_to_convergence
 from fedbucket.learners.neural.checks.examples import training_data
-from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.learners.neural.first_model import initial_model
+from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.task import Task, load_task
 from fedbucket.learners.neural.training import evaluate
 from fedbucket.learners.neural.weights import load_into

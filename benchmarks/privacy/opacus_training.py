@@ -12,7 +12,7 @@ from torch.nn.functional import cross_entropy
 from examples.in_memory import Dealt
 from examples.prepare import Data
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
-from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.weights import load_into
 
 

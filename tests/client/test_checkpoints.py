@@ -19,7 +19,8 @@ from fedbucket.client.checkpoints import Checkpoint, Checkpoints, Pace, pace_of_
 from fedbucket.client.privacy.mechanisms import Mechanism, mechanism_of
 from fedbucket.client.update import Learned
 from fedbucket.learners.neural.data.collation import load_batches
-from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.learners.neural.first_model import initial_model
+from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.training import _Remaining
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import RoundClosed, StoreError, StoreUnavailable, TrainingPaused

@@ -1,5 +1,6 @@
 """The gradient of one step of the built-in trainer: at once or accumulated, in the weights' precision or bfloat16."""
 
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -36,21 +37,23 @@ def accumulate_gradient(
 
     At most `settings.micro_batch` examples are loaded and computed at a time.
     """
-    total = 0.0
-    terms = 0
+    loss_sum = 0.0
+    total_terms = 0
     for parts in _load_pieces(task, dataset, rows, settings.micro_batch or len(rows)):
-        weight = sum(_count_terms(task, module, part) for part in parts)
-        if not weight:
+        terms = sum(_count_terms(task, module, part) for part in parts)
+        if terms == 0:
             continue  # its mean loss is 0/0
         with use_precision(settings, device):
             loss = compute_loss(task, module, parts, device)
-        torch.autograd.backward(loss * (weight / len(rows)))
-        total = total + loss.item() * weight
-        terms = terms + weight
+        torch.autograd.backward(loss * (terms / len(rows)))
+        loss_sum += loss.item() * terms
+        total_terms += terms
+
+    # The number of terms is known only now, so it replaces the provisional divisor.
     for parameter in module.parameters():
         if parameter.grad is not None:
-            parameter.grad *= len(rows) / terms
-    return total / max(terms, 1)
+            parameter.grad *= len(rows) / total_terms
+    return loss_sum / max(total_terms, 1)
 
 
 def densify_gradients(module: Module, settings: TrainSettings) -> None:
@@ -62,14 +65,15 @@ def densify_gradients(module: Module, settings: TrainSettings) -> None:
             parameter.grad = parameter.grad.to_dense()
 
 
-def _load_pieces(task: Task, dataset: Dataset[Any], rows: Sequence[int], most: int) -> Iterator[list[Batch]]:
+def _load_pieces(task: Task, dataset: Dataset[Any], rows: Sequence[int], max_rows: int) -> Iterator[list[Batch]]:
     """Yield pieces of almost equal size: batch normalisation could not take a last piece of one row."""
-    pieces = [each.tolist() for each in np.array_split(rows, -(-len(rows) // most))]
+    piece_count = math.ceil(len(rows) / max_rows)
+    pieces = [piece.tolist() for piece in np.array_split(rows, piece_count)]
     yield from load_batches(task, dataset, batch_sampler=pieces, generator=torch.Generator())
 
 
 def _count_terms(task: Task, module: Module, batch: Batch) -> int:
-    """Return what a batch's loss is the mean of: its labels that count if it is the default loss, else its rows."""
+    """Count the terms that a batch's loss averages: the counted labels for the default loss, and otherwise the rows."""
     labels = batch.targets
     if not isinstance(labels, torch.Tensor) or not labels.ndim:
         return batch.rows

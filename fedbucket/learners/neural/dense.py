@@ -46,27 +46,35 @@ class DenseModel:
     def from_state(cls, table: Table, state: State) -> "DenseModel":
         """Return the model in tensors that have the shapes of `dense_shapes`."""
         tensors = [state[name].astype(np.float64) for name in dense_shapes(table)]
-        return cls(table, tuple(zip(tensors[::2], tensors[1::2], strict=True)))
+        weights = tensors[::2]
+        biases = tensors[1::2]
+        return cls(table, tuple(zip(weights, biases, strict=True)))
 
     def input_weights(self) -> dict[str, Floats]:
         """Return the first layer's weights by column, shape (the column's inputs, outputs), divided by √columns."""
-        weights = self.layers[0][0].T / np.sqrt(len(self.table.features))
+        first_weight, _ = self.layers[0]
+        weights = first_weight.T / np.sqrt(len(self.table.features))
         sizes = [_count_inputs(column) for column in self.table.features.values()]
-        return dict(zip(self.table.features, np.split(weights, np.cumsum(sizes)[:-1]), strict=True))
+        boundaries = np.cumsum(sizes)[:-1]
+        return dict(zip(self.table.features, np.split(weights, boundaries), strict=True))
 
     def outputs(self, rows: Parsed) -> Floats:
         """Return class probabilities, shape (n, classes), or the predicted values of a regression, shape (n, 1)."""
-        scores = self.layers[0][1][None, :]
+        _, first_bias = self.layers[0]
+        scores = first_bias[None, :]
         for name, weights in self.input_weights().items():
             column = self.table.columns[name]
-            is_category = isinstance(column, Category)
-            scores = scores + (weights[rows[name]] if is_category else _encode(column, rows[name]) @ weights)
+            if isinstance(column, Category):
+                scores = scores + weights[rows[name]]
+            else:
+                scores = scores + _encode(column, rows[name]) @ weights
         for weight, bias in self.layers[1:]:
             scores = np.maximum(scores, 0) @ weight.T + bias
         if self.table.classes:
             return class_probabilities(scores)
         low, high = ends(self.table.columns[self.table.target])
-        return predict_values(self.table, low + (scores + 1) * (high - low) / 2, rows)
+        unscaled = low + (scores + 1) * (high - low) / 2  # the model predicts on the scale −1 to 1
+        return predict_values(self.table, unscaled, rows)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -84,18 +92,22 @@ class DenseTableModel(TableModel):
 def load_dense(file: TableModelFile, source: str) -> DenseTableModel:
     """Return the model in a file; raises InvalidTensorFile if it has other tensors."""
     shapes = dense_shapes(file.table)
-    check_tensors(file, shapes | {name: None for name in file.state if name not in shapes}, source)
+    unexpected = {name: None for name in file.state if name not in shapes}
+    check_tensors(file, shapes | unexpected, source)
     return DenseTableModel(DenseModel.from_state(file.table, file.state), file.privacy, file.has_moved)
 
 
 def _count_inputs(column: Numeric | Category | Date) -> int:
     if isinstance(column, Category):
         return len(column.levels) + 1
-    return 1 + (column.missing == "column")
+    return 2 if column.missing == "column" else 1
 
 
 def _encode(column: Numeric | Category | Date, values: Floats) -> Floats:
     assert not isinstance(column, Category), "a category selects a row of weights"
     low, high = ends(column)
-    scaled = np.nan_to_num((2 * within_agreed_range(column, values) - low - high) / (high - low))
-    return np.column_stack([scaled, np.isnan(values)] if column.missing == "column" else [scaled])
+    clipped = within_agreed_range(column, values)
+    inputs = [np.nan_to_num((2 * clipped - low - high) / (high - low))]
+    if column.missing == "column":
+        inputs.append(np.isnan(values))
+    return np.column_stack(inputs)

@@ -1,18 +1,90 @@
 """Global model 0 of a PyTorch task: from its seed, from a weight file or from a PEFT adapter."""
 
 import logging
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
-from fedbucket.learners.neural.local_training import initial_model
+from numpy.typing import NDArray
+from torch.nn import Module
+
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.learners.neural.checks.model_checks import (
+    refuse_non_finite_weights,
+)
+from fedbucket.learners.neural.frozen_weights import base_of, digest_of, frozen
 from fedbucket.learners.neural.peft.peft_adapters import is_personalized, load_adapter
+from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
+from fedbucket.learners.neural.privacy.derived_buffers import list_spectral_vectors
+from fedbucket.learners.neural.privacy.private_training import (
+    refuse_unfit_model,
+)
 from fedbucket.learners.neural.task import Task
+from fedbucket.learners.neural.tensor_digests import checksum_of
+from fedbucket.learners.neural.training import derive_seed
+from fedbucket.learners.neural.weights import (
+    fitted,
+    floating,
+    refuse_changed_base,
+    views_of,
+)
 from fedbucket.learners.tasks.initial_weights import find_adapter, given_weights, refuse_other_base
 from fedbucket.learners.tasks.normalisation import count_treatments, describe_treatments
+from fedbucket.learners.tasks.tensor_roles import list_declared_untrained
 from fedbucket.protocol.errors import InvalidTensorFile
+from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.public import BASE, name_buffers
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
+
+
+def initial_model(
+    task: Task,
+    settings: FederationSettings,
+    given: Mapping[str, NDArray[Any]] | None = None,
+    load: Callable[[Module], object] | None = None,
+) -> bytes:
+    """Return global model 0: the task's model, initialised from the seed in the settings, or with the weights `given`.
+
+    Args:
+        load: puts the initial weights into the module, instead of `given`.
+
+    Raises:
+        InvalidTensorFile: a weight is not finite.
+        TaskError: the given weights are those of another model.
+        UnsupportedModel: clients would refuse to train this model, and a federation cannot change its model later.
+    """
+    seed = settings.train.seed
+    module = task.model(derive_seed(seed, "initial weights"))
+    base = base_of(task, module, derive_seed(seed, "other weights"))
+    metadata = {"federation": settings.name, "round": "0"}
+    if base:
+        metadata[BASE] = digest_of(base)
+
+    if load is not None:
+        checksums = {name: checksum_of(tensor) for name, tensor in base.items()}
+        load(module)
+        loaded_base = frozen(module)
+        changed_names = [name for name in base if checksum_of(loaded_base[name]) != checksums[name]]
+        refuse_changed_base(task.path, changed_names)
+    if given is not None:
+        fitted(module, given, task.path, base)
+
+    left_out = set(base)
+    mechanism = mechanism_of(settings, settings.roster[0])
+    if mechanism is not None:
+        convert_batch_norms(module, settings.train.batch_norm)
+        refuse_unfit_model(task, module, mechanism)
+        left_out |= list_spectral_vectors(module)  # no round would update them, and stale ones give a wrong model
+    refuse_non_finite_weights(module)
+
+    weights = views_of({name: tensor for name, tensor in module.state_dict().items() if name not in left_out})
+    parameter_names = {name for name, _ in module.named_parameters(remove_duplicate=False)}
+    buffers = floating(module).keys() - parameter_names - left_out
+    buffers |= list_declared_untrained(settings, weights)
+    return layout.dump(weights, metadata | name_buffers(settings, buffers))
 
 
 def first_model_of(task: Task, settings: FederationSettings, given: Path | None = None) -> bytes:
@@ -22,8 +94,9 @@ def first_model_of(task: Task, settings: FederationSettings, given: Path | None 
     if treatments:
         advice = ""
         if "group" in treatments:
-            advice = " Load the result with fedbucket.load, which converts the model."
-        log.warning("note: %s%s", describe_treatments(treatments), advice)
+            advice = "Load the result with fedbucket.load, which converts the model."
+        notice = Notice("task-remark", describe_treatments(treatments), remedy=advice)
+        log.warning("%s", notice.line)
     return model
 
 

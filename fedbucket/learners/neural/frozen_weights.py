@@ -1,7 +1,7 @@
-"""The base: the weights that a task freezes. They do not travel: each party has them, and all hold the same digest.
+"""The base of a model is its frozen weights. It is never uploaded: each party has a copy with the same digest.
 
-A model with a frozen encoder and a small adapter sends the adapter alone. The task's `model()` brings the encoder, from
-a file or from a package.
+A model with a frozen encoder and a small adapter sends only the adapter. The task's `model()` loads the encoder from a
+file or a package.
 """
 
 import logging
@@ -31,35 +31,35 @@ def frozen(module: Module) -> dict[str, Tensor]:
 
 
 def base_of(task: Task, module: Module, other_seed: int) -> dict[str, Tensor]:
-    """Return the frozen weights of `module` that the task gives to everybody.
+    """Return the frozen weights of `module` that are the same for every party.
 
-    Frozen weights that are drawn at random are not among them: each party would have its own, so they travel.
+    Randomly drawn frozen weights are excluded. They would differ between parties, so the global model contains them.
 
     Args:
-        other_seed: another than that of `module`.
+        other_seed: any seed other than the one that `module` was built with.
     """
-    found = frozen(module)
-    if not found:
+    weights = frozen(module)
+    if not weights:
         return {}
-    again = frozen(task.model(other_seed))
-    return {name: tensor for name, tensor in found.items() if name in again and torch.equal(tensor, again[name])}
+    rebuilt = frozen(task.model(other_seed))
+    return {name: tensor for name, tensor in weights.items() if name in rebuilt and torch.equal(tensor, rebuilt[name])}
 
 
 def refuse_other_base(base: Mapping[str, Tensor], expected: str, where: Path | str) -> None:
-    """Raise TaskError unless `base`, of what is at `where`, has the digest that the global model names."""
-    found = digest_of(base)
-    if found != expected:
+    """Raise TaskError unless `base` has the `expected` digest. `where` names its origin in the message."""
+    digest = digest_of(base)
+    if digest != expected:
         raise TaskError(
             f"{where} freezes different weights than the federation started with: expected SHA-256 {expected[:16]}…, "
-            f"got {found[:16]}…; model() must load the same base everywhere: the same file, or version of its package"
+            f"got {digest[:16]}…; model() must load the same base everywhere: the same file, or version of its package"
         )
 
 
 def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
-    """Raise TaskError if a global model brings weights of its own in the place of the base.
+    """Raise TaskError if a global model would replace weights of the base.
 
-    An honest one has none of the base. A parent that adds an encoder of its own could make the gradients of the adapter
-    above it spell out rows, on a client that trusts the encoder of its own task.
+    An honest global model contains none of the base. A parent that substituted its own encoder could make the adapter's
+    gradients reveal rows, while the client believes that it uses its task's encoder.
 
     Args:
         module: a model of `task` from seed 0, before `model` is loaded into it.
@@ -67,12 +67,12 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
     """
     if frozen(module).keys().isdisjoint(layout.layout_of(model).tensors):
         return
-    given = layout.load(model)
-    base = {name: tensor for name, tensor in base_of(task, module, other_seed=1).items() if name in given}
-    others = [name for name, own in base.items() if not has_values(own, given[name])]
-    if others:
+    arrays = layout.load(model)
+    base = {name: tensor for name, tensor in base_of(task, module, other_seed=1).items() if name in arrays}
+    replaced_names = [name for name, tensor in base.items() if not has_values(tensor, arrays[name])]
+    if replaced_names:
         raise TaskError(
-            f"the global model has different values for {visible(others[0])}, which the task freezes: expected only "
+            f"the global model has different values for {visible(replaced_names[0])}, which the task freezes: expected only "
             "the trainable weights; nothing was learned. Contact the parent's operator"
         )
 
@@ -81,20 +81,25 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
 def watch_frozen(task: Task, module: Module) -> Iterator[None]:
     """Raise TaskError if a weight that is frozen now has another value after the context; warn of a new weight."""
     # An embedding with max_norm rescales the rows that it looks up, in every round alike: nothing is lost.
-    rescaled = {f"{name}.weight".lstrip(".") for name, layer in module.named_modules() if getattr(layer, "max_norm", 0)}
+    rescaled = set()
+    for name, layer in module.named_modules():
+        if getattr(layer, "max_norm", None):
+            rescaled.add(f"{name}.weight".lstrip("."))
     watched = {name: tensor for name, tensor in frozen(module).items() if not name.endswith(SEED_NAME)}
-    before = {name: checksum_of(tensor) for name, tensor in watched.items() if name not in rescaled}
-    names = dict(module.named_parameters(remove_duplicate=False)).keys()
+    checksums = {name: checksum_of(tensor) for name, tensor in watched.items() if name not in rescaled}
+    original_names = dict(module.named_parameters(remove_duplicate=False)).keys()
+
     yield
-    after = dict(module.named_parameters(remove_duplicate=False))
-    for name, old in before.items():
-        if name not in after or checksum_of(after[name]) != old:
+
+    parameters = dict(module.named_parameters(remove_duplicate=False))
+    for name, checksum in checksums.items():
+        if name not in parameters or checksum_of(parameters[name]) != checksum:
             raise TaskError(
                 f"{task.path}: training changes the frozen weight {visible(name)} (requires_grad=False). Frozen "
                 "weights are not uploaded, so the change would be lost. To train it in any round, leave it unfrozen in "
                 "model(); otherwise make it a buffer with register_buffer(), or keep its layer in evaluation mode"
             )
-    added = [name for name, each in after.items() if name not in names and each.requires_grad]
+    added = [name for name, weight in parameters.items() if name not in original_names and weight.requires_grad]
     if added:
         log.warning(
             "%s: training added the weight %s, which model() lacks: it is not uploaded, and is lost after each round",

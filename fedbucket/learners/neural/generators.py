@@ -37,8 +37,8 @@ def seed_generators(key: bytes, own: Sequence[Any] = ()) -> None:
     """Give the global generators, and a model's `own`, unrelated states that are as secret as `key`."""
     _seed_torch(torch.default_generator, key + b"/torch")
     seed_numpy_and_python(key)
-    on_gpus = torch.cuda.default_generators if _uses_gpu() else ()
-    for number, generator in enumerate((*own, *on_gpus)):
+    gpu_generators = torch.cuda.default_generators if _uses_gpu() else ()
+    for number, generator in enumerate((*own, *gpu_generators)):
         _seed_generator(generator, key + b"/%d" % number)
 
 
@@ -51,14 +51,16 @@ def seed_numpy_and_python(key: bytes) -> None:
 def describe_numpy_and_python() -> object:
     """Return a value that changes whenever the global generator of NumPy or Python draws."""
     numpy_state: Any = np.random.get_state()
-    return random.getstate(), numpy_state[1].tobytes(), numpy_state[2:]
+    _, words, *position = numpy_state
+    return random.getstate(), words.tobytes(), tuple(position)
 
 
 def _seed_generator(generator: Any, key: bytes) -> None:
     if isinstance(generator, torch.Generator):
         _seed_torch(generator, key)
     elif isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = type(generator.bit_generator)(_expand(key, 8)).state
+        seeded = type(generator.bit_generator)(_expand(key, words=8))
+        generator.bit_generator.state = seeded.state
     elif isinstance(generator, np.random.RandomState):
         generator.seed(_expand(key, 8))
     else:
@@ -75,6 +77,7 @@ def _seed_torch(generator: torch.Generator, key: bytes) -> None:
 
 
 def _expand(key: bytes, words: int) -> Any:
+    """Derive 32-bit words from a key."""
     return np.frombuffer(hashlib.shake_128(key).digest(4 * words), np.uint32)
 
 

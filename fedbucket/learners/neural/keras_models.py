@@ -5,6 +5,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain
 from typing import Any
 from weakref import WeakSet
 
@@ -15,7 +16,7 @@ from fedbucket.learners.neural.generators import keep_generators
 
 SEED_NAME = "seed_generator_state"  # ends the name of the frozen weight from which a layer draws its random numbers
 
-_following: WeakSet[Module] = WeakSet()
+_hooked_models: WeakSet[Module] = WeakSet()
 
 
 def has_keras_layers(model: object) -> bool:
@@ -23,7 +24,7 @@ def has_keras_layers(model: object) -> bool:
     if "keras" not in sys.modules:
         return False
     layers = model.modules() if isinstance(model, Module) else [model]
-    return any(isinstance(each, sys.modules["keras"].Layer) for each in layers)
+    return any(isinstance(layer, sys.modules["keras"].Layer) for layer in layers)
 
 
 @contextmanager
@@ -40,11 +41,11 @@ def new_keras_session(seed: int) -> Iterator[None]:
 
 def enable_random_layers(model: Module) -> None:
     """Make dropout and other random layers follow torch's training mode and generator, which Keras ignores."""
-    if not has_keras_layers(model) or model in _following:
+    if not has_keras_layers(model) or model in _hooked_models:
         return
-    _following.add(model)
+    _hooked_models.add(model)
     for layer in _list_layers(model, "Layer"):
-        names = {each.name for each in layer.variables}
+        names = {variable.name for variable in layer.variables}
         if SEED_NAME in names and "moving_mean" not in names:  # batch normalisation must not get the mode
             takes_mode = "training" in inspect.signature(layer.call).parameters
             layer.register_forward_pre_hook(partial(_prepare_call, model, takes_mode), with_kwargs=True)
@@ -57,7 +58,8 @@ def list_keras_notes(model: Module) -> Iterator[str]:
             "Keras's BatchNormalization keeps its initial statistics, which are frozen weights. Unless they are "
             "pretrained, it does not normalise: use GroupNormalization"
         )
-    if any(each.regularizer is not None for layer in _list_layers(model, "Layer") for each in layer.trainable_weights):
+    weights = chain.from_iterable(layer.trainable_weights for layer in _list_layers(model, "Layer"))
+    if any(weight.regularizer is not None for weight in weights):
         yield "Keras's regularizers are not added to the loss: use train.weight_decay"
 
 
@@ -65,8 +67,8 @@ def _list_layers(model: Module, class_name: str) -> list[Any]:
     """Return the Keras layers of a class. `modules()` lacks those that Keras keeps in lists."""
     if not has_keras_layers(model):
         return []
-    kind = getattr(sys.modules["keras"].layers, class_name)
-    return [each for each in walk_objects(model) if isinstance(each, kind)]
+    layer_class = getattr(sys.modules["keras"].layers, class_name)
+    return [part for part in walk_objects(model) if isinstance(part, layer_class)]
 
 
 def _prepare_call(model: Module, takes_mode: bool, layer: Any, args: Any, kwargs: Any) -> tuple[Any, Any]:

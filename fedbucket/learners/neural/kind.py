@@ -28,26 +28,26 @@ class NeuralKind(TaskKind):
     can_personalize = True
     preloads = ("fedbucket.learners.neural.site",)
 
-    _loaded: "Task | None" = None
-    _shared: "Module | None" = None
+    _loaded_task: "Task | None" = None
+    _evaluation_module: "Module | None" = None
 
     def load_task(self) -> "Task":
         if self.task is None:
             raise TaskError(f"{self.settings.name} needs a task: name its file, or `table`")
-        if self._loaded is None:
+        if self._loaded_task is None:
             # Functions depend on more than their own code, so a checkpoint of an earlier call must not be resumed.
-            self._loaded = _open_task(self.task, self.settings.table, uuid4().hex, approved_digest(self.settings))
-        return self._loaded
+            self._loaded_task = _open_task(self.task, self.settings.table, uuid4().hex, approved_digest(self.settings))
+        return self._loaded_task
 
     def open_module(self) -> "Module":
         """Return a module for evaluation. It is reused, unless its base would take memory from training."""
         from fedbucket.learners.neural.task import has_large_base
 
-        if self._shared is not None:
-            return self._shared
+        if self._evaluation_module is not None:
+            return self._evaluation_module
         module = self.load_task().model(0)
         if not has_large_base(module):
-            self._shared = module
+            self._evaluation_module = module
         return module
 
     def initial_model(self, init: Path | None = None) -> bytes:

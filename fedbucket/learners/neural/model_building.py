@@ -41,19 +41,19 @@ def build_global_model(
     """Return the task's module with the weights of a global model.
 
     Args:
-        verdicts: those of earlier rounds, if paths will be chosen. What the file replaces is then returned too.
-        checks_base: as for `load_into`.
+        verdicts: the path choices of earlier rounds. If given, the task's own weights are returned too, for trials.
+        checks_base: whether to verify the digest of the frozen weights.
     """
     module = task.model(0)
-    own = None
+    task_model = None
     refuse_replaced_base(task, module, model)
     if verdicts is not None:
         replaced = {*layout.layout_of(model).tensors, *list_derived_buffers(module)}
-        tensors = {name: each.clone() for name, each in module.state_dict().items() if name in replaced}
-        own = OwnModel(tensors, bind_base(task, 0, model), verdicts)
+        tensors = {name: tensor.clone() for name, tensor in module.state_dict().items() if name in replaced}
+        task_model = OwnModel(tensors, bind_base(task, 0, model), verdicts)
     load_into(module, model, checks_base)
     refuse_non_finite_weights(module)
-    return module, own
+    return module, task_model
 
 
 class GlobalModels:
@@ -65,10 +65,10 @@ class GlobalModels:
     def build(
         self, task: Task, settings: FederationSettings, model: bytes, checks_base: bool = True
     ) -> tuple[Module, OwnModel | None]:
-        """Return what `build_global_model` does."""
+        """Return the module with the global weights and, under example-level privacy, the task's own weights."""
         is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
         # A parent that changed the conversions would otherwise make a verdict depend on the round that first needed it.
-        conversions = [(name, each.tobytes()) for name, each in layout.load(model).items() if name.endswith(GROUPS)]
+        conversions = [(name, array.tobytes()) for name, array in layout.load(model).items() if name.endswith(GROUPS)]
         verdicts = None
         if is_per_example:
             verdicts = self._verdicts[settings.name, task, *conversions]

@@ -1,6 +1,5 @@
 """The logistic, linear and mlp table models in an ONNX graph."""
 
-from functools import reduce
 from typing import TYPE_CHECKING
 
 from fedbucket.learners.prediction.onnx_export import within_agreed_range
@@ -18,9 +17,13 @@ def dense_scores(graph: Graph, model: "DenseModel", parsed: dict[str, str]) -> s
     parts = [
         _weigh(graph, table.columns[name], parsed[name], weights) for name, weights in model.input_weights().items()
     ]
-    scores = reduce(lambda total, part: graph.op("Add", total, part), parts, graph.constant(model.layers[0][1]))
+    _, first_bias = model.layers[0]
+    scores = graph.constant(first_bias)
+    for part in parts:
+        scores = graph.op("Add", scores, part)
     for weight, bias in model.layers[1:]:
-        scores = graph.op("Add", graph.op("MatMul", graph.op("Max", scores, 0.0), weight.T), bias)
+        activations = graph.op("Max", scores, 0.0)
+        scores = graph.op("Add", graph.op("MatMul", activations, weight.T), bias)
     if table.classes:
         return scores
     low, high = ends(table.columns[table.target])
@@ -28,7 +31,7 @@ def dense_scores(graph: Graph, model: "DenseModel", parsed: dict[str, str]) -> s
 
 
 def _weigh(graph: Graph, column: Numeric | Category | Date, parsed: str, weights: Floats) -> str:
-    """Return what a column adds to the first layer of a dense model."""
+    """Return a column's contribution to the first layer of a dense model."""
     if isinstance(column, Category):
         return graph.op("Gather", weights, parsed)
     low, high = ends(column)

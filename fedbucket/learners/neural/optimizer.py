@@ -18,14 +18,14 @@ class LocalOptimizer:
     """Plain SGD, with or without momentum, or Adam or AdamW with PyTorch's defaults.
 
     Args:
-        parameters: what is trained; one without a gradient is left alone.
+        parameters: the tensors to train. A step skips those without a gradient.
         kind: "sgd", "adam" or "adamw".
         learning_rate: η > 0.
-        momentum: of "sgd", in [0, 1).
+        momentum: the momentum of "sgd", in [0, 1).
         weight_decay: an L2 penalty in the gradient or, with "adamw", decoupled from it.
 
     Attributes:
-        state: what it remembers, by the parameter's place and by name.
+        state: the momentum or the moment estimates, by the parameter's index and then by name.
     """
 
     def __init__(
@@ -44,9 +44,10 @@ class LocalOptimizer:
         self.state: dict[int, dict[str, Tensor]] = {}
 
     def remember(self, place: int, name: str, value: Tensor) -> None:
-        """Take up a part of `state` that was saved, on whatever device and in whatever dtype."""
-        steps = name == "step"  # are counted on the CPU, wherever the weights are
-        self.state.setdefault(place, {})[name] = value if steps else value.to(self._parameters[place])
+        """Restore a saved entry of `state` for the parameter with the index `place`."""
+        if name != "step":  # the step counter always stays on the CPU
+            value = value.to(self._parameters[place])
+        self.state.setdefault(place, {})[name] = value
 
     def zero_grad(self) -> None:
         """Forget all gradients."""
@@ -56,12 +57,15 @@ class LocalOptimizer:
     @torch.no_grad()
     def step(self) -> None:
         """Take one step along the gradients."""
-        trained = {place: each for place, each in enumerate(self._parameters) if each.grad is not None}
-        gradients = [each.grad for each in trained.values() if each.grad is not None]
-        (self._sgd if self._kind == "sgd" else self._adam)(trained, gradients)
+        trained = {index: weight for index, weight in enumerate(self._parameters) if weight.grad is not None}
+        gradients = [weight.grad for weight in trained.values() if weight.grad is not None]
+        if self._kind == "sgd":
+            self._sgd(trained, gradients)
+        else:
+            self._adam(trained, gradients)
 
     def _sgd(self, trained: dict[int, Tensor], gradients: list[Tensor]) -> None:
-        buffers = [self.state.get(place, {}).get("momentum_buffer") for place in trained]
+        buffers = [self.state.get(index, {}).get("momentum_buffer") for index in trained]
         sgd(
             list(trained.values()),
             gradients,
@@ -74,25 +78,23 @@ class LocalOptimizer:
             maximize=False,
         )
         if self._momentum:
-            self.state |= {
-                place: {"momentum_buffer": buffer}
-                for place, buffer in zip(trained, buffers, strict=True)
-                if buffer is not None
-            }
+            for index, buffer in zip(trained, buffers, strict=True):
+                if buffer is not None:
+                    self.state[index] = {"momentum_buffer": buffer}
 
     def _adam(self, trained: dict[int, Tensor], gradients: list[Tensor]) -> None:
-        for place, parameter in trained.items():
-            if place not in self.state:
+        for index, parameter in trained.items():
+            if index not in self.state:
                 zeros = {name: torch.zeros_like(parameter) for name in ("exp_avg", "exp_avg_sq")}
-                self.state[place] = {"step": torch.tensor(0.0), **zeros}
-        state = [self.state[place] for place in trained]
+                self.state[index] = {"step": torch.tensor(0.0), **zeros}
+        states = [self.state[index] for index in trained]
         adam(
             list(trained.values()),
             gradients,
-            [each["exp_avg"] for each in state],
-            [each["exp_avg_sq"] for each in state],
-            [],
-            [each["step"] for each in state],
+            exp_avgs=[state["exp_avg"] for state in states],
+            exp_avg_sqs=[state["exp_avg_sq"] for state in states],
+            max_exp_avg_sqs=[],
+            state_steps=[state["step"] for state in states],
             amsgrad=False,
             beta1=0.9,
             beta2=0.999,

@@ -19,12 +19,14 @@ from fedbucket.client.device import check_device
 from fedbucket.client.privacy.noise import Source
 from fedbucket.client.update import Learned
 from fedbucket.learners.neural.checks.preflight import check_task
+from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.keras_models import has_keras_layers
-from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.task import Task, task_of
 from fedbucket.learners.neural.weights import load_into, tied
 from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.weights import layout
 
@@ -124,7 +126,7 @@ class ScriptModel:
             notes.append(f"{declared.examples} examples are declared, but there are only {present}")
         for note in notes:
             if note not in self._logged_notes:
-                log.warning("warning: %s: %s", client.id, note)
+                log.warning("%s", Notice("data-doubt", f"{client.id}: {note}").line)
                 self._logged_notes.add(note)
         return LocalTraining(client, Path(), self._normals, self._uniforms, load=lambda *_: task)
 
@@ -134,8 +136,8 @@ class ScriptModel:
 
 def _build_task(functions: dict[str, Any], name: str) -> Task:
     """Return the task of the functions that are not None. Its errors start with `name`."""
-    given = {role: function for role, function in functions.items() if function is not None}
-    return replace(task_of(given, version=""), path=Path(name))
+    defined_functions = {role: function for role, function in functions.items() if function is not None}
+    return replace(task_of(defined_functions, version=""), path=Path(name))
 
 
 def _to_dataset(dataset: Any) -> Any:

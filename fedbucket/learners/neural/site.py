@@ -135,13 +135,13 @@ class NeuralSite(Site[Module]):
         return module
 
     def score(self, model: Module, test: str | None = None) -> Scores | None:
-        rows = self._rows(test)
+        rows = self._evaluation_rows(test)
         if rows is None:
             return None
         return score(self._task, model, rows, self._device)
 
     def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
-        dataset = self._rows(test)
+        dataset = self._evaluation_rows(test)
         table = self.schema
         if dataset is None or table is None:
             return None
@@ -151,20 +151,24 @@ class NeuralSite(Site[Module]):
             rows = read_split(self.source, table).held_out
         outputs = model.outputs(rows.values)[: len(cast(Sized, dataset))]  # the declared number may be lower
         if table.classes:
-            return score_output(self._task, dataset, np.log(np.maximum(outputs, np.finfo(np.float64).tiny)))
+            log_probabilities = np.log(np.maximum(outputs, np.finfo(np.float64).tiny))
+            return score_output(self._task, dataset, log_probabilities)
         low, high = ends(table.columns[table.target])
-        return score_output(self._task, dataset, np.clip(2 * (outputs - low) / (high - low) - 1, -1, 1))
+        scaled = np.clip(2 * (outputs - low) / (high - low) - 1, -1, 1)
+        return score_output(self._task, dataset, scaled)
 
     def measure(self, model: Module, test: str) -> Metrics:
         metrics, is_finite = evaluate_checked(self._task, model, self._test_set(test), "cpu")
-        return metrics if is_finite else dict.fromkeys(metrics, nan)  # it has diverged
+        if not is_finite:  # the model has diverged
+            return dict.fromkeys(metrics, nan)
+        return metrics
 
     def score_constant(self, others: Sequence[Self] = (), test: str | None = None) -> ConstantScores | None:
-        rows = self._rows(test)
+        rows = self._evaluation_rows(test)
         if rows is None:
             return None
-        trained: Dataset[Any] = ConcatDataset([site._training_rows() for site in (self, *others)])
-        return score_constant(self._task, self._kind.open_module(), trained, rows)
+        training_rows: Dataset[Any] = ConcatDataset([site._training_rows() for site in (self, *others)])
+        return score_constant(self._task, self._kind.open_module(), training_rows, rows)
 
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
@@ -177,25 +181,32 @@ class NeuralSite(Site[Module]):
         ids = [site.id for site in sites]
         candidates = [train or as_federated(self.settings, ids)]
         if train is None and not others:
-            candidates.append(ADAM.model_copy(update=candidates[0].model_dump(include={"micro_batch", "precision"})))
-        candidates = [limit_micro_batch(each, self.access.client.micro_batch) for each in candidates]
+            memory_settings = candidates[0].model_dump(include={"micro_batch", "precision"})
+            candidates.append(ADAM.model_copy(update=memory_settings))
+        candidates = [limit_micro_batch(candidate, self.access.client.micro_batch) for candidate in candidates]
         datasets = [site._training_rows() for site in sites]
-        end = self.access.clock() + seconds
-        fitted = []
-        for done, candidate in enumerate(candidates):
-            limit = TimeLimit((end - self.access.clock()) / (len(candidates) - done), self.access.clock)
-            seed = self.settings.train.seed
-            fitted.append((train_to_convergence(self._task, datasets, candidate, seed, self._device, limit), limit))
-        module, limit = fitted[0]
-        if len(fitted) > 1:
-            module, limit = min(fitted, key=lambda each: self._training_loss(each[0], datasets[0]))
-        if limit.is_over:
+
+        seed = self.settings.train.seed
+        deadline = self.access.clock() + seconds
+        modules = []
+        limits = []
+        for index, candidate in enumerate(candidates):
+            seconds_left = deadline - self.access.clock()
+            limit = TimeLimit(seconds_left / (len(candidates) - index), self.access.clock)
+            modules.append(train_to_convergence(self._task, datasets, candidate, seed, self._device, limit))
+            limits.append(limit)
+
+        best = 0
+        if len(modules) > 1:
+            losses = [self._training_loss(module, datasets[0]) for module in modules]
+            best = losses.index(min(losses))
+        if limits[best].is_over:
             log.warning(
                 "the baseline of %s was stopped after %d s, before it converged: it could be better",
                 series(ids),
                 seconds,
             )
-        return module
+        return modules[best]
 
     def measure_gradient_norms(self, data: bytes, most: int) -> list[float]:
         module = self._task.model(0)
@@ -213,13 +224,14 @@ class NeuralSite(Site[Module]):
         module = self._task.model(0)
         half_time = self.access.clock() + seconds / 2
         train = limit_micro_batch(self.settings.train, self.access.client.micro_batch)
+        batch_sizes = [size for size in (train.batch_size, train.micro_batch) if size]
         personalized = personalize_module(
             self._task,
             module,
             data,
             self._training_rows(),
             persons=find_persons(self._task, self.source, self.settings.table),
-            batch_size=min(filter(None, (train.batch_size, train.micro_batch)), default=None),
+            batch_size=min(batch_sizes, default=None),
             device=self._device,
             is_overdue=lambda: self.access.clock() > half_time,
         )
@@ -229,11 +241,13 @@ class NeuralSite(Site[Module]):
         rows = training_data(self._task, self.source, self.access.folder)
         return first(rows, self.settings.declared(self.id).examples)
 
-    def _rows(self, test: str | None) -> Dataset[Any] | None:
+    def _evaluation_rows(self, test: str | None) -> Dataset[Any] | None:
         if test is not None:
             return self._test_set(test)
         held_out = self._task.data(self.source, "validation", self.settings.declared(self.id).validation_examples)
-        return held_out if held_out is not None and len(held_out) else None  # type: ignore[arg-type]
+        if held_out is None or len(cast(Sized, held_out)) == 0:
+            return None
+        return held_out
 
     def _test_set(self, test: str) -> Dataset[Any]:
         dataset = self._task.data(test, "test")

@@ -1,4 +1,4 @@
-"""Between a training loop in torch and its checkpoints: every tensor that is needed to go on to the same bytes."""
+"""Save and restore every tensor that a training loop needs to resume with bit-identical results."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -13,50 +13,49 @@ from fedbucket.learners.neural.weights import arrays_of
 
 
 def tensors_of(module: Module) -> dict[str, Tensor]:
-    """Return what training may change: trained parameters and all buffers, also those that weight files leave out."""
+    """Return the trained parameters and all buffers, including those that weight files leave out."""
     trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
     return {**trained, **dict(module.named_buffers())}
 
 
 def snapshot(tensors: Mapping[str, Tensor], optimizer: LocalOptimizer | None, place: Mapping[str, Any]) -> Checkpoint:
-    """Return where training stands.
+    """Return a checkpoint of the tensors, the optimizer and torch's random state.
 
     Args:
-        tensors: what it changes, by name.
-        optimizer: whose state goes with them.
-        place: how far it has come.
+        tensors: the tensors that training changes, by name.
+        place: the progress so far, such as the number of steps.
     """
-    found = {f"weights/{name}": tensor for name, tensor in tensors.items()}
-    found |= {f"random/{kind}": state for kind, state in _random_states(tensors).items()}
+    entries = {f"weights/{name}": tensor for name, tensor in tensors.items()}
+    entries |= {f"random/{device_type}": state for device_type, state in _random_states(tensors).items()}
     if optimizer is not None:
         for index, state in optimizer.state.items():
-            found |= {f"optimizer/{index}/{name}": value for name, value in state.items()}
-    return Checkpoint(arrays_of(found), place)
+            entries |= {f"optimizer/{index}/{name}": value for name, value in state.items()}
+    return Checkpoint(arrays_of(entries), place)
 
 
 def resume(saves: Checkpointer, tensors: Mapping[str, Tensor], optimizer: LocalOptimizer | None) -> Mapping[str, Any]:
-    """Put `tensors`, `optimizer` and torch's random numbers back where training was left off.
+    """Restore `tensors`, `optimizer` and torch's random state from the latest checkpoint.
 
     Returns:
-        How far training had come; empty if there is no checkpoint, and then nothing is changed.
+        The checkpoint's progress. Without a checkpoint it is empty, and nothing is changed.
     """
     checkpoint = saves.latest()
     if checkpoint is None:
         return {}
-    found = {name: torch.from_numpy(array.copy()) for name, array in checkpoint.arrays.items()}
+    entries = {name: torch.from_numpy(array.copy()) for name, array in checkpoint.arrays.items()}
     with torch.no_grad():
         for name, tensor in tensors.items():
-            tensor.copy_(found[f"weights/{name}"])
+            tensor.copy_(entries[f"weights/{name}"])
     if optimizer is not None:
-        _resume_optimizer(optimizer, found)
-    for kind in _random_states(tensors):
-        if f"random/{kind}" in found:  # otherwise it was saved where there is no such device
-            _set_random_state(kind, found[f"random/{kind}"], tensors)
+        _resume_optimizer(optimizer, entries)
+    for device_type in _random_states(tensors):
+        if f"random/{device_type}" in entries:  # otherwise it was saved where there is no such device
+            _set_random_state(device_type, entries[f"random/{device_type}"], tensors)
     return checkpoint.place
 
 
-def _resume_optimizer(optimizer: LocalOptimizer, found: Mapping[str, Tensor]) -> None:
-    for key, value in found.items():
+def _resume_optimizer(optimizer: LocalOptimizer, entries: Mapping[str, Tensor]) -> None:
+    for key, value in entries.items():
         if key.startswith("optimizer/"):
             _, index, name = key.split("/")
             optimizer.remember(int(index), name, value)
@@ -68,7 +67,8 @@ def _device(tensors: Mapping[str, Tensor]) -> torch.device:
 
 def _random_states(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     states = {"cpu": torch.get_rng_state()}
-    match (device := _device(tensors)).type:
+    device = _device(tensors)
+    match device.type:
         case "cuda":
             states["cuda"] = torch.cuda.get_rng_state(device)
         case "mps":
@@ -76,8 +76,8 @@ def _random_states(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return states
 
 
-def _set_random_state(kind: str, state: Tensor, tensors: Mapping[str, Tensor]) -> None:
-    match kind:
+def _set_random_state(device_type: str, state: Tensor, tensors: Mapping[str, Tensor]) -> None:
+    match device_type:
         case "cpu":
             torch.set_rng_state(state)
         case "cuda":

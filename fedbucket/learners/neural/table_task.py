@@ -27,11 +27,14 @@ def model() -> torch.nn.Module:
 
 
 def data(source: str, split: str) -> Dataset[tuple[torch.Tensor, ...]]:
-    """Return a split of the file `source`; as "test" all of its rows."""
-    rows = read_rows(source, TABLE.model_copy(update={"person": None}) if split == "test" else TABLE)
-    held_out = rows.held_out
-    chosen = {"train": ~held_out, "validation": held_out, "test": held_out | ~held_out}[split]
-    return TensorDataset(torch.from_numpy(rows.inputs[chosen]), torch.from_numpy(rows.targets[chosen]))
+    """Return a split of the file `source`. The split "test" has all of its rows."""
+    table = TABLE
+    if split == "test":
+        table = TABLE.model_copy(update={"person": None})
+    rows = read_rows(source, table)
+    masks = {"train": ~rows.held_out, "validation": rows.held_out, "test": np.ones_like(rows.held_out)}
+    in_split = masks[split]
+    return TensorDataset(torch.from_numpy(rows.inputs[in_split]), torch.from_numpy(rows.targets[in_split]))
 
 
 if TABLE.task == "regression":
@@ -41,26 +44,29 @@ if TABLE.task == "regression":
 
 
 def metrics(output: torch.Tensor, target: torch.Tensor) -> dict[str, float]:
-    """Return accuracy, and of two classes the AUC; of a regression r², and the mean error in the target's unit."""
+    """Return the accuracy, with the AUC for two classes. A regression gets r² and the mean absolute error."""
     if TABLE.task == "regression":
         errors = target - output[:, 0]
         spread = target - target.mean()
         low, high = ends(TABLE.columns[TABLE.target])
         mae = errors.abs().mean() * (high - low) / 2
-        found = {"r2": float(1 - errors.square().sum() / spread.square().sum()), "mae": float(mae)}
+        values = {"r2": float(1 - errors.square().sum() / spread.square().sum()), "mae": float(mae)}
     else:
-        found = {"accuracy": (output.argmax(dim=1) == target).double().mean().item()}
+        values = {"accuracy": (output.argmax(dim=1) == target).double().mean().item()}
         if output.shape[1] == 2:
-            found["auc"] = _auc(output[:, 1] - output[:, 0], target)
-    return {name: value for name, value in found.items() if math.isfinite(value)}  # rows of one class have no AUC
+            values["auc"] = _auc(output[:, 1] - output[:, 0], target)
+    return {name: value for name, value in values.items() if math.isfinite(value)}  # rows of one class have no AUC
 
 
 def _auc(scores: torch.Tensor, target: torch.Tensor) -> float:
     """Return how often a row of class 1 scores higher than one of class 0; a tie is half a win."""
-    order, ties = np.unique(scores.numpy(), return_inverse=True, return_counts=True)[1:]
-    ranks = np.cumsum(ties) - (ties - 1) / 2
-    ones = target.numpy() == 1
-    pairs = ones.sum() * (~ones).sum()
-    if pairs:
-        return float((ranks[order][ones].sum() - ones.sum() * (ones.sum() + 1) / 2) / pairs)
-    return float("nan")
+    _, score_indices, ties = np.unique(scores.numpy(), return_inverse=True, return_counts=True)
+    mid_ranks = np.cumsum(ties) - (ties - 1) / 2
+    is_positive = target.numpy() == 1
+    positives = is_positive.sum()
+    pairs = positives * (~is_positive).sum()
+    if pairs == 0:
+        return float("nan")
+    rank_sum = mid_ranks[score_indices][is_positive].sum()
+    wins = rank_sum - positives * (positives + 1) / 2  # the Mann-Whitney U statistic
+    return float(wins / pairs)

@@ -1,4 +1,4 @@
-"""The organisation's own model and data: a plain Python module, which imports nothing from us.
+"""A task is the user's model and data, as a plain Python module that does not import fedbucket.
 
     def model() -> torch.nn.Module: ...
     def data(source: str, split: str) -> torch.utils.data.Dataset: ...      # split: "train", "validation" or "test"
@@ -41,7 +41,7 @@ from fedbucket.protocol.settings import Table
 from fedbucket.protocol.visible import visible
 
 _DEFAULT_LOSS = "cross entropy, the loss of a task without loss(output, target),"
-_MOST_SHOWN = 4  # parts of an example; a list of a thousand is one thing
+_MAX_DESCRIBED_PARTS = 4  # a longer list is described as a whole
 _LARGE_BASE = 2**24  # bytes of frozen weights
 _large_modules: WeakSet[Module] = WeakSet()
 _keras_tasks: WeakSet[ModuleType] = WeakSet()
@@ -56,8 +56,8 @@ class Task:
 
     Attributes:
         path: where its code is, for messages.
-        module: has the functions.
-        version: tells its code from other code: training that was saved goes on with the same alone.
+        module: the Python module with the task's functions.
+        version: identifies the code. A checkpoint is resumed only with the same version.
         imported: what a spawned process needs to import it; None for a task of functions.
     """
 
@@ -76,14 +76,16 @@ class Task:
             raise TaskError(f"{self.path}: model() uses Keras on another backend than PyTorch: set KERAS_BACKEND=torch")
         if not isinstance(model, Module):
             raise TaskError(f"{self.path}: model() returned {type(model).__name__}, expected a torch.nn.Module")
-        lazy = [name for name, each in (*model.named_parameters(), *model.named_buffers()) if is_lazy(each)]
+        tensors = (*model.named_parameters(), *model.named_buffers())
+        lazy = [name for name, tensor in tensors if is_lazy(tensor)]
         if lazy:
             raise TaskError(
                 f"{self.path}: model() has a lazy layer, whose weights {lazy[0]!r} have no size yet: specify its "
                 "input size, as in Linear(64, 10) for LazyLinear(10)"
             )
         self._refuse_unsupported_state(model)
-        if not any(each.requires_grad and each.is_floating_point() and each.numel() for each in model.parameters()):
+        trained = [weight for weight in model.parameters() if weight.requires_grad]
+        if not any(weight.is_floating_point() and weight.numel() > 0 for weight in trained):
             raise TaskError(f"{self.path}: model() has no weights to train, expected at least one floating parameter")
         self._refuse_unsupported_base(model)
         if has_large_base(model):
@@ -107,10 +109,13 @@ class Task:
         for name, value in state.items():
             if not isinstance(value, torch.Tensor):
                 raise TaskError(
-                    f"{self.path}: the state_dict() of model() has {_form(value)} as {visible(name)}, expected only "
+                    f"{self.path}: the state_dict() of model() has {_describe(value)} as {visible(name)}, expected only "
                     "tensors: use layers that are not quantised, and keep extra state in buffers"
                 )
-            if value.requires_grad and (reason := describe_unsupported(value)):
+            if not value.requires_grad:
+                continue
+            reason = describe_unsupported(value)
+            if reason:
                 if value.is_complex():
                     remedy = "store torch.view_as_real() of it"
                 else:
@@ -121,9 +126,9 @@ class Task:
                 )
 
     def _refuse_unsupported_base(self, model: Module) -> None:
-        frozen = [(name, each) for name, each in model.named_parameters() if not each.requires_grad]
+        frozen = [(name, weight) for name, weight in model.named_parameters() if not weight.requires_grad]
         stored = model.state_dict(keep_vars=True)
-        buffers = [(name, each) for name, each in model.named_buffers() if name in stored]
+        buffers = [(name, buffer) for name, buffer in model.named_buffers() if name in stored]
         for name, tensor in (*frozen, *buffers):
             reason = describe_unsupported(tensor)
             if reason:
@@ -134,7 +139,8 @@ class Task:
 
     def data(self, source: str, split: str, limit: int | None = None) -> Dataset[Any] | None:
         """Return the examples of a split, at most the first `limit`; None if the source has no such split."""
-        with self.blamed(call := f"data({source!r}, {split!r})"):
+        call = f"data({source!r}, {split!r})"
+        with self.blamed(call):
             dataset = self.module.data(source, split)
         if dataset is None:
             return None
@@ -153,8 +159,8 @@ class Task:
     def train(self, model: Module, source: str, round_: int) -> None:
         """Let the task train `model` in place."""
         with share_with_children(self.imported), self.blamed("train()"):
-            found = self.module.train(model, source, round_)
-        if isinstance(found, Module) and not set(map(id, found.parameters())) & set(map(id, model.parameters())):
+            returned = self.module.train(model, source, round_)
+        if isinstance(returned, Module) and not _share_parameters(returned, model):
             raise TaskError(
                 f"{self.path}: train() returned another model, which would be ignored: train the given model in "
                 "place, or copy the weights into it: model.load_state_dict(other.state_dict())"
@@ -174,7 +180,9 @@ class Task:
         with self.blamed("loss()" if self.has_own_loss else _DEFAULT_LOSS):
             loss = function(output, target)
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
-            raise TaskError(f"{self.path}: loss() returned {_form(loss)}, expected one number: the mean of the batch")
+            raise TaskError(
+                f"{self.path}: loss() returned {_describe(loss)}, expected one number: the mean of the batch"
+            )
         return loss
 
     @property
@@ -188,20 +196,20 @@ class Task:
             right, counted = tally_rows(*self.align_classes(output, target)).sum(dim=0)
             return {"accuracy": (right / counted).item()}
         with self.blamed("metrics()"):
-            found = self.module.metrics(output, target)
-            if not isinstance(found, Mapping):
+            values = self.module.metrics(output, target)
+            if not isinstance(values, Mapping):
                 raise TaskError(
-                    f'{self.path}: metrics() returned {_form(found)}, expected numbers by name: {{"mse": 0.25}}'
+                    f'{self.path}: metrics() returned {_describe(values)}, expected numbers by name: {{"mse": 0.25}}'
                 )
-            return {str(name): float(value) for name, value in found.items()}
+            return {str(name): float(value) for name, value in values.items()}
 
     def align_classes(self, output: Any, target: Any, predicts_next: bool = False) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return what `classes.align_classes` does. Other outputs are refused, as their accuracy would mean nothing."""
+        """Return class scores (n, classes, …) and labels (n, …). Outputs that have no accuracy are refused."""
         aligned = align_classes(output, target, predicts_next)
         if aligned is None:
             raise TaskError(
                 f"{self.path}: has no metrics(), and accuracy, the default, takes outputs of shape (n, classes) and "
-                f"targets of shape (n,); got {_form(output)} and {_form(target)}: add metrics(output, target), which "
+                f"targets of shape (n,); got {_describe(output)} and {_describe(target)}: add metrics(output, target), which "
                 'returns numbers by name, {"mse": 0.25}'
             )
         return aligned
@@ -222,20 +230,24 @@ class Task:
             return dict(example), example[LABELS]
         if not isinstance(example, tuple | list) or len(example) != 2:
             raise self._not_a_pair(example, call)
-        return dict(example[0]) if isinstance(example[0], Mapping) else example[0], example[1]
+        inputs, target = example
+        if isinstance(inputs, Mapping):
+            inputs = dict(inputs)
+        return inputs, target
 
     def _refuse_other_than_pairs(self, dataset: Any, call: str) -> None:
-        """Raise TaskError where the first example is no pair that batches can be made of."""
+        """Raise TaskError unless the first example is a pair of numeric values."""
         if not len(dataset) or self.has_own_collate:
             return
         with self.blamed(call):
             example = dataset[0]
-        if not all(map(_is_numeric, list_leaves(self.split_example(example, call)))):
+        leaves = list_leaves(self.split_example(example, call))
+        if not all(map(_is_numeric, leaves)):
             raise self._not_a_pair(example, call)
 
     def _not_a_pair(self, example: Any, call: str) -> TaskError:
         return TaskError(
-            f"{self.path}: {call} gave a first example of {_form(example)}, expected a pair (input, target), each "
+            f"{self.path}: {call} gave a first example of {_describe(example)}, expected a pair (input, target), each "
             f'a tensor, an array or a number, or a dict or tuple of them; or one dict with "{LABELS}". Other examples '
             "need a collate(examples) that returns such a batch"
         )
@@ -247,11 +259,12 @@ class Task:
 
 def has_large_base(module: Module) -> bool:
     """Return whether a module's frozen weights are so large that no spare copy of it should stay in memory."""
-    return sum(each.numel() * each.itemsize for each in module.parameters() if not each.requires_grad) > _LARGE_BASE
+    frozen_bytes = sum(weight.numel() * weight.itemsize for weight in module.parameters() if not weight.requires_grad)
+    return frozen_bytes > _LARGE_BASE
 
 
 def seed_torch(seed: int) -> None:
-    """Do what `torch.manual_seed` does, which takes milliseconds where there is no GPU: it prepares for one to come."""
+    """Seed torch. Without a GPU, skip the milliseconds that `torch.manual_seed` spends preparing for one."""
     if torch.accelerator.is_available():
         torch.manual_seed(seed)
     else:
@@ -270,7 +283,7 @@ def load_task(path: Path, table: Table | None = None, approved_sha256: str | Non
 
     Args:
         table: the agreed [table] of the federation, if it has one.
-        approved_sha256: as for `read_task`.
+        approved_sha256: the digest that the task's code must have, if any.
     """
     if not path.exists():
         raise TaskError(f"{path}: no such file; expected a Python file with model() and data(), as `task` names it")
@@ -291,30 +304,39 @@ def task_of(functions: Mapping[str, Callable[..., Any]], version: str) -> Task:
     """Return the task that is made of `functions`, by the names that they have in a task's file; raises TaskError.
 
     Args:
-        version: as in `Task`.
+        version: identifies the code for checkpoints.
     """
     if not {"model", "data"} <= set(functions) <= {"model", "data", "loss", "metrics", "train", "collate"}:
         raise TaskError(
             'tasks: expected the functions "model" and "data" and, where the defaults do not fit, "loss", "metrics", '
             f'"collate" or "train", got {sorted(functions)}'
         )
-    strays = [name for name, function in functions.items() if not callable(function)]
-    if strays:
-        raise TaskError(f"tasks: expected functions, got {_form(functions[strays[0]])} as {strays[0]!r}")
+    not_callable = [name for name, function in functions.items() if not callable(function)]
+    if not_callable:
+        raise TaskError(
+            f"tasks: expected functions, got {_describe(functions[not_callable[0]])} as {not_callable[0]!r}"
+        )
     module = ModuleType("tasks")
     module.__dict__.update(functions)
     code = getattr(functions["data"], "__code__", None)  # of a class or a partial function there is none
     return Task(Path(code.co_filename if code else "tasks"), module, version)
 
 
+def _share_parameters(model: Module, other: Module) -> bool:
+    ids = {id(parameter) for parameter in model.parameters()}
+    return any(id(parameter) in ids for parameter in other.parameters())
+
+
 def _is_numeric(value: Any) -> bool:
     return isinstance(value, torch.Tensor | np.ndarray | np.number | int | float)
 
 
-def _form(value: Any) -> str:
-    """Say what a value is, without its content, which may be a patient's."""
+def _describe(value: Any) -> str:
+    """Describe a value's type and shape, but not its content, which may be patient data."""
     if isinstance(value, torch.Tensor):
         return f"a tensor of shape {tuple(value.shape)}"
-    if isinstance(value, tuple | list) and len(value) <= _MOST_SHOWN:
-        return f"({', '.join(map(_form, value))})"
-    return f"{'an' if type(value).__name__[0] in 'aeiouAEIOU' else 'a'} {type(value).__name__}"
+    if isinstance(value, tuple | list) and len(value) <= _MAX_DESCRIBED_PARTS:
+        return f"({', '.join(map(_describe, value))})"
+    type_name = type(value).__name__
+    article = "an" if type_name[0] in "aeiouAEIOU" else "a"
+    return f"{article} {type_name}"

@@ -46,8 +46,10 @@ def digest_of(base: Mapping[str, Tensor]) -> str:
     shapes = {name: (_STORED_AS[tensor.dtype], tuple(tensor.shape)) for name, tensor in base.items()}
     digest = hashlib.sha256(layout.encode_header(shapes, {}))
     for name in layout.file_order(shapes):
+        stored_as, _ = shapes[name]
         for piece in _split(base[name]):
-            digest.update(np.asarray(_to_array(piece), layout.NUMPY_DTYPES[shapes[name][0]]).view(np.uint8).data)
+            array = np.asarray(_to_array(piece), layout.NUMPY_DTYPES[stored_as])
+            digest.update(array.view(np.uint8).data)
     return digest.hexdigest()
 
 
@@ -76,12 +78,15 @@ def _split(tensor: Tensor) -> Iterator[Tensor]:
     """Yield the elements in row-major order, as flat contiguous pieces on the CPU."""
     tensor = tensor.detach()
     if tensor.numel() > _PIECE:
-        rows = _PIECE // tensor[0].numel()
-        for part in torch.split(tensor, rows) if rows else tensor.unbind():
+        rows_per_piece = _PIECE // tensor[0].numel()
+        parts = torch.split(tensor, rows_per_piece) if rows_per_piece else tensor.unbind()
+        for part in parts:
             yield from _split(part)
     elif tensor.numel():
         piece = tensor.cpu().reshape(-1)
-        yield piece if piece.stride() == (1,) else piece.clone(memory_format=torch.contiguous_format)
+        if piece.stride() != (1,):
+            piece = piece.clone(memory_format=torch.contiguous_format)
+        yield piece
 
 
 def _to_array(piece: Tensor) -> NDArray[Any]:

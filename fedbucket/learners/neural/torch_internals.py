@@ -57,19 +57,22 @@ def pretend_to_compile() -> Iterator[None]:
     Without the flag nothing changes, and a model that branches on values takes the general path.
     """
     flags = vars(torch.compiler)
-    before = {name: flags[name] for name in ("_is_compiling_flag",) if name in flags}
-    flags.update(dict.fromkeys(before, True))
+    if "_is_compiling_flag" not in flags:
+        yield
+        return
+    was_compiling = flags["_is_compiling_flag"]
+    flags["_is_compiling_flag"] = True
     try:
         yield
     finally:
-        flags.update(before)
+        flags["_is_compiling_flag"] = was_compiling
 
 
 @contextmanager
 def skip_distribution_checks() -> Iterator[None]:
     """Turn off the argument checks of `torch.distributions`. The fallback restores torch's default afterwards."""
     before = getattr(Distribution, "_validate_args", __debug__)
-    Distribution.set_default_validate_args(False)
+    Distribution.set_default_validate_args(value=False)
     try:
         yield
     finally:

@@ -1,6 +1,7 @@
-"""Local training and evaluation in torch."""
+"""The built-in trainer: mini-batch gradient descent without per-example clipping."""
 
 import hashlib
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sized
 from functools import partial
 from itertools import islice
@@ -48,9 +49,8 @@ def fit(
     Args:
         seed: fixes the order of the examples and whatever randomness the model has.
         device: where to compute; `module` is moved there.
-        saves: where training goes on from. It comes to the same bytes as if it had never stopped, and used examples are
-            not loaded again.
-        private: as for `start_training`.
+        saves: the checkpoints. Resumed training gives the same bytes, and does not reload finished batches.
+        private: whether frozen batch normalisation keeps its stored statistics.
 
     Raises:
         TaskError: the task's model, data or loss failed.
@@ -58,38 +58,41 @@ def fit(
     """
     seed_torch(seed)
     start_training(module.to(device), private)
+    anchor = []
     if settings.proximal_mu:
         anchor = [parameter.detach().clone() for parameter in _list_trained(module)]
-    else:
-        anchor = []
     optimizer = LocalOptimizer(
         module.parameters(), settings.optimizer, settings.learning_rate, settings.momentum, settings.weight_decay
     )
+
     tensors = tensors_of_task(task, dataset)
     if tensors is not None:
         dataset = TensorDataset(*tensors)  # a part of another data set would be copied in every epoch
     size: int = len(dataset)  # type: ignore[arg-type]
     batch_size = settings.batch_size or size
-    # Of a single example BatchNorm cannot take the mean: it is left out where a batch of its own would be left for it.
-    drop_last = 1 < batch_size < size and size % batch_size == 1 and _normalises_batches(module)
-    steps_each = size // batch_size if drop_last else -(-size // batch_size)
+    # Batch normalisation cannot handle a batch of one example, so such a last batch is dropped.
+    ends_with_single_row = 1 < batch_size < size and size % batch_size == 1
+    drop_last = ends_with_single_row and _normalises_batches(module)
+    rows_per_epoch = size - 1 if drop_last else size
+    steps_per_epoch = math.ceil(rows_per_epoch / batch_size)
+
     order = torch.Generator().manual_seed(seed)
-    begun = resume(saves, tensors_of(module), optimizer)
-    steps = begun.get("steps", 0)
-    totals = begun.get("totals", [0.0] * epochs)
+    progress = resume(saves, tensors_of(module), optimizer)
+    steps = progress.get("steps", 0)
+    totals = progress.get("totals", [0.0] * epochs)
     with task.blamed("training"):
         for epoch in range(epochs):
-            done = steps - epoch * steps_each
-            sampler = _Remaining(dataset, batch_size, order, max(0, done), drop_last)
+            finished_batches = max(0, steps - epoch * steps_per_epoch)
+            sampler = _Remaining(dataset, batch_size, order, finished_batches, drop_last)
             for loss, rows in _differentiate_batches(task, module, dataset, sampler, settings, anchor, device):
                 densify_gradients(module, settings)
                 if settings.gradient_clip is not None:
                     torch.nn.utils.clip_grad_norm_(module.parameters(), settings.gradient_clip)
                 optimizer.step()
-                steps = steps + 1
-                totals[epoch] = totals[epoch] + loss * rows
+                steps += 1
+                totals[epoch] += loss * rows
                 saves.step_done(partial(_checkpoint, module, optimizer, {"steps": steps, "totals": totals}))
-    return [total / (size - drop_last) for total in totals]
+    return [total / rows_per_epoch for total in totals]
 
 
 def _normalises_batches(module: Module) -> bool:
@@ -102,20 +105,21 @@ def _checkpoint(module: Module, optimizer: LocalOptimizer, place: Mapping[str, A
 
 def digest(tensors: Iterable[torch.Tensor]) -> str:
     """Return the SHA-256 of the contents of all `tensors`, 64 hexadecimal digits; shapes do not count."""
-    found = hashlib.sha256()
+    sha256 = hashlib.sha256()
     for tensor in tensors:
-        found.update(tensor.cpu().contiguous().view(torch.uint8).numpy().data)
-    return found.hexdigest()
+        sha256.update(tensor.cpu().contiguous().view(torch.uint8).numpy().data)
+    return sha256.hexdigest()
 
 
 def seed_secretly(uniforms: Source) -> None:
     """Let torch, NumPy and Python draw from states that nobody can guess.
 
-    torch's generator on the CPU takes 32 bits of a seed, few enough to try them all; its state has 624 such words.
+    torch's CPU generator uses 32 bits of a seed, few enough to try them all. So all 624 words of its state are set.
     """
-    seed_torch(int(uniforms(1)[0] * 2.0**53))  # of every device; a GPU's generator takes all bits
+    seed_torch(int(uniforms(1)[0] * 2.0**53))  # for GPUs, whose generators use all bits
     state = torch.get_rng_state().view(torch.int64)
-    state[TWISTER_WORDS] = torch.from_numpy((uniforms(len(state[TWISTER_WORDS])) * 2.0**32).astype(np.int64))
+    words = uniforms(len(state[TWISTER_WORDS])) * 2.0**32
+    state[TWISTER_WORDS] = torch.from_numpy(words.astype(np.int64))
     torch.set_rng_state(state.view(torch.uint8))
     seed_numpy_and_python(hashlib.sha256(state.numpy().data).digest())  # a task may have seeded them publicly
 
@@ -149,25 +153,26 @@ def _differentiate_batches(
             module.zero_grad()
             with use_precision(settings, device):
                 loss = compute_loss(task, module, parts, device)
-            torch.autograd.backward(loss + _proximal(module, anchor, settings.proximal_mu))
+            torch.autograd.backward(loss + _proximal_penalty(module, anchor, settings.proximal_mu))
             yield loss.item(), sum(part.rows for part in parts)
         return
-    numbers: Any = range(len(cast(Sized, dataset)))  # through a DataLoader, so that the batches are the same as above
-    for rows in DataLoader(numbers, batch_sampler=sampler, generator=sampler.order, collate_fn=list):
+    indices: Any = range(len(cast(Sized, dataset)))  # through a DataLoader, so that the batches are the same as above
+    for rows in DataLoader(indices, batch_sampler=sampler, generator=sampler.order, collate_fn=list):
         module.zero_grad()
-        mean = accumulate_gradient(task, module, dataset, rows, settings, device)
-        pull = _proximal(module, anchor, settings.proximal_mu)
-        if isinstance(pull, torch.Tensor):
-            torch.autograd.backward(pull)
-        yield mean, len(rows)
+        mean_loss = accumulate_gradient(task, module, dataset, rows, settings, device)
+        penalty = _proximal_penalty(module, anchor, settings.proximal_mu)
+        if isinstance(penalty, torch.Tensor):
+            torch.autograd.backward(penalty)
+        yield mean_loss, len(rows)
 
 
 def _list_trained(module: Module) -> list[torch.Tensor]:
     return [parameter for parameter in module.parameters() if parameter.requires_grad]
 
 
-def _proximal(module: Module, anchor: list[torch.Tensor], mu: float) -> torch.Tensor | float:
+def _proximal_penalty(module: Module, anchor: list[torch.Tensor], mu: float) -> torch.Tensor | float:
     if mu == 0:
         return 0.0
-    pairs: Iterator[tuple[torch.Tensor, torch.Tensor]] = zip(_list_trained(module), anchor, strict=True)
-    return mu / 2 * torch.stack([((weight - start) ** 2).sum() for weight, start in pairs]).sum()
+    pairs = zip(_list_trained(module), anchor, strict=True)
+    squared_distances = [((weight - initial) ** 2).sum() for weight, initial in pairs]
+    return mu / 2 * torch.stack(squared_distances).sum()

@@ -1,4 +1,4 @@
-"""Between a torch module and a weight file."""
+"""Copy weights between a torch module and a weight file."""
 
 import warnings
 from collections.abc import Collection, Mapping
@@ -22,21 +22,26 @@ from fedbucket.protocol.weights import layout
 _MOST_NAMED = 4  # tensors in a message
 
 with warnings.catch_warnings(action="ignore", category=UserWarning):
-    # torch warns, once a process, of an array that nobody may write to, such as one in a file's bytes. Nobody does.
+    # torch warns once per process about read-only arrays. Ours are never written to, so use up that warning here.
     torch.from_numpy(np.frombuffer(b"\0", np.uint8))
 
 
 def floating(module: Module) -> dict[str, torch.Tensor]:
     """Return the floating parameters that are trained, and all floating buffers, by name."""
-    still = frozen(module)
-    return {name: each for name, each in module.state_dict().items() if each.is_floating_point() and name not in still}
+    base = frozen(module)
+    return {
+        name: tensor for name, tensor in module.state_dict().items() if tensor.is_floating_point() and name not in base
+    }
 
 
 def tied(module: Module) -> dict[str, str]:
-    """Return, by each further name of a parameter of `module`, its first: the one that `named_parameters` gives."""
-    first = {id(parameter): name for name, parameter in module.named_parameters()}
-    named = {name: first[id(parameter)] for name, parameter in module.named_parameters(remove_duplicate=False)}
-    return {name: its_first for name, its_first in named.items() if name != its_first}
+    """Map each further name of a tied parameter to its first name, which `named_parameters` gives."""
+    first_names = {id(parameter): name for name, parameter in module.named_parameters()}
+    ties = {}
+    for name, parameter in module.named_parameters(remove_duplicate=False):
+        if name != first_names[id(parameter)]:
+            ties[name] = first_names[id(parameter)]
+    return ties
 
 
 def fitted(
@@ -45,10 +50,10 @@ def fitted(
     """Load `given` into `module`, and return it under every name: a file may have a tied weight under one of them.
 
     Arrays that `numpy.savez` has numbered, arr_0 and so on, get the names of `module.state_dict()` in its order, which
-    is also that of a list of Flower's.
+    is also the order of Flower's weight lists.
 
     Args:
-        base: the weights of `module` that do not travel; `given` may have them, too, and has to have the same.
+        base: the frozen weights of `module`. If `given` contains any of them, their values must be equal.
 
     Raises:
         TaskError: the module has other tensors, or ties two that differ; all names that differ are listed.
@@ -57,32 +62,46 @@ def fitted(
         given = {name: given[f"arr_{number}"] for number, name in enumerate(module.state_dict())}
     apply_recorded_conversion(module, given)
     given = _with_spectral_vectors(module, given)
-    refuse_changed_base(task, [name for name in base.keys() & given.keys() if not has_values(base[name], given[name])])
+
+    changed_names = [name for name in base.keys() & given.keys() if not has_values(base[name], given[name])]
+    refuse_changed_base(task, changed_names)
     given = {name: array for name, array in given.items() if name not in base}
-    state = {name: each for name, each in module.state_dict().items() if name not in base}
-    first = tied(module)
-    known: dict[str, NDArray[Any]] = {}
-    for name, array in given.items():
-        if not np.array_equal(known.setdefault(its := first.get(name, name), array), array):
-            raise TaskError(f"the given weights have two values of one weight: {task} ties {name} and {its}")
-    aliases = {name: known[first.get(name, name)] for name in state if first.get(name, name) in known}
-    found = {**aliases, **given}
-    differences = _differences(found, state)
+    state = {name: tensor for name, tensor in module.state_dict().items() if name not in base}
+    arrays = _with_tied_names(given, state, tied(module), task)
+
+    differences = _differences(arrays, state)
     if differences:
-        beyond = sorted(found.keys() - state.keys())
-        missing = sorted(state.keys() - found.keys())
-        if beyond or missing:
-            told = [f"only in the file: {beyond}", f"only in the model: {missing}"]
-        else:
-            told = differences
-        lines = "\n".join(f"  {line}" for line in told)
+        extra = sorted(arrays.keys() - state.keys())
+        missing = sorted(state.keys() - arrays.keys())
+        if extra or missing:
+            differences = [f"only in the file: {extra}", f"only in the model: {missing}"]
+        lines = "\n".join(f"  {line}" for line in differences)
         raise TaskError(
             f"the given weights are not those of model() in {task}:\n{lines}\n"
             "expected a file with the names and shapes of model().state_dict()"
         )
-    # Back in the module's own dtypes: in half precision, say, a federation would round most of its small steps away.
-    _copy(found, state)
+    # Return the module's dtypes. In a file's half precision, a federation would round most of its small steps away.
+    _copy(arrays, state)
     return arrays_of(state)
+
+
+def _with_tied_names(
+    arrays: Mapping[str, NDArray[Any]], names: Collection[str], ties: Mapping[str, str], task: Path
+) -> dict[str, NDArray[Any]]:
+    """Return the arrays with each tied weight under all of its `names`; raises TaskError if two copies differ."""
+    by_first_name: dict[str, NDArray[Any]] = {}
+    for name, array in arrays.items():
+        first_name = ties.get(name, name)
+        first_array = by_first_name.setdefault(first_name, array)
+        if not np.array_equal(first_array, array):
+            raise TaskError(f"the given weights have two values of one weight: {task} ties {name} and {first_name}")
+
+    completed = dict(arrays)
+    for name in names:
+        first_name = ties.get(name, name)
+        if first_name in by_first_name:
+            completed.setdefault(name, by_first_name[first_name])
+    return completed
 
 
 def refuse_changed_base(task: Path, changed: Collection[str]) -> None:
@@ -97,7 +116,7 @@ def refuse_changed_base(task: Path, changed: Collection[str]) -> None:
 def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
     """Copy the weight file `data` into `module`, name by name.
 
-    The module keeps the base that it has: what it freezes and the file lacks. Batch normalisation is converted as the
+    The module keeps the frozen weights that the file lacks. Batch normalisation is converted as the
     file records it, and buffers that depend only on the weights are recomputed.
 
     Args:
@@ -109,15 +128,15 @@ def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
         InvalidTensorFile: the file is unsound.
     """
     arrays = layout.load(data)
-    base = layout.layout_of(data).metadata.get(BASE)
+    base_digest = layout.layout_of(data).metadata.get(BASE)
     apply_recorded_conversion(module, arrays)
     arrays = _with_spectral_vectors(module, arrays)
     state = module.state_dict()
-    if base is not None:
-        kept = {name: tensor for name, tensor in frozen(module).items() if name not in arrays}
+    if base_digest is not None:
+        local_base = {name: tensor for name, tensor in frozen(module).items() if name not in arrays}
         if checks_base:
-            refuse_other_base(kept, base, "the task's model()")
-        state = {name: tensor for name, tensor in state.items() if name not in kept}
+            refuse_other_base(local_base, base_digest, "the task's model()")
+        state = {name: tensor for name, tensor in state.items() if name not in local_base}
     differences = _differences(arrays, state)
     if differences:
         lines = "\n".join(f"  {line}" for line in differences)
@@ -135,12 +154,14 @@ def arrays_of(state: Mapping[str, torch.Tensor]) -> dict[str, NDArray[Any]]:
 
 
 def views_of(state: Mapping[str, torch.Tensor]) -> dict[str, NDArray[Any]]:
-    """Return what `arrays_of` does, in the tensors' own memory where it can: they are not to change any more."""
-    found = {}
+    """Return tensors as arrays, sharing memory where possible. The tensors must not change afterwards."""
+    arrays = {}
     for name, tensor in state.items():
         value = tensor.detach().cpu()
-        found[name] = (value.float() if value.dtype == torch.bfloat16 else value).numpy()
-    return found
+        if value.dtype == torch.bfloat16:
+            value = value.float()
+        arrays[name] = value.numpy()
+    return arrays
 
 
 def _with_spectral_vectors(module: Module, arrays: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
@@ -159,11 +180,11 @@ def _copy(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor])
 def _differences(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor]) -> list[str]:
     lines = []
     for name in sorted(arrays.keys() | state.keys()):
-        shown = visible(name)  # the parent chose it
+        escaped_name = visible(name)  # the parent chose it
         expected = tuple(arrays[name].shape) if name in arrays else "absent"
-        came = tuple(state[name].shape) if name in state else "absent"
-        if expected != came:
-            lines.append(f"{shown}: expected {expected}, model() has {came}")
+        actual = tuple(state[name].shape) if name in state else "absent"
+        if expected != actual:
+            lines.append(f"{escaped_name}: expected {expected}, model() has {actual}")
         elif np.issubdtype(arrays[name].dtype, np.floating) != state[name].is_floating_point():
-            lines.append(f"{shown}: expected {arrays[name].dtype}, model() has {state[name].dtype}")
+            lines.append(f"{escaped_name}: expected {arrays[name].dtype}, model() has {state[name].dtype}")
     return lines

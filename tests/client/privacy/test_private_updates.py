@@ -18,7 +18,7 @@ from fedbucket.client.device import unshown
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
-from fedbucket.learners.neural import local_training as learn
+from fedbucket.learners.neural import round_training
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import PrivacyError, TaskError
 from fedbucket.protocol.weights import layout
@@ -357,7 +357,7 @@ def test_an_example_protected_on_a_device_that_was_not_tried_is_warned_of_by_nam
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ):
     assert [unshown(device) for device in ("cpu", "cuda", "cuda:1")] == [None, "cuda", "cuda"]
-    monkeypatch.setattr(learn, "unshown", lambda device: unshown("cuda:1"))
+    monkeypatch.setattr(round_training, "unshown", lambda device: unshown("cuda:1"))
     federation = real(tmp_path, agreed("example"))
     federation.train()
     assert 'on "cuda" it is not verified that a row' in caplog.text

@@ -49,7 +49,7 @@ def test_a_client_that_finds_nothing_to_do_never_loads_torch(tmp_path: Path):
 
 def test_a_deployed_client_trains_also_with_a_task_that_was_mended_meanwhile(tmp_path: Path):
     from fedbucket.aggregator.rounds import start
-    from fedbucket.learners.neural.local_training import initial_model
+    from fedbucket.learners.neural.first_model import initial_model
     from fedbucket.protocol import keys
     from fedbucket.protocol.stores import exists, open_store
     from tests.support.neural.task_file import task

@@ -8,7 +8,7 @@ import torch
 
 import fedbucket
 from fedbucket.aggregator.rounds import start
-from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.snapshots import tensors_of
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.public import BASE

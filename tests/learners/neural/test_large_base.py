@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from fedbucket.learners.neural import frozen_weights, tensor_digests
-from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.tensor_digests import checksum_of, digest_of, has_values
 from fedbucket.learners.neural.weights import arrays_of
 from fedbucket.local.run import run_federation

@@ -17,7 +17,8 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.data import data_source
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
-from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.learners.neural.first_model import initial_model
+from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
@@ -246,7 +247,7 @@ def test_small_data_stay_in_memory_where_they_cannot_change_between_two_rounds(t
     for examples in (12, 7):
         write_data(tmp_path / "own.npz", examples)
         training(assigned(settings, first))
-    assert len(training._everything(task(tmp_path), training._source())) == rows  # type: ignore[arg-type]
+    assert len(training._data.load_examples(task(tmp_path), training._data.find_source())) == rows  # type: ignore[arg-type]
 
 
 FREEZING = """

@@ -1,4 +1,4 @@
-"""What federation is measured against: the same model, trained where the data lie together."""
+"""Baselines for a federation: the same model, trained on pooled data or on one site's data."""
 
 from collections.abc import Callable
 from copy import deepcopy
@@ -19,11 +19,11 @@ from fedbucket.protocol.settings import DpSgdPrivacy, FedAdaptive, FederationSet
 
 _EPOCHS_AT_A_TIME = 10
 _MAX_EPOCHS = 1000
-_PROGRESS = 1e-3  # ten epochs that lower the mean loss by less are the end: in nats, or as a share of a task's own loss
+_MIN_PROGRESS = 1e-3  # the least fall of the loss per ten epochs: in nats, or as a share of a task's own loss
 
 
 ADAM = TrainSettings(optimizer="adam", learning_rate=0.01, batch_size=64)
-"""The second way in which a local-only model is trained."""
+"""The alternative training settings that are tried for a local-only model."""
 
 
 class TimeLimit:
@@ -31,7 +31,7 @@ class TimeLimit:
 
     def __init__(self, seconds: float, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._end = clock() + seconds
+        self._deadline = clock() + seconds
         self.is_over = False
 
     def with_identity(self, **_: object) -> Checkpointer:
@@ -41,13 +41,13 @@ class TimeLimit:
         return None
 
     def step_done(self, _: Callable[[], Checkpoint]) -> None:
-        if self._clock() >= self._end:
+        if self._clock() >= self._deadline:
             self.is_over = True
             raise TrainingPaused("the time is up")
 
 
 def as_federated(settings: FederationSettings, clients: list[str]) -> TrainSettings:
-    """Return how `clients` train in a federation, but for its privacy: DP-SGD's expected sample is their batch.
+    """Return the federation's training settings without privacy. DP-SGD's expected sample becomes the batch size.
 
     Where a round is one full-batch step, an adaptive server optimizer is what trains, and Adam stands in for it.
     """
@@ -76,12 +76,12 @@ def train_to_convergence(
 ) -> Module:
     """Return the task's model, trained on all of `datasets` until the training loss stands still.
 
-    If training diverges, the best weights before that are returned; if `stops` ends it, those that it has then.
+    If training diverges, the best earlier weights are returned. If `stops` ends it, the current weights are returned.
 
     Args:
         settings: optimizer, learning rate and batch size; no proximal pull is added.
-        seed: of the federation: it starts from the same initial weights.
-        stops: asked after each step; saves nothing.
+        seed: the federation's seed, which gives the same initial weights.
+        stops: called after each step, to end training early. It saves nothing.
     """
     module = task.model(derive_seed(seed, "initial weights"))
     train = settings.model_copy(update={"proximal_mu": 0.0})
@@ -89,20 +89,24 @@ def train_to_convergence(
         dataset = datasets[0]
     else:
         dataset = cast(Dataset[Any], ConcatDataset(datasets))
-    best = float("inf")
-    weights = _copy_trained(module)
+    best_loss = float("inf")
+    best_weights = _copy_trained(module)
     for epoch in range(0, _MAX_EPOCHS, _EPOCHS_AT_A_TIME):
-        order = derive_seed(seed, "baseline", epoch)
+        epoch_seed = derive_seed(seed, "baseline", epoch)
         try:
-            loss = fit(task, module, dataset, train, order, _EPOCHS_AT_A_TIME, device, stops)[-1]
+            loss = fit(task, module, dataset, train, epoch_seed, _EPOCHS_AT_A_TIME, device, stops)[-1]
         except TrainingPaused:
             refresh_buffers(module)
             return module
-        if not loss < (best * (1 - _PROGRESS) if task.has_own_loss else best - _PROGRESS):
+        if task.has_own_loss:
+            required_loss = best_loss * (1 - _MIN_PROGRESS)
+        else:
+            required_loss = best_loss - _MIN_PROGRESS
+        if not loss < required_loss:  # also true for NaN
             break
-        best = loss
-        weights = _copy_trained(module)
-    module.load_state_dict(weights, strict=False)
+        best_loss = loss
+        best_weights = _copy_trained(module)
+    module.load_state_dict(best_weights, strict=False)
     refresh_buffers(module)
     return module
 

@@ -1,4 +1,4 @@
-"""Running a model over a split. With the default metrics, memory follows the batch."""
+"""Run a model over a split. With the default metrics, only one batch of outputs is in memory at a time."""
 
 from collections.abc import Iterator, Mapping, Sized
 from typing import Any, NamedTuple, cast
@@ -24,13 +24,14 @@ from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
 
-_FEWEST, _MOST = 16, 1024  # examples that are evaluated at a time
-_INPUTS = 2**16  # elements of their inputs: a layer may make a hundred times as many
-_OUTPUTS = 2**22  # elements of their outputs, which for a language model are far more than the inputs
+_MIN_BATCH = 16
+_MAX_BATCH = 1024
+_INPUT_ELEMENTS = 2**16  # per batch; a layer may make a hundred times as many
+_OUTPUT_ELEMENTS = 2**22  # per batch; a language model has far more outputs than inputs
 
 
 class Tally(NamedTuple):
-    """What the default metrics need of a split.
+    """The per-row counts from which the default metrics are computed.
 
     Attributes:
         rows: shape (n, 2): per row, the correct and the counted labels. A third column has the summed cross entropy if
@@ -44,16 +45,17 @@ class Tally(NamedTuple):
 
 def evaluate(task: Task, module: Module, dataset: Dataset[Any], device: str) -> Metrics:
     """Return the task's metrics of `module` on all of `dataset`; raises TaskError."""
-    return evaluate_checked(task, module, dataset, device)[0]
+    metrics, _ = evaluate_checked(task, module, dataset, device)
+    return metrics
 
 
 def evaluate_checked(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[Metrics, bool]:
-    """Return what `evaluate` does, and whether any output is a finite number."""
+    """Return the task's metrics, and whether any output is a finite number."""
     if not task.has_own_metrics:
         tally = tally_split(task, module, dataset, device)
         return metrics_of_tally(tally.rows), tally.is_finite
     output, target = predictions(task, module, dataset, device)
-    return task.metrics(output, target), any(each.isfinite().any() for each in list_tensors(output))
+    return task.metrics(output, target), any(tensor.isfinite().any() for tensor in list_tensors(output))
 
 
 def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[Any, Any]:
@@ -62,43 +64,43 @@ def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) 
     Where rows differ in length, outputs are padded with 0, and integer targets with -100.
     Lists with one entry per example are concatenated.
     """
-    pairs, rows = _collect_batches(task, module, dataset, device)
-    if len(set(rows)) == 1 and not all(isinstance(each, Tensor) for each in pairs[0]):
-        # Only a batch of another size tells a list of rows from a list of several outputs.
-        others, other_rows = _collect_other_size(task, module, dataset, device, rows[0])
-    else:
-        others = []
-        other_rows = []
+    outputs = []
+    targets = []
+    sizes = []
+    for batch, output in run_batches(task, module, dataset, device):
+        outputs.append(map_tensors(Tensor.cpu, _without_cache(output)))
+        targets.append(batch.targets)
+        sizes.append(batch.rows)
+    del output  # it may hold a large attention cache
+    batch_count = len(sizes)
+
+    are_tensors = isinstance(outputs[0], Tensor) and isinstance(targets[0], Tensor)
+    if len(set(sizes)) == 1 and not are_tensors:
+        # Only a batch of another size distinguishes a list of rows from a list of several outputs. It is not joined.
+        probe, probe_output = _run_other_size(task, module, dataset, device, sizes[0])
+        outputs.append(probe_output)
+        targets.append(probe.targets)
+        sizes.append(probe.rows)
+
     with task.blamed("evaluation"):
-        outputs, targets = (
-            [mark_row_lists(rows + other_rows, *parts), *parts[1 : len(rows)]]
-            for parts in zip(*pairs, *others, strict=True)
-        )
-        if not count_rows(targets[0]) and len(rows) > 1:
+        outputs[0] = mark_row_lists(sizes, *outputs)
+        targets[0] = mark_row_lists(sizes, *targets)
+        if not count_rows(targets[0]) and batch_count > 1:
             raise TaskError(
                 f"{task.path}: collate() gives a {type(targets[0]).__name__} as the targets, which cannot be joined "
                 "across batches: expected tensors, such as a graph's y, or a list with one entry per example"
             )
-        return join_rows(outputs, rows=rows), join_rows(targets, IGNORED)
+        joined_outputs = join_rows(outputs[:batch_count], rows=sizes[:batch_count])
+        return joined_outputs, join_rows(targets[:batch_count], IGNORED)
 
 
-def _collect_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[list[Any], list[int]]:
-    """Return the output and the targets of each batch, and the batches' sizes."""
-    pairs = []
-    rows = []
-    for batch, output in run_batches(task, module, dataset, device):
-        pairs.append((map_tensors(Tensor.cpu, _without_cache(output)), batch.targets))
-        rows.append(batch.rows)
-    return pairs, rows
-
-
-def _collect_other_size(
-    task: Task, module: Module, dataset: Dataset[Any], device: str, size: int
-) -> tuple[list[Any], list[int]]:
+def _run_other_size(task: Task, module: Module, dataset: Dataset[Any], device: str, size: int) -> tuple[Batch, Any]:
+    """Return a small batch whose size is not `size`, and the model's output for it."""
+    other_size = 2 if size == 1 else 1
     with task.blamed("evaluation"), torch.no_grad():
-        batch, *_ = collate_examples(task, [dataset[0]] * (2 if size == 1 else 1))
+        batch, *_ = collate_examples(task, [dataset[0]] * other_size)
         output = call_model(module, to_device(batch.inputs, device))
-    return [(_without_cache(output), batch.targets)], [batch.rows]
+    return batch, _without_cache(output)
 
 
 def tally_split(
@@ -116,7 +118,8 @@ def tally_split(
             output, to_device(batch.targets, device), predicts_next_token(module, batch.inputs)
         )
         if constant is not None:
-            scores = constant.to(scores).reshape(1, -1, *[1] * (scores.ndim - 2)).expand_as(scores)
+            trailing_axes = (1,) * (scores.ndim - 2)
+            scores = constant.to(scores).reshape(1, -1, *trailing_axes).expand_as(scores)
         columns = [tally_rows(scores, labels)]
         if isinstance(output, Mapping) and output.get("loss") is not None:
             losses = functional.cross_entropy(scores.float(), labels, reduction="none")
@@ -129,7 +132,10 @@ def tally_split(
 def metrics_of_tally(rows: Tensor) -> Metrics:
     """Return the default metrics of some rows of a `Tally`; NaN if none of their labels counts."""
     right, counted, *loss = rows.sum(dim=0)
-    return {"accuracy": (right / counted).item()} | ({"loss": (loss[0] / counted).item()} if loss else {})
+    metrics = {"accuracy": (right / counted).item()}
+    if loss:
+        metrics["loss"] = (loss[0] / counted).item()
+    return metrics
 
 
 @restores_loss
@@ -158,9 +164,8 @@ def run_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) 
         return output
 
     with task.blamed("evaluation"):
-        (first,) = collate_examples(task, [dataset[0]])
-        inputs, outputs = (sum(map(Tensor.numel, list_tensors(each))) or 1 for each in (first.inputs, run(first)))
-        size = max(1, min(_MOST, max(_FEWEST, _INPUTS // inputs), _OUTPUTS // outputs))
+        (first_row,) = collate_examples(task, [dataset[0]])
+        size = _choose_batch_size(first_row.inputs, run(first_row))
         loader = iter(load_batches(task, dataset, batch_size=size))
     while True:
         with task.blamed("evaluation"):  # not around the yield, where the caller's own errors would be blamed
@@ -168,6 +173,14 @@ def run_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) 
         if not results:
             return
         yield from results
+
+
+def _choose_batch_size(row_inputs: Any, row_output: Any) -> int:
+    input_size = sum(tensor.numel() for tensor in list_tensors(row_inputs))
+    output_size = sum(tensor.numel() for tensor in list_tensors(row_output))
+    input_limit = max(_MIN_BATCH, _INPUT_ELEMENTS // max(input_size, 1))
+    output_limit = max(1, _OUTPUT_ELEMENTS // max(output_size, 1))
+    return min(_MAX_BATCH, input_limit, output_limit)
 
 
 def refuse_empty_split(task: Task, dataset: Dataset[Any]) -> None:

@@ -7,8 +7,8 @@ every row and saves a final fit.
 """
 
 from collections.abc import Callable, Iterator, Sequence, Sized
-from itertools import count, islice
-from math import inf, isfinite, sqrt
+from itertools import islice
+from math import ceil, inf, isfinite, sqrt
 from typing import Any, cast
 
 import numpy as np
@@ -33,7 +33,9 @@ from fedbucket.tables.rows.training_rows import read_training_rows
 _FOLDS = 3
 _BATCH = 64
 _FIRST_STEPS = 16  # each further candidate takes twice as many
-_MOST_STEPS, _MOST_EPOCHS = 256, 20  # whichever is more
+# The longest candidate is limited by the larger of these two.
+_MOST_STEPS = 256
+_MOST_EPOCHS = 20
 _MOST_EVALUATED = 2000  # rows
 _LARGEST_SCALE = 64  # of the last layer
 _FIRST_MOVE = 1e-2  # DoG's first step, as a share of the weights' norm
@@ -63,41 +65,46 @@ def personalize_module(
         TaskError: the task failed, or there are too few rows.
     """
     rows = len(cast(Sized, dataset))
-    folds = split_folds(np.arange(rows) if persons is None else persons[:rows], _FOLDS)
+    groups = np.arange(rows) if persons is None else persons[:rows]
+    folds = split_folds(groups, _FOLDS)
     load_into(module, global_model)
     seed_torch(0)
     tuner = _FineTuner(task, module.to(device), dataset, min(batch_size or _BATCH, _BATCH), device)
 
     scale = tuner.fit_scale(np.arange(rows))
-    lowest = inf
+    best_loss = inf
     strength = UNCHANGED
     weights = tuner.start
 
-    def validate(fitted: Sequence[Tensor]) -> float:
-        return sum(len(held) * tuner.loss(each, held) for each, (_, held) in zip(fitted, folds, strict=True))
+    def validate(fold_weights: Sequence[Tensor]) -> float:
+        fold_losses = []
+        for vector, (_, held_out) in zip(fold_weights, folds, strict=True):
+            fold_losses.append(len(held_out) * tuner.loss(vector, held_out))
+        return sum(fold_losses)
 
     def losses() -> Iterator[float]:
-        nonlocal lowest, strength, weights
-        traces = [tuner.trace(scale, fitted) for fitted, _ in folds]
-        for steps, *fitted in zip(tuner.list_steps(), *traces, strict=True):
-            if (loss := validate(fitted)) < lowest:  # only the best candidate stays in memory
-                lowest = loss
-                weights = torch.stack(fitted).mean(dim=0)
+        nonlocal best_loss, strength, weights
+        traces = [tuner.trace(scale, training_rows) for training_rows, _ in folds]
+        for steps, *fold_weights in zip(tuner.list_steps(), *traces, strict=True):
+            loss = validate(fold_weights)
+            if loss < best_loss:  # only the best candidate stays in memory
+                best_loss = loss
+                weights = torch.stack(fold_weights).mean(dim=0)
                 strength = f"last layer × {scale}, and {steps} steps of fine-tuning"
             yield loss
             if is_overdue():
                 return
 
-    if choose_candidate(validate([tuner.start] * len(folds)), losses()) is None:
+    global_loss = validate([tuner.start] * len(folds))
+    if choose_candidate(global_loss, losses()) is None:
         strength = UNCHANGED
         weights = tuner.start
     load_into(module, global_model)  # restores the buffers
     tuner.assign(weights)
     refresh_buffers(module)
     state = module.eval().state_dict()
-    return Personalized(
-        arrays_of({name: state[name] for name in layout.layout_of(global_model).tensors}), strength, rows
-    )
+    exchanged = {name: state[name] for name in layout.layout_of(global_model).tensors}
+    return Personalized(arrays_of(exchanged), strength, rows)
 
 
 def find_persons(task: Task, source: str, table: Table | None) -> Indices | None:
@@ -116,10 +123,10 @@ class _FineTuner:
         self._dataset = dataset
         self._batch_size = batch_size
         self._device = device
-        self._parameters = [each for each in module.parameters() if each.requires_grad]
-        self._sizes = [each.numel() for each in self._parameters]
+        self._parameters = [weight for weight in module.parameters() if weight.requires_grad]
+        self._sizes = [weight.numel() for weight in self._parameters]
         self._random = torch.Generator().manual_seed(0)
-        self.start = _flatten([each.detach() for each in self._parameters])
+        self.start = _flatten([weight.detach() for weight in self._parameters])
 
     def trace(self, scale: int, rows: Indices) -> Iterator[Tensor]:
         """Yield the weights after each of `list_steps` on `rows`, always in the same tensor."""
@@ -131,11 +138,11 @@ class _FineTuner:
         squares = 0.0
         for steps in self.list_steps():
             for gradient in self._gradients(weights, rows, steps - step):
-                step = step + 1
+                step += 1
                 norm = float(gradient.norm())
                 if isfinite(norm) and norm > 0:
                     distance = max(distance, float(torch.dist(weights, start)))
-                    squares = squares + norm**2
+                    squares += norm**2
                     weights.sub_(gradient, alpha=distance / sqrt(squares))
                 average.lerp_(weights, (1 + _AVERAGING) / (step + _AVERAGING))
             yield average
@@ -144,7 +151,8 @@ class _FineTuner:
         """Return the mean loss of `weights` on `rows`, or on an evenly spaced sample if there are many."""
         self.assign(weights)
         refresh_buffers(self._module)
-        sample = Subset(self._dataset, rows[:: -(-len(rows) // _MOST_EVALUATED)].tolist())
+        stride = ceil(len(rows) / _MOST_EVALUATED)
+        sample = Subset(self._dataset, rows[::stride].tolist())
         return mean_loss(self._task, self._module, sample, self._device)
 
     @torch.no_grad()
@@ -155,47 +163,67 @@ class _FineTuner:
 
     def list_steps(self) -> list[int]:
         """Return the candidates' numbers of steps."""
-        most = max(_MOST_STEPS, _MOST_EPOCHS * len(cast(Sized, self._dataset)) // self._batch_size)
-        return [0, *(_FIRST_STEPS << power for power in range((most // _FIRST_STEPS).bit_length()))]
+        max_steps = max(_MOST_STEPS, _MOST_EPOCHS * len(cast(Sized, self._dataset)) // self._batch_size)
+        candidates = [0]
+        steps = _FIRST_STEPS
+        while steps <= max_steps:
+            candidates.append(steps)
+            steps *= 2
+        return candidates
 
     def fit_scale(self, rows: Indices) -> int:
         """Return the power of two for the last trainable layer that has the lowest loss on `rows`."""
         scale = 1
-        lowest = self.loss(self.start, rows)
-        while scale < _LARGEST_SCALE and (loss := self.loss(self._rescale(2 * scale), rows)) < lowest:
-            scale = 2 * scale
-            lowest = loss
+        best_loss = self.loss(self.start, rows)
+        while scale < _LARGEST_SCALE:
+            loss = self.loss(self._rescale(2 * scale), rows)
+            if not loss < best_loss:  # also true for NaN
+                break
+            scale *= 2
+            best_loss = loss
         return scale
 
     def _rescale(self, scale: int) -> Tensor:
-        layers = (
-            [id(each) for each in layer.parameters(recurse=False) if each.requires_grad]
-            for layer in self._module.modules()
-        )
-        last = [layer for layer in layers if layer][-1]
-        parts = zip(self._parameters, torch.split(self.start, self._sizes), strict=True)
-        return torch.cat([part * scale if id(parameter) in last else part for parameter, part in parts])
+        """Return the initial weights, with those of the last trainable layer multiplied by `scale`."""
+        last_layer_ids = set()
+        for layer in self._module.modules():
+            ids = {id(weight) for weight in layer.parameters(recurse=False) if weight.requires_grad}
+            if ids:
+                last_layer_ids = ids
+
+        parts = []
+        for parameter, part in zip(self._parameters, torch.split(self.start, self._sizes), strict=True):
+            parts.append(part * scale if id(parameter) in last_layer_ids else part)
+        return torch.cat(parts)
+
+    def _draw_batches(self, rows: Indices) -> Iterator[list[int]]:
+        """Yield full batches endlessly, and reshuffle the rows for each epoch."""
+        size = min(self._batch_size, len(rows))
+        while True:
+            order = torch.randperm(len(rows), generator=self._random).numpy()
+            for end in range(size, len(rows) + 1, size):
+                yield rows[order[end - size : end]].tolist()
 
     def _gradients(self, weights: Tensor, rows: Indices, steps: int) -> Iterator[Tensor]:
         """Yield the gradients of random batches at `weights`, which the caller updates in between."""
         self._module.train()
         for layer in filter(is_batch_norm, self._module.modules()):
             layer.eval()  # it keeps the global statistics
-        orders = (torch.randperm(len(rows), generator=self._random).numpy() for _ in count())
-        size = min(self._batch_size, len(rows))
-        batches = (
-            rows[order[end - size : end]].tolist() for order in orders for end in range(size, len(rows) + 1, size)
-        )
+        batches = self._draw_batches(rows)
         with self._task.blamed("fine-tuning"):
             for parts in load_batches(self._task, self._dataset, batch_sampler=islice(batches, steps)):
                 self.assign(weights)
                 self._module.zero_grad()
                 compute_loss(self._task, self._module, parts, self._device).backward()  # type: ignore[no-untyped-call]
-                yield _flatten(
-                    [torch.zeros_like(each) if each.grad is None else each.grad.to_dense() for each in self._parameters]
-                )
+                yield _flatten([_dense_gradient(weight) for weight in self._parameters])
+
+
+def _dense_gradient(weight: Tensor) -> Tensor:
+    if weight.grad is None:
+        return torch.zeros_like(weight)
+    return weight.grad.to_dense()
 
 
 def _flatten(tensors: list[Tensor]) -> Tensor:
-    flat = torch.cat([each.reshape(-1) for each in tensors])
+    flat = torch.cat([tensor.reshape(-1) for tensor in tensors])
     return flat.to(torch.promote_types(flat.dtype, torch.float32))

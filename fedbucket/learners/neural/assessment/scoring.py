@@ -1,4 +1,4 @@
-"""Trying models on rows that they have not seen; and the constant answer, which any model has to beat."""
+"""Score models on held-out rows, and score the constant answer that any model must beat."""
 
 import math
 import warnings
@@ -27,53 +27,58 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
 from fedbucket.tables.rows.encoding import Floats
 
-_LOADED = 64  # training rows at a time, of which the targets are kept
-_GROUPS = 20  # of rows, each left out once: enough for an interval, and as many calls of metrics() for each model
+_TARGET_BATCH_SIZE = 64
+_JACKKNIFE_GROUPS = 20  # enough for an interval; each group costs one call of metrics() per model
 
 
 def score(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu") -> Scores:
-    """Return what `module` reaches on all of `dataset`; raises TaskError."""
+    """Return the scores of `module` on all of `dataset`; raises TaskError."""
     if not task.has_own_metrics:
         return _score_tally(task, dataset, tally_split(task, module, dataset, device))
-    return _scores(task, dataset, *predictions(task, module, dataset, device))
+    return _score_with_own_metrics(task, dataset, *predictions(task, module, dataset, device))
 
 
 def score_output(task: Task, dataset: Dataset[Any], output: Floats) -> Scores:
-    """Return the task's own metrics of an output for all of `dataset` that none of its modules has computed."""
-    return _scores(task, dataset, torch.from_numpy(output), _join_targets(task, dataset))
+    """Return the task's own metrics for an output on all of `dataset` that another kind of model has computed."""
+    return _score_with_own_metrics(task, dataset, torch.from_numpy(output), _join_targets(task, dataset))
 
 
 @restores_loss
 def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: Dataset[Any]) -> ConstantScores:
-    """Return what the best constant answer reaches on `dataset`.
+    """Return the scores of the best constant answer on `dataset`.
 
     Args:
-        module: any of the task's models: outputs have the shape of its own.
-        trained: the rows whose targets the answer is taken from, as a model would be.
+        module: any of the task's models. Only the shape of its output matters.
+        trained: the training rows, whose targets determine the answer.
 
     Raises:
         TaskError: the task failed, or its metrics take no constant answer.
     """
     if not task.has_own_metrics:
         batch, output = next(run_batches(task, module, dataset, "cpu"))
-        shares = _log_shares(_join_targets(task, trained), task.align_classes(output, batch.targets)[0].shape[1])
+        training_targets = _join_targets(task, trained)
+        class_scores, _ = task.align_classes(output, batch.targets)
+        shares = _log_shares(training_targets, classes=class_scores.shape[1])
         tally = tally_split(task, module, dataset, "cpu", constant=shares)
         return ConstantScores(**dict(_score_tally(task, dataset, tally)), answer="majority class")
     output, target = predictions(task, module, dataset, "cpu")
     if not isinstance(output, torch.Tensor) or not isinstance(target, torch.Tensor):
         # Nothing says which output predicts which target, so every row gets the model's mean output.
         mean = map_tensors(_repeat_mean, _without_batch_means(output))
-        return ConstantScores(**dict(_scores(task, dataset, mean, target)), answer="mean")
-    known = _join_targets(task, trained)
+        return ConstantScores(**dict(_score_with_own_metrics(task, dataset, mean, target)), answer="mean")
+    training_targets = _join_targets(task, trained)
     with task.blamed("a constant answer"):
-        found = _scores(task, dataset, _constant(task, output, target, known).expand_as(output).contiguous(), target)
-    answer: Answer = "majority class" if _are_classes(known) else "mean"
-    return ConstantScores(**dict(found), answer=answer)
+        constant = _best_constant(task, output, target, training_targets)
+        scores = _score_with_own_metrics(task, dataset, constant.expand_as(output).contiguous(), target)
+    answer: Answer = "majority class" if _are_classes(training_targets) else "mean"
+    return ConstantScores(**dict(scores), answer=answer)
 
 
 def _join_targets(task: Task, dataset: Dataset[Any]) -> Any:
     with task.blamed("data()"):
-        targets = [part.targets for parts in load_batches(task, dataset, batch_size=_LOADED) for part in parts]
+        targets = []
+        for parts in load_batches(task, dataset, batch_size=_TARGET_BATCH_SIZE):
+            targets += [part.targets for part in parts]
         return join_rows(targets, IGNORED)
 
 
@@ -82,21 +87,25 @@ def _repeat_mean(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _without_batch_means(output: Any) -> Any:
-    """Return an output with NaN for a model's own loss, which is not that of other rows or of other answers."""
-    return map_tensors(lambda each: each if each.ndim else torch.tensor(math.nan), output)
+    """Replace scalars, such as a model's own loss, with NaN: they are not valid for other rows or other answers."""
+    return map_tensors(lambda tensor: tensor if tensor.ndim else torch.tensor(math.nan), output)
 
 
-def _constant(task: Task, output: torch.Tensor, target: torch.Tensor, known: torch.Tensor) -> torch.Tensor:
-    """Return the answer of whoever has seen no inputs and only the targets `known`; it broadcasts to `output`.
+def _best_constant(
+    task: Task, output: torch.Tensor, target: torch.Tensor, training_targets: torch.Tensor
+) -> torch.Tensor:
+    """Return the best prediction from the training targets alone. It broadcasts to `output`.
 
     Outputs (n, classes, …) for targets (n, …) get the logarithms of the classes' shares. Any other output gets the
     mean: as it is, or as its logarithm or its logit, whichever has the least of the task's own loss.
     """
     if not target.is_floating_point() and output.ndim == target.ndim + 1 and output.shape[1] > 1:
-        return _log_shares(known, output.shape[1]).to(output.dtype).reshape(1, -1, *[1] * (output.ndim - 2))
-    mean = known.to(output.dtype).mean(dim=0, keepdim=True)
+        log_shares = _log_shares(training_targets, classes=output.shape[1]).to(output.dtype)
+        trailing_axes = (1,) * (output.ndim - 2)
+        return log_shares.reshape(1, -1, *trailing_axes)
+    mean = training_targets.to(output.dtype).mean(dim=0, keepdim=True)
     if not task.has_own_loss:
-        are_logits = _are_classes(known) and ((output < 0) | (output > 1)).any()
+        are_logits = _are_classes(training_targets) and ((output < 0) | (output > 1)).any()
         return mean.logit(eps=1e-9) if are_logits else mean
 
     def loss(answer: torch.Tensor) -> float:
@@ -108,21 +117,22 @@ def _constant(task: Task, output: torch.Tensor, target: torch.Tensor, known: tor
     return min(mean, mean.log(), mean.logit(), key=loss)
 
 
-def _log_shares(known: torch.Tensor, classes: int) -> torch.Tensor:
-    labels = known[known >= 0].long()
-    return (torch.bincount(labels, minlength=classes)[:classes] / len(labels)).clamp(min=1e-9).log()
+def _log_shares(training_targets: torch.Tensor, classes: int) -> torch.Tensor:
+    labels = training_targets[training_targets >= 0].long()
+    counts = torch.bincount(labels, minlength=classes)[:classes]
+    return (counts / len(labels)).clamp(min=1e-9).log()
 
 
 def _are_classes(targets: torch.Tensor) -> bool:
     return not targets.is_floating_point() or bool(((targets == 0) | (targets == 1)).all())
 
 
-def _scores(task: Task, dataset: Dataset[Any], output: Any, target: Any) -> Scores:
-    def measure(kept: torch.Tensor | None) -> Metrics:
-        if kept is None:
+def _score_with_own_metrics(task: Task, dataset: Dataset[Any], output: Any, target: Any) -> Scores:
+    def measure(mask: torch.Tensor | None) -> Metrics:
+        if mask is None:
             return task.metrics(output, target)
         with task.blamed("selecting rows"):  # not every output has one entry per row
-            return task.metrics(*select_rows((_without_batch_means(output), target), kept))
+            return task.metrics(*select_rows((_without_batch_means(output), target), mask))
 
     if not count_rows(target):
         return Scores(rows=len(cast(Sized, dataset)), metrics=_finite(measure(None)), partial=())
@@ -130,8 +140,11 @@ def _scores(task: Task, dataset: Dataset[Any], output: Any, target: Any) -> Scor
 
 
 def _score_tally(task: Task, dataset: Dataset[Any], tally: Tally) -> Scores:
-    examples = _find_examples(task, dataset, len(tally.rows))
-    return _jackknife(examples, lambda kept: metrics_of_tally(tally.rows if kept is None else tally.rows[kept]))
+    def measure(mask: torch.Tensor | None) -> Metrics:
+        rows = tally.rows if mask is None else tally.rows[mask]
+        return metrics_of_tally(rows)
+
+    return _jackknife(_find_examples(task, dataset, len(tally.rows)), measure)
 
 
 def _find_examples(task: Task, dataset: Dataset[Any], rows: int) -> torch.Tensor:
@@ -150,17 +163,19 @@ def _jackknife(examples: torch.Tensor, measure: Callable[[torch.Tensor | None], 
     Args:
         examples: the example of each row. Its rows are not independent, and are left out together.
     """
-    # The groups are drawn, for rows may be sorted; always the same, for models are compared by them.
-    rows = int(examples.max()) + 1
-    groups = (torch.randperm(rows, generator=torch.Generator().manual_seed(0)) % _GROUPS)[examples]
-    left_out = range(min(rows, _GROUPS) if rows > 1 else 0)
+    # The groups are random, because rows may be sorted. The seed is fixed, because models are compared group by group.
+    example_count = int(examples.max()) + 1
+    order = torch.randperm(example_count, generator=torch.Generator().manual_seed(0))
+    row_groups = (order % _JACKKNIFE_GROUPS)[examples]
+    group_count = min(example_count, _JACKKNIFE_GROUPS) if example_count > 1 else 0
+
     metrics = _finite(measure(None))
     try:
-        with warnings.catch_warnings(action="ignore"):  # a part may lack a class, of which an AUC complains
-            parts = [_finite(measure(groups != out)) for out in left_out]
+        with warnings.catch_warnings(action="ignore"):  # an AUC warns if a part lacks a class
+            parts = [_finite(measure(row_groups != group)) for group in range(group_count)]
     except TaskError:
-        parts = []  # the whole has a value, and no interval
-    return Scores(rows=rows, metrics=metrics, partial=tuple(parts))
+        parts = []  # the metrics then have no interval
+    return Scores(rows=example_count, metrics=metrics, partial=tuple(parts))
 
 
 def _finite(metrics: Metrics) -> Metrics:

@@ -1,6 +1,6 @@
-"""What cannot be trained on, in terms of the task's data() and model(), and of the file that the data come from.
+"""Explain why a task cannot be trained, in terms of its data(), its model() and its data file.
 
-An error of torch names matrices; whoever wrote the task needs to know which of its tensors is meant.
+torch's errors mention only matrices, and the task's author needs to know which tensor is meant.
 """
 
 from collections.abc import Mapping
@@ -18,14 +18,15 @@ from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 
-_FEW, _MANY = 8, 1024  # examples that are tried
-_COLUMNS = 50  # longer rows are usually texts, whose models are slow and have one embedding
-_HEAD = 2**20  # bytes, in which a table with rows has a second line
-_TABLES = {".csv", ".tsv", ".txt"}
+_TRIAL_ROWS = 8
+_TRIAL_ROWS_AFTER_FAILURE = 1024
+_MAX_TABLE_COLUMNS = 50  # longer rows are usually texts, whose models are slow and have one embedding
+_HEAD_BYTES = 2**20  # a table with rows has its second line within this size
+_TABLE_SUFFIXES = {".csv", ".tsv", ".txt"}
 
 
 def missing_rows(folder: Path, source: str) -> str | None:
-    """Return what is wrong with the file that a client's `data` names; None if nothing is seen, or it is no file."""
+    """Describe a data file that is missing or empty. Return None if it seems fine, or if `source` is not a file."""
     path = folder / source
     try:
         is_there = path.exists()
@@ -40,80 +41,99 @@ def missing_rows(folder: Path, source: str) -> str | None:
     if not path.is_file():
         return None
     with path.open("rb") as file:
-        lines = [line for line in file.read(_HEAD).splitlines() if line.strip()]
+        lines = [line for line in file.read(_HEAD_BYTES).splitlines() if line.strip()]
     if not lines:
         return f"no rows in {path}: it is empty"
-    if len(lines) == 1 and path.suffix in _TABLES:
+    if len(lines) == 1 and path.suffix in _TABLE_SUFFIXES:
         return f"no rows in {path}: it has only a header"
     return None
 
 
 @restores_loss
-def misfit(task: Task, module: Module, dataset: Dataset[Any], device: str, failed: bool = False) -> str | None:
-    """Return what of data() does not fit model() or the default loss; None if the first examples pass.
+def describe_mismatch(
+    task: Task, module: Module, dataset: Dataset[Any], device: str, failed: bool = False
+) -> str | None:
+    """Describe how data() conflicts with model() or the loss; None if the first examples pass.
 
     Args:
         module: a model of the task, with any weights.
-        device: where they are tried, for some models compute on a GPU only.
-        failed: whether training has failed already: then more examples are tried, and what is unusual counts as well.
+        device: where to run the model, because some run only on a GPU.
+        failed: whether training has already failed. More examples are then tried, and the targets' dtype is checked.
     """
     module.to(device).eval()
     with task.blamed("data()"):
-        known = tensors_of_task(task, dataset)
-        tried = _MANY if failed and known is not None else _FEW  # lazy rows may be large
-        (inputs, targets, _), *_ = next(iter(load_batches(task, dataset, batch_size=tried)))
+        tensors = tensors_of_task(task, dataset)
+        batch_size = _TRIAL_ROWS
+        if failed and tensors is not None:  # lazy rows may be large
+            batch_size = _TRIAL_ROWS_AFTER_FAILURE
+        parts = next(iter(load_batches(task, dataset, batch_size=batch_size)))
+    inputs, targets, _ = parts[0]
     if not isinstance(inputs, Tensor) or not isinstance(targets, Tensor):
-        return _misfit_of_nested(task, module, to_device((inputs, targets), device))
+        return _describe_nested_failure(task, module, to_device((inputs, targets), device))
+
+    all_inputs, all_targets = tensors or (None, targets)
     try:
         with torch.no_grad():
             output = module(inputs.to(device))
-            if known is not None and (rows := _extremes(known[0])) is not None:
-                module(rows.to(device))  # private training raises no error at an index beyond its table
+            extreme_rows = None if all_inputs is None else _find_extreme_rows(all_inputs)
+            if extreme_rows is not None:
+                module(extreme_rows.to(device))  # private training raises no error for an index out of range
     except Exception as error:  # noqa: BLE001 - whatever the task's model raises
-        return f"{task.path}: {_input_conflicts(inputs.to(device), module)}: {type(error).__name__}: {error}"
-    if task.has_own_loss:
-        weights = _dtype(module)
-        if not failed or targets.dtype == weights or not _takes(task, output, targets.to(device, weights)):
-            if failed:
-                return None
-            return _no_probabilities(task, output, targets.to(device))
+        conflict = _describe_input_conflict(inputs.to(device), module)
+        return f"{task.path}: {conflict}: {type(error).__name__}: {error}"
+
+    if not task.has_own_loss:
+        return _describe_default_loss_conflict(task, output, all_targets)
+    if not failed:
+        return _describe_missing_sigmoid(task, output, targets.to(device))
+    dtype = _weight_dtype(module)
+    if targets.dtype != dtype and _loss_accepts(task, output, targets.to(device, dtype)):
         return (
             f"{task.path}: data() gives targets, the second of each pair, in {targets.dtype}, and model() has weights "
-            f"in {weights}: most losses need targets.float()"
+            f"in {dtype}: most losses need targets.float()"
         )
+    return None
+
+
+def _describe_default_loss_conflict(task: Task, output: Any, targets: Tensor) -> str | None:
     if isinstance(output, Mapping) and {"loss", "logits"} & output.keys():
         return None
     if not isinstance(output, Tensor):
         remedy = "return the part to train on, or add a loss()"
         return f"{task.path}: model() gives a {type(output).__name__}, expected one tensor: {remedy}"
-    told = _unfit_targets(output, targets if known is None else known[1])
-    return f"{task.path}: {told}" if told else None
+    problem = _describe_target_conflict(output, targets)
+    return f"{task.path}: {problem}" if problem else None
 
 
-def _misfit_of_nested(task: Task, module: Module, batch: tuple[Any, Any]) -> str | None:
+def _describe_nested_failure(task: Task, module: Module, batch: tuple[Any, Any]) -> str | None:
     """Return how the model or the loss fails on a batch with several inputs or targets; None if neither does."""
+    inputs, targets = batch
     try:
         with torch.no_grad(), task.blamed("model(), called with a batch of data(),"):
-            task.loss(call_model(module, batch[0]), batch[1])
+            task.loss(call_model(module, inputs), targets)
     except TaskError as error:
         return str(error)
     return None
 
 
-def _extremes(inputs: Tensor) -> Tensor | None:
-    """Return the examples with the least and the largest of what may be indices: shape (examples, …); None for none.
+def _find_extreme_rows(inputs: Tensor) -> Tensor | None:
+    """Return the examples that hold the smallest and largest possible indices; None if the inputs cannot be indices.
 
     Each column of a table may have an embedding of its own, and codes may stand as floats among other numbers.
     """
-    whole = inputs.dtype in (torch.int32, torch.int64)
-    if (whole or inputs.is_floating_point()) and inputs.ndim == 2 and inputs.shape[1] <= _COLUMNS:
-        return inputs[torch.cat([torch.unique(inputs.argmin(0)), torch.unique(inputs.argmax(0))])]
-    if whole:
-        return inputs[torch.stack([inputs.argmin(), inputs.argmax()]) // inputs[0].numel()]
+    is_integer = inputs.dtype in (torch.int32, torch.int64)
+    is_table = inputs.ndim == 2 and inputs.shape[1] <= _MAX_TABLE_COLUMNS
+    if is_table and (is_integer or inputs.is_floating_point()):
+        lowest_rows = torch.unique(inputs.argmin(0))
+        highest_rows = torch.unique(inputs.argmax(0))
+        return inputs[torch.cat([lowest_rows, highest_rows])]
+    if is_integer:
+        flat_positions = torch.stack([inputs.argmin(), inputs.argmax()])
+        return inputs[flat_positions // inputs[0].numel()]
     return None
 
 
-def _no_probabilities(task: Task, output: Tensor, targets: Tensor) -> str | None:
+def _describe_missing_sigmoid(task: Task, output: Tensor, targets: Tensor) -> str | None:
     """Return what is wrong if BCELoss gets no probabilities. Private training raises all other errors itself."""
     try:
         task.loss(output, targets)
@@ -126,17 +146,19 @@ def _no_probabilities(task: Task, output: Tensor, targets: Tensor) -> str | None
 def not_finite(tensors: tuple[Tensor, ...]) -> str | None:
     """Return where inputs or targets, examples in front, hold a value that is not finite; None if all are finite."""
     for name, tensor in zip(("inputs", "targets"), tensors, strict=False):
-        unfit = ~tensor.isfinite()
-        if unfit.any():
-            example, *place = (int(index) for index in unfit.nonzero()[0])
-            if len(place) == 1:
-                column = f", column {place[0]}"
+        is_invalid = ~tensor.isfinite()
+        if is_invalid.any():
+            example, *position = (int(index) for index in is_invalid.nonzero()[0])
+            if len(position) == 1:
+                column = f", column {position[0]}"
+            elif position:
+                column = f", at {tuple(position)}"
             else:
-                column = f", at {tuple(place)}" if place else ""
-            if unfit.ndim > 1:
-                rows = int(unfit.flatten(1).any(dim=1).sum())
+                column = ""
+            if is_invalid.ndim > 1:
+                rows = int(is_invalid.flatten(1).any(dim=1).sum())
             else:
-                rows = int(unfit.sum())
+                rows = int(is_invalid.sum())
             return (
                 f"the {name} of data() hold NaN or infinity in {rows} of {len(tensor)} examples: first in example "
                 f"{example}{column}, counted from 0"
@@ -144,21 +166,21 @@ def not_finite(tensors: tuple[Tensor, ...]) -> str | None:
     return None
 
 
-def _input_conflicts(inputs: Tensor, module: Module) -> str:
-    weights = _dtype(module)
+def _describe_input_conflict(inputs: Tensor, module: Module) -> str:
+    dtype = _weight_dtype(module)
     try:
         with torch.no_grad():
-            module(inputs.to(weights))
+            module(inputs.to(dtype))
     except Exception:  # noqa: BLE001 - it is not, or not only, the dtype
         form = f"of shape {tuple(inputs.shape)} in {inputs.dtype}"
         return f"model() does not take the inputs of data(), the first of each pair, {form}"
     return (
-        f"data() gives inputs, the first of each pair, in {inputs.dtype}, and model() has weights in {weights}: return "
+        f"data() gives inputs, the first of each pair, in {inputs.dtype}, and model() has weights in {dtype}: return "
         "inputs.float()"
     )
 
 
-def _takes(task: Task, output: Tensor, targets: Tensor) -> bool:
+def _loss_accepts(task: Task, output: Tensor, targets: Tensor) -> bool:
     """Return whether the task's own loss takes such targets."""
     try:
         task.loss(output, targets)
@@ -167,12 +189,12 @@ def _takes(task: Task, output: Tensor, targets: Tensor) -> bool:
     return True
 
 
-def _dtype(module: Module) -> torch.dtype:
-    return next(each.dtype for each in module.parameters() if each.is_floating_point())
+def _weight_dtype(module: Module) -> torch.dtype:
+    return next(weight.dtype for weight in module.parameters() if weight.is_floating_point())
 
 
-def _unfit_targets(output: Tensor, targets: Tensor) -> str | None:
-    """Return why cross entropy, the default loss, cannot take them; None if it can."""
+def _describe_target_conflict(output: Tensor, targets: Tensor) -> str | None:
+    """Return why cross entropy, the default loss, rejects the output or the targets; None if it accepts them."""
     if output.ndim < 2:
         return f"model() gives an output of shape {tuple(output.shape)}, expected one column per class; or add a loss()"
     if targets.ndim != output.ndim - 1:
@@ -184,7 +206,8 @@ def _unfit_targets(output: Tensor, targets: Tensor) -> str | None:
     largest = int(targets.max())
     if largest < output.shape[1]:
         return None
-    columns = f"{output.shape[1]} column{'s' * (output.shape[1] > 1)}"
+    noun = "columns" if output.shape[1] > 1 else "column"
+    columns = f"{output.shape[1]} {noun}"
     return (
         f"the model's output has {columns}, and targets of data() reach {largest}: expected {largest + 1}, one per "
         "class, counted from 0"

@@ -1,4 +1,4 @@
-"""A client's examples, and what its people should know of them before the first round."""
+"""Load a client's training examples, and check them before the first round."""
 
 from collections.abc import Sized
 from contextlib import suppress
@@ -10,14 +10,14 @@ from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset
 
 from fedbucket.learners.neural.checks.data_checks import missing_rows, not_finite
-from fedbucket.learners.neural.checks.row_independence import refuse_rows_that_lean_on_others
+from fedbucket.learners.neural.checks.row_independence import refuse_dependent_rows
 from fedbucket.learners.neural.data.batches import in_memory
 from fedbucket.learners.neural.data.collation import tensors_of_task
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import ClientEntry, FederationSettings
 
-_LOADED_AGAIN = 2**28  # bytes; larger data would take long to load once more
+_MAX_RELOAD_BYTES = 2**28  # bytes; larger data would take long to load once more
 _NO_CLASS = -100  # which cross entropy ignores
 
 
@@ -42,43 +42,56 @@ def training_data(task: Task, source: str, folder: Path, may_be_empty: bool = Fa
     """
     try:
         dataset = task.data(source, "train")
-        tensors = in_memory(dataset) if may_be_empty and dataset is not None else None
-        if tensors is not None and len(tensors) == 2 and not len(tensors[0]) and tensors[0].is_floating_point():
-            return NoExamples(*tensors)
+        if may_be_empty and dataset is not None:
+            placeholder = _replace_empty_table(dataset)
+            if placeholder is not None:
+                return placeholder
         if dataset is None or not len(cast(Sized, dataset)):
             raise TaskError(f"{task.path}: data({source!r}, 'train') gave no examples: there is nothing to train on")
     except TaskError as error:
-        told = missing_rows(folder, source)
-        if told:
-            raise TaskError(f"{told}\n({error})") from error
+        file_problem = missing_rows(folder, source)
+        if file_problem:
+            raise TaskError(f"{file_problem}\n({error})") from error
         raise
     return dataset
+
+
+def _replace_empty_table(dataset: Dataset[Any]) -> NoExamples | None:
+    tensors = in_memory(dataset)
+    if tensors is None or len(tensors) != 2:
+        return None
+    inputs, targets = tensors
+    if len(inputs) == 0 and inputs.is_floating_point():
+        return NoExamples(inputs, targets)
+    return None
 
 
 def notes(
     task: Task, source: str, dataset: Dataset[Any], settings: FederationSettings, entry: ClientEntry
 ) -> list[str]:
-    """Return what a client's people should know before the first round.
+    """Return the warnings about a client's data that its operator should read before the first round.
 
     Args:
-        dataset: all its training examples.
-        entry: what is declared of it.
+        dataset: all of the client's training examples.
+        entry: the client's declaration in the federation's settings.
 
     Raises:
-        UnsupportedModel: one row bears on others, where single rows are to be protected.
+        UnsupportedModel: one row changes other rows, under example-level privacy.
     """
     if isinstance(dataset, NoExamples):
         return ["no row has an agreed value in the target. This site still answers every round, and adds only noise"]
     tensors = tensors_of_task(task, dataset)
     guarantee = settings.guarantee
-    found = [_declared(task, source, len(cast(Sized, dataset)), entry), not_finite(tensors) if tensors else None]
+    warnings = [_describe_wrong_count(task, source, len(cast(Sized, dataset)), entry)]
+    if tensors:
+        warnings.append(not_finite(tensors))
     if guarantee is not None and guarantee.unit == "example":
-        found.append(refuse_rows_that_lean_on_others(task, source))
-    return [note for note in found if note]
+        warnings.append(refuse_dependent_rows(task, source))
+    return [note for note in warnings if note]
 
 
 def refuse_leaking_split(task: Task, source: str, dataset: Dataset[Any]) -> None:
-    """Raise TaskError where data() splits anew at each call, so that rows that are held back are trained on, too.
+    """Raise TaskError if data() draws a new split at each call, so that held-out rows leak into training.
 
     It loads the data twice more, which a function's start should not wait for.
 
@@ -86,12 +99,15 @@ def refuse_leaking_split(task: Task, source: str, dataset: Dataset[Any]) -> None
         dataset: all training examples, as data() has given them.
     """
     tensors = in_memory(dataset)
-    if tensors is None or sum(each.nbytes for each in tensors) > _LOADED_AGAIN:
+    if tensors is None or sum(tensor.nbytes for tensor in tensors) > _MAX_RELOAD_BYTES:
         return
-    held_back, again = (_inputs(task, source, split) for split in ("validation", "train"))
-    if held_back is None or again is None or torch.equal(tensors[0], again):
+    inputs = tensors[0]
+    held_out = _load_inputs(task, source, "validation")
+    reloaded = _load_inputs(task, source, "train")
+    if held_out is None or reloaded is None or torch.equal(inputs, reloaded):
         return
-    if _rows(held_back) & (_rows(again) - _rows(tensors[0])):
+    new_training_rows = _distinct_rows(reloaded) - _distinct_rows(inputs)
+    if new_training_rows & _distinct_rows(held_out):
         raise TaskError(
             f"{task.path}: data({source!r}, 'train') returns different examples at each call, so held-out examples "
             "leak into training: split by each row's content, as the task of `fedbucket new` does. A seeded shuffle "
@@ -99,21 +115,24 @@ def refuse_leaking_split(task: Task, source: str, dataset: Dataset[Any]) -> None
         )
 
 
-def _inputs(task: Task, source: str, split: str) -> Tensor | None:
+def _load_inputs(task: Task, source: str, split: str) -> Tensor | None:
     """Return the inputs of a split, examples in front; None if there is none, or if it is not in memory."""
     with suppress(TaskError):  # a task need not have a validation split
         dataset = task.data(source, split)
-        if dataset is not None and (tensors := in_memory(dataset)) is not None:
+        if dataset is None:
+            return None
+        tensors = in_memory(dataset)
+        if tensors is not None:
             return tensors[0]
     return None
 
 
-def _rows(tensor: Tensor) -> set[bytes]:
+def _distinct_rows(tensor: Tensor) -> set[bytes]:
     return {row.tobytes() for row in tensor.double().numpy()}
 
 
-def _declared(task: Task, source: str, present: int, entry: ClientEntry) -> str | None:
-    """Return both numbers where they differ; a task may have declared the examples that it holds out, too."""
+def _describe_wrong_count(task: Task, source: str, present: int, entry: ClientEntry) -> str | None:
+    """Describe a wrong declared count. A count that includes the held-out examples is accepted."""
     if entry.fits(present):
         return None
     with suppress(TaskError):  # a task need not have a validation split, where nobody shares metrics
@@ -121,9 +140,9 @@ def _declared(task: Task, source: str, present: int, entry: ClientEntry) -> str 
         if held_out is not None and entry.fits(present, len(cast(Sized, held_out))):
             return None
     if present > entry.examples:
-        means = f"only the first {entry.examples} are used; declare more, or cut the data to these"
+        effect = f"only the first {entry.examples} are used; declare more, or cut the data to these"
     else:
-        means = "its weight in the average is the declared count"
+        effect = "its weight in the average is the declared count"
     return (
-        f"{entry.examples} examples are declared ([[client]], examples), but there are {present} to train on: {means}"
+        f"{entry.examples} examples are declared ([[client]], examples), but there are {present} to train on: {effect}"
     )

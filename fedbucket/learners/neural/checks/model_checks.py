@@ -1,4 +1,4 @@
-"""What local training refuses, by name, before anything is charged: models, weights and metrics that do not fit."""
+"""Refuse unsuitable models, weights and row counts before any privacy budget is charged."""
 
 from math import isfinite
 
@@ -14,12 +14,12 @@ from fedbucket.protocol.settings import FederationSettings
 
 def refuse_non_finite_weights(module: Module) -> None:
     """Raise InvalidTensorFile, before anything is charged, for a model with weights that are not finite."""
-    unfit = [name for name, tensor in module.state_dict().items() if not is_finite(tensor)]
-    if unfit:
-        raise InvalidTensorFile(f"the global model holds values that are not finite, in {unfit}; nothing was learned")
+    names = [name for name, tensor in module.state_dict().items() if not is_finite(tensor)]
+    if names:
+        raise InvalidTensorFile(f"the global model holds values that are not finite, in {names}; nothing was learned")
 
 
-def refuse_rows_out_of_sight(task: Task, settings: FederationSettings) -> None:
+def refuse_custom_training(task: Task, settings: FederationSettings) -> None:
     """Raise UnsupportedModel if single rows are to be protected in a task that trains itself."""
     if task.trains_itself and settings.guarantee is not None and settings.guarantee.unit == "example":
         raise UnsupportedModel(
@@ -29,7 +29,7 @@ def refuse_rows_out_of_sight(task: Task, settings: FederationSettings) -> None:
 
 
 def refuse_undeclared_rows(task: Task, present: int, settings: FederationSettings, client: str) -> None:
-    """Raise TaskError if a client has more examples than it may, by what is declared and promised."""
+    """Raise TaskError if a client has more examples than its declaration and the privacy guarantee allow."""
     if settings.guarantee is not None and not settings.may_train_on(client, present):
         declared = settings.declared(client).examples
         agreed = settings.guarantee
@@ -41,5 +41,8 @@ def refuse_undeclared_rows(task: Task, present: int, settings: FederationSetting
 
 
 def is_finite(tensor: Tensor) -> bool:
-    """Return whether all values are: the least and the largest tell it, in a fraction of the time."""
-    return not tensor.numel() or all(isfinite(end.item()) for end in tensor.aminmax())
+    """Return whether all values are finite. Checking only the minimum and the maximum is much faster."""
+    if tensor.numel() == 0:
+        return True
+    minimum, maximum = tensor.aminmax()
+    return isfinite(minimum.item()) and isfinite(maximum.item())

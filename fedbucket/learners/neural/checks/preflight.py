@@ -52,10 +52,12 @@ from fedbucket.learners.neural.weights import floating
 from fedbucket.protocol.errors import FedbucketError, TaskError, UnsupportedModel
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 
-_TRIED = 32  # rows, spread evenly over the data
-_REORDERED = 4  # of those rows, which are also tried in reverse order
-_MOST_SHAPES, _MOST_COLLATED_SHAPES = 4, 24  # among those rows, beyond which single rows are faster
-_NO_GRADIENT = 1e-6  # L2 norm of their summed gradients, each clipped to 1
+_SAMPLED_ROWS = 32  # spread evenly over the data
+_REORDERED_ROWS = 4  # how many of the sampled rows are also tried in reverse order
+# With more shapes than this among the sampled rows, single rows are faster.
+_MOST_SHAPES = 4
+_MOST_COLLATED_SHAPES = 24
+_NO_GRADIENT = 1e-6  # a sum of gradients, each clipped to 1, counts as 0 below this L2 norm
 _MISMATCH = re.compile(r"same dtype|scalar type|Input type|cannot be multiplied|to have \d+ channels")  # of torch
 _NOT_FINITE = "look for NaN in the data, an index beyond its embedding, or BCELoss on numbers outside 0 to 1"
 
@@ -70,8 +72,8 @@ def check_task(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
 def check_lost_state(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> list[str]:
     """Return those notes of `check_task` that name statistics which a private model cannot learn."""
     trial = _Trial.of(task, dataset, settings, device)
-    module, own = build_trial_model(task, settings, device)
-    return _note_lost_state(trial, GeneralPath(module, task.loss, own.load_base))
+    module, task_model = build_trial_model(task, settings, device)
+    return _note_lost_state(trial, GeneralPath(module, task.loss, task_model.load_base))
 
 
 def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> None:
@@ -91,34 +93,40 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
     if settings.guarantee is None:
         return []
     size = len(cast(Sized, dataset))
-    sample = Subset(dataset, np.linspace(0, size - 1, min(size, _TRIED)).astype(int).tolist())
-    module, own = build_trial_model(task, settings, client.device)
+    indices = np.linspace(0, size - 1, min(size, _SAMPLED_ROWS)).astype(int)
+    sample = Subset(dataset, indices.tolist())
+    module, task_model = build_trial_model(task, settings, client.device)
     if settings.guarantee.unit != "example":
         _check_finite_loss(task, module, sample, client.device)
         return []
     if client.device == "mps":
         return []  # refused by training itself
+
     with task.blamed("training"):
         inputs, targets = private_rows(task, sample, client.device, client.micro_batch)
         slots = np.arange(enough_slots(len(sample)))
-        sum_rows = bind_rows(module, task.loss, 1.0, client.micro_batch, inputs, targets, own)
-        total = sum_rows(None, np.where(slots < len(sample), slots, HOLE), NO_CHECKPOINTS)
-    zeros = (
-        f"{total.non_finite} of {len(sample)} rows that were tried count as 0, {_explain(task, sum_rows.lazy.error)}"
-    )
+        slots[len(sample) :] = HOLE
+        sum_rows = bind_rows(module, task.loss, 1.0, client.micro_batch, inputs, targets, task_model)
+        total = sum_rows(None, slots, NO_CHECKPOINTS)
+    reason = _explain_zeros(task, sum_rows.lazy.error)
+    zeros_note = f"{total.non_finite} of {len(sample)} rows that were tried count as 0, {reason}"
     if 2 * total.non_finite > len(sample):
-        raise TaskError(f"{task.path}: {zeros}; nothing was charged")
+        raise TaskError(f"{task.path}: {zeros_note}; nothing was charged")
+
     if sum_rows.lazy.singles:
-        rows = [sum_rows.rows.load(index) for index in range(min(_REORDERED, len(sample)))]
+        rows = [sum_rows.rows.load(index) for index in range(min(_REORDERED_ROWS, len(sample)))]
         with task.blamed("training"):
-            if depends_on_order(GeneralPath(module, task.loss, own.load_base), rows):
+            if depends_on_order(GeneralPath(module, task.loss, task_model.load_base), rows):
                 raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
-    has_none = max(each.norm().item() for each in total.tensors.values()) < _NO_GRADIENT
-    if has_none and _has_gradient_in_batch(task, module, sample, client.device):
+
+    largest_norm = max(tensor.norm().item() for tensor in total.tensors.values())
+    if largest_norm < _NO_GRADIENT and _has_gradient_in_batch(task, module, sample, client.device):
         raise UnsupportedModel(f"{task.path}: {COMPARES_ROWS}; nothing was charged")
-    notes = [zeros] if total.non_finite else []
+
+    notes = [zeros_note] if total.non_finite else []
     if client.micro_batch is None:
-        notes += _note_shapes(task, sum_rows, PathChooser(GeneralPath(module, task.loss, own.load_base), own))
+        general = GeneralPath(module, task.loss, task_model.load_base)
+        notes += _note_shapes(task, sum_rows, PathChooser(general, task_model))
     return notes
 
 
@@ -154,45 +162,48 @@ def check_own_training(task: Task, source: str, settings: FederationSettings) ->
 
 @dataclass(frozen=True)
 class _Trial:
-    """What a check on synthetic rows depends on, so that clients whose rows have equal shapes share one check."""
+    """The inputs of a check on synthetic rows. As a cache key, it lets clients with equal shapes share one check."""
 
     task: Task
     device: str
     settings_sha256: str
     layout: Hashable
     settings: FederationSettings = field(compare=False)
-    like: Row = field(compare=False)
+    synthetic_row: Row = field(compare=False)
 
     @classmethod
     def of(cls, task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> "_Trial":
         with task.blamed("data()"):
-            like = make_synthetic_row(to_device(load_row(task, dataset, 0)[:2], device))
-        return cls(task, device, settings.sha256, describe_layout(like), settings, like)
+            inputs, targets, _ = load_row(task, dataset, 0)
+            synthetic_row = make_synthetic_row(to_device((inputs, targets), device))
+        return cls(task, device, settings.sha256, describe_layout(synthetic_row), settings, synthetic_row)
 
 
 @lru_cache(maxsize=4)
 def _depends_on_order(trial: _Trial) -> bool:
-    module, own = build_trial_model(trial.task, trial.settings, trial.device)
+    module, task_model = build_trial_model(trial.task, trial.settings, trial.device)
     with trial.task.blamed("training"):
-        rows = list(vary_synthetic_rows(trial.like))
-        return depends_on_order(GeneralPath(module, trial.task.loss, own.load_base), rows)
+        rows = list(vary_synthetic_rows(trial.synthetic_row))
+        return depends_on_order(GeneralPath(module, trial.task.loss, task_model.load_base), rows)
 
 
 @lru_cache(maxsize=4)
 def _check_shapes(trial: _Trial) -> tuple[str, ...]:
     task = trial.task
     guarantee = trial.settings.guarantee
-    module, own = build_trial_model(task, trial.settings, trial.device)
-    general = GeneralPath(module, task.loss, own.load_base)
+    module, task_model = build_trial_model(task, trial.settings, trial.device)
+    general = GeneralPath(module, task.loss, task_model.load_base)
     notes = [*check_training_step(task, module), *list_keras_notes(module)]
     if guarantee is not None:
         notes += _note_lost_state(trial, general)
-    row = Batch(ungroup_rows(trial.like[0]), ungroup_rows(trial.like[1]), 1)
+
+    inputs, targets = map(ungroup_rows, trial.synthetic_row)
+    row = Batch(inputs, targets, rows=1)
     is_per_example = guarantee is not None and guarantee.unit == "example"
     if is_per_example and trial.device != "mps":
         with task.blamed("training"):
-            _raise_programming_error(PathChooser(general, own).find_constant_error(trial.like))
-    can_stack = has_only_tensors(row[:2]) and all(each.ndim for each in list_tensors(row))
+            _raise_programming_error(PathChooser(general, task_model).find_constant_error(trial.synthetic_row))
+    can_stack = has_only_tensors((inputs, targets)) and all(tensor.ndim > 0 for tensor in list_tensors(row))
     if (is_per_example or frozen(module)) and can_stack:
         # Among the several rows of one example, a loss may compare rows and weigh classes.
         check_synthetic_rows(task, module, row, per_example=is_per_example and is_single_row(row))
@@ -201,8 +212,8 @@ def _check_shapes(trial: _Trial) -> tuple[str, ...]:
 
 def _note_lost_state(trial: _Trial, general: GeneralPath) -> list[str]:
     with trial.task.blamed("training"):
-        changed = find_changed_buffers(general, vary_synthetic_rows(trial.like))
-        return [*note_changed_buffers(changed), *note_unscaled_inputs(general, trial.like)]
+        changed = find_changed_buffers(general, vary_synthetic_rows(trial.synthetic_row))
+        return [*note_changed_buffers(changed), *note_unscaled_inputs(general, trial.synthetic_row)]
 
 
 def _raise_programming_error(error: BaseException | None) -> None:
@@ -217,7 +228,7 @@ def _raise_programming_error(error: BaseException | None) -> None:
         raise error
 
 
-def _explain(task: Task, error: BaseException | None) -> str:
+def _explain_zeros(task: Task, error: BaseException | None) -> str:
     """Return why rows count as 0, with the task's line if one raised an error."""
     if error is None:
         return f"as their gradients are not finite: {_NOT_FINITE}"
@@ -225,7 +236,7 @@ def _explain(task: Task, error: BaseException | None) -> str:
         with task.blamed("training"):
             raise error
     except FedbucketError as blamed:
-        return f"as {str(blamed).removeprefix(f'{task.path}: ')}"
+        return "as " + str(blamed).removeprefix(f"{task.path}: ")
 
 
 def _check_finite_loss(task: Task, module: Module, sample: Subset[Any], device: str) -> None:
@@ -241,9 +252,10 @@ def _check_finite_loss(task: Task, module: Module, sample: Subset[Any], device: 
 
 def _has_gradient_in_batch(task: Task, module: Module, sample: Subset[Any], device: str) -> bool:
     with task.blamed("training"):
-        loss = compute_loss(task, module, next(iter(load_batches(task, sample, batch_size=_TRIED))), device)
+        parts = next(iter(load_batches(task, sample, batch_size=_SAMPLED_ROWS)))
+        loss = compute_loss(task, module, parts, device)
         loss.backward()  # type: ignore[no-untyped-call]
-    return any(each.grad is not None and each.grad.norm() > 1000 * _NO_GRADIENT for each in module.parameters())
+    return any(weight.grad is not None and weight.grad.norm() > 1000 * _NO_GRADIENT for weight in module.parameters())
 
 
 def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
@@ -256,7 +268,8 @@ def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
             "rows of this length are computed one at a time, because such lengths usually vary. If all rows have one "
             "shape, micro_batch = 64 in client.toml is several times faster"
         ]
-    if shapes - singles > (_MOST_COLLATED_SHAPES if task.has_own_collate else _MOST_SHAPES):
+    max_shapes = _MOST_COLLATED_SHAPES if task.has_own_collate else _MOST_SHAPES
+    if shapes - singles > max_shapes:
         return [
             "rows differ in shape, and each shape takes a pass of its own: pad to a few lengths. Try micro_batch = 1 "
             "in client.toml only if almost every example has its own shape"

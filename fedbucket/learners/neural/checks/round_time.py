@@ -29,10 +29,10 @@ from fedbucket.protocol.settings.privacy import count_steps
 
 _FIRST_ROWS = 16
 _GROWTH = 4
-_ENOUGH_SECONDS = 0.3  # of one trial: a larger sample is not tried
+_ENOUGH_SECONDS = 0.3  # after a trial this long, no larger sample is tried
 _NOISE_DRAWS = 2**16
 _LONG_STUDY = 3600  # seconds of all rounds, from which fewer passes are suggested
-_READING_SHARE = 0.5  # of a function's time limit
+_READING_SHARE = 0.5  # warn if reading takes more than this share of a function's time limit
 
 
 @dataclass(frozen=True)
@@ -52,17 +52,20 @@ class RoundTimer:
         """Return the seconds of a round, with notes if it is too slow or could not resume."""
         start = self.clock()
         rows = load_rows()
-        module, own = build_trial_model(self.task, self.settings, self.client.device)
+        module, task_model = build_trial_model(self.task, self.settings, self.client.device)
         digest_of(frozen(module))
-        seconds = self.clock() - start
+        setup_seconds = self.clock() - start
+
         privacy = self.settings.guarantee
         train = self.settings.train
         declared = self.settings.declared(self.client.id).examples
         if privacy is None or privacy.unit != "example":
             per_row = self._time_per_row(partial(self._fit, module), rows, _count(rows))
-            return RoundTime(seconds + per_row * _count(rows) * train.local_epochs, [])
-        sum_rows = partial(self._sum, module, own)
-        is_general = sum_rows(_spread(rows, min(_FIRST_ROWS, declared)))  # which computes no empty slots
+            return RoundTime(setup_seconds + per_row * _count(rows) * train.local_epochs, [])
+
+        sum_rows = partial(self._sum, module, task_model)
+        # The general path computes no empty slots.
+        is_general = sum_rows(_sample_evenly(rows, min(_FIRST_ROWS, declared)))
         if isinstance(privacy, DpSgdPrivacy) or self.settings.samples_rounds:
             share = privacy.round_share
             steps = 1
@@ -72,56 +75,59 @@ class RoundTimer:
             slots = enough_slots(declared, share)
             if is_general:
                 slots = ceil(share * _count(rows))
-            step = slots * self._time_per_row(sum_rows, rows, slots) + self._time_noise(module)
-            return RoundTime(seconds + steps * step, [])
-        reading = _count(rows) * self._time_per_row(self._digest, rows, _count(rows))
-        slots = _count(rows) if is_general else declared
-        step = slots * self._time_per_row(sum_rows, rows, slots)
-        seconds += reading + train.local_epochs * step + self._time_noise(module)
-        return RoundTime(seconds, self._list_full_batch_notes(rows, reading, step))
+            step_seconds = slots * self._time_per_row(sum_rows, rows, slots) + self._time_noise(module)
+            return RoundTime(setup_seconds + steps * step_seconds, [])
 
-    def _list_full_batch_notes(self, rows: Dataset[Any], reading: float, step: float) -> list[str]:
+        read_seconds = _count(rows) * self._time_per_row(self._digest, rows, _count(rows))
+        slots = _count(rows) if is_general else declared
+        step_seconds = slots * self._time_per_row(sum_rows, rows, slots)
+        training_seconds = read_seconds + train.local_epochs * step_seconds + self._time_noise(module)
+        notes = self._list_full_batch_notes(rows, read_seconds, step_seconds)
+        return RoundTime(setup_seconds + training_seconds, notes)
+
+    def _list_full_batch_notes(self, rows: Dataset[Any], read_seconds: float, step_seconds: float) -> list[str]:
         notes = []
-        sample = _spread(rows, _FIRST_ROWS)
+        sample = _sample_evenly(rows, _FIRST_ROWS)
         if self._digest(sample) != self._digest(sample):
             notes.append(
                 "data() gives other values at each reading, so a round that exceeds a function's time limit restarts "
                 "instead of resuming: draw the random numbers of an augmentation from torch"
             )
-        if reading > _READING_SHARE * self.client.time_limit:
+        if read_seconds > _READING_SHARE * self.client.time_limit:
             notes.append(
                 "each invocation of a function reads all rows before it resumes, which takes most of its time limit "
                 f"of {self.client.time_limit} s or more: use a job, your own hardware or DP-SGD"
             )
-        if step * self.settings.rounds > _LONG_STUDY:
+        if step_seconds * self.settings.rounds > _LONG_STUDY:
             notes.append("every round is a pass over all rows; privacy.sampling_probability = 0.1 takes a tenth")
         return notes
 
-    def _time_per_row(self, work: Callable[[Dataset[Any]], object], rows: Dataset[Any], most: int) -> float:
+    def _time_per_row(self, work: Callable[[Dataset[Any]], object], rows: Dataset[Any], max_rows: int) -> float:
         """Return the seconds per row of a growing sample: small batches are much slower per row than large ones."""
-        size = min(_FIRST_ROWS, most)
-        work(_spread(rows, size))  # the first call also loads kernels
+        size = min(_FIRST_ROWS, max_rows)
+        work(_sample_evenly(rows, size))  # the first call also loads kernels
         while True:
-            sample = _spread(rows, size)
+            sample = _sample_evenly(rows, size)
             start = self.clock()
             work(sample)
             seconds = self.clock() - start
-            if seconds >= _ENOUGH_SECONDS or size == most:
+            if seconds >= _ENOUGH_SECONDS or size == max_rows:
                 return seconds / size
-            size = min(_GROWTH * size, most)
+            size = min(_GROWTH * size, max_rows)
 
     def _fit(self, module: Module, sample: Dataset[Any]) -> None:
         is_private = self.settings.guarantee is not None
         train = limit_micro_batch(self.settings.train, self.client.micro_batch)
-        fit(self.task, module, sample, train, 0, 1, self.client.device, private=is_private)
+        fit(self.task, module, sample, train, seed=0, epochs=1, device=self.client.device, private=is_private)
 
-    def _sum(self, module: Module, own: OwnModel, sample: Dataset[Any]) -> bool:
+    def _sum(self, module: Module, task_model: OwnModel, sample: Dataset[Any]) -> bool:
         """Take a clipped sum, and return whether most rows took the general path."""
         slots = np.arange(enough_slots(_count(sample)))
+        slots[_count(sample) :] = HOLE
         with self.task.blamed("training"):
             inputs, targets = private_rows(self.task, sample, self.client.device, self.client.micro_batch)
-            sum_rows = bind_rows(module, self.task.loss, 1.0, self.client.micro_batch, inputs, targets, own)
-            sum_rows(None, np.where(slots < _count(sample), slots, HOLE), NO_CHECKPOINTS)
+            sum_rows = bind_rows(module, self.task.loss, 1.0, self.client.micro_batch, inputs, targets, task_model)
+            sum_rows(None, slots, NO_CHECKPOINTS)
         return 2 * sum_rows.lazy.singles > _count(sample)
 
     def _digest(self, sample: Dataset[Any]) -> str:
@@ -129,16 +135,16 @@ class RoundTimer:
             return digest_rows(*private_rows(self.task, sample, self.client.device, self.client.micro_batch))
 
     def _time_noise(self, module: Module) -> float:
-        weights = sum(each.numel() for each in module.parameters() if each.requires_grad)
+        weight_count = sum(weight.numel() for weight in module.parameters() if weight.requires_grad)
         start = self.clock()
         release(np.zeros(_NOISE_DRAWS), 1.0, system_normals)
-        return (self.clock() - start) * weights / _NOISE_DRAWS
+        return (self.clock() - start) * weight_count / _NOISE_DRAWS
 
 
 def _count(rows: Dataset[Any]) -> int:
     return len(cast(Sized, rows))
 
 
-def _spread(rows: Dataset[Any], size: int) -> Dataset[Any]:
+def _sample_evenly(rows: Dataset[Any], size: int) -> Dataset[Any]:
     """Return `size` rows from all parts of a data set; some twice, if it is smaller."""
     return Subset(rows, np.linspace(0, _count(rows) - 1, size).astype(int).tolist())

@@ -25,7 +25,7 @@ DEPENDS_ON_ORDER = (
 )
 
 _KEY = b"preflight"
-_SKETCH = 4093  # sums by which a gradient is remembered
+_SKETCH_SIZE = 4093  # to save memory, a gradient is folded into this many sums
 _ROUNDING = 1e-4  # relative; some kernels add in an order that varies
 
 
@@ -33,9 +33,10 @@ def depends_on_order(general: GeneralPath, rows: Sequence[Row]) -> bool:
     """Return whether any row's gradient, with the same random numbers, changes when the rows come in reverse order."""
 
     def sketch(inputs: Any, targets: Any) -> Tensor:
-        gradient = general.differentiate(inputs, targets).nan_to_num_(0, 0, 0)
-        whole = len(gradient) // _SKETCH * _SKETCH
-        return torch.cat([gradient[:whole].view(-1, _SKETCH).sum(dim=0), gradient[whole:]])
+        gradient = general.differentiate(inputs, targets).nan_to_num_(nan=0, posinf=0, neginf=0)
+        folded_length = len(gradient) // _SKETCH_SIZE * _SKETCH_SIZE
+        sums = gradient[:folded_length].view(-1, _SKETCH_SIZE).sum(dim=0)
+        return torch.cat([sums, gradient[folded_length:]])
 
     with keep_generators(), warnings.catch_warnings(action="ignore"):
         forwards = [general.run(sketch, row, _KEY) for row in rows]
@@ -61,8 +62,8 @@ def find_changed_buffers(general: GeneralPath, rows: Iterable[Row]) -> set[str]:
 def checksum_buffers(module: Module) -> dict[str, object]:
     """Return a checksum of each dense buffer that is not recomputed from the weights."""
     derived = list_derived_buffers(module)
-    dense = ((name, each) for name, each in module.named_buffers() if each.layout == torch.strided)
-    return {name: checksum_of(each) for name, each in dense if name not in derived}
+    dense = ((name, buffer) for name, buffer in module.named_buffers() if buffer.layout == torch.strided)
+    return {name: checksum_of(buffer) for name, buffer in dense if name not in derived}
 
 
 def compare_buffers(module: Module, before: Mapping[str, object]) -> set[str]:
@@ -83,12 +84,15 @@ def note_changed_buffers(names: set[str]) -> Iterator[str]:
 def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
     """Yield a warning if the model leaves the scaling of its input columns to batch normalisation."""
     layers = {name: layer for name, layer in general.model.named_modules() if lacks_statistics(layer)}
-    if not layers or not all(each.requires_grad for each in general.model.parameters()):
+    if not layers or not all(weight.requires_grad for weight in general.model.parameters()):
         return  # the outputs of a frozen base would pass for inputs
     names: set[str] = set()
 
     def record(name: str, _: Module, args: tuple[Tensor, ...]) -> None:
-        if args and args[0].ndim == 2 and torch.is_grad_enabled() and not args[0].requires_grad:
+        if not args or not torch.is_grad_enabled():
+            return
+        layer_input = args[0]
+        if layer_input.ndim == 2 and not layer_input.requires_grad:  # no trained layer comes before this one
             names.add(name)
 
     def trace(inputs: Any, _: Any) -> None:

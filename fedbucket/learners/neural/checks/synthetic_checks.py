@@ -5,6 +5,7 @@ They find tasks that would spend their budget on nothing. A check that cannot ru
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,9 +19,10 @@ from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 
 _ROWS = 8
-_MOST_CLASSES = 64  # whose weights are compared
-_NEGLIGIBLE = 1e-4  # of the gradient in a batch; what is left of a loss that cancels itself is rounding
-_UNEVEN = 1.2  # ratio of the largest to the least weight that rows have in a batch
+_MOST_CLASSES = 64  # the most classes whose weights are compared
+_NEGLIGIBLE = 1e-4  # below this share of a batch's gradient, a row's gradient is rounding error
+_UNEVEN = 1.2  # rows weigh unequally above this ratio of the largest to the smallest weight
+_SHARE_OF_ONES = 0.6  # in binary rows
 
 COMPARES_ROWS = (
     'the loss has no gradient for a single row, so unit "example" would train on noise alone. Losses that compare rows '
@@ -60,10 +62,11 @@ def check_synthetic_rows(task: Task, module: Module, like: Batch, per_example: b
     output = None
     with watch_frozen(task, module), suppress(Exception):  # a model need not accept made-up values
         output = call_model(module, inputs)
-    if output is None or not per_example or not (task.has_own_loss or isinstance(output, dict)):
+    has_custom_loss = task.has_own_loss or isinstance(output, dict)
+    if output is None or not per_example or not has_custom_loss:
         return
     for binary in (True, False):
-        targets = map_tensors(lambda tensor, binary=binary: _draw(tensor, generator, binary), like.targets)
+        targets = map_tensors(partial(_draw, generator=generator, binary=binary), like.targets)
         if _loses_gradient(task, module, inputs, output, targets):
             raise UnsupportedModel(f"{task.path}: {COMPARES_ROWS}; nothing was charged")
     if _loses_class_weights(task, output, like.targets, generator):
@@ -73,21 +76,23 @@ def check_synthetic_rows(task: Task, module: Module, like: Batch, per_example: b
 def _draw(like: Tensor, generator: torch.Generator, binary: bool) -> Tensor:
     """Return rows of 0 and 1, which suit nearly every index and label, or, for floats, of values between them."""
     values = torch.rand((_ROWS, *like.shape[1:]), generator=generator)
-    return (values if like.is_floating_point() and not binary else values < 0.6).to(like)
+    if binary or not like.is_floating_point():
+        values = values < _SHARE_OF_ONES
+    return values.to(like)
 
 
 def _loses_gradient(task: Task, module: Module, inputs: Any, output: Any, targets: Any) -> bool:
     """Return whether an output, or the whole model, has a gradient in a batch and none in any single row."""
     try:
-        if all(each.shape[:1] == (_ROWS,) for each in list_tensors(output)):
-            together, alone = _output_gradients(task, output, targets)
-            if any(map(_vanishes, together, alone)):
+        if all(tensor.shape[:1] == (_ROWS,) for tensor in list_tensors(output)):
+            batch_gradients, row_gradients = _output_gradients(task, output, targets)
+            if any(map(_vanishes, batch_gradients, row_gradients)):
                 return True
-        weights = [each for each in module.parameters() if each.requires_grad]
+        weights = [tensor for tensor in module.parameters() if tensor.requires_grad]
 
         def norm(rows: Tensor) -> Tensor:
             loss = task.loss(call_model(module, select_rows(inputs, rows)), select_rows(targets, rows))
-            return torch.stack([each.square().sum() for each in _differentiate(loss, weights)]).sum().sqrt()
+            return torch.stack([tensor.square().sum() for tensor in _differentiate(loss, weights)]).sum().sqrt()
 
         rows = torch.arange(_ROWS)
         in_batch = norm(rows)
@@ -98,40 +103,58 @@ def _loses_gradient(task: Task, module: Module, inputs: Any, output: Any, target
 
 def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Generator) -> bool:
     """Return whether rows with one label each weigh unequally in a batch, relative to their gradients alone."""
-    if not isinstance(output, Tensor) or not isinstance(like, Tensor) or like[0].numel() != 1 or output.ndim > 2:
+    if not isinstance(output, Tensor) or not isinstance(like, Tensor):
         return False
+    if like[0].numel() != 1 or output.ndim > 2:
+        return False
+
     if like.is_floating_point():
         classes = 2
     else:
         classes = max(2, min(_MOST_CLASSES, output[0].numel()))
     labels = (torch.arange(2 * classes) % classes).reshape(-1, *like.shape[1:]).to(like)
-    scores = (0.25 + torch.rand((len(labels), *output.shape[1:]), generator=generator) / 2).to(output)
+    uniforms = torch.rand((len(labels), *output.shape[1:]), generator=generator)
+    scores = (0.25 + uniforms / 2).to(output)  # valid as logits and as probabilities
     try:
-        together, alone = (each[0].reshape(len(labels), -1) for each in _output_gradients(task, scores, labels))
-    except Exception:  # noqa: BLE001 - as above
+        (batch_gradient,), (row_gradient,) = _output_gradients(task, scores, labels)
+    except Exception:  # noqa: BLE001 - a task need not accept made-up values
         return False
-    weights = together.norm(dim=1) / alone.norm(dim=1)
-    if not weights.isfinite().all() or not torch.allclose(together, alone * weights[:, None], rtol=1e-3, atol=1e-6):
+    batch_gradient = batch_gradient.reshape(len(labels), -1)
+    row_gradient = row_gradient.reshape(len(labels), -1)
+
+    weights = batch_gradient.norm(dim=1) / row_gradient.norm(dim=1)
+    is_proportional = torch.allclose(batch_gradient, row_gradient * weights[:, None], rtol=1e-3, atol=1e-6)
+    if not weights.isfinite().all() or not is_proportional:
         return False
-    by_class = weights.reshape(2, classes)  # each class twice, with different outputs
-    return torch.allclose(by_class[0], by_class[1], rtol=1e-3) and bool(weights.max() > _UNEVEN * weights.min())
+    first_weights, second_weights = weights.reshape(2, classes)  # each class occurs twice, with different outputs
+    depend_on_class = torch.allclose(first_weights, second_weights, rtol=1e-3)
+    return depend_on_class and bool(weights.max() > _UNEVEN * weights.min())
 
 
 def _output_gradients(task: Task, output: Any, targets: Any) -> tuple[list[Tensor], list[Tensor]]:
     """Return the loss's gradients in each floating output: within the batch, and with every row alone."""
-    leaves = map_tensors(lambda each: each.detach().requires_grad_(each.is_floating_point()), output)
-    floating = [each for each in list_tensors(leaves) if each.requires_grad]
-    rows = torch.arange(len(floating[0]))
-    alone = [_differentiate(task.loss(*select_rows((leaves, targets), row[None])), floating) for row in rows]
-    together = _differentiate(task.loss(*select_rows((leaves, targets), rows)), floating)
-    return together, [torch.stack(each).nan_to_num(0, 0, 0).sum(dim=0) for each in zip(*alone, strict=True)]
+    leaves = map_tensors(lambda tensor: tensor.detach().requires_grad_(tensor.is_floating_point()), output)
+    floating = [tensor for tensor in list_tensors(leaves) if tensor.requires_grad]
+
+    def differentiate_rows(rows: Tensor) -> list[Tensor]:
+        loss = task.loss(select_rows(leaves, rows), select_rows(targets, rows))
+        return _differentiate(loss, floating)
+
+    all_rows = torch.arange(len(floating[0]))
+    gradients_by_row = [differentiate_rows(row[None]) for row in all_rows]
+    batch_gradients = differentiate_rows(all_rows)
+    row_gradients = []
+    for gradients in zip(*gradients_by_row, strict=True):
+        finite_gradients = torch.stack(gradients).nan_to_num(nan=0, posinf=0, neginf=0)
+        row_gradients.append(finite_gradients.sum(dim=0))
+    return batch_gradients, row_gradients
 
 
 def _differentiate(loss: Tensor, leaves: Sequence[Tensor]) -> list[Tensor]:
     if not loss.requires_grad:
-        return [torch.zeros_like(each) for each in leaves]
+        return [torch.zeros_like(tensor) for tensor in leaves]
     return list(torch.autograd.grad(loss.sum(), leaves, materialize_grads=True))
 
 
-def _vanishes(together: Tensor, alone: Tensor) -> bool:
-    return bool(alone.norm() < _NEGLIGIBLE * together.norm())
+def _vanishes(batch_gradients: Tensor, row_gradients: Tensor) -> bool:
+    return bool(row_gradients.norm() < _NEGLIGIBLE * batch_gradients.norm())

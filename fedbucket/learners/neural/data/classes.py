@@ -31,24 +31,35 @@ def align_classes(output: Any, target: Any, predicts_next: bool = False) -> tupl
     scores = output["logits"] if has_logits else output
     if not isinstance(scores, Tensor) or not isinstance(target, Tensor) or scores.ndim < 2:
         return None
-    fits_last = target.shape == scores.shape[:-1] and not target.is_floating_point()
-    if fits_last and (has_logits or target.shape != scores.shape[:1] + scores.shape[2:]):
+
+    has_classes_last = target.shape == scores.shape[:-1] and not target.is_floating_point()
+    if has_classes_last and (has_logits or not _has_classes_second(scores, target)):
         scores = scores.movedim(-1, 1)
-    if scores.shape[1] < 2 or target.shape != scores.shape[:1] + scores.shape[2:]:
+    if scores.shape[1] < 2 or not _has_classes_second(scores, target):
         return None
     if predicts_next and target.ndim == 2:
-        return (scores[..., :-1], target[:, 1:])
-    return (scores, target)
+        return scores[..., :-1], target[:, 1:]
+    return scores, target
+
+
+def _has_classes_second(scores: Tensor, target: Tensor) -> bool:
+    return target.shape == scores.shape[:1] + scores.shape[2:]
 
 
 def predicts_next_token(module: Module, inputs: Any) -> bool:
     """Return whether a model is a causal language model of Hugging Face, which shifts the labels that it is given."""
     can_generate: Any = getattr(module, "can_generate", None)
-    is_causal = callable(can_generate) and can_generate() and not getattr(module.config, "is_encoder_decoder", False)
-    return bool(is_causal) and isinstance(inputs, Mapping) and LABELS in inputs
+    if not callable(can_generate) or not can_generate():
+        return False
+    if getattr(module.config, "is_encoder_decoder", False):
+        return False
+    return isinstance(inputs, Mapping) and LABELS in inputs
 
 
 def tally_rows(scores: Tensor, labels: Tensor) -> Tensor:
     """Return, per row, how many labels were predicted correctly and how many count: shape (n, 2), float64."""
-    right = (scores.argmax(dim=1) == labels) & scores.isfinite().all(dim=1)  # of NaN, argmax is the first class
-    return torch.stack([each.reshape(len(labels), -1).sum(dim=1) for each in (right, labels != IGNORED)], 1).double()
+    is_finite = scores.isfinite().all(dim=1)  # for NaN, argmax would give the first class
+    is_correct = (scores.argmax(dim=1) == labels) & is_finite
+    correct = is_correct.reshape(len(labels), -1).sum(dim=1)
+    counted = (labels != IGNORED).reshape(len(labels), -1).sum(dim=1)
+    return torch.stack([correct, counted], dim=1).double()

@@ -67,7 +67,8 @@ def load_row(task: Task, dataset: Dataset[Any], index: int) -> Batch:
     with task.blamed("data()"):
         example = dataset[index]
         if not task.has_own_collate and _is_pair_of_tensors(example):  # the usual case, in a quarter of the time
-            return Batch(torch.stack([example[0]]), torch.stack([example[1]]), 1)
+            inputs, target = example
+            return Batch(torch.stack([inputs]), torch.stack([target]), rows=1)
         (batch,) = collate_examples(task, [example])
     if is_single_row(batch):
         return batch
@@ -81,10 +82,15 @@ def is_single_row(batch: Batch) -> bool:
 
 def compute_loss(task: Task, module: Module, parts: Sequence[Batch], device: str) -> Tensor:
     """Return the mean loss of a batch. Parts whose outputs have one shape share one call of the loss."""
-    pairs = [(call_model(module, to_device(part.inputs, device)), to_device(part.targets, device)) for part in parts]
+    pairs = []
+    for part in parts:
+        output = call_model(module, to_device(part.inputs, device))
+        pairs.append((output, to_device(part.targets, device)))
     if len(pairs) == 1:
         return task.loss(*pairs[0])
-    if task.has_own_loss and len({describe_layout(pair, skip=1) for pair in pairs}) == 1:  # it may compare rows
+
+    layouts = {describe_layout(pair, skip=1) for pair in pairs}
+    if task.has_own_loss and len(layouts) == 1:  # a custom loss may compare rows
         return task.loss(*join_rows(pairs))
     losses = [task.loss(*pair) * part.rows for pair, part in zip(pairs, parts, strict=True)]
     return torch.stack(losses).sum() / sum(part.rows for part in parts)

@@ -42,8 +42,11 @@ def walk_objects(root: Any, skip: Callable[[Any], bool] = lambda _: False) -> It
 @lru_cache(maxsize=1024)
 def list_slots(kind: Any) -> list[str]:
     """Return the names of the attributes that a class keeps in `__slots__`."""
-    members = (each for base in kind.__mro__ if "__slots__" in vars(base) for each in vars(base).items())
-    return [name for name, member in members if isinstance(member, MemberDescriptorType)]
+    names = []
+    for base in kind.__mro__:
+        if "__slots__" in vars(base):
+            names += [name for name, member in vars(base).items() if isinstance(member, MemberDescriptorType)]
+    return names
 
 
 def has_only_tensors(value: Any) -> bool:
@@ -55,7 +58,7 @@ def replace_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
     """Return a copy of a value with `function` applied to each tensor, also to those inside objects."""
     if has_only_tensors(value):
         return map_tensors(function, value)
-    replaced = {id(each): function(each) for each in walk_objects(value) if isinstance(each, Tensor)}
+    replaced = {id(part): function(part) for part in walk_objects(value) if isinstance(part, Tensor)}
     return copy.deepcopy(value, replaced)
 
 

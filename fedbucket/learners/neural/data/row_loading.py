@@ -14,7 +14,7 @@ from fedbucket.learners.neural.per_example.slots import (
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 
-_COLLATED_BLOCK = 16  # the smallest that is not 1: a shape that few examples have wastes little
+_COLLATED_BLOCK = 16  # the smallest vectorised block, so that a rare shape wastes little
 
 
 def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None) -> LazyRows:
@@ -25,12 +25,15 @@ def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int |
     else:
         block = micro_batch or DEFAULT_MICRO_BATCH
     size: int = len(dataset)  # type: ignore[arg-type]
-    is_common = is_padded_length if task.has_own_collate else is_round_length
+    is_common = None
+    if micro_batch is None:
+        is_common = is_padded_length if task.has_own_collate else is_round_length
 
     def load(index: int) -> Any:
-        return to_device(load_row(task, dataset, index)[:2], device)
+        row = load_row(task, dataset, index)
+        return to_device((row.inputs, row.targets), device)
 
-    return LazyRows(size, load, block, may_differ, is_common if micro_batch is None else None)
+    return LazyRows(size, load, block, shares_passes=may_differ, is_common=is_common)
 
 
 def stacked(task: Task, dataset: Dataset[Any]) -> tuple[Any, Any]:

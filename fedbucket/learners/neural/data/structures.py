@@ -59,7 +59,7 @@ def map_tensors(function: Callable[..., Any], first: Any, *others: Any) -> Any:
 def mark_row_lists(rows: Sequence[int], first: Any, *others: Any) -> Any:
     """Return `first` with a `RowList` for each list whose length is the number of rows, there and in other batches."""
     if isinstance(first, list | tuple | Mapping):
-        lengths = [len(each) for each in (first, *others)]
+        lengths = [len(batch) for batch in (first, *others)]
         if lengths == list(rows) and not isinstance(first, Mapping):
             return RowList(first)
         if len(set(lengths)) > 1:  # such as one output per time step
@@ -69,12 +69,15 @@ def mark_row_lists(rows: Sequence[int], first: Any, *others: Any) -> Any:
 
 def _map_parts(function: Callable[..., Any], first: Any, *others: Any) -> Any:
     if isinstance(first, Mapping):
-        mapped = {key: function(value, *(other[key] for other in others)) for key, value in first.items()}
+        mapped = {}
+        for key, value in first.items():
+            counterparts = [other[key] for other in others]
+            mapped[key] = function(value, *counterparts)
         if isinstance(first, dict) and type(first) is not dict:
             return type(first)(**mapped)
         return mapped
     if isinstance(first, tuple | list):
-        parts = [function(*each) for each in zip(first, *others, strict=True)]
+        parts = [function(*arguments) for arguments in zip(first, *others, strict=True)]
         if hasattr(first, "_fields"):
             return type(first)(*parts)
         return type(first)(parts)
@@ -106,7 +109,10 @@ def count_rows(batch: Any) -> int:
     if isinstance(batch, Mapping):
         batch = list(batch.values())
     if isinstance(batch, tuple | list):
-        return next(filter(None, map(count_rows, batch)), 0)
+        for part in batch:
+            rows = count_rows(part)
+            if rows:
+                return rows
     return 0
 
 
@@ -147,12 +153,14 @@ def join_rows(batches: Sequence[Any], fill: int = 0, rows: Sequence[int] | None 
         if not isinstance(parts[0], Tensor):
             return _map_parts(join, *parts)
         if parts[0].ndim == 0 and rows is not None:
-            return torch.stack([mean * (size / sum(rows)) for mean, size in zip(parts, rows, strict=True)]).sum()
+            weighted_means = [mean * (size / sum(rows)) for mean, size in zip(parts, rows, strict=True)]
+            return torch.stack(weighted_means).sum()
         if parts[0].ndim == 0:
             return torch.stack(parts).mean(dim=0)
-        widest = [max(sizes) for sizes in zip(*(each.shape[1:] for each in parts), strict=True)]
+        row_shapes = [part.shape[1:] for part in parts]
+        widest = [max(sizes) for sizes in zip(*row_shapes, strict=True)]
         value = fill if parts[0].dtype in (torch.int32, torch.int64) else 0
-        return torch.cat([_pad(each, widest, value) for each in parts])
+        return torch.cat([_pad(part, widest, value) for part in parts])
 
     return join(*batches)
 
@@ -160,7 +168,8 @@ def join_rows(batches: Sequence[Any], fill: int = 0, rows: Sequence[int] | None 
 def select_rows(batch: Any, rows: Tensor) -> Any:
     """Return some rows of a batch, by a mask or by indices."""
     if isinstance(batch, RowList):
-        return RowList(batch[row] for row in torch.arange(len(batch))[rows].tolist())
+        indices = torch.arange(len(batch))[rows].tolist()
+        return RowList(batch[index] for index in indices)
     if isinstance(batch, Tensor):
         return batch[rows] if batch.ndim else batch
     return _map_parts(lambda part: select_rows(part, rows), batch)
@@ -168,13 +177,18 @@ def select_rows(batch: Any, rows: Tensor) -> Any:
 
 def call_arguments(module: Module, inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the arguments of a model's call: a dict by keyword and a tuple by position, if forward() takes them so."""
-    if isinstance(inputs, Mapping | tuple | list):
-        names, positions, any_name = _read_signature(getattr(module.forward, "__func__", module.forward))
-        if isinstance(inputs, Mapping):
-            if inputs.keys() <= names or (any_name and (positions != 1 or inputs.keys() & names)):
-                return (), dict(inputs)
-        elif 1 < len(inputs) <= positions:
-            return tuple(inputs), {}
+    if not isinstance(inputs, Mapping | tuple | list):
+        return (inputs,), {}
+
+    forward = getattr(module.forward, "__func__", module.forward)
+    names, positional_count, takes_kwargs = _read_signature(forward)
+    if isinstance(inputs, Mapping):
+        names_all_keys = inputs.keys() <= names
+        takes_whole_dict = positional_count == 1 and names.isdisjoint(inputs)  # as in forward(batch, **kwargs)
+        if names_all_keys or (takes_kwargs and not takes_whole_dict):
+            return (), dict(inputs)
+    elif 1 < len(inputs) <= positional_count:
+        return tuple(inputs), {}
     return (inputs,), {}
 
 
@@ -188,15 +202,17 @@ def call_model(module: Module, inputs: Any) -> Any:
 def _read_signature(forward: Callable[..., Any]) -> tuple[set[str], float, bool]:
     """Return the names of forward()'s parameters, how many it takes by position, and whether it takes any keyword."""
     try:
-        parameters = [each for each in inspect.signature(forward).parameters.values() if each.name != "self"]
+        parameters = [
+            parameter for parameter in inspect.signature(forward).parameters.values() if parameter.name != "self"
+        ]
     except (TypeError, ValueError):  # compiled code
         return set(), 1, False
-    kinds = [each.kind for each in parameters]
+    kinds = [parameter.kind for parameter in parameters]
     if inspect.Parameter.VAR_POSITIONAL in kinds:
-        positions = float("inf")
+        positional_count = float("inf")
     else:
-        positions = sum(map(kinds.count, _POSITIONAL))
-    return {each.name for each in parameters}, positions, inspect.Parameter.VAR_KEYWORD in kinds
+        positional_count = sum(map(kinds.count, _POSITIONAL))
+    return {parameter.name for parameter in parameters}, positional_count, inspect.Parameter.VAR_KEYWORD in kinds
 
 
 def _pad(tensor: Tensor, shape: Sequence[int], value: int) -> Tensor:

@@ -17,7 +17,7 @@ from torch.distributed.rendezvous import rendezvous as meet_at
 from fedbucket.learners.ranks import Frames
 from fedbucket.protocol.errors import RankLost
 
-_TO_JOIN = timedelta(minutes=10)
+_JOIN_TIMEOUT = timedelta(minutes=10)
 _IDLE = timedelta(days=3650)  # rank 0 may poll or train alone for any time; if it ends, its connections close
 
 
@@ -34,16 +34,16 @@ class RankGroup:
 
     def __init__(self, rank: int, size: int, rendezvous: Path | None, timeout: float, restarts: int = 0) -> None:
         self.size = size
-        self._timeout = _IDLE if rank else timedelta(seconds=timeout)
+        self._timeout = timedelta(seconds=timeout) if rank == 0 else _IDLE
         self._unread: set[int] = set()
         self._failure: str | None = None
         with self._report_loss("the ranks could not connect"):
             if rendezvous is None:
-                store, _, _ = next(meet_at("env://", rank, size, timeout=_TO_JOIN))
+                store, _, _ = next(meet_at("env://", rank, size, timeout=_JOIN_TIMEOUT))
             else:
                 store = distributed.FileStore(str(rendezvous), size)  # type: ignore[attr-defined]
             own_keys = distributed.PrefixStore(f"fedbucket/{restarts}", store)  # type: ignore[attr-defined]
-            self._group: Any = distributed.ProcessGroupGloo(own_keys, rank, size, _TO_JOIN)
+            self._group: Any = distributed.ProcessGroupGloo(own_keys, rank, size, _JOIN_TIMEOUT)
 
     @property
     def is_broken(self) -> bool:
@@ -51,14 +51,14 @@ class RankGroup:
         return self._failure is not None
 
     def request(self, rank: int, frames: Frames) -> None:
-        """Implement `Ranks.request`."""
+        """Send a request to a rank, after discarding any reply that was not read."""
         if rank in self._unread:
             self.read_reply(rank)
         self._send(rank, frames)
         self._unread.add(rank)
 
     def read_reply(self, rank: int) -> Frames:
-        """Implement `Ranks.read_reply`."""
+        """Wait for a rank's reply to its last request."""
         self._unread.discard(rank)
         return self._receive(rank)
 
@@ -77,6 +77,7 @@ class RankGroup:
             self._send(0, [])
 
     def _send(self, rank: int, frames: Frames) -> None:
+        """Send the number of frames, their sizes in bytes, and then the frames."""
         parts = [np.require(frame, requirements=["C", "W"]).reshape(-1).view(np.uint8) for frame in frames]
         sizes = np.array([len(part) for part in parts], np.int64)
         self._transfer(self._group.send, rank, [np.array([len(parts)], np.int64), sizes, *parts])
@@ -88,7 +89,7 @@ class RankGroup:
 
     def _transfer(self, operation: Callable[..., Any], rank: int, arrays: Frames) -> Frames:
         problem = "rank 0 has ended"
-        if rank:
+        if rank != 0:
             problem = (
                 f"rank {rank} has ended, or has not replied within {self._timeout.total_seconds():g} s "
                 "(torchrun.timeout). Nothing was charged or uploaded for this round: start the job again to resume it"

@@ -30,12 +30,12 @@ class RankRequest(Document):
 
 
 class RankReply(Document):
-    """A reply to rank 0. That to "sum" is followed by the span's sum, flat and in float64.
+    """A reply to rank 0. A reply to "sum" is followed by the span's sum, flat and in float64.
 
     Attributes:
         failure: why the request failed.
-        setup: to "open", the rank's `describe_setup`.
-        non_finite, row_error: to "sum", how many examples count as 0, and the last error that one raised.
+        setup: after "open", the result of the rank's `describe_setup`.
+        non_finite, row_error: after "sum", how many examples count as 0, and the last error that one raised.
     """
 
     failure: str | None = None
@@ -49,15 +49,17 @@ def pack(*parts: Document | bytes | Tensor) -> Frames:
     frames = []
     for part in parts:
         if isinstance(part, Tensor):
-            frames.append(part.detach().cpu().reshape(-1).contiguous().view(torch.uint8).numpy())
+            flat = part.detach().cpu().reshape(-1).contiguous()
+            frames.append(flat.view(torch.uint8).numpy())
         else:
-            frames.append(np.frombuffer(part if isinstance(part, bytes) else part.to_bytes(), np.uint8))
+            content = part if isinstance(part, bytes) else part.to_bytes()
+            frames.append(np.frombuffer(content, np.uint8))
     return frames
 
 
 def list_changing_tensors(model: nn.Module) -> list[Tensor]:
     """Return the tensors that a step of DP-SGD changes, in an order that all ranks share."""
-    trained = [each for each in model.parameters() if each.requires_grad and each.numel()]
+    trained = [weight for weight in model.parameters() if weight.requires_grad and weight.numel()]
     return [*trained, *map(model.get_buffer, sorted(list_derived_buffers(model)))]
 
 
@@ -67,7 +69,7 @@ def describe_setup(task: Task, model: nn.Module, micro_batch: int | None, rows_s
         "version of fedbucket": __version__,
         "version of torch": str(torch.__version__),
         "task code": task.version,
-        "order of weights": " ".join(name for name, each in model.named_parameters() if each.requires_grad),
+        "order of weights": " ".join(name for name, weight in model.named_parameters() if weight.requires_grad),
         "micro_batch": str(micro_batch),
         "rows": rows_sha256,
     }

@@ -70,13 +70,13 @@ def divide_slots(start: int, stop: int, micro_batch: int, ranks: int) -> list[sl
         >>> [(span.start, span.stop) for span in divide_slots(0, 400, 64, 2)]
         [(0, 192), (192, 400)]
     """
-    share = max(1, (stop - start) / (ranks * micro_batch))
-    edges = [min(stop, start + micro_batch * round(rank * share)) for rank in range(ranks)]
+    batches_per_rank = max(1, (stop - start) / (ranks * micro_batch))
+    edges = [min(stop, start + micro_batch * round(rank * batches_per_rank)) for rank in range(ranks)]
     return [slice(*ends) for ends in pairwise([*edges, stop])]
 
 
 class DividedSums:
-    """What `RowSums` computes, over all ranks and within `open_round`. Each resumes the other's checkpoints.
+    """Computes the sums of `RowSums` over all ranks, within `open_round`. The two have compatible checkpoints.
 
     Args:
         setup: rank 0's `describe_setup`, which every rank must match before it is sent a slot.
@@ -86,7 +86,7 @@ class DividedSums:
         self._ranks = ranks
         self._model = model
         self._setup = setup
-        self._own = own
+        self._local_sums = own
         self._has_compared = False
         self._row_error: BaseException | None = None
 
@@ -99,36 +99,40 @@ class DividedSums:
         """
         rows = slots.copy()
         if sample is not None:
-            rows[slots != HOLE] = sample[slots[slots != HOLE]]
+            is_occupied = slots != HOLE
+            rows[is_occupied] = sample[slots[is_occupied]]
         total, sums = allocate_sums(self._model)
-        micro_batch, longest_span = self._own.measure_spans()
-        kept = {**sums, SLOTS: torch.from_numpy(rows)}  # shares its memory, so resuming replaces `rows`
-        resumed = resume(saves, kept, None)
-        place = {name: resumed.get(name, 0) for name in ("slots", "non_finite")}
-        now = partial(snapshot, kept, None, place)
-        weights = list_changing_tensors(self._model)
+        micro_batch, longest_span = self._local_sums.measure_spans()
+
+        checkpointed = {**sums, SLOTS: torch.from_numpy(rows)}  # shares its memory, so resuming replaces `rows`
+        resumed = resume(saves, checkpointed, None)
+        progress = {name: resumed.get(name, 0) for name in ("slots", "non_finite")}
+        take_snapshot = partial(snapshot, checkpointed, None, progress)
+        unsent_weights = list_changing_tensors(self._model)
         self._row_error = None
-        while place["slots"] < len(rows):
-            stop = min(len(rows), place["slots"] + longest_span * self._ranks.size)
-            spans = divide_slots(place["slots"], stop, micro_batch, self._ranks.size)
-            with save_if_rank_is_lost(saves, now):
+        while progress["slots"] < len(rows):
+            stop = min(len(rows), progress["slots"] + longest_span * self._ranks.size)
+            spans = divide_slots(progress["slots"], stop, micro_batch, self._ranks.size)
+            with save_if_rank_is_lost(saves, take_snapshot):
                 self._compare_setups()
-                part, non_finite = self._sum_spans(rows, spans, weights)
+                part, non_finite = self._sum_spans(rows, spans, unsent_weights)
             total += part  # only now, so that a checkpoint has all of these spans or none
-            place.update(slots=stop, non_finite=place["non_finite"] + non_finite)
-            weights = []
-            saves.step_done(now)
-        warn_of_zeros(place["non_finite"], int((rows != HOLE).sum()), self._row_error)
-        return ClippedSum(sums, place["non_finite"])
+            progress["slots"] = stop
+            progress["non_finite"] += non_finite
+            unsent_weights = []
+            saves.step_done(take_snapshot)
+        warn_of_zeros(progress["non_finite"], int((rows != HOLE).sum()), self._row_error)
+        return ClippedSum(sums, progress["non_finite"])
 
     def _sum_spans(self, rows: Slots, spans: list[slice], weights: list[Tensor]) -> tuple[Tensor, int]:
         request = RankRequest(step="sum", all_slots=len(rows))
-        others = [rank for rank, span in enumerate(spans) if rank and span.stop > span.start]
-        for rank in others:
-            self._ranks.request(rank, pack(request, torch.from_numpy(rows[spans[rank]]), *weights))
-        total, non_finite = self._own.sum_span(rows[spans[0]], len(rows))
-        self._row_error = self._own.lazy.error or self._row_error
-        for rank in others:
+        busy_ranks = [rank for rank, span in enumerate(spans) if rank != 0 and span.stop > span.start]
+        for rank in busy_ranks:
+            span_rows = torch.from_numpy(rows[spans[rank]])
+            self._ranks.request(rank, pack(request, span_rows, *weights))
+        total, non_finite = self._local_sums.sum_span(rows[spans[0]], len(rows))
+        self._row_error = self._local_sums.lazy.error or self._row_error
+        for rank in busy_ranks:
             reply, (part,) = self._read_reply(rank)
             total += torch.from_numpy(part.view(np.float64)).to(total.device)
             non_finite += reply.non_finite
@@ -140,9 +144,10 @@ class DividedSums:
         if self._has_compared:
             return
         for rank in range(1, self._ranks.size):
-            theirs = self._read_reply(rank)[0].setup or {}
-            for name, own in self._setup.items():
-                if theirs.get(name) != own:
+            reply, _ = self._read_reply(rank)
+            rank_setup = reply.setup or {}
+            for name, expected in self._setup.items():
+                if rank_setup.get(name) != expected:
                     if name == "rows":
                         remedy = _SAME_ROWS
                     else:

@@ -60,15 +60,17 @@ class RankWorker:
 
     def __call__(self, frames: Frames) -> Frames:
         """Return the reply to a request. An error that a user can fix is passed to rank 0, which reports it."""
+        header, *payload = frames
         try:
-            request = RankRequest.from_bytes(frames[0].tobytes(), "the request of rank 0")
+            request = RankRequest.from_bytes(header.tobytes(), "the request of rank 0")
             if request.step == "sum":
-                return self._sum_span(request.all_slots, frames[1:])
+                return self._sum_span(request.all_slots, payload)
             self._round = None
             if request.step == "close":
                 return pack(RankReply())
-            settings = FederationSettings.from_bytes(frames[1].tobytes(), "the settings from rank 0")
-            return self._open_round(request, settings, frames[2].tobytes())
+            settings_frame, model_frame = payload
+            settings = FederationSettings.from_bytes(settings_frame.tobytes(), "the settings from rank 0")
+            return self._open_round(request, settings, model_frame.tobytes())
         except FedbucketError as error:
             return pack(RankReply(failure=str(error)))
 
@@ -77,19 +79,21 @@ class RankWorker:
         client = self._client.with_table(request.table)
         check_device(client.device, client.id)
         task = self._load_task(client, settings)
+
         if self._cache is None:
             client = client.model_copy(update={"data": request.source})
         source = client_source(self._folder, client, self._cache)
-        everything = training_data(task, source, self._folder, may_be_empty=settings.table is not None)
-        dataset = first(everything, settings.declared(client.id).examples)
-        module, own = self._models.build(task, settings, model)
+        examples = training_data(task, source, self._folder, may_be_empty=settings.table is not None)
+        dataset = first(examples, settings.declared(client.id).examples)
+
+        module, task_model = self._models.build(task, settings, model)
         hold_statistics(module, settings.train.batch_norm)
         start_training(module.to(client.device), private=True)
         seed_secretly(self._uniforms)
         with task.blamed("training"):
             rows = private_rows(task, dataset, client.device, client.micro_batch)
             setup = describe_setup(task, module, client.micro_batch, digest_rows(*rows))
-            sums = bind_rows(module, task.loss, settings.guarantee.clip_norm, client.micro_batch, *rows, own)
+            sums = bind_rows(module, task.loss, settings.guarantee.clip_norm, client.micro_batch, *rows, task_model)
         self._round = task, sums
         return pack(RankReply(setup=setup))
 

@@ -26,28 +26,31 @@ def load_adapter(task: Task, module: Module, folder: Path) -> None:
     from safetensors.torch import load_file
 
     try:
-        given, config = load_file(folder / WEIGHTS), peft.PeftConfig.from_pretrained(str(folder.resolve()))
+        adapter_weights = load_file(folder / WEIGHTS)
+        config = peft.PeftConfig.from_pretrained(str(folder.resolve()))
         if (folder / OTHER_WEIGHTS).exists():
-            others = load_file(folder / OTHER_WEIGHTS)
+            other_weights = load_file(folder / OTHER_WEIGHTS)
         else:
-            others = {}
+            other_weights = {}
     except (OSError, SafetensorError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{folder}: expected {WEIGHTS} and adapter_config.json: {error}") from error
-    own = adapted.collect_weights()
-    own_config = adapted.config
-    differences = [
-        f"{name} is {getattr(config, name, None)}, model() has {getattr(own_config, name, None)}"
-        for name in _SCALING
-        if getattr(config, name, None) != getattr(own_config, name, None)
-    ]
-    unshared = sorted(given.keys() ^ own.keys()) + sorted(others.keys() - module.state_dict().keys())
+
+    model_weights = adapted.collect_weights()
+    differences = []
+    for name in _SCALING:
+        in_file = getattr(config, name, None)
+        in_model = getattr(adapted.config, name, None)
+        if in_file != in_model:
+            differences.append(f"{name} is {in_file}, model() has {in_model}")
+    unshared = sorted(adapter_weights.keys() ^ model_weights.keys())
+    unshared += sorted(other_weights.keys() - module.state_dict().keys())
     if unshared:
         differences.append(f"{len(unshared)} tensors are on one side only, such as {unshared[0]}")
     if differences:
         raise TaskError(f"the adapter in {folder} is not that of {task.path}: {'; '.join(differences)}")
     with task.blamed(f"loading the adapter in {folder}"):
-        adapted.load_weights(given)
-        module.load_state_dict(others, strict=False)
+        adapted.load_weights(adapter_weights)
+        module.load_state_dict(other_weights, strict=False)
 
 
 def is_personalized(folder: Path) -> bool:

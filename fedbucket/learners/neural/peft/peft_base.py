@@ -1,7 +1,7 @@
 """The base on which an exported adapter is loaded: the published model, or the task's own.
 
-PEFT builds the base from the name in adapter_config.json. A published encoder has two classes and no padding token of
-the task's choice there, and its missing layers are drawn at random. The task's own base is then exported too.
+PEFT builds the base from the name in adapter_config.json. Built that way, a published encoder has two classes, lacks
+the task's padding token, and gets random values for missing layers. The task's own base is then exported too.
 """
 
 import json
@@ -25,7 +25,7 @@ def is_classifier(adapted: Adapted) -> bool:
 
 
 def load_published_base(adapted: Adapted) -> Any | None:
-    """Return the base as its name gives it; None if it has no name, or a classifier's settings differ."""
+    """Load the base by its name; None if it has no name, or if a classifier's settings differ."""
     base = adapted.base
     if adapted.base_name is None or not hasattr(base, "from_pretrained"):
         return None
@@ -42,7 +42,7 @@ def load_published_base(adapted: Adapted) -> Any | None:
 
 
 def build_plain_base(task: Task) -> Any:
-    """Return the base as the task builds it, before PEFT changed it. Random weights are drawn anew."""
+    """Return the base as the task builds it, before PEFT changed it. Random weights get new values."""
     from peft.tuners.tuners_utils import BaseTunerLayer
     from peft.utils import AuxiliaryTrainingWrapper
 
@@ -68,9 +68,10 @@ def build_trained_base(task: Task, adapted: Adapted) -> Any:
     state = base.state_dict()
     with torch.no_grad():
         for name, tensor in adapted.base.state_dict().items():
-            plain = name.replace(".base_layer.", ".").replace(".original_module.", ".")
-            if plain in state and not (".base_layer.weight" in name and _changes_base(adapted)):
-                state[plain].copy_(tensor)
+            plain_name = name.replace(".base_layer.", ".").replace(".original_module.", ".")
+            was_changed_by_peft = ".base_layer.weight" in name and _changes_base(adapted)
+            if plain_name in state and not was_changed_by_peft:
+                state[plain_name].copy_(tensor)
     return base
 
 

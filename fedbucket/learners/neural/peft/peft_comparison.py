@@ -22,22 +22,27 @@ def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | No
     from peft import PeftModel
 
     try:
-        loaded = Adapted("", PeftModel.from_pretrained(base, str(folder), adapter_name=trained.name), trained.name)
+        peft_model = PeftModel.from_pretrained(base, str(folder), adapter_name=trained.name)
+        loaded = Adapted(prefix="", model=peft_model, name=trained.name)
         trained.model.eval()
         loaded.model.eval()
         with torch.no_grad():
             return next(_list_differences(trained, loaded), None)
     except Exception as error:  # noqa: BLE001 - whatever fails here would fail for the user
-        return f"PEFT cannot load or run it ({type(error).__name__}: {visible(str(error).splitlines()[0][:200])})"
+        first_line = str(error).splitlines()[0][:200]
+        return f"PEFT cannot load or run it ({type(error).__name__}: {visible(first_line)})"
 
 
 def _list_differences(trained: Adapted, loaded: Adapted) -> Iterator[str]:
-    tolerance = max(_TOLERANCE, 4 * max(torch.finfo(dtype).eps for dtype in _list_dtypes(trained.model)))
+    resolution = max(torch.finfo(dtype).eps for dtype in _list_dtypes(trained.model))
+    tolerance = max(_TOLERANCE, 4 * resolution)
     expected = _try_model(trained)
     if expected is not None:
         actual = _try_model(loaded, must_run=True) or {}
-        if not all(name in actual and _is_close(each, actual[name], tolerance) for name, each in expected.items()):
-            yield "its outputs differ from the trained model's"
+        for name, output in expected.items():
+            if name not in actual or not _is_close(output, actual[name], tolerance):
+                yield "its outputs differ from the trained model's"
+
     state = loaded.base.state_dict()
     for name, tensor in trained.base.state_dict().items():
         is_compared = name in state and ".original_module." not in name
@@ -45,12 +50,15 @@ def _list_differences(trained: Adapted, loaded: Adapted) -> Iterator[str]:
             yield f"its weight {visible(name)} differs from the trained model's"
     for name, layer in trained.base.named_modules():
         inputs = _draw_layer_input(layer)
-        if inputs is not None and not _is_close(layer(inputs), loaded.base.get_submodule(name)(inputs), tolerance):
+        if inputs is None:
+            continue
+        loaded_layer = loaded.base.get_submodule(name)
+        if not _is_close(layer(inputs), loaded_layer(inputs), tolerance):
             yield f"the outputs of its layer {visible(name)} differ from the trained model's"
 
 
 def _list_dtypes(model: nn.Module) -> set[torch.dtype]:
-    return {each.dtype for each in model.parameters() if each.is_floating_point()}
+    return {weight.dtype for weight in model.parameters() if weight.is_floating_point()}
 
 
 def _is_close(expected: Tensor, actual: Tensor, tolerance: float) -> bool:
@@ -71,7 +79,7 @@ def _try_model(adapted: Adapted, must_run: bool = False) -> dict[str, Tensor] | 
             raise
         return None
     parts = output if isinstance(output, Mapping) else dict(enumerate(output))
-    return {str(name): each for name, each in parts.items() if isinstance(each, Tensor)}
+    return {str(name): part for name, part in parts.items() if isinstance(part, Tensor)}
 
 
 def _draw_model_inputs(base: Any) -> dict[str, Tensor]:

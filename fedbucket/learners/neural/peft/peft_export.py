@@ -51,19 +51,20 @@ def save_adapter(
         TaskError: the adapter would not give the model's outputs. No file is written.
     """
     adapted = find_adapted(task, module)
-    kept = {*floating(module), *exchanged}
-    others = {name: each for name, each in module.state_dict().items() if name in kept}
-    others = {name: each for name, each in others.items() if not name.startswith(adapted.prefix)}
+    exported_names = {*floating(module), *exchanged}
+    other_weights = {name: tensor for name, tensor in module.state_dict().items() if name in exported_names}
+    other_weights = {name: tensor for name, tensor in other_weights.items() if not name.startswith(adapted.prefix)}
     folder.mkdir(parents=True, exist_ok=True)
-    with staging_folder(folder) as scratch, _quiet():  # which only its owner can enter
-        if _write_and_compare(task, adapted, scratch):
+    with staging_folder(folder) as scratch, _quiet():  # only its owner can enter the staging folder
+        needs_base = _write_and_compare(task, adapted, scratch)
+        if needs_base:
             with task.blamed("saving the base"):
                 save_base(build_trained_base(task, adapted), scratch, folder)
-        if others:
-            (scratch / OTHER_WEIGHTS).write_bytes(layout.dump(arrays_of(others), {}))
+        if other_weights:
+            (scratch / OTHER_WEIGHTS).write_bytes(layout.dump(arrays_of(other_weights), {}))
         (folder / OTHER_WEIGHTS).unlink(missing_ok=True)
         _move_files(scratch, folder, personalized_for)
-    return list(others)
+    return list(other_weights)
 
 
 @lru_cache(maxsize=1)  # the clients of a local run share a task
@@ -108,9 +109,10 @@ def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
 
     can_save_base = hasattr(adapted.base, "save_pretrained")
     is_loaded_by_name = can_save_base and (adapted.base_name is not None or is_classifier(adapted))
-    difference = compare(
-        partial(load_published_base, adapted) if is_loaded_by_name else partial(build_plain_base, task)
-    )
+    if is_loaded_by_name:
+        difference = compare(partial(load_published_base, adapted))
+    else:
+        difference = compare(partial(build_plain_base, task))
     if difference is None:
         return False
     if can_save_base:
@@ -160,5 +162,6 @@ def _mark_personalized(file: Path, client: str) -> None:
     from safetensors.torch import load, save
 
     if file.suffix == ".safetensors":
-        file.write_bytes(save(load(file.read_bytes()), {"format": "pt", PERSONALIZED: client, PRIVACY: NOT_COVERED}))
+        metadata = {"format": "pt", PERSONALIZED: client, PRIVACY: NOT_COVERED}
+        file.write_bytes(save(load(file.read_bytes()), metadata))
     file.chmod(0o600)

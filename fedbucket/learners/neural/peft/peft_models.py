@@ -25,9 +25,9 @@ class Adapted:
     """The part of a task's model that has an adapter.
 
     Attributes:
-        prefix: of its weights' names in the whole model.
+        prefix: the prefix of this part's weight names in the whole model.
         model: a PeftModel, or a model that `add_adapter` or `inject_adapter_in_model` changed in place.
-        name: of the active adapter.
+        name: the name of the active adapter.
     """
 
     prefix: str
@@ -79,9 +79,8 @@ class Adapted:
         from peft import set_peft_model_state_dict
 
         prefix = "" if self.is_wrapped else _FILE_PREFIX
-        set_peft_model_state_dict(
-            self.model, {name.removeprefix(prefix): each for name, each in weights.items()}, self.name
-        )
+        renamed = {name.removeprefix(prefix): tensor for name, tensor in weights.items()}
+        set_peft_model_state_dict(self.model, renamed, self.name)
 
     def write(self, folder: Path) -> None:
         """Write the adapter into a folder, where `PeftModel.from_pretrained` finds it without further arguments."""
@@ -90,9 +89,13 @@ class Adapted:
         weights = {name: tensor.detach().cpu().contiguous().clone() for name, tensor in self.collect_weights().items()}
         save_file(weights, folder / WEIGHTS, {"format": "pt"})
         config = deepcopy(self.config)
-        config.inference_mode, config.base_model_name_or_path = True, self.base_name
-        base_class = {"base_model_class": type(self.base).__name__, "parent_library": type(self.base).__module__}
-        config.save_pretrained(str(folder), auto_mapping_dict=base_class if config.task_type is None else None)
+        config.inference_mode = True
+        config.base_model_name_or_path = self.base_name
+        auto_mapping = None
+        if config.task_type is None:
+            base_class = type(self.base)
+            auto_mapping = {"base_model_class": base_class.__name__, "parent_library": base_class.__module__}
+        config.save_pretrained(str(folder), auto_mapping_dict=auto_mapping)
 
 
 def has_adapter(module: Module) -> bool:
@@ -110,9 +113,13 @@ def find_adapted(task: Task, module: Module) -> Adapted:
     for name, part in module.named_modules():
         prefix = f"{name}." if name else ""
         is_adapted = isinstance(part, peft.PeftModel) or "peft_config" in vars(part)
-        if is_adapted and not prefix.startswith(tuple(parts)):
+        is_nested = prefix.startswith(tuple(parts))
+        if is_adapted and not is_nested:
             parts[prefix] = part
-    adapters = [Adapted(prefix, part, name) for prefix, part in parts.items() for name in _list_active(part)]
+
+    adapters = []
+    for prefix, part in parts.items():
+        adapters += [Adapted(prefix, part, name) for name in _list_active(part)]
     if len(adapters) != 1:
         raise TaskError(
             f"{task.path}: expected one active adapter in model(), from get_peft_model() or add_adapter(), found "

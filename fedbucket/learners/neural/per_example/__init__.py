@@ -1,1 +1,10 @@
-"""Per-example gradients, clipped and summed."""
+"""Per-example gradients, clipped and summed.
+
+Terms used in this package:
+
+- The *vectorised path* (`clipped_sum`) computes many examples at once under `vmap`. The *general path* (`general_path`)
+  computes one example at a time with plain autograd.
+- A *slot* is an example's secret position in a sum. An empty slot is marked `HOLE`, and is padded with zeros.
+- A *tap* is a tensor of zeros added to a layer's output. Its gradient δ is the gradient of that output.
+- A *trial* runs the model on synthetic values, so that no real example influences a decision.
+"""

@@ -18,50 +18,62 @@ _SIGNATURE = inspect.signature(functional.multi_head_attention_forward)
 
 
 def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor | None]:
-    """Answer for torch's `multi_head_attention_forward` as a transformer's layer calls it; torch answers the rest."""
+    """Replace `multi_head_attention_forward` for the calls of a transformer layer. Other calls go to torch."""
     bound = _SIGNATURE.bind(*args, **kwargs)
     bound.apply_defaults()
     call = SimpleNamespace(**bound.arguments)
-    if not _is_usual(call):
+    if not _is_plain_self_attention(call):
         return functional.multi_head_attention_forward(*args, **kwargs)
-    # Input and output are copied where torch copies them: a model may change the one in place, and view the other.
+
+    # Copy input and output where torch does: a model may change the input in place, and call view() on the output.
     projected = taps.linear(call.query.contiguous().transpose(0, 1), call.in_proj_weight, call.in_proj_bias)
     heads = call.num_heads
-    mask = _mask(call)
-    dropout = call.dropout_p * call.training
+    mask = _combine_masks(call)
+    dropout = call.dropout_p if call.training else 0.0
     parts = projected.chunk(3 * heads, dim=2)  # head by head, so that nothing is copied into another order
-    mixed = torch.cat([_head(parts[head::heads], mask, dropout) for head in range(heads)], dim=2)
-    return taps.linear(mixed, call.out_proj_weight, call.out_proj_bias).transpose(0, 1).contiguous(), None
+    attended = torch.cat([_attend(parts[head::heads], mask, dropout) for head in range(heads)], dim=2)
+    output = taps.linear(attended, call.out_proj_weight, call.out_proj_bias)
+    return output.transpose(0, 1).contiguous(), None
 
 
-def _head(parts: tuple[Tensor, ...], mask: Tensor | None, dropout: float) -> Tensor:
+def _attend(parts: tuple[Tensor, ...], mask: Tensor | None, dropout: float) -> Tensor:
     """Return softmax(QKᵀ/√width + mask)·V for `parts` Q, K and V, all of shape (batch, time, width)."""
     query, key, value = parts
     if mask is not None:  # torch also looks for rows that are masked as a whole
         return functional.scaled_dot_product_attention(query, key, value, mask, dropout)
-    query, key = query.squeeze(0), key.squeeze(0)  # of plain matrices, K's gradient needs no copy into K's order
-    shares = (query * query.shape[-1] ** -0.5 @ key.mT).softmax(-1)
-    return (functional.dropout(shares, dropout) @ value.squeeze(0)).view_as(value)
+    # With plain matrices, the gradient of K needs no copy into K's memory order.
+    query = query.squeeze(0)
+    key = key.squeeze(0)
+    scale = query.shape[-1] ** -0.5
+    attention = ((query * scale) @ key.mT).softmax(-1)
+    attention = functional.dropout(attention, dropout)
+    return (attention @ value.squeeze(0)).view_as(value)
 
 
-def _is_usual(call: SimpleNamespace) -> bool:
+def _is_plain_self_attention(call: SimpleNamespace) -> bool:
     """Return whether a call is plain self-attention on (time, batch, width), with masks that are added to scores."""
     if not (call.query is call.key is call.value) or call.query.ndim != 3:
         return False
+    if call.need_weights or call.add_zero_attn or call.use_separate_proj_weight:
+        return False
+    if call.is_causal and call.attn_mask is None:
+        return False
+    if any(option is not None for option in (call.bias_k, call.bias_v, call.static_k, call.static_v)):
+        return False
+
+    def is_additive(mask: Tensor | None, shape: tuple[int, int]) -> bool:
+        return mask is None or (mask.dtype == call.query.dtype and mask.shape == shape)
+
     time, batch, _ = call.query.shape
-    masks = ((call.attn_mask, (time, time)), (call.key_padding_mask, (batch, time)))
-    return (
-        not (call.need_weights or call.add_zero_attn or call.use_separate_proj_weight)
-        and not (call.is_causal and call.attn_mask is None)
-        and all(each is None for each in (call.bias_k, call.bias_v, call.static_k, call.static_v))
-        and all(mask is None or (mask.dtype, mask.shape) == (call.query.dtype, shape) for mask, shape in masks)
-    )
+    return is_additive(call.attn_mask, (time, time)) and is_additive(call.key_padding_mask, (batch, time))
 
 
-def _mask(call: SimpleNamespace) -> Tensor | None:
-    """Return what is added to the scores, of shape (batch, time, time) once it is broadcast."""
+def _combine_masks(call: SimpleNamespace) -> Tensor | None:
+    """Return the mask that is added to the scores. It broadcasts to the shape (batch, time, time)."""
     mask: Tensor | None = call.attn_mask
     if call.key_padding_mask is None:
-        return torch.full_like(call.attn_mask, -torch.inf).triu(1) if call.is_causal else mask  # torch trusts the hint
+        if call.is_causal:  # torch trusts this hint, and ignores the mask's values
+            return torch.full_like(call.attn_mask, -torch.inf).triu(1)
+        return mask
     padding: Tensor = call.key_padding_mask[:, None, :]
     return padding if mask is None else padding + mask

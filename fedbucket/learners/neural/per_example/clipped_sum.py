@@ -1,24 +1,23 @@
 """The vectorised path: a sum of clipped gradients, which moves by at most C when an example joins or leaves.
 
-Every gradient is taken under `torch.func.vmap`: as far as its code can tell, the model sees one example at a time, so
-that a clipped gradient depends on its own example alone whatever the model does. What is left of an example's
-neighbours is its place among them, and that is a secret slot (`learners.neural.per_example.slots`). Norms and sums are
-float64, or float32 with a bound on their rounding (`learners.neural.per_example.float32_sum`).
+Every gradient is computed under `torch.func.vmap`. The model's code sees one example at a time, so a clipped gradient
+depends only on its own example, whatever the model does. Other examples could affect only its position in the batch,
+and that position is a secret slot (`slots`). Norms and sums use float64, or float32 with a bound on the rounding error
+(`float32_sum`).
 
-For the usual layers `vmap` goes back to their outputs only (`learners.neural.per_example.layer_hooks`). The gradients
-of their weights are formed from that, a few examples at a time (`learners.neural.per_example.gradients`), which takes a
-fraction of the time and memory.
-If the layers were found wrongly, that would cost accuracy but no privacy: the norm is that of the very vector that is
-summed.
+For common layers, the backward pass computes only the gradient of their outputs (`layer_hooks`). The weight gradients
+are formed from it, a few examples at a time (`gradients`), which takes a fraction of the time and memory. A wrongly
+detected layer would cost accuracy but no privacy, because the norm is measured on the same vector that is summed.
 
-A model's dropout draws anew for every slot, holes too, so that one example less changes no other draw. The draws must
-be secret (`learners.neural.training.seed_secretly`).
+Dropout draws separately for every slot, including empty ones, so removing an example changes no other draw. The draws
+must be secret (`learners.neural.training.seed_secretly`).
 
 Every pass, and every trial, starts from the same state of the model (`learners.neural.per_example.model_state`).
 Otherwise an attribute could carry an example into later micro-batches.
 """
 
 import logging
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -29,7 +28,7 @@ from torch.func import vjp, vmap
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.secret_slots import rounding as rounding
 from fedbucket.learners.neural.data.structures import as_batch, count_rows, list_tensors, map_tensors
-from fedbucket.learners.neural.per_example import float32_sum as narrow
+from fedbucket.learners.neural.per_example import float32_sum
 from fedbucket.learners.neural.per_example.gradients import Dense, Gradient, Product, add_clipped
 from fedbucket.learners.neural.per_example.kernel_probe import needs_single_rows
 from fedbucket.learners.neural.per_example.layer_hooks import Layer, Loss, Taps, find_layers, one_at_a_time, output_of
@@ -54,15 +53,15 @@ _NOT_FINITE = (
     "%d of %d examples count as 0: their gradients are not finite. Look for NaN in the data, an index beyond its "
     "embedding, or BCELoss on numbers outside 0 to 1"
 )
-SLOTS = ".slots"  # in a checkpoint; no parameter's name begins with a dot
+SLOTS = ".slots"  # the slots' key in a checkpoint; no parameter's name begins with a dot
 
 
 class ClippedSum(NamedTuple):
     """A sum of clipped per-example gradients.
 
     Attributes:
-        tensors: by name of each parameter with requires_grad, of its shape and on its device, float64.
-        non_finite: how many examples counted as 0 since their gradient was not finite: private, for the client's log.
+        tensors: the float64 sum for each trainable parameter, by name, in the parameter's shape and on its device.
+        non_finite: how many examples counted as 0 because their gradient was not finite. It must not leave the site.
     """
 
     tensors: dict[str, Tensor]
@@ -70,7 +69,7 @@ class ClippedSum(NamedTuple):
 
 
 def warn_of_zeros(non_finite: int, examples: int, error: BaseException | None = None) -> None:
-    """Log, for the client's own people, how many examples counted as 0, and the last error that one raised."""
+    """Log locally how many examples counted as 0, and the last error that one of them raised."""
     if error is not None:
         log.warning("%d of %d examples count as 0. The last error was %r", non_finite, examples, error)
     elif non_finite:
@@ -80,7 +79,7 @@ def warn_of_zeros(non_finite: int, examples: int, error: BaseException | None = 
 class ClippedGradients:
     """Sums Σ_i g_i·min(1, C/‖g_i‖), where g_i is the gradient at example i over all trainable parameters jointly.
 
-    It serves many sums of one model, and looks at the model's layers once.
+    One instance serves many sums of one model, and inspects the model's layers only once.
 
     Args:
         model: any module; its mode (train or eval) and its frozen parameters are respected.
@@ -89,7 +88,7 @@ class ClippedGradients:
         micro_batch: how many slots are computed at a time (`slots.micro_batches`): memory grows with it. None takes
             `micro_batch.usual_micro_batch`. It becomes 1 where `kernel_probe.needs_single_rows` requires it.
         in_float64: never use float32 partial sums, whose bound needs every example to stay in its micro-batch.
-        load_base: as for `ModelState`.
+        load_base: reloads the frozen weights if an example overwrites them.
 
     Raises:
         UnsupportedModel: a layer keeps statistics of the batch, or has no gradient of single examples.
@@ -115,8 +114,8 @@ class ClippedGradients:
         self._load_base = load_base
         self._clip_norm = positive("clip_norm", clip_norm)
         self._micro_batch = None if micro_batch is None else count("micro_batch", micro_batch)
-        self._layers: dict[str, Layer] | None = None  # found at the first example
-        self._functions: set[str] = set()  # of torch, which the model and the loss have called
+        self._layers: dict[str, Layer] | None = None  # the tapped layers, found on first use
+        self._functions: set[str] = set()  # the torch functions that the model and the loss have called
 
     def __call__(
         self, inputs: Tensor, targets: Tensor, slots: Slots, saves: Checkpointer = NO_CHECKPOINTS
@@ -128,8 +127,8 @@ class ClippedGradients:
         Args:
             inputs: shape (n, …); may be empty.
             targets: shape (n, …).
-            slots: which example sits where, for this sum alone; `slots.random_slots` in production.
-            saves: where the sum goes on from, in the slots that it was begun in; raises what that raises.
+            slots: the example in each slot, drawn for this sum only; from `random_slots` in production.
+            saves: the checkpoints. A resumed sum keeps its original slots. Errors of `saves` propagate.
 
         Raises:
             ValueError: inputs and targets of different length, or too many slots for a sum in float64.
@@ -138,7 +137,10 @@ class ClippedGradients:
         if len(inputs) != len(targets):
             raise ValueError(f"targets: expected {len(inputs)} like the inputs, got {len(targets)}")
         trained = self._list_trained()
-        sums = {name: torch.zeros(p.shape, dtype=torch.float64, device=p.device) for name, p in trained.items()}
+        sums = {
+            name: torch.zeros(weight.shape, dtype=torch.float64, device=weight.device)
+            for name, weight in trained.items()
+        }
         non_finite = self.add_to(sums, inputs, targets, slots, saves)
         warn_of_zeros(non_finite, int((slots != HOLE).sum()))
         return ClippedSum(sums, non_finite)
@@ -153,68 +155,79 @@ class ClippedGradients:
         all_slots: int | None = None,
         state: ModelState | None = None,
     ) -> int:
-        """Add what a call returns to `sums`, and return how many examples count as 0. Examples may be nested.
+        """Add the clipped gradients to `sums`, and return how many examples count as 0. Examples may be nested.
 
         Args:
-            all_slots: if `slots` are a span of a longer sum, the length of that, which sets the margin for rounding.
-            state: the model's present state, if the caller has recorded it already.
+            all_slots: the length of the whole sum, if `slots` are only a span of it. It sets the margin for rounding.
+            state: the model's current state, if the caller has already recorded it.
         """
         state = state or self._record_state()
         parameters = self._list_trained()
-        tensors = list_tensors(inputs)
-        device = tensors[0].device
-        elements = sum(each.shape[1:].numel() for each in tensors)
+        input_tensors = list_tensors(inputs)
+        device = input_tensors[0].device
+        example_size = sum(tensor.shape[1:].numel() for tensor in input_tensors)
         dimension = sum(total.numel() for total in sums.values())
-        target = self._clip_norm * (1 - rounding(all_slots or len(slots), dimension))
+        rounding_margin = rounding(all_slots or len(slots), dimension)
+        max_norm = self._clip_norm * (1 - rounding_margin)
         hold_threads()
-        kept = {**sums, SLOTS: torch.from_numpy(slots.copy())}
+
+        checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
         if self._layers is None:
-            self._layers = self._tried(state, inputs, targets)
-        begun = resume(saves, kept, None)  # after the trial, which may draw random numbers
-        non_finite: int = begun.get("non_finite", 0)
-        if begun.get("general"):
+            self._layers = self._find_tapped_layers(state, inputs, targets)
+        progress = resume(saves, checkpointed, optimizer=None)  # after the trial, which may draw random numbers
+        non_finite: int = progress.get("non_finite", 0)
+        slots_done = progress.get("slots", 0)
+        if progress.get("general"):
             self._layers = {}
-        done = begun.get("slots", 0)
-        while done < len(slots):
-            size = self._micro_batch or usual_micro_batch(self._model, self._layers, elements)
-            batch = next(micro_batches(len(slots), size, done))
-            rows = kept[SLOTS][batch].numpy()
+
+        while slots_done < len(slots):
+            batch_size = self._micro_batch or usual_micro_batch(self._model, self._layers, example_size)
+            batch = next(micro_batches(len(slots), batch_size, slots_done))
+            rows = checkpointed[SLOTS][batch].numpy()
             present = torch.from_numpy(rows != HOLE)
             with room_for(len(rows), parameters, self._layers):
-                gradients = self._gradients(state, seated(inputs, rows), seated(targets, rows))
+                gradients = self._compute_gradients(state, seated(inputs, rows), seated(targets, rows))
                 if len(rows) > 1 and needs_single_rows(self._model, self._functions, device):
                     self._micro_batch = 1
                     continue  # these gradients are discarded
-                is_narrow = not self._in_float64 and narrow.suits(sums, gradients, target)
-                add = narrow.add_clipped if is_narrow else add_clipped
-                with torch.no_grad():  # a tensor that is no parameter may ask for a gradient, too
-                    non_finite += add(sums, gradients, present.to(device), target)
-            del gradients  # or two micro-batches would be in memory
-            done = batch.stop
-            place = {"slots": done, "non_finite": non_finite, "general": not self._layers}
-            saves.step_done(partial(snapshot, kept, None, place))
+                non_finite += self._clip_and_add(sums, gradients, present.to(device), max_norm)
+            del gradients  # otherwise two micro-batches would be in memory
+
+            slots_done = batch.stop
+            progress = {"slots": slots_done, "non_finite": non_finite, "general": not self._layers}
+            saves.step_done(partial(snapshot, checkpointed, None, progress))
         return non_finite
 
     def find_micro_batch(self, inputs: Tensor, targets: Tensor) -> int:
         """Return the size of a micro-batch for examples of these shapes. Their values are not read."""
         if self._layers is None:
-            self._layers = self._tried(self._record_state(), inputs, targets)
+            self._layers = self._find_tapped_layers(self._record_state(), inputs, targets)
         return self._micro_batch or usual_micro_batch(self._model, self._layers, inputs.shape[1:].numel())
 
     def measure_norms(self, inputs: Any, targets: Any) -> Tensor:
         """Return each example's gradient norm before clipping: shape (n,), float64. It is exact, and not private."""
         state = self._record_state()
         if self._layers is None:
-            self._layers = self._tried(state, inputs, targets)
+            self._layers = self._find_tapped_layers(state, inputs, targets)
         squares = []
         with room_for(count_rows(inputs), self._list_trained(), self._layers):
-            for gradient in self._gradients(state, inputs, targets):
+            for gradient in self._compute_gradients(state, inputs, targets):
+                parts: Sequence[Gradient]
                 if isinstance(gradient, Product):
                     parts = gradient.formed(slice(None))
                 else:
                     parts = [gradient]
                 squares += [part.squared_norms().detach() for part in parts]
         return torch.stack(squares).sum(dim=0).sqrt()
+
+    def _clip_and_add(
+        self, sums: dict[str, Tensor], gradients: list[Gradient | Product], present: Tensor, max_norm: float
+    ) -> int:
+        """Add one micro-batch to `sums`, and return how many of its examples count as 0."""
+        with torch.no_grad():  # tensors other than parameters may require a gradient too
+            if not self._in_float64 and float32_sum.suits(sums, gradients, max_norm):
+                return float32_sum.add_clipped(sums, gradients, present, max_norm)
+            return add_clipped(sums, gradients, present, max_norm)
 
     def _record_state(self) -> ModelState:
         return ModelState(self._model, self._load_base, self._loss)
@@ -224,81 +237,115 @@ class ClippedGradients:
 
     def _lay_out_trained(self) -> dict[str, Tensor]:
         """Return the trained weights for one pass. Some are copies, which `ModelState` would not restore."""
-        return {name: _laid_out(weight.detach()) for name, weight in self._list_trained().items()}
+        return {name: _lay_out(weight.detach()) for name, weight in self._list_trained().items()}
 
-    def _tried(self, state: ModelState, inputs: Any, targets: Any) -> dict[str, Layer]:
+    def _find_tapped_layers(self, state: ModelState, inputs: Any, targets: Any) -> dict[str, Layer]:
         """Return the layers to tap, by a trial on zeros, so that no example decides them.
 
-        A task that fails on a hole fails here. It would otherwise fail only where a row is missing, and tell of that.
+        A task that fails on an empty slot fails here. Otherwise a later failure would reveal that a row is missing.
         """
-        x, y = map_tensors(lambda examples: examples.new_zeros((1, *examples.shape[1:])), (inputs, targets))
-        example = map_tensors(lambda examples: examples[0].clone(), (x, y))
+        zero_inputs, zero_targets = map_tensors(
+            lambda examples: examples.new_zeros((1, *examples.shape[1:])), (inputs, targets)
+        )
+        x, y = map_tensors(lambda examples: examples[0].clone(), (zero_inputs, zero_targets))
         with state.isolate():
-            layers = find_layers(self._model, self._loss, self._lay_out_trained(), *map(as_batch, example))
+            layers = find_layers(self._model, self._loss, self._lay_out_trained(), as_batch(x), as_batch(y))
         if not layers:
             with room_for(1, self._list_trained(), layers):
-                self._gradients(state, x, y)
+                self._compute_gradients(state, zero_inputs, zero_targets)
         return layers
 
-    def _gradients(self, state: ModelState, x: Any, y: Any) -> list[Gradient | Product]:
+    def _compute_gradients(self, state: ModelState, inputs: Any, targets: Any) -> list[Gradient | Product]:
+        """Return the unclipped per-example gradients of one micro-batch."""
         parameters = self._lay_out_trained()
         layers = self._layers or {}
-        cut = {name: parameters[name] for weight, layer in layers.items() for name in (weight, layer.bias) if name}
-        free = {name: parameter for name, parameter in parameters.items() if name not in cut}
-        taps = Taps({id(parameter): name for name, parameter in cut.items()})
+        tapped = {}
+        for name, layer in layers.items():
+            tapped[name] = parameters[name]
+            if layer.bias:
+                tapped[layer.bias] = parameters[layer.bias]
+        untapped = {name: parameter for name, parameter in parameters.items() if name not in tapped}
+
+        taps = Taps({id(parameter): name for name, parameter in tapped.items()})
         with state.isolate():
-            (dense, deltas), seen = self._differentiate(cut, free, taps, x, y)
+            untapped_gradients, deltas, layer_inputs = self._differentiate(tapped, untapped, taps, inputs, targets)
         self._functions |= taps.functions
-        taps.seen.clear()  # `taps` refers to itself, and would keep all this until the collector comes
+        taps.seen.clear()  # `taps` is in a reference cycle, and would keep these tensors until garbage collection
         if any(taps.calls[name] != 1 for name in layers):
-            self._layers = {}  # the model ran otherwise than on its trial: from now on, every parameter the general way
-            return self._gradients(state, x, y)
-        tapped = [layer.gradient(name, layer.bias, seen[name], deltas[name]) for name, layer in layers.items()]
-        return [*tapped, *(Dense(name, gradient.reshape(count_rows(x), -1)) for name, gradient in dense.items())]
+            self._layers = {}  # the model behaved differently in its trial, so tap no layer from now on
+            return self._compute_gradients(state, inputs, targets)
 
-    def _differentiate(self, cut: dict[str, Tensor], free: dict[str, Tensor], taps: Taps, x: Any, y: Any) -> Any:
-        # ((gradients in `free`, gradients in the taps), what was seen), each by name and with the examples in front.
-        frozen = {name: aligned(p.detach()) for name, p in self._model.named_parameters() if not p.requires_grad}
+        gradients: list[Gradient | Product] = []
+        for name, layer in layers.items():
+            gradients.append(layer.gradient(name, layer.bias, layer_inputs[name], deltas[name]))
+        for name, gradient in untapped_gradients.items():
+            gradients.append(Dense(name, gradient.reshape(count_rows(inputs), -1)))
+        return gradients
 
-        def example_loss(free: dict[str, Tensor], zeros: dict[str, Tensor], x: Any, y: Any) -> Any:
+    def _differentiate(
+        self, tapped: dict[str, Tensor], untapped: dict[str, Tensor], taps: Taps, inputs: Any, targets: Any
+    ) -> Any:
+        """Run `_differentiate_example` under `vmap`. Each resulting tensor has the examples on its first axis."""
+        frozen = {}
+        for name, weight in self._model.named_parameters():
+            if not weight.requires_grad:
+                frozen[name] = aligned(weight.detach())
+
+        def example_loss(untapped: dict[str, Tensor], zeros: dict[str, Tensor], x: Any, y: Any) -> Any:
             with one_at_a_time(taps.adding(zeros)):
                 x = as_batch(x)
                 y = as_batch(y)
-                loss = self._loss(output_of(self._model, frozen | cut | free, x), y)
+                output = output_of(self._model, frozen | tapped | untapped, x)
+                loss = self._loss(output, y)
             if not loss.requires_grad and all(taps.calls[name] == 1 for name in zeros):
                 raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")
             return loss, taps
 
-        zeros = {weight: cut[weight].new_zeros(layer.shape) for weight, layer in (self._layers or {}).items()}
-        return vmap(partial(_of_one_example, example_loss, free, zeros), randomness="different")(x, y)
+        layers = self._layers or {}
+        zeros = {name: tapped[name].new_zeros(layer.shape) for name, layer in layers.items()}
+        differentiate = partial(_differentiate_example, example_loss, untapped, zeros)
+        return vmap(differentiate, randomness="different")(inputs, targets)
 
 
-def _of_one_example(example_loss: Any, free: dict[str, Tensor], zeros: dict[str, Tensor], x: Any, y: Any) -> Any:
-    """Return what `torch.func.grad(example_loss)` would. `grad` imports torch's compiler, which takes a second.
+def _differentiate_example(
+    example_loss: Any, untapped: dict[str, Tensor], zeros: dict[str, Tensor], x: Any, y: Any
+) -> Any:
+    """Return three dictionaries by weight: the untapped gradients, the taps' gradients, and the tapped layers' inputs.
 
-    The way back must be under `vmap`, too. On a whole batch torch chooses some formulas by all rows together: that of a
-    product, say, by whether any row has a zero.
+    This replaces `torch.func.grad`, which takes a second to import torch's compiler.
+
+    The backward pass must run under `vmap` too. On a whole batch, torch chooses some formulas from all rows together.
+    For example, the gradient of a product depends on whether any row contains a zero.
     """
 
-    def there_and_back(*inputs: dict[str, Tensor]) -> Any:
-        loss, taps = example_loss(*inputs, *map_tensors(Tensor.clone, (x, y)))  # a task may change them in place
-        leaves = [leaf for some in inputs for leaf in some.values()]
-        gradients = iter(_backward(loss.sum(), leaves, taps.needs_graph))
-        return loss, ([{name: next(gradients) for name in some} for some in inputs], taps.seen)
+    def forward_and_backward(untapped: dict[str, Tensor], zeros: dict[str, Tensor]) -> Any:
+        # The example is cloned, because a task may change it in place.
+        loss, taps = example_loss(untapped, zeros, *map_tensors(Tensor.clone, (x, y)))
+        leaves = [*untapped.values(), *zeros.values()]
+        gradients = _backward(loss.sum(), leaves, create_graph=taps.needs_graph)
+        untapped_gradients = dict(zip(untapped, gradients[: len(untapped)], strict=True))
+        deltas = dict(zip(zeros, gradients[len(untapped) :], strict=True))
+        return loss, (untapped_gradients, deltas, taps.seen)
 
-    return vjp(there_and_back, free, zeros, has_aux=True)[-1]
+    *_, auxiliary = vjp(forward_and_backward, untapped, zeros, has_aux=True)
+    return auxiliary
 
 
-def _backward(loss: Tensor, leaves: list[Tensor], create_graph: bool) -> tuple[Tensor, ...]:
-    if not loss.requires_grad:  # the model ran otherwise than on its trial, and passed no tap
+def _backward(loss: Tensor, leaves: list[Tensor], *, create_graph: bool) -> tuple[Tensor, ...]:
+    if not loss.requires_grad:  # unlike in its trial, the model called no tapped layer
         return tuple(torch.zeros_like(leaf) for leaf in leaves)
-    create_graph |= not loss.is_cpu  # other devices have fused kernels, which `vmap` may not batch
+    if not loss.is_cpu:
+        create_graph = True  # other devices have fused kernels, which `vmap` may not batch
     return torch.autograd.grad(loss, leaves, retain_graph=False, create_graph=create_graph, materialize_grads=True)
 
 
-def _laid_out(parameter: Tensor) -> Tensor:
-    # Convolution kernels with channels last, explicitly so even for one channel: PyTorch then lays out all activations
-    # in this way, for which its CPU kernels, of pooling above all, are up to ten times faster.
+def _lay_out(parameter: Tensor) -> Tensor:
+    """Return a parameter in aligned memory, with the channels last if it is a convolution kernel.
+
+    The order is explicit even for one channel. PyTorch then lays out all activations in the same way, which makes its
+    CPU kernels, especially pooling, up to ten times faster.
+    """
     if parameter.ndim != 4:
         return aligned(parameter)
-    return parameter.permute(0, 2, 3, 1).clone(memory_format=torch.contiguous_format).permute(0, 3, 1, 2)
+    channels_last = parameter.permute(0, 2, 3, 1).clone(memory_format=torch.contiguous_format)
+    return channels_last.permute(0, 3, 1, 2)

@@ -1,16 +1,16 @@
-"""Large gradients are measured and added in float32, one example at a time: to widen them takes longer than all else.
+"""Clip and sum large gradients in float32, one example at a time. Conversion to float64 would dominate the run time.
 
-What float32 rounds off is bounded, and gradients are clipped shorter by `SLACK` for it. With u = 2⁻²⁴ (Higham,
+The rounding error is bounded, and the clip norm is reduced by the share `SLACK` to cover it. With u = 2⁻²⁴ (Higham,
 "Accuracy and Stability of Numerical Algorithms", 2002, sections 3.1 and 4.2):
 
 - A norm is taken over 256 coordinates at a time, and is too small by a share of less than 131·u.
 - The examples of 16 slots are added up before they go into the sum in float64. That is off by less than 18·u·16·C.
   Neighbours differ in one such group, and all other groups have the same bits: together less than 576·u·C.
-- What underflows is below 2⁻¹²⁶ a coordinate, or its square is. That is less than u·C for any C that `suits`.
+- Underflow loses less than 2⁻¹²⁶ per coordinate or per square. That is less than u·C for any C that `suits` accepts.
 """
 
 from collections.abc import Sequence
-from math import isfinite, isinf, sqrt
+from math import ceil, isfinite, isinf, sqrt
 
 import numpy as np
 import torch
@@ -20,85 +20,119 @@ from fedbucket.learners.neural.per_example.gradients import Gradient, Product, S
 
 SLACK = 2.0**-14  # 1024·u
 
-_MEASURED = 256  # coordinates
-_ADDED = 16  # slots
-_WEIGHTS = (2**17, 2**36)  # for fewer, Python takes longer than float64 does
-_TARGETS = (2.0**-20, 2.0**20)  # what underflows is negligible, and no sum overflows
-_HUGE = 2.0**70  # divided by this, 256 finite numbers have a finite sum of squares
+_COORDINATES_PER_NORM = 256
+_SLOTS_PER_GROUP = 16
+_WEIGHTS = (2**17, 2**36)  # the range of weight counts; with fewer, Python's overhead costs more than float64
+_CLIP_NORM_RANGE = (2.0**-20, 2.0**20)  # here underflow is negligible, and no sum overflows
+_OVERFLOW_SCALE = 2.0**70  # divided by this, 256 finite numbers have a finite sum of squares
 
 
 def suits(sums: Sums, gradients: Sequence[Gradient | Product], target: float) -> bool:
-    """Return whether `add_clipped` takes these gradients: by shapes and settings alone, never by a value."""
-    products = [each for each in gradients if isinstance(each, Product)]
-    return (
-        all(each.deltas.is_cpu and each.deltas.dtype == each.seen.dtype == torch.float32 for each in products)
-        and _WEIGHTS[0] <= sum(sums[each.weight].numel() for each in products) <= _WEIGHTS[1]
-        and _TARGETS[0] <= target <= _TARGETS[1]
-    )
+    """Return whether `add_clipped` supports these gradients. Only shapes and settings decide that, never a value."""
+    products = [gradient for gradient in gradients if isinstance(gradient, Product)]
+    for product in products:
+        is_float32 = product.deltas.dtype == product.seen.dtype == torch.float32
+        if not (product.deltas.is_cpu and is_float32):
+            return False
+
+    weight_count = sum(sums[product.weight].numel() for product in products)
+    min_weights, max_weights = _WEIGHTS
+    min_norm, max_norm = _CLIP_NORM_RANGE
+    return min_weights <= weight_count <= max_weights and min_norm <= target <= max_norm
 
 
 def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Tensor, target: float) -> int:
-    """Do what `gradients.add_clipped` does, with gradients that are shorter by the share `SLACK`.
+    """Clip each example's gradient to the norm target·(1 − SLACK), and add it to `sums`.
 
-    The gradient of a hole is not formed. Each example is formed and added on its own, so that no other one notices.
+    Empty slots are skipped. Each example is formed and added separately, so it cannot affect another's gradient.
+
+    Returns:
+        The number of present examples that count as 0, because their gradient is not finite.
     """
-    products = [each for each in gradients if isinstance(each, Product)]
-    others = [each for each in gradients if not isinstance(each, Product)]
+    products = [gradient for gradient in gradients if isinstance(gradient, Product)]
+    others = [gradient for gradient in gradients if not isinstance(gradient, Product)]
     factors = torch.zeros(len(present), dtype=torch.float64)
-    squares = sum((each.squared_norms() for each in others), start=torch.zeros_like(factors))
-    group = _Group(sums, products)
-    target = target * (1 - SLACK)
-    for slots in torch.split(torch.arange(len(present)), _ADDED):
+    squares = torch.zeros_like(factors)
+    for gradient in others:
+        squares += gradient.squared_norms()
+
+    group = _GroupSum(sums, products)
+    max_norm = target * (1 - SLACK)
+    for slots in torch.split(torch.arange(len(present)), _SLOTS_PER_GROUP):
         for slot in slots[present[slots]].tolist():
-            squares[slot], factors[slot] = group.add(slot, float(squares[slot]), target)
-        group.close()
+            squares[slot], factors[slot] = group.add(slot, float(squares[slot]), max_norm)
+        group.flush()
+
     finite = squares.isfinite()
     add_finite(sums, others, finite, factors)
     return int((present & ~finite).sum())
 
 
-class _Group:
-    """The gradient of one example in the parameters of `products`, and the sum of some such gradients, in float32."""
+class _GroupSum:
+    """Sums the clipped `Product` gradients of a group of slots in float32.
+
+    It has two buffers of shape (blocks, 256): the current example's gradient, and the group's sum. Each parameter
+    occupies whole blocks, padded with zeros.
+    """
 
     def __init__(self, sums: Sums, products: Sequence[Product]) -> None:
-        self._layers = [(each, each.deltas.mT.unbind(), each.seen[:, None].unbind()) for each in products]
-        self._sums = {each.weight: sums[each.weight].view(each.deltas.shape[2], -1) for each in products}
-        self._sums |= {each.bias: sums[each.bias].view(-1) for each in products if each.bias is not None}
-        self._rows = [-(-total.numel() // _MEASURED) for total in self._sums.values()]
-        self._one, self._some = torch.zeros((2, sum(self._rows), _MEASURED), dtype=torch.float32, device="cpu")
-        self._formed, self._added = self._by_name(self._one), self._by_name(self._some)
+        self._layers = []
+        self._sums = {}
+        for product in products:
+            deltas_by_slot = product.deltas.mT.unbind()
+            inputs_by_slot = product.seen[:, None].unbind()
+            self._layers.append((product, deltas_by_slot, inputs_by_slot))
+            self._sums[product.weight] = sums[product.weight].view(product.deltas.shape[2], -1)
+        for product in products:
+            if product.bias is not None:
+                self._sums[product.bias] = sums[product.bias].view(-1)
 
-    def add(self, slot: int, square: float, target: float) -> tuple[float, float]:
-        """Add one example's clipped gradient, if it is finite; return its whole squared norm, and its factor.
+        self._block_counts = [ceil(total.numel() / _COORDINATES_PER_NORM) for total in self._sums.values()]
+        shape = (sum(self._block_counts), _COORDINATES_PER_NORM)
+        self._gradient, self._group_sum = torch.zeros((2, *shape), dtype=torch.float32, device="cpu")
+        self._gradient_parts = self._view_by_parameter(self._gradient)
+        self._group_sum_parts = self._view_by_parameter(self._group_sum)
+
+    def add(self, slot: int, other_square: float, max_norm: float) -> tuple[float, float]:
+        """Add one example's clipped gradient, if it is finite. Return its total squared norm and its clipping factor.
 
         Args:
-            square: its squared norm in all other parameters.
+            other_square: the example's squared gradient norm in all other parameters.
         """
-        for layer, deltas, seen in self._layers:
-            torch.mm(deltas[slot], layer.rows(seen[slot])[0], out=self._formed[layer.weight])
+        for layer, deltas, inputs in self._layers:
+            torch.mm(deltas[slot], layer.rows(inputs[slot])[0], out=self._gradient_parts[layer.weight])
             if layer.bias is not None:
-                torch.sum(deltas[slot], 1, out=self._formed[layer.bias])
-        own = self._square()
+                torch.sum(deltas[slot], 1, out=self._gradient_parts[layer.bias])
+
+        square = self._squared_norm()
         scale = 1.0
-        if isinf(own):  # perhaps only the squares overflow
-            self._one /= _HUGE
-            own = self._square()
-            scale = _HUGE
-        if not isfinite(square := square + own * scale**2):
-            return square, 0.0
-        factor = target / max(target, sqrt(square))
-        self._some.add_(self._one, alpha=factor * scale)
-        return square, factor
+        if isinf(square):  # perhaps only the squares overflow
+            self._gradient /= _OVERFLOW_SCALE
+            square = self._squared_norm()
+            scale = _OVERFLOW_SCALE
+        total_square = other_square + square * scale**2
+        if not isfinite(total_square):
+            return total_square, 0.0
 
-    def close(self) -> None:
-        """Move what was added into the sums in float64."""
-        for total, some in zip(self._sums.values(), self._added.values(), strict=True):
-            np.add(total.numpy(), some.numpy(), out=total.numpy())  # torch would widen all of it first
-        self._some.zero_()
+        factor = max_norm / max(max_norm, sqrt(total_square))
+        self._group_sum.add_(self._gradient, alpha=factor * scale)
+        return total_square, factor
 
-    def _square(self) -> float:
-        return float(torch.linalg.vector_norm(self._one, dim=1).double().square_().sum())
+    def flush(self) -> None:
+        """Add the group's sum to the float64 sums, and start a new group."""
+        for name, total in self._sums.items():
+            part = self._group_sum_parts[name]
+            np.add(total.numpy(), part.numpy(), out=total.numpy())  # torch would first copy `part` to float64
+        self._group_sum.zero_()
 
-    def _by_name(self, values: Tensor) -> dict[str, Tensor]:
-        parts = zip(self._sums.items(), values.split_with_sizes(self._rows), strict=True)
-        return {name: part.view(-1)[: total.numel()].view(total.shape) for (name, total), part in parts}
+    def _squared_norm(self) -> float:
+        block_norms = torch.linalg.vector_norm(self._gradient, dim=1)
+        return float(block_norms.double().square_().sum())
+
+    def _view_by_parameter(self, buffer: Tensor) -> dict[str, Tensor]:
+        views = {}
+        blocks_by_parameter = buffer.split_with_sizes(self._block_counts)
+        for (name, total), blocks in zip(self._sums.items(), blocks_by_parameter, strict=True):
+            unpadded = blocks.view(-1)[: total.numel()]
+            views[name] = unpadded.view(total.shape)
+        return views

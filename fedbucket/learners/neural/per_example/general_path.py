@@ -34,15 +34,18 @@ def draw_key() -> bytes:
 
 def allocate_sums(model: nn.Module) -> tuple[Tensor, dict[str, Tensor]]:
     """Return a float64 vector of zeros for all trained weights, and its parts by name, in the weights' shapes."""
-    weights = {name: each for name, each in model.named_parameters() if each.requires_grad}
-    sizes = [each.numel() for each in weights.values()]
-    flat = next(iter(weights.values())).new_zeros(sum(sizes), dtype=torch.float64)
-    parts = zip(weights.items(), torch.split(flat, sizes), strict=True)
-    return flat, {name: part.view(weight.shape) for (name, weight), part in parts}
+    weights = {name: weight for name, weight in model.named_parameters() if weight.requires_grad}
+    sizes = [weight.numel() for weight in weights.values()]
+    first_weight = next(iter(weights.values()))
+    flat = first_weight.new_zeros(sum(sizes), dtype=torch.float64)
+    parts = {}
+    for name, part in zip(weights, torch.split(flat, sizes), strict=True):
+        parts[name] = part.view(weights[name].shape)
+    return flat, parts
 
 
 class GeneralPath:
-    """Runs single examples through a model, each in isolation. It serves one value of the weights.
+    """Runs single examples through a model, each in isolation. Create a new instance when the weights change.
 
     Attributes:
         error: the last error that an example raised. It is private, and only for the site's own log.
@@ -52,7 +55,7 @@ class GeneralPath:
         self.model = model
         self.loss = loss
         self._load_base = load_base
-        self._weights = [each for each in model.parameters() if each.requires_grad]
+        self._weights = [weight for weight in model.parameters() if weight.requires_grad]
         self.error: BaseException | None = None
 
     @cached_property
@@ -63,7 +66,7 @@ class GeneralPath:
         return ModelState(self.model, self._load_base, self.loss)
 
     @cached_property
-    def _gradient(self) -> tuple[Tensor, dict[str, Tensor]]:
+    def _gradient_buffer(self) -> tuple[Tensor, dict[str, Tensor]]:
         return allocate_sums(self.model)
 
     @property
@@ -73,7 +76,7 @@ class GeneralPath:
 
     @contextmanager
     def isolate(self, key: bytes | None = None) -> Iterator[None]:
-        """Undo afterwards whatever happens to the model. With a key, all generators are first seeded from it."""
+        """Restore the model's state after the block. With a key, all generators are first seeded from it."""
         state = self.state
         if key is not None:
             seed_generators(key, state.generators)
@@ -81,14 +84,16 @@ class GeneralPath:
             yield
 
     def restore(self) -> None:
-        """Undo what has happened to the model, before `isolate` ends."""
+        """Restore the model's state now, before `isolate` ends."""
         self.state.restore()
 
     def run(self, function: Callable[[Any, Any], Result], row: Row, key: bytes) -> Result | None:
         """Return function(inputs, targets) of one example; None if it raises. Call it within `keep_generators`."""
         with self.isolate(key):
             try:
-                return function(*replace_tensors(_copy_tensor, (ungroup_rows(row[0]), ungroup_rows(row[1]))))
+                inputs, targets = map(ungroup_rows, row)
+                inputs, targets = replace_tensors(_copy_tensor, (inputs, targets))
+                return function(inputs, targets)
             except (Exception, SystemExit) as error:  # noqa: BLE001 - a failed round would reveal the example
                 self.error = error
                 return None
@@ -97,10 +102,10 @@ class GeneralPath:
         """Add the clipped gradients of rows, by slot, to the flat `total`. Return how many count as 0.
 
         Args:
-            clip_norm: already reduced by `clipped_sum.rounding`.
-            key: a secret of this sum alone. With its slot, it gives an example's random numbers.
+            clip_norm: the clip norm, already reduced by the margin for rounding.
+            key: a secret for this sum only. The key and the slot together seed an example's random numbers.
         """
-        zeros = 0
+        non_finite = 0
         with keep_generators():
             for slot, row in rows.items():
                 gradient = self.run(self.differentiate, row, key + b"/%d" % slot)
@@ -108,8 +113,8 @@ class GeneralPath:
                 if gradient is not None and math.isfinite(norm):
                     total.add_(gradient, alpha=clip_norm / max(norm, clip_norm))
                 else:
-                    zeros += 1
-        return zeros
+                    non_finite += 1
+        return non_finite
 
     def differentiate(self, inputs: Any, targets: Any) -> Tensor:
         """Return the gradient in all trained weights: flat, float64, and valid until the next call."""
@@ -118,7 +123,7 @@ class GeneralPath:
             if not loss.requires_grad:
                 raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")
             torch.autograd.backward(loss)  # autograd.grad() fails with reentrant checkpointing
-        flat, parts = self._gradient
+        flat, parts = self._gradient_buffer
         for part, weight in zip(parts.values(), self._weights, strict=True):
             gradient = weight.grad
             if gradient is None:
@@ -138,7 +143,7 @@ def measure_norm(gradient: Tensor | None) -> float:
 
 
 def _copy_tensor(tensor: Tensor) -> Tensor:
-    """Return a copy in new, aligned memory: where a row lies in a data set depends on the rows before it."""
+    """Return a copy in new, aligned memory, because a row's address in a data set depends on the rows before it."""
     if tensor.layout != torch.strided:
         return tensor.clone()
     return tensor.clone(memory_format=torch.contiguous_format)

@@ -1,9 +1,8 @@
 """Probes the installed build of torch for kernels in which a row's rounding depends on other rows of the batch.
 
-The privacy proof assumes that there are none (assumption (A) in docs/specification/privacy-proofs.md).
-Builds without MKL have some: their
-`sin` and `cos` choose an algorithm for a whole SIMD register by its largest element. The probe uses synthetic rows
-only, so its result reveals nothing about the data.
+The privacy proof assumes that there are none (assumption (A) in docs/specification/privacy-proofs.md). Builds without
+MKL have some: their `sin` and `cos` choose an algorithm for a whole SIMD register by its largest element. The probe
+uses synthetic rows only, so its result reveals nothing about the data.
 """
 
 import logging
@@ -18,8 +17,10 @@ from torch.nn import functional
 
 log = logging.getLogger(__name__)
 
-_ROWS, _WIDTH = 512, 3  # narrow rows, so that every SIMD register holds elements of several rows
-_NEIGHBOURS = (0.0, 1e-42, -1.0, 200.0, -1e5, 1e15, 1e30, inf, nan)
+_ROWS = 512
+_WIDTH = 3  # narrow rows, so that every SIMD register holds elements of several rows
+_MAGNITUDES = np.array([0.1, 1.0, 1.0, 4.0, 100.0])
+_EXTREME_VALUES = (0.0, 1e-42, -1.0, 200.0, -1e5, 1e15, 1e30, inf, nan)
 _ELEMENTWISE = (
     *("sin", "cos", "tan", "sinc", "asin", "acos", "atan", "sinh", "cosh", "tanh", "asinh", "acosh", "atanh"),
     *("exp", "exp2", "expm1", "log", "log2", "log10", "log1p", "logit", "sigmoid", "sqrt", "rsqrt", "reciprocal"),
@@ -58,29 +59,32 @@ def needs_single_rows(model: nn.Module, functions: Collection[str], device: torc
 @cache
 def couples_rows(name: str, device: torch.device) -> bool:
     """Return whether one row changes a bit of another's result or gradient in an operation; warn once if so."""
-    if device.type == "mps":
-        dtypes = (torch.float32,)
-    else:
-        dtypes = (torch.float32, torch.float64)
-    found = any(_differs(OPERATIONS[name], dtype, device) for dtype in dtypes)
-    if found:
+    dtypes = [torch.float32]
+    if device.type != "mps":
+        dtypes.append(torch.float64)
+    is_coupled = any(_differs(OPERATIONS[name], dtype, device) for dtype in dtypes)
+    if is_coupled:
         log.warning(
             "In this build of torch (%s, %s), the rounding of %s depends on other rows of the batch. To keep the "
             "privacy guarantee, examples are computed one at a time, which is slower.",
-            *(torch.__version__, device, name),
+            torch.__version__,
+            device,
+            name,
         )
-    return found
+    return is_coupled
 
 
 def _differs(operation: Callable[[Tensor], Tensor], dtype: torch.dtype, device: torch.device) -> bool:
     """Return whether the even rows' results change when the odd rows are replaced by extreme values."""
-    shape = (len(_NEIGHBOURS), _ROWS, _WIDTH)
-    places = np.arange(np.prod(shape)).reshape(shape)
-    rows = np.sin(places) * np.array([0.1, 1.0, 1.0, 4.0, 100.0])[places % 5]  # irregular values of several magnitudes
-    others = rows.copy()
-    others[:, 1::2] = np.array(_NEIGHBOURS)[:, None, None]
-    first, second = (_apply(operation, torch.tensor(each, dtype=dtype, device=device)) for each in (rows, others))
-    return not np.array_equal(first[:, ::2].cpu().numpy(), second[:, ::2].cpu().numpy(), equal_nan=True)
+    shape = (len(_EXTREME_VALUES), _ROWS, _WIDTH)
+    indices = np.arange(np.prod(shape)).reshape(shape)
+    rows = np.sin(indices) * _MAGNITUDES[indices % len(_MAGNITUDES)]  # irregular values
+    perturbed_rows = rows.copy()
+    perturbed_rows[:, 1::2] = np.array(_EXTREME_VALUES)[:, None, None]
+
+    original = _apply(operation, torch.tensor(rows, dtype=dtype, device=device)).cpu().numpy()
+    perturbed = _apply(operation, torch.tensor(perturbed_rows, dtype=dtype, device=device)).cpu().numpy()
+    return not np.array_equal(original[:, ::2], perturbed[:, ::2], equal_nan=True)
 
 
 def _apply(operation: Callable[[Tensor], Tensor], rows: Tensor) -> Tensor:
@@ -89,4 +93,5 @@ def _apply(operation: Callable[[Tensor], Tensor], rows: Tensor) -> Tensor:
     with torch.enable_grad():
         results = operation(rows)
         weighted = (results * torch.arange(1, _WIDTH + 1, device=rows.device)).sum()
-    return torch.stack([results.detach(), *torch.autograd.grad(weighted, rows)])
+    (gradient,) = torch.autograd.grad(weighted, rows)
+    return torch.stack([results.detach(), gradient])

@@ -1,7 +1,7 @@
-"""Which layers need no gradient in their weight, and what is recorded of these layers instead.
+"""Record the inputs and output gradients of common layers, instead of differentiating their weights.
 
-The gradient of a layer's weight follows from what the layer saw and from δ, the gradient of its output
-(`learners.neural.per_example.gradients`). δ is the gradient in a tap: a zero added to the output.
+A weight's gradient follows from the layer's input and from δ, the gradient of its output (see `gradients`). δ is
+obtained as the gradient of a tap, which is a tensor of zeros added to the output.
 """
 
 import logging
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 Loss = Callable[[Any, Any], Tensor]
 
-_AUTOCAST = ("cpu", "cuda")
+_AUTOCAST_DEVICES = ("cpu", "cuda")
 _NEED_GRAPH = {"group_norm", "mish", "_weight_norm", "cumprod"}
 
 
@@ -41,9 +41,9 @@ class Layer:
     """A layer that is tapped.
 
     Attributes:
-        bias: the name of the bias that its weight was used with, None where that has no name here.
-        shape: of its output for one example, and so of its tap.
-        gradient: (weight, bias, what it saw, δ) → the gradient, both with the examples in front.
+        bias: the name of the layer's bias; None if it has no trained bias.
+        shape: the shape of the layer's output for one example, and so of its tap.
+        gradient: (weight name, bias name, inputs, δ) → the gradient. The tensors have the examples on the first axis.
     """
 
     bias: str | None
@@ -52,12 +52,12 @@ class Layer:
 
 
 class Taps(TorchFunctionMode):
-    """While active, layers are cut off from their parameters, and tapped.
+    """While this mode is active, supported layers use detached parameters, and get a tap on their output.
 
     Attributes:
-        seen: by weight, what its layer saw.
-        layers: by weight.
-        calls: how often each weight and bias was used so.
+        seen: each layer's input, by the name of its weight.
+        layers: the tapped layers, by the name of their weight.
+        calls: how often a tapped layer used each weight and bias.
         functions: the names of all torch functions that were called.
     """
 
@@ -66,7 +66,7 @@ class Taps(TorchFunctionMode):
         super().__init__()
         self._names = names
         self._zeros: Mapping[str, Tensor] = {}
-        self._answers: dict[Callable[..., Any], Callable[..., Any]] = {
+        self._replacements: dict[Callable[..., Any], Callable[..., Any]] = {
             functional.linear: self.linear,
             functional.conv2d: self._conv2d,
             functional.embedding: self._embedding,
@@ -75,7 +75,7 @@ class Taps(TorchFunctionMode):
             functional.multi_head_attention_forward: partial(multi_head_attention, self),
             torch.lstm: partial(lstm, self),
         }
-        self._versions: dict[str, int | None] = {}
+        self._write_counts: dict[str, int | None] = {}
         self.seen: dict[str, Tensor] = {}
         self.layers: dict[str, Layer] = {}
         self.calls: Counter[str] = Counter()
@@ -97,55 +97,74 @@ class Taps(TorchFunctionMode):
         """Handle one call of a torch function; raises UnsupportedModel for one that no proof covers."""
         refuse_uneven_draws(function, args, kwargs or {})
         self.functions.add(getattr(function, "__name__", ""))
-        answer: Callable[..., Any] = self._answers.get(function) or function
-        for kind in _AUTOCAST:
-            if torch.is_autocast_enabled(kind):  # `vmap` has no autocast, so the model keeps its own precision
-                torch.set_autocast_enabled(kind, False)
-        return answer(*args, **(kwargs or {}))
+        implementation: Callable[..., Any] = self._replacements.get(function) or function
+        for device_type in _AUTOCAST_DEVICES:
+            if torch.is_autocast_enabled(device_type):  # `vmap` has no autocast, so the model keeps its own precision
+                torch.set_autocast_enabled(device_type, False)
+        return implementation(*args, **(kwargs or {}))
 
     def cut(self, weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor | None]:
-        """Return the parameters as a layer that is tapped uses them."""
+        """Return a layer's weight and bias, detached from autograd if they are watched."""
         if id(weight) not in self._names:
             return weight, bias
-        return weight.detach(), bias.detach() if bias is not None and id(bias) in self._names else bias
+        if bias is not None and id(bias) in self._names:
+            bias = bias.detach()
+        return weight.detach(), bias
 
     def tap(self, output: Tensor, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any) -> Tensor:
-        """Return the output of a layer with its tap, and note what the layer saw; `gradient` is that of `Layer`."""
-        zeros = self._note(output.shape, weight, bias, seen, gradient)
+        """Record a layer's input `seen` and its `Layer.gradient`, and return its output with the tap added."""
+        zeros = self._record_call(output.shape, weight, bias, seen, gradient)
         return output if zeros is None else output + zeros
 
-    def _note(self, shape: Size, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any) -> Tensor | None:
-        """Note a layer's call, and return its tap if it has one."""
+    def _record_call(
+        self, shape: Size, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any
+    ) -> Tensor | None:
+        """Record a layer's call, and return its tap if it has one."""
         name = self._names.get(id(weight))
         if name is None:
             return None
         self.saw(weight, seen)
-        self.layers[name] = Layer(self._names.get(id(bias)), shape, gradient)
-        self.calls.update(used for used in (name, self.layers[name].bias) if used)
+        bias_name = self._names.get(id(bias))
+        self.layers[name] = Layer(bias_name, shape, gradient)
+        self.calls[name] += 1
+        if bias_name:
+            self.calls[bias_name] += 1
+
         zeros = self._zeros.get(name)
         if zeros is not None and zeros.shape != shape:
-            self.calls[name] += 1  # as wrong as a second call
+            self.calls[name] += 1  # a changed shape invalidates the tap, just as a second call does
             return None
         return zeros
 
     def saw(self, weight: Tensor, seen: Tensor) -> None:
-        """Note what a layer saw. A later call replaces the note: an LSTM knows its inputs only after its tap."""
+        """Record a layer's input. A later call replaces it, because an LSTM knows its inputs only after its tap."""
         name = self._names.get(id(weight))
         if name is not None:
-            self.seen[name], self._versions[name] = seen, count_writes(seen)
+            self.seen[name] = seen
+            self._write_counts[name] = count_writes(seen)
 
     def overwritten(self) -> set[str]:
-        """Return the weights whose layers saw something that the model may have changed in place since."""
-        return {name for name, then in self._versions.items() if then is None or count_writes(self.seen[name]) != then}
+        """Return the names of the weights whose recorded input the model may since have changed in place."""
+        names = set()
+        for name, write_count in self._write_counts.items():
+            if write_count is None or count_writes(self.seen[name]) != write_count:
+                names.add(name)
+        return names
 
     def linear(self, input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:  # noqa: A002 - torch's name
-        """Answer for torch's function of that name."""
-        if bias is None or (weight.ndim, bias.ndim) != (2, 1) or not {id(weight), id(bias)} <= self._names.keys():
-            return self.tap(functional.linear(input, *self.cut(weight, bias)), weight, bias, input, of_linear)
+        """Compute `torch.nn.functional.linear`, with a tap."""
+        are_both_watched = id(weight) in self._names and id(bias) in self._names
+        if bias is None or not are_both_watched or weight.ndim != 2 or bias.ndim != 1:
+            output = functional.linear(input, *self.cut(weight, bias))
+            return self.tap(output, weight, bias, input, of_linear)
+
         # Bias and tap are the same for all examples: added together and in place, they save two copies of the output.
         vectors = input.reshape(input.shape[:-1].numel(), input.shape[-1])
-        zeros = self._note(Size((len(vectors), len(weight))), weight, bias, input, of_linear)
-        offset = bias.detach() if zeros is None else bias.detach() + zeros
+        output_shape = Size((len(vectors), len(weight)))
+        zeros = self._record_call(output_shape, weight, bias, input, of_linear)
+        offset = bias.detach()
+        if zeros is not None:
+            offset = offset + zeros
         output = (vectors @ weight.detach().T).add_(offset)
         if input.ndim == 2:
             return output
@@ -161,7 +180,7 @@ class Taps(TorchFunctionMode):
         dilation: int | tuple[int, ...] = 1,
         groups: int = 1,
     ) -> Tensor:
-        if isinstance(padding, str) or groups != 1 or input.ndim != 4:  # no linear layer on patches as `unfold` makes
+        if isinstance(padding, str) or groups != 1 or input.ndim != 4:  # `unfold` cannot express these convolutions
             return functional.conv2d(input, weight, bias, stride, padding, dilation, groups)
         output = functional.conv2d(input, *self.cut(weight, bias), stride, padding, dilation)
         patches = partial(
@@ -179,33 +198,37 @@ class Taps(TorchFunctionMode):
         scale_grad_by_freq: bool = False,
         sparse: bool = False,
     ) -> Tensor:
-        if scale_grad_by_freq:  # the gradient of a table is then another
+        if scale_grad_by_freq:  # `of_embedding` does not compute this gradient
             return functional.embedding(input, weight, padding_idx, scale_grad_by_freq=True)
-        output = functional.embedding(input, self.cut(weight, None)[0], padding_idx)
+        table, _ = self.cut(weight, None)
+        output = functional.embedding(input, table, padding_idx)
         padding = None if padding_idx is None else padding_idx % len(weight)
         return self.tap(output, weight, None, input, partial(of_embedding, padding))
 
 
 def _cross_entropy(input: Tensor, target: Tensor, *args: Any, **kwargs: Any) -> Tensor:  # noqa: A002 - torch's name
-    # Of one example without a batch torch has nothing to check, for which it would import a library of algebra.
+    """Drop the batch axis of a single example. To check that axis, torch would import a symbolic algebra library."""
     is_mean = not args and kwargs.get("reduction", "mean") == "mean"
-    if is_mean and input.ndim == 2 and target.shape == (1,) == input.shape[:1]:
-        input, target = input[0], target[0]  # noqa: A001 - torch's name
+    is_single_example = input.ndim == 2 and input.shape[0] == 1 and target.shape == (1,)
+    if is_mean and is_single_example:
+        return functional.cross_entropy(input[0], target[0], **kwargs)
     return functional.cross_entropy(input, target, *args, **kwargs)
 
 
 def _one_hot(tensor: Tensor, num_classes: int = -1) -> Tensor:
-    if num_classes < 0:  # their number would depend on the example, which is refused
+    """Compute `one_hot` without branching on values, which torch's own implementation does."""
+    if num_classes < 0:  # the number of classes would depend on the example, which `vmap` refuses
         return functional.one_hot(tensor)
-    return (tensor[..., None] == torch.arange(num_classes, device=tensor.device)).long()  # torch's own looks at values
+    classes = torch.arange(num_classes, device=tensor.device)
+    return (tensor[..., None] == classes).long()
 
 
 @contextmanager
 def one_at_a_time(taps: Taps) -> Iterator[None]:
-    """Let `vmap` take a model example by example, under `taps`; raises UnsupportedModel if the model does not let it.
+    """Set up a forward pass under `vmap` and `taps`; raises UnsupportedModel if the model cannot run that way.
 
-    torch is said to compile, in which models do not decide by values, if they can: those of Hugging Face otherwise look
-    through their attention masks.
+    The model is told that torch is compiling, so that it avoids branching on values where it can. Hugging Face models
+    would otherwise inspect their attention masks.
     """
     try:
         with pretend_to_compile(), taps, quietly(), sdpa_kernel(SDPBackend.MATH):  # vmap batches no other attention
@@ -213,7 +236,7 @@ def one_at_a_time(taps: Taps) -> Iterator[None]:
     except RuntimeError as error:
         refuse_decisions(error)
         raise
-    except TaskError as error:  # of the task's loss
+    except TaskError as error:  # raised by the task's loss
         if isinstance(error.__cause__, RuntimeError):
             refuse_decisions(error.__cause__)
         raise
@@ -222,28 +245,31 @@ def one_at_a_time(taps: Taps) -> Iterator[None]:
 def output_of(model: nn.Module, parameters: Mapping[str, Tensor], x: Any) -> Any:
     """Return the output of `model` with these `parameters`, and leave nothing of `x` in its buffers."""
     buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
-    layers = [layer for layer in model.modules() if not isinstance(layer, torch.jit.ScriptModule)]
-    held = [each for layer in layers for each in find_tensor_registries(layer)]
-    before = [each.copy() for each in held]
+    registries = []
+    for layer in model.modules():
+        if not isinstance(layer, torch.jit.ScriptModule):
+            registries += find_tensor_registries(layer)
+    originals = [registry.copy() for registry in registries]
+
     try:
         return functional_call(model, {**buffers, **parameters}, *call_arguments(model, x))
     finally:  # torch does not put back a buffer that was None, nor the tensors of a layer that has two names
-        for each, old in zip(held, before, strict=True):
-            each.clear()
-            each.update(old)
+        for registry, original in zip(registries, originals, strict=True):
+            registry.clear()
+            registry.update(original)
 
 
 def find_layers(model: nn.Module, loss: Loss, parameters: Mapping[str, Tensor], x: Any, y: Any) -> dict[str, Layer]:
-    """Return, by weight, each layer that is called once, and shares no parameter.
+    """Return the layers that are called exactly once and share no parameter, by the name of their weight.
 
-    A trial on one example finds these layers. The layers are cut off from their parameters in the trial, so that a
-    gradient which still reaches a parameter shows another use of it.
+    A trial on one example finds them. In the trial the layers use detached parameters, so a gradient that still reaches
+    a parameter shows that the model also uses it elsewhere.
 
     Args:
         model: any module.
         loss: loss(output, target) of a batch.
         parameters: the parameters to train, by name.
-        x: what looks like one example, shape (1, …): no real one, for a model may keep what it sees.
+        x: a synthetic example, shape (1, …). It must not be a real one, because a model may store its inputs.
         y: its target, shape (1, …).
     """
     leaves = {name: parameter.detach().requires_grad_() for name, parameter in parameters.items()}
@@ -251,12 +277,24 @@ def find_layers(model: nn.Module, loss: Loss, parameters: Mapping[str, Tensor], 
     with torch.enable_grad():
         try:
             with one_at_a_time(taps):
-                value = loss(output_of(model, leaves, x), y)
+                trial_loss = loss(output_of(model, leaves, x), y)
         except Exception as error:  # noqa: BLE001 - what fails on a made-up example need not fail on real ones
             log.debug("the model fails on zeros, so no layer is tapped: %r", error)
             return {}
-    used = list(taps.calls) if value.requires_grad else []
-    others = torch.autograd.grad(value, [leaves[name] for name in used], allow_unused=True) if used else ()
-    elsewhere = {name for name, other in zip(used, others, strict=True) if other is not None}
-    alone = {name for name, calls in taps.calls.items() if calls == 1} - elsewhere - taps.overwritten()
-    return {weight: layer for weight, layer in taps.layers.items() if {weight, layer.bias} <= alone | {None}}
+
+    called_once = {name for name, calls in taps.calls.items() if calls == 1}
+    used_elsewhere = _find_reached(trial_loss, {name: leaves[name] for name in taps.calls})
+    tappable = called_once - used_elsewhere - taps.overwritten()
+    layers = {}
+    for name, layer in taps.layers.items():
+        if name in tappable and (layer.bias is None or layer.bias in tappable):
+            layers[name] = layer
+    return layers
+
+
+def _find_reached(loss: Tensor, leaves: Mapping[str, Tensor]) -> set[str]:
+    """Return the names of the leaves that the gradient of `loss` reaches."""
+    if not loss.requires_grad or not leaves:
+        return set()
+    gradients = torch.autograd.grad(loss, list(leaves.values()), allow_unused=True)
+    return {name for name, gradient in zip(leaves, gradients, strict=True) if gradient is not None}

@@ -1,14 +1,14 @@
 """Clipped sums over rows that are loaded when their slot comes up, and that may differ in shape.
 
-Slots are taken in blocks of a public size. A pass computes one block's worth of rows of one shape, and its other places
-are holes. A row's place in its pass is its slot modulo the block. Its gradient therefore depends on the row, its shape
-and its slot alone, as in `learners.neural.per_example.slots`.
+Slots are processed in blocks of a public size. A pass computes up to one block of rows of one shape, and its other
+positions are padding. A row's position in its pass is its slot modulo the block size. Its gradient therefore depends
+only on the row, its shape and its slot.
 
-Where shapes vary, most places of a pass would be holes. So rows of different blocks may share a pass, each in its own
-place. Other rows then decide which pass a row is in, but that changes only the order of a float64 sum, which
+If shapes vary, most positions of a pass would be padding. So rows of different blocks may share a pass, each in its own
+position. Other rows then decide which pass a row is in, but that changes only the order of a float64 sum, which
 `clipped_sum.rounding` covers.
 
-A row that `path_choice` does not vectorise is a hole in all passes, and `general_path` adds its gradient.
+A row that `path_choice` does not vectorise is left out of all passes, and `general_path` adds its gradient.
 """
 
 from collections import defaultdict
@@ -39,16 +39,17 @@ from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.privacy.checks import positive
 
-_SHARED_SLOTS = 512  # whose rows may share passes; a checkpoint can be saved only after all of them
-_SHARED_BYTES = 2**24  # of rows that wait for their pass
+_SHARED_SLOTS = 512  # the most slots whose rows share passes; a checkpoint can be saved only after all of them
+_SHARED_BYTES = 2**24  # the memory for rows that wait for their pass
 _GENERAL_BLOCK = 16  # rows on the general path after which a checkpoint can be saved
 _SPAN_BATCHES = 4  # micro-batches that each rank computes before a checkpoint can be saved
 
-_Waiting = defaultdict[tuple[Hashable, int], list[dict[int, Any]]]  # by shape and size, each pass's rows by place
+_OpenPasses = defaultdict[tuple[Hashable, int], list[dict[int, Any]]]
+"""The passes being filled, by layout and block size. Each pass maps a position to its row."""
 
 
 class Pass(NamedTuple):
-    """Rows of one shape that go through the model together, and their places."""
+    """Rows of one shape that go through the model together, and their positions in the batch."""
 
     layout: Hashable
     inputs: Any
@@ -57,10 +58,10 @@ class Pass(NamedTuple):
 
 
 class Work(NamedTuple):
-    """What is computed between two checkpoints.
+    """The rows that are computed between two checkpoints.
 
     Attributes:
-        done: how many slots are done after it.
+        done: the number of finished slots after this work.
         singles: the rows that take the general path, by slot.
     """
 
@@ -77,7 +78,7 @@ class LazyRows:
         load: returns (inputs, targets) of one row as a batch of one, on the model's device.
         block: how many slots are computed at a time. It must not depend on the data.
         shares_passes: whether rows of different blocks share passes.
-        is_common: as for `PathChooser`.
+        is_common: whether many examples are expected to have an axis of a given length (see `PathChooser`).
     """
 
     count: int
@@ -95,61 +96,75 @@ class LazyRows:
 
     def plan_work(self, slots: Slots, is_vectorised: Callable[[Row], bool], done: int = 0) -> Iterator[Work]:
         """Yield the work for the slots after the first `done`."""
-        waiting: _Waiting = defaultdict(list)
+        waiting: _OpenPasses = defaultdict(list)
         singles: dict[int, Row] = {}
-        held = 0
+        waiting_bytes = 0
         for block in micro_batches(len(slots), self.block, done):
-            seats = slots[block]
-            for place in np.flatnonzero(seats != HOLE).tolist():
-                row = self.load(int(seats[place]))
-                if all(isinstance(leaf, torch.Tensor) and not leaf.numel() for leaf in list_leaves(row[0])):
-                    continue  # an example without rows is a hole
+            block_slots = slots[block]
+            for position in np.flatnonzero(block_slots != HOLE).tolist():
+                row = self.load(int(block_slots[position]))
+                if _has_no_inputs(row):
+                    continue  # treated as an empty slot
                 if is_vectorised(row):
-                    _seat_row(waiting[describe_layout(row), len(seats)], place, row)
+                    _assign_to_pass(waiting[describe_layout(row), len(block_slots)], position, row)
                 else:
-                    singles[block.start + place] = row
-                held += sum(tensor.numel() * tensor.itemsize for tensor in list_tensors(row))
-            has_only_singles = not waiting and len(singles) >= _GENERAL_BLOCK  # which gain nothing by waiting
-            is_full = block.stop - done >= _SHARED_SLOTS or held >= _SHARED_BYTES or has_only_singles
-            if is_full or block.stop == len(slots) or not self.shares_passes:
-                passes = [_join_pass(*key, rows) for key, some in waiting.items() for rows in some]
-                yield Work(block.stop, passes, singles)
+                    singles[block.start + position] = row
+                waiting_bytes += sum(tensor.numel() * tensor.itemsize for tensor in list_tensors(row))
+
+            has_only_singles = not waiting and len(singles) >= _GENERAL_BLOCK  # they gain nothing by waiting
+            is_full = block.stop - done >= _SHARED_SLOTS or waiting_bytes >= _SHARED_BYTES
+            is_last = block.stop == len(slots)
+            if has_only_singles or is_full or is_last or not self.shares_passes:
+                yield Work(block.stop, _join_passes(waiting), singles)
                 waiting = defaultdict(list)
                 singles = {}
-                held = 0
+                waiting_bytes = 0
                 done = block.stop
 
 
 def split_stacked(inputs: Any, targets: Any) -> LazyRows:
-    """Return two tensors as rows."""
-    return LazyRows(len(inputs), lambda index: (inputs[index, None], targets[index, None]), _GENERAL_BLOCK)
+    """Return a tensor of inputs and a tensor of targets as lazy rows."""
+
+    def load_row(index: int) -> Row:
+        return inputs[index, None], targets[index, None]
+
+    return LazyRows(len(inputs), load_row, _GENERAL_BLOCK)
 
 
-def _seat_row(passes: list[dict[int, Any]], place: int, row: tuple[Any, Any]) -> None:
-    """Put a row into the first pass in which its place is free."""
+def _has_no_inputs(row: Row) -> bool:
+    inputs, _ = row
+    return all(isinstance(leaf, torch.Tensor) and leaf.numel() == 0 for leaf in list_leaves(inputs))
+
+
+def _assign_to_pass(passes: list[dict[int, Any]], position: int, row: Row) -> None:
+    """Put a row into the first pass in which its position is free."""
     for rows in passes:
-        if place not in rows:
-            rows[place] = row
+        if position not in rows:
+            rows[position] = row
             return
-    passes.append({place: row})
+    passes.append({position: row})
 
 
-def _join_pass(layout: Hashable, places: int, rows: dict[int, Any]) -> Pass:
-    slots = np.full(places, HOLE, dtype=np.int64)
-    slots[list(rows)] = np.arange(len(rows))
-    inputs, targets = join_rows(list(rows.values()))
-    return Pass(layout, inputs, targets, slots)
+def _join_passes(waiting: _OpenPasses) -> list[Pass]:
+    passes = []
+    for (layout, block_size), open_passes in waiting.items():
+        for rows_by_position in open_passes:
+            slots = np.full(block_size, HOLE, dtype=np.int64)
+            slots[list(rows_by_position)] = np.arange(len(rows_by_position))
+            inputs, targets = join_rows(list(rows_by_position.values()))
+            passes.append(Pass(layout, inputs, targets, slots))
+    return passes
 
 
 class LazyClippedGradients:
-    """What `ClippedGradients` does, for `LazyRows` and on both paths.
+    """Sums the clipped gradients of `LazyRows`, with each row on the vectorised or the general path.
 
     Args:
-        own: what the paths are chosen by; None takes the model's present weights.
+        own: the weights at which each example's path is chosen; None uses the model's current weights.
 
     Attributes:
         singles: how many rows of the last sum took the general path.
-        error: the last error that one of them raised. Both are private.
+        error: the last error that one of these rows raised. Neither attribute may leave the site.
     """
 
     def __init__(self, model: nn.Module, loss: Loss, clip_norm: float, own: OwnModel | None = None) -> None:
@@ -180,34 +195,42 @@ class LazyClippedGradients:
         all_slots: int,
         saves: Checkpointer = NO_CHECKPOINTS,
     ) -> int:
-        """Do what `ClippedGradients.add_to` does. `total` and `sums` are from `allocate_sums`."""
+        """Add the clipped gradients to the sum, and return how many examples count as 0.
+
+        Args:
+            total, sums: the flat sum and its views by parameter, from `allocate_sums`.
+            all_slots: the length of the whole sum, of which `slots` may be a span. It sets the margin for rounding.
+        """
         clip_norm = self._clip_norm * (1 - rounding(all_slots, len(total)))
-        kept = {**sums, SLOTS: torch.from_numpy(slots.copy())}
-        place: dict[str, Any] = {"slots": 0, "non_finite": 0, "key": draw_key().hex()}
-        place |= resume(saves, kept, None)
+        checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
+        progress: dict[str, Any] = {"slots": 0, "non_finite": 0, "key": draw_key().hex()}
+        progress |= resume(saves, checkpointed, optimizer=None)
+        secret_key = bytes.fromhex(progress["key"])
+
         general = GeneralPath(self._model, self._loss, self._own.load_base)
         is_vectorised = choose_paths(general, self._own, rows)
         self.singles = 0
         self.error = None
-        for done, passes, singles in rows.plan_work(kept[SLOTS].numpy(), is_vectorised, place["slots"]):
-            for layout, inputs, targets, seats in passes:
-                key = (layout, all_slots)
-                if key not in self._by_shape:
-                    self._by_shape[key] = ClippedGradients(
+        for work in rows.plan_work(checkpointed[SLOTS].numpy(), is_vectorised, progress["slots"]):
+            for layout, inputs, targets, pass_slots in work.passes:
+                if (layout, all_slots) not in self._by_shape:
+                    self._by_shape[layout, all_slots] = ClippedGradients(
                         self._model, self._loss, clip_norm, rows.block, in_float64=rows.shares_passes
                     )
-                place["non_finite"] += self._by_shape[key].add_to(sums, inputs, targets, seats, state=general.state)
-            if singles:
-                general.error = self.error  # and not that of a trial
-                place["non_finite"] += general.add_clipped(total, singles, clip_norm, bytes.fromhex(place["key"]))
-                self.singles, self.error = self.singles + len(singles), general.error
-            saves.step_done(partial(snapshot, kept, None, place | {"slots": done}))
-        return int(place["non_finite"])
+                vectorised = self._by_shape[layout, all_slots]
+                progress["non_finite"] += vectorised.add_to(sums, inputs, targets, pass_slots, state=general.state)
+            if work.singles:
+                general.error = self.error  # discard any error of a trial
+                progress["non_finite"] += general.add_clipped(total, work.singles, clip_norm, secret_key)
+                self.singles += len(work.singles)
+                self.error = general.error
+            saves.step_done(partial(snapshot, checkpointed, None, progress | {"slots": work.done}))
+        return int(progress["non_finite"])
 
 
 def choose_paths(general: GeneralPath, own: OwnModel, rows: LazyRows) -> Callable[[Row], bool]:
-    """Return whether a row is vectorised. None is if they are computed one at a time anyway."""
-    if rows.block < _GENERAL_BLOCK:
+    """Return a function that decides whether a row takes the vectorised path."""
+    if rows.block < _GENERAL_BLOCK:  # the rows are computed one at a time anyway
         return lambda _: False
     return PathChooser(general, own, rows.is_common).is_vectorised
 
@@ -224,18 +247,20 @@ class RowSums:
     def __call__(self, sample: Slots | None, slots: Slots, saves: Checkpointer) -> ClippedSum:
         """Return the sum over the rows whose numbers are in `sample`, or over all if it is None."""
         if self.stacked is None:
-            return self.lazy(self.rows if sample is None else self.rows[sample], slots, saves)
+            rows = self.rows if sample is None else self.rows[sample]
+            return self.lazy(rows, slots, saves)
         gradients, inputs, targets = self.stacked
-        chosen = slice(None) if sample is None else sample
-        return gradients(inputs[chosen], targets[chosen], slots, saves)
+        selection = slice(None) if sample is None else sample
+        return gradients(inputs[selection], targets[selection], slots, saves)
 
     def measure_spans(self) -> tuple[int, int]:
-        """Return the slots of a micro-batch, and the most that a rank computes at a time. Neither depends on a row."""
-        wanted = self.rows.block
+        """Return the slots per micro-batch, and the most slots per span of a rank. Neither depends on a row."""
+        requested_size = self.rows.block
         if self.stacked is not None:
             gradients, inputs, targets = self.stacked
-            wanted = gradients.find_micro_batch(inputs, targets)
-        micro_batch = next(micro_batches(wanted, wanted)).stop
+            requested_size = gradients.find_micro_batch(inputs, targets)
+        first_batch = next(micro_batches(requested_size, requested_size))
+        micro_batch = first_batch.stop  # the requested size after rounding
         if self.rows.shares_passes:
             return micro_batch, _SHARED_SLOTS
         return micro_batch, _SPAN_BATCHES * max(micro_batch, _GENERAL_BLOCK)
@@ -262,10 +287,10 @@ def bind_rows(
     targets: Any,
     own: OwnModel | None = None,
 ) -> RowSums:
-    """Return sum(sample, slots, saves) over two tensors or, if `inputs` is one, over `LazyRows`.
+    """Return the `RowSums` of a data set, given as two tensors or as `LazyRows` in `inputs`.
 
-    The rows of two tensors have one shape, which no row decides. So here a task's error is raised if it fails on every
-    synthetic row.
+    All rows of two tensors have the same shape, which no single row decides. So if the task fails on every synthetic
+    row of that shape, its error reveals no row, and is raised here.
     """
     own = own or copy_trained(model)
     lazy = LazyClippedGradients(model, loss, clip_norm, own)
@@ -273,11 +298,11 @@ def bind_rows(
         return RowSums(model, inputs, lazy)
     chooser = PathChooser(GeneralPath(model, loss, own.load_base), own)
     rows = split_stacked(inputs, targets)
-    like = seated((inputs, targets), np.array([HOLE]))
-    if chooser.is_vectorised(like):
+    zero_row = seated((inputs, targets), np.array([HOLE]))
+    if chooser.is_vectorised(zero_row):
         gradients = ClippedGradients(model, loss, clip_norm, micro_batch, load_base=own.load_base)
         return RowSums(model, rows, lazy, (gradients, inputs, targets))
-    error = chooser.find_constant_error(like)
+    error = chooser.find_constant_error(zero_row)
     if error is not None:
         raise error
     return RowSums(model, rows, lazy)

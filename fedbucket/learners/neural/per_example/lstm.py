@@ -1,6 +1,6 @@
-"""An LSTM step by step, so that its weights can be tapped, and torch can take it example by example.
+"""An LSTM computed step by step, so that its weights can be tapped and `vmap` can batch it.
 
-torch's own LSTM is one function, of which `vmap` knows no gradient in one piece.
+torch's own LSTM is one fused function, whose gradient `vmap` cannot batch.
 """
 
 from collections.abc import Sequence
@@ -28,46 +28,65 @@ def lstm(
     bidirectional: bool,
     batch_first: bool = False,
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Answer for torch's function of that name."""
+    """Compute `torch.lstm` with taps. Return the outputs, the final hidden states and the final cell states."""
     directions = 2 if bidirectional else 1
-    each = len(weights) // (layers * directions)
-    rows = input.transpose(0, 1) if batch_first else input
-    ends = []
+    weights_per_direction = len(weights) // (layers * directions)
+    initial_hidden, initial_cells = hx
+    sequence = input.transpose(0, 1) if batch_first else input
+
+    final_hidden = []
+    final_cells = []
     for layer in range(layers):
         outputs = []
-        for place in range(layer * directions, (layer + 1) * directions):
-            backwards = place % directions == 1
-            state = (hx[0][place], hx[1][place])
-            own = weights[place * each : (place + 1) * each]
-            output, *end = _run(taps, rows.flip(0) if backwards else rows, state, own, has_biases)
-            outputs.append(output.flip(0) if backwards else output)
-            ends.append(end)
-        rows = torch.cat(outputs, dim=-1)
+        for direction in range(directions):
+            index = layer * directions + direction
+            state = (initial_hidden[index], initial_cells[index])
+            start = index * weights_per_direction
+            layer_weights = weights[start : start + weights_per_direction]
+            if direction == 0:
+                output, hidden, cell = _run_direction(taps, sequence, state, layer_weights, has_biases)
+            else:
+                output, hidden, cell = _run_direction(taps, sequence.flip(0), state, layer_weights, has_biases)
+                output = output.flip(0)
+            outputs.append(output)
+            final_hidden.append(hidden)
+            final_cells.append(cell)
+        sequence = torch.cat(outputs, dim=-1)
         if dropout and train and layer < layers - 1:
-            rows = functional.dropout(rows, dropout)
-    hidden, cells = zip(*ends, strict=True)
-    return rows.transpose(0, 1) if batch_first else rows, torch.stack(hidden), torch.stack(cells)
+            sequence = functional.dropout(sequence, dropout)
+
+    if batch_first:
+        sequence = sequence.transpose(0, 1)
+    return sequence, torch.stack(final_hidden), torch.stack(final_cells)
 
 
-def _run(
-    taps: "Taps", rows: Tensor, state: tuple[Tensor, Tensor], weights: Sequence[Tensor], has_biases: bool
+def _run_direction(
+    taps: "Taps", sequence: Tensor, state: tuple[Tensor, Tensor], weights: Sequence[Tensor], has_biases: bool
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Return all outputs of one direction of one layer, its last output, and its last cell; time comes first."""
-    inward, again, *others = weights
-    biases = others[:2] if has_biases else (None, None)
-    projection = others[-1] if len(others) % 2 else None
-    gates = taps.linear(rows, inward, biases[0])
-    recurrent, bias = taps.cut(again, biases[1])
-    gates = taps.tap(gates if bias is None else gates + bias, again, biases[1], gates, of_linear)
-    (output, cell) = state
-    outputs = []
-    for own in gates.unbind(0):
-        outputs.append(output)
-        found = own + functional.linear(output, recurrent)
-        let_in, forget, _, let_out = found.sigmoid().chunk(4, dim=-1)
-        cell = forget * cell + let_in * found.chunk(4, dim=-1)[2].tanh()
-        output = let_out * cell.tanh()
+    """Run one direction of a layer, with time first. Return all outputs, and the last hidden and cell state."""
+    input_weight, hidden_weight, *optional = weights
+    input_bias, hidden_bias = optional[:2] if has_biases else (None, None)
+    has_projection = len(optional) % 2 == 1
+    projection = optional[-1] if has_projection else None
+
+    # The recurrent layer's output is added to these terms, so one tap on them gives its δ for all time steps.
+    input_terms = taps.linear(sequence, input_weight, input_bias)
+    detached_weight, detached_bias = taps.cut(hidden_weight, hidden_bias)
+    if detached_bias is not None:
+        input_terms = input_terms + detached_bias
+    input_terms = taps.tap(input_terms, hidden_weight, hidden_bias, input_terms, of_linear)
+
+    hidden, cell = state
+    previous_hidden = []
+    for input_term in input_terms.unbind(0):
+        previous_hidden.append(hidden)
+        gates = input_term + functional.linear(hidden, detached_weight)
+        input_gate, forget_gate, _, output_gate = gates.sigmoid().chunk(4, dim=-1)
+        _, _, candidate, _ = gates.chunk(4, dim=-1)
+        cell = forget_gate * cell + input_gate * candidate.tanh()
+        hidden = output_gate * cell.tanh()
         if projection is not None:
-            output = functional.linear(output, projection)
-    taps.saw(again, torch.stack(outputs))
-    return torch.stack([*outputs[1:], output]), output, cell
+            hidden = functional.linear(hidden, projection)
+
+    taps.saw(hidden_weight, torch.stack(previous_hidden))  # the recurrent layer's inputs are known only now
+    return torch.stack([*previous_hidden[1:], hidden]), hidden, cell

@@ -1,4 +1,4 @@
-"""The size of a micro-batch. Too large a size is refused, for the system would end the process without a word."""
+"""Choose the size of a micro-batch, and refuse one so large that the operating system would kill the process."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -15,31 +15,38 @@ from fedbucket.protocol.errors import UnsupportedModel
 
 _memory_bytes = cache(memory_bytes)
 _ADVICE = "set a smaller micro_batch in client.toml (16, or 1 for one at a time), or add memory; nothing was charged"
-_MOST = 1024  # slots that are computed together, unless the client asks for more
-_HELD = 2**20  # elements of these rows and of their layers' outputs: more would leave the cache
-_GRADIENTS = 2**25  # elements of their gradients, should these have to be formed as a whole
-_MODEST = (2**18, 2**21)  # elements held of one row, and weights, up to which twice the usual slots are taken
+_MAX_SLOTS = 1024  # per micro-batch, unless the client asks for more
+_MAX_ACTIVATIONS = 2**20  # elements of a micro-batch's inputs and layer outputs; more would not fit into the cache
+_MAX_GRADIENT_ELEMENTS = 2**25  # per micro-batch, in case its gradients must be formed in full
+# Up to these sizes, a model gets twice the default micro-batch.
+_MODEST_ACTIVATIONS = 2**18
+_MODEST_WEIGHTS = 2**21
 
 
 def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -> int:
-    """Return how many slots to compute together: by shapes alone, or a row could move the others.
+    """Return how many slots to compute together. Only shapes decide that, so no row can affect the others.
 
-    They are 64, or 128 of a modest model, or up to 1024 of a small one of linear layers: for fewer, Python takes long.
-    Only tapped layers show what they make of a row. A frozen encoder may make far more.
+    The default is 64. To reduce Python's overhead, a modest model gets 128, and a small model of linear layers up to
+    1024.
 
     Args:
-        layers: those that are tapped, by weight.
+        layers: the tapped layers, by the name of their weight.
         row: the number of elements of an example.
     """
-    named = (*model.named_parameters(), *model.named_buffers())
-    if not layers or any(each.ndim > 1 and name not in layers for name, each in named):
-        return DEFAULT_MICRO_BATCH
-    weights = sum(each.numel() for each in model.parameters() if each.requires_grad)
-    held = row + sum(layer.shape.numel() for layer in layers.values())
+    tensors = (*model.named_parameters(), *model.named_buffers())
+    has_untapped_matrix = any(tensor.ndim > 1 and name not in layers for name, tensor in tensors)
+    if not layers or has_untapped_matrix:
+        return DEFAULT_MICRO_BATCH  # the activations of an untapped layer, such as a frozen encoder, are unknown
+
+    weights = sum(weight.numel() for weight in model.parameters() if weight.requires_grad)
+    activations = row + sum(layer.shape.numel() for layer in layers.values())
     scores = sum(layer.shape[:-1].numel() ** 2 for layer in layers.values())  # attention may pair all vectors
-    size = DEFAULT_MICRO_BATCH * (2 if held + scores <= _MODEST[0] and weights <= _MODEST[1] else 1)
+    size = DEFAULT_MICRO_BATCH
+    if activations + scores <= _MODEST_ACTIVATIONS and weights <= _MODEST_WEIGHTS:
+        size *= 2
     if all(layer.gradient is of_linear for layer in layers.values()):
-        return max(size, min(_MOST, _HELD // held, _GRADIENTS // weights))
+        largest_size = min(_MAX_SLOTS, _MAX_ACTIVATIONS // activations, _MAX_GRADIENT_ELEMENTS // weights)
+        return max(size, largest_size)
     return size
 
 
@@ -48,14 +55,17 @@ def room_for(slots: int, parameters: Mapping[str, Tensor], layers: Mapping[str, 
     """Raise UnsupportedModel if the gradients of so many slots exceed all memory, or if torch runs out of it.
 
     Args:
-        parameters: what is trained, by name.
-        layers: those that are tapped, by weight. They hold the gradient of their output in place of the weight's.
+        parameters: the trained parameters, by name.
+        layers: the tapped layers, by weight. They hold the gradient of their output instead of their weight's.
     """
-    on_cpu = {name: each for name, each in parameters.items() if each.is_cpu}  # a GPU raises an error itself
-    least = slots * sum(layers.get(name, each).shape.numel() * each.itemsize for name, each in on_cpu.items())
-    if least > _memory_bytes():
+    needed_bytes = 0
+    for name, parameter in parameters.items():
+        if parameter.is_cpu:  # a GPU raises an error itself
+            shape = layers[name].shape if name in layers else parameter.shape
+            needed_bytes += slots * shape.numel() * parameter.itemsize
+    if needed_bytes > _memory_bytes():
         raise UnsupportedModel(
-            f"micro_batch: the gradients of {slots} examples take {least / 1e9:.1f} GB, and this machine has "
+            f"micro_batch: the gradients of {slots} examples take {needed_bytes / 1e9:.1f} GB, and this machine has "
             f"{_memory_bytes() / 1e9:.1f} GB of memory: {_ADVICE}"
         )
     try:

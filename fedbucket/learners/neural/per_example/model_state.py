@@ -1,4 +1,4 @@
-"""Undoes what an example leaves in a model and its loss: in attributes, containers, hooks, weights and buffers.
+"""Undo an example's side effects on a model and its loss: in attributes, containers, hooks, weights and buffers.
 
 Globals, class attributes, closures and the state of compiled code are out of reach.
 """
@@ -25,7 +25,7 @@ LoadBase = Callable[[], Mapping[str, Tensor]]
 
 _CONTAINERS = (OrderedDict, dict, list, set, deque, bytearray)
 _LARGEST_COPIED = 2**14  # elements of a frozen weight; a larger one is only watched
-_SAMPLED = 61  # values of a watched weight that are compared
+_SAMPLE_SIZE = 61  # values of a watched weight that are compared
 
 
 class ModelState:
@@ -41,21 +41,21 @@ class ModelState:
 
     def __init__(self, model: nn.Module, load_base: LoadBase | None = None, loss: object = None) -> None:
         objects = _list_objects(model, loss)
-        large = {name: each for name, each in model.named_parameters() if _is_large_and_frozen(each)}
-        watched = set(map(id, large.values()))
-        tensors = [each for each in objects if isinstance(each, Tensor) and not each.is_meta]
-        self.generators = [each for each in objects if isinstance(each, GENERATORS)]
-        self._containers = _Containers([each for each in objects if isinstance(each, _CONTAINERS)])
-        self._tensors = [_TensorState(each, is_copied=id(each) not in watched) for each in tensors]
-        self._base = _WatchedBase(large, load_base)
-        self._arrays = [(each, each.copy()) for each in objects if _is_writable_array(each)]
-        slots = [(each, name) for each in objects for name in list_slots(each.__class__)]
-        slots += [(layer, "__class__") for layer in objects if isinstance(layer, nn.Module)]  # parametrising sets it
-        self._slots = [(owner, name, getattr(owner, name, MISSING)) for owner, name in slots]
+        self.generators = [value for value in objects if isinstance(value, GENERATORS)]
+        self._containers = _Containers([value for value in objects if isinstance(value, _CONTAINERS)])
+
+        large_weights = {name: weight for name, weight in model.named_parameters() if _is_large_and_frozen(weight)}
+        watched_ids = {id(weight) for weight in large_weights.values()}
+        tensors = [value for value in objects if isinstance(value, Tensor) and not value.is_meta]
+        self._tensors = [_TensorState(tensor, is_copied=id(tensor) not in watched_ids) for tensor in tensors]
+        self._base = _WatchedBase(large_weights, load_base)
+
+        self._arrays = [(value, value.copy()) for value in objects if _is_writable_array(value)]
+        self._slots = _read_slots(objects)
 
     @contextmanager
     def isolate(self) -> Iterator[None]:
-        """Undo afterwards whatever the block does to the model. Every private pass runs in such a block."""
+        """Restore this state after the block. Every private pass runs in such a block."""
         try:
             yield
         finally:
@@ -78,17 +78,28 @@ class _Containers:
     """Dicts, lists and sets. A model has thousands that rarely change, so all are first compared at once."""
 
     def __init__(self, containers: list[Any]) -> None:
-        self._empty = [each for each in containers if not each]
-        self._filled = [(each, [list(view) for view in _list_views(each)]) for each in containers if each]
-        self._views = [view for each, _ in self._filled for view in _list_views(each)]
+        self._empty = []
+        self._filled = []
+        self._views = []  # live views, which show later changes
+        for container in containers:
+            if not container:
+                self._empty.append(container)
+                continue
+            views = _list_views(container)
+            contents = [list(view) for view in views]
+            self._filled.append((container, contents))
+            self._views += views
         self._lengths = list(map(len, self._views))
         self._items = list(chain.from_iterable(self._views))
 
     def restore(self) -> None:
-        for container in filter(None, self._empty):
-            _find_base_class(container).clear(container)
+        for container in self._empty:
+            if container:
+                _find_base_class(container).clear(container)
+
         has_same_lengths = list(map(len, self._views)) == self._lengths
-        if has_same_lengths and all(map(is_, chain.from_iterable(self._views), self._items)):
+        current_items = chain.from_iterable(self._views)
+        if has_same_lengths and all(map(is_, current_items, self._items)):
             return
         for container, contents in self._filled:
             if not all(map(_has_items, _list_views(container), contents)):
@@ -96,16 +107,18 @@ class _Containers:
 
 
 class _TensorState:
-    """Where a tensor's memory is, its place in autograd and, if `is_copied`, its values."""
+    """A tensor's storage, its role in autograd and, if `is_copied`, its values."""
 
     def __init__(self, tensor: Tensor, is_copied: bool) -> None:
         self._tensor = tensor
         self._memory = tensor.data
         self._is_leaf = tensor.is_leaf
         self._requires_grad = tensor.requires_grad
-        self._hooks = {key for hooks in find_tensor_hooks(tensor) for key in hooks}
+        self._hook_ids = set(chain.from_iterable(find_tensor_hooks(tensor)))
         self._writable = _without_repeats(self._memory)
-        self._values = self._writable.clone() if is_copied and not tensor.is_inference() else None
+        self._values: Tensor | None = None
+        if is_copied and not tensor.is_inference():
+            self._values = self._writable.clone()
 
     def restore(self) -> None:
         tensor = self._tensor
@@ -114,12 +127,13 @@ class _TensorState:
         tensor.data = self._memory
         if self._is_leaf:
             if not tensor.is_leaf:
-                tensor.detach_()  # of a view it raises, which fails the round: the next example would see the graph
+                # For a view this raises and fails the round. Otherwise the next example would see the graph.
+                tensor.detach_()
             if tensor.requires_grad != self._requires_grad:
                 tensor.requires_grad_(self._requires_grad)
             tensor.grad = None
         for hooks in find_tensor_hooks(tensor):
-            for key in hooks.keys() - self._hooks:
+            for key in hooks.keys() - self._hook_ids:
                 del hooks[key]
 
 
@@ -133,22 +147,26 @@ class _WatchedBase:
     def __init__(self, weights: Mapping[str, Tensor], load: LoadBase | None) -> None:
         self._weights = weights
         self._load = load
-        self._originals = {} if load else {name: each.detach().clone() for name, each in weights.items()}
-        self._places = {name: _spread_places(each) for name, each in weights.items()}
-        self._marks = {name: self._read_mark(name) for name in weights}
+        self._originals: dict[str, Tensor] = {}
+        if load is None:
+            self._originals = {name: weight.detach().clone() for name, weight in weights.items()}
+        self._sampled_indices = {name: _evenly_spaced_indices(weight) for name, weight in weights.items()}
+        self._fingerprints = {name: self._read_fingerprint(name) for name in weights}
 
     def restore(self) -> None:
-        changed = [name for name, mark in self._marks.items() if self._read_mark(name) != mark]
-        if self._load is not None and not self._originals.keys() >= set(changed):
+        changed = [
+            name for name, fingerprint in self._fingerprints.items() if self._read_fingerprint(name) != fingerprint
+        ]
+        if self._load is not None and any(name not in self._originals for name in changed):
             base = self._load()
             self._originals |= {name: base[name] for name in changed}
         for name in changed:
             self._weights[name].data.copy_(self._originals[name])
-            self._marks[name] = self._read_mark(name)
+            self._fingerprints[name] = self._read_fingerprint(name)
 
-    def _read_mark(self, name: str) -> object:
+    def _read_fingerprint(self, name: str) -> object:
         weight = self._weights[name]
-        return count_writes(weight), weight.take(self._places[name]).tolist()
+        return count_writes(weight), weight.take(self._sampled_indices[name]).tolist()
 
 
 def _list_objects(model: nn.Module, loss: object) -> list[Any]:
@@ -159,8 +177,18 @@ def _list_objects(model: nn.Module, loss: object) -> list[Any]:
         objects.append(part)
         if isinstance(part, torch.jit.ScriptModule):
             objects += [*part.parameters(), *part.buffers()]
-    by_identity = {id(each): each for each in objects if type(each) not in PLAIN_TYPES}
+    by_identity = {id(value): value for value in objects if type(value) not in PLAIN_TYPES}
     return list(by_identity.values())
+
+
+def _read_slots(objects: list[Any]) -> list[tuple[Any, str, Any]]:
+    """Return (owner, name, value) for the attributes outside `__dict__`: those in `__slots__`, and a layer's class."""
+    slots: list[tuple[Any, str]] = []
+    for owner in objects:
+        slots.extend((owner, name) for name in list_slots(owner.__class__))
+    # Parametrising a layer changes its class.
+    slots += [(layer, "__class__") for layer in objects if isinstance(layer, nn.Module)]
+    return [(owner, name, getattr(owner, name, MISSING)) for owner, name in slots]
 
 
 def _is_outside_loss(value: Any) -> bool:
@@ -173,8 +201,8 @@ def _is_outside_loss(value: Any) -> bool:
     return isinstance(value, Dataset | DataLoader) or str(type(value).__module__).startswith("fedbucket.")
 
 
-def _spread_places(tensor: Tensor) -> Tensor:
-    return torch.arange(_SAMPLED, device=tensor.device) * (tensor.numel() - 1) // (_SAMPLED - 1)
+def _evenly_spaced_indices(tensor: Tensor) -> Tensor:
+    return torch.arange(_SAMPLE_SIZE, device=tensor.device) * (tensor.numel() - 1) // (_SAMPLE_SIZE - 1)
 
 
 def _is_large_and_frozen(weight: Tensor) -> bool:
@@ -189,7 +217,8 @@ def _without_repeats(tensor: Tensor) -> Tensor:
     """Return a view that can be written to: an expanded tensor has one memory location for many elements."""
     if tensor.layout != torch.strided or all(tensor.stride()):
         return tensor
-    return tensor[tuple(slice(None) if stride else slice(1) for stride in tensor.stride())]
+    index = tuple(slice(1) if stride == 0 else slice(None) for stride in tensor.stride())
+    return tensor[index]
 
 
 def _set_slot(owner: Any, name: str, value: Any) -> None:
@@ -217,12 +246,12 @@ def _has_items(view: Any, items: list[Any]) -> bool:
 
 
 def _refill(container: Any, contents: list[list[Any]]) -> None:
-    kind = _find_base_class(container)
-    kind.clear(container)
+    base_class = _find_base_class(container)
+    base_class.clear(container)
     if isinstance(container, dict):
         for key, value in zip(*contents, strict=True):
-            kind.__setitem__(container, key, value)
-    elif kind is set:
-        kind.update(container, contents[0])
+            base_class.__setitem__(container, key, value)
+    elif base_class is set:
+        base_class.update(container, contents[0])
     else:
-        kind.extend(container, contents[0])
+        base_class.extend(container, contents[0])

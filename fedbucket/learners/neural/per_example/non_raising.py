@@ -1,8 +1,8 @@
-"""torch's common functions, without the errors that they raise at a value.
+"""Variants of common torch functions that return NaN where torch would raise an error for a value.
 
-A parent can choose weights that overflow at one row alone, or a buffer that sends one row's index out of its table. An
-error would keep the client silent, and the silence would tell of that row. Here the result is NaN, and a gradient or an
-update that is not finite counts as 0.
+A parent can choose weights that overflow for only one row, or a buffer that sends one row's index out of range. An
+error would stop the client's update, and the missing update would reveal that row. A gradient or an update that is not
+finite counts as 0 instead.
 """
 
 from collections.abc import Callable, Iterator
@@ -20,29 +20,37 @@ from fedbucket.learners.neural.torch_internals import skip_distribution_checks
 @contextmanager
 def quietly() -> Iterator[None]:
     """Let binary cross entropy, embeddings and the densities of distributions raise no error at any value."""
-    with skip_distribution_checks(), _Quiet():
+    with skip_distribution_checks(), _NonRaisingMode():
         yield
 
 
-class _Quiet(TorchFunctionMode):
+class _NonRaisingMode(TorchFunctionMode):
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
-        return _ANSWERS.get(function, function)(*args, **(kwargs or {}))
+        implementation = _REPLACEMENTS.get(function, function)
+        return implementation(*args, **(kwargs or {}))
 
 
 def _binary_cross_entropy(output: Tensor, target: Tensor, **options: Any) -> Tensor:
-    both = [torch.where((each >= 0) & (each <= 1), each, 0.5) for each in (output, target)]
-    loss = functional.binary_cross_entropy(both[0], both[1], **options)
-    return loss + (output * torch.where((both[0] == output) & (both[1] == target), 0.0, torch.nan)).sum()
+    """Return the loss. If a value is outside [0, 1], the loss and its gradient are NaN."""
+    is_output_valid = (output >= 0) & (output <= 1)
+    is_target_valid = (target >= 0) & (target <= 1)
+    safe_output = torch.where(is_output_valid, output, 0.5)
+    safe_target = torch.where(is_target_valid, target, 0.5)
+    loss = functional.binary_cross_entropy(safe_output, safe_target, **options)
+    nan_if_invalid = torch.where(is_output_valid & is_target_valid, 0.0, torch.nan)
+    return loss + (output * nan_if_invalid).sum()
 
 
-def _embedding(places: Tensor, weight: Tensor, **options: Any) -> Tensor:
-    within = places.clamp(0, len(weight) - 1)
-    return functional.embedding(within, weight, **options).masked_fill((within != places)[..., None], torch.nan)
+def _embedding(indices: Tensor, weight: Tensor, **options: Any) -> Tensor:
+    safe_indices = indices.clamp(0, len(weight) - 1)
+    vectors = functional.embedding(safe_indices, weight, **options)
+    is_out_of_range = safe_indices != indices
+    return vectors.masked_fill(is_out_of_range[..., None], torch.nan)
 
 
-_ANSWERS: dict[Callable[..., Any], Callable[..., Any]] = {
+_REPLACEMENTS: dict[Callable[..., Any], Callable[..., Any]] = {
     functional.binary_cross_entropy: _binary_cross_entropy,
     functional.embedding: _embedding,
 }

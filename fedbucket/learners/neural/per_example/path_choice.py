@@ -29,20 +29,20 @@ from fedbucket.learners.neural.per_example.model_state import LoadBase
 from fedbucket.learners.neural.per_example.slots import HOLE, seated
 from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
 
-_KEY = b"trial"
-_SHORT = 16  # an axis up to this length has few possible lengths
+_TRIAL_KEY = b"trial"
+_SHORT_AXIS = 16  # an axis up to this length has few possible lengths
 _TOLERANCE = 0.05  # relative difference of the two paths' gradients; half precision needs about a fifth of it
-_REORDERING = 1e-5  # relative change of a gradient that another order of summation explains
-_NEGLIGIBLE = 1e-3  # of a gradient's norm: a weight's smaller part may be rounding alone
+_REORDERING_TOLERANCE = 1e-5  # relative change of a gradient that another order of summation explains
+_NEGLIGIBLE_SHARE = 1e-3  # below this share of the gradient's norm, a weight's part may be rounding error
 
 
 @dataclass(frozen=True)
 class OwnModel:
-    """What is known of the model as the task builds it, before a parent's weights are loaded.
+    """The model as the task builds it, before a parent's weights are loaded.
 
     Attributes:
         tensors: the values that trials run at, by name in `state_dict()`. Other tensors keep their present values.
-        load_base: as for `ModelState`.
+        load_base: reloads the frozen weights if an example overwrites them.
         verdicts: the results of trials, which hold for all rounds of a study.
     """
 
@@ -52,13 +52,15 @@ class OwnModel:
 
 
 def copy_trained(model: nn.Module) -> OwnModel:
-    """Return a model's present weights as its own, for a caller that has no task."""
-    return OwnModel({name: each.detach().clone() for name, each in model.named_parameters() if each.requires_grad})
+    """Return an `OwnModel` of the current weights, for a caller that has no task."""
+    weights = {name: weight.detach().clone() for name, weight in model.named_parameters() if weight.requires_grad}
+    return OwnModel(weights)
 
 
 def is_round_length(length: int) -> bool:
     """Return whether data are commonly cut or padded to a length: 2ᵏ, 3·2ᵏ or a multiple of 50."""
-    odd_factor = length // (length & -length)
+    power_of_two = length & -length  # the lowest set bit
+    odd_factor = length // power_of_two
     return odd_factor in (1, 3) or length % 50 == 0
 
 
@@ -77,7 +79,7 @@ class PathChooser:
 
     def __init__(self, general: GeneralPath, own: OwnModel, is_common: Callable[[int], bool] | None = None) -> None:
         self._general = general
-        self._own = own
+        self._task_model = own
         self._is_common = is_common
 
     def is_vectorised(self, row: Row) -> bool:
@@ -85,23 +87,23 @@ class PathChooser:
         if not _is_dense(row):
             return False
         key = (self._is_common, describe_layout(row))
-        if key not in self._own.verdicts:
-            varies = self._is_unpadded_bag(row) or self._has_rare_length(row)
-            self._own.verdicts[key] = not varies and self.passes("vmap", self._paths_agree, row)
-        return self._own.verdicts[key]
+        if key not in self._task_model.verdicts:
+            has_rare_shape = self._is_unpadded_bag(row) or self._has_rare_length(row)
+            self._task_model.verdicts[key] = not has_rare_shape and self.passes("vmap", self._paths_agree, row)
+        return self._task_model.verdicts[key]
 
     def passes(self, name: str, trial: Callable[[Row], bool], like: Row) -> bool:
         """Return whether a named trial succeeds on a synthetic row with the layout of `like`."""
         if not _is_dense(like):
             return False
         key = (name, describe_layout(like))
-        if key not in self._own.verdicts:
+        if key not in self._task_model.verdicts:
             try:
                 with self._at_own_weights():
-                    self._own.verdicts[key] = trial(make_synthetic_row(like))
+                    self._task_model.verdicts[key] = trial(make_synthetic_row(like))
             except (Exception, SystemExit):  # noqa: BLE001 - whatever the task, or torch under vmap, raises
-                self._own.verdicts[key] = False
-        return self._own.verdicts[key]
+                self._task_model.verdicts[key] = False
+        return self._task_model.verdicts[key]
 
     def find_constant_error(self, like: Row) -> BaseException | None:
         """Return the task's error if it fails on every synthetic row with the layout of `like`."""
@@ -113,68 +115,96 @@ class PathChooser:
 
     @contextmanager
     def _at_own_weights(self) -> Iterator[None]:
-        with keep_generators(), self._general.isolate(_KEY), warnings.catch_warnings(action="ignore"):
+        with keep_generators(), self._general.isolate(_TRIAL_KEY), warnings.catch_warnings(action="ignore"):
             for name, tensor in self._general.model.state_dict(keep_vars=True).items():
-                if name in self._own.tensors:
-                    tensor.data = self._own.tensors[name].to(tensor.device, copy=True)
+                if name in self._task_model.tensors:
+                    tensor.data = self._task_model.tensors[name].to(tensor.device, copy=True)
             yield
 
     def _has_gradient(self, row: Row) -> bool:
-        return self._general.run(self._general.differentiate, row, _KEY) is not None
+        return self._general.run(self._general.differentiate, row, _TRIAL_KEY) is not None
 
     def _is_unpadded_bag(self, row: Row) -> bool:
         """Return whether the input is a set of any number of vectors, without a mask. Any size is then a rare one."""
-        bag = row[0]
+        bag, targets = row
         if self._is_common is None or not isinstance(bag, Tensor) or not bag.is_floating_point():
             return False
-        if bag.ndim != 3 or bag.shape[1] <= _SHORT:
+        if bag.ndim != 3 or bag.shape[1] <= _SHORT_AXIS:
             return False
-        return self.passes("order", self._ignores_order, (bag[:, :_SHORT], row[1]))
+        return self.passes("order", self._ignores_order, (bag[:, :_SHORT_AXIS], targets))
 
     def _ignores_order(self, row: Row) -> bool:
+        bag, targets = row
         self._general.model.eval()
-        forwards = self._general.differentiate(row[0].clone(), ungroup_rows(row[1])).clone()
+        forwards = self._general.differentiate(bag.clone(), ungroup_rows(targets)).clone()
         self._general.model.zero_grad()
-        backwards = self._general.differentiate(row[0].flip(1), ungroup_rows(row[1]))
-        return measure_norm(forwards - backwards) < _REORDERING * measure_norm(forwards)
+        backwards = self._general.differentiate(bag.flip(1), ungroup_rows(targets))
+        return measure_norm(forwards - backwards) < _REORDERING_TOLERANCE * measure_norm(forwards)
 
     def _has_rare_length(self, row: Row) -> bool:
         """Return whether an input has an axis of an uncommon length, which the model does not prescribe."""
         if self._is_common is None:
             return False
-        shapes = [tuple(tensor.shape) for tensor in list_tensors(row[0])]
-        # Two axes of one length are usually those of an image that was resized.
-        lengths = [each for shape in shapes for each in shape if each > _SHORT and shape.count(each) == 1]
-        rare = (each for each in lengths if not self._is_common(each))
-        resized = (map_tensors(partial(_round_up_axes, length), row) for length in rare)
-        return any(self.passes("autograd", self._has_gradient, each) for each in resized)
+        inputs, _ = row
+        for length in _list_long_axes(inputs):
+            if self._is_common(length):
+                continue
+            resized_row = map_tensors(partial(_round_up_axes, length), row)
+            if self.passes("autograd", self._has_gradient, resized_row):  # the model accepts other lengths too
+                return True
+        return False
 
     def _paths_agree(self, row: Row) -> bool:
         """Return whether the vectorised path runs, draws only from torch, and gives the gradient of plain autograd."""
         general = self._general
         if general.has_own_generators or has_keras_layers(general.model):
             return False
-        vectorised = ClippedGradients(general.model, general.loss, 1.0, in_float64=True, load_base=self._own.load_base)
+
+        vectorised = ClippedGradients(
+            general.model, general.loss, clip_norm=1.0, in_float64=True, load_base=self._task_model.load_base
+        )
         others_before = describe_numpy_and_python()
         torch_before = torch.get_rng_state()
         vectorised.measure_norms(*seated(row, np.array([0, HOLE])))
         if describe_numpy_and_python() != others_before:  # the examples of a pass would share these draws
             return False
-        is_random = not torch.equal(torch.get_rng_state(), torch_before) or not list_tensors(row)[0].is_cpu
+        has_drawn = not torch.equal(torch.get_rng_state(), torch_before)
+        may_be_random = has_drawn or not list_tensors(row)[0].is_cpu
         torch.set_rng_state(torch_before)
-        actual, parts = allocate_sums(general.model)
-        vectorised.add_to(parts, *row, np.array([0]))
+
+        inputs, targets = row
+        actual, actual_parts = allocate_sums(general.model)
+        vectorised.add_to(actual_parts, inputs, targets, slots=np.array([0]))
         general.restore()
         with self._at_own_weights():
-            expected = general.run(general.differentiate, row, _KEY)
+            expected = general.run(general.differentiate, row, _TRIAL_KEY)
+
         norm = measure_norm(expected)
         if expected is None or not 0 < norm < np.inf:
             return True  # there is nothing to compare with
-        if not is_random:
-            return measure_norm(actual.mul_(max(norm, 1.0)).sub_(expected)) <= _TOLERANCE * norm
-        # The paths may draw differently, so only a weight that gets no gradient at all shows a fault.
-        pairs = zip(parts.values(), torch.split(expected, [each.numel() for each in parts.values()]), strict=True)
-        return all(part.any() or measure_norm(plain) < _NEGLIGIBLE * norm for part, plain in pairs)
+        if may_be_random:  # the paths may draw differently, so only a missing gradient shows a fault
+            return not _misses_a_weight(actual_parts, expected, norm)
+        actual.mul_(max(norm, 1.0))  # undo the clipping
+        difference = actual.sub_(expected)
+        return measure_norm(difference) <= _TOLERANCE * norm
+
+
+def _misses_a_weight(actual_parts: Mapping[str, Tensor], expected: Tensor, expected_norm: float) -> bool:
+    """Return whether a weight has a zero gradient, although its part of the flat `expected` is not negligible."""
+    sizes = [part.numel() for part in actual_parts.values()]
+    for actual_part, expected_part in zip(actual_parts.values(), torch.split(expected, sizes), strict=True):
+        if not actual_part.any() and measure_norm(expected_part) >= _NEGLIGIBLE_SHARE * expected_norm:
+            return True
+    return False
+
+
+def _list_long_axes(inputs: object) -> list[int]:
+    """Return the lengths of the long axes. Two axes of equal length are skipped, as they suggest a resized image."""
+    lengths = []
+    for tensor in list_tensors(inputs):
+        shape = tuple(tensor.shape)
+        lengths += [length for length in shape if length > _SHORT_AXIS and shape.count(length) == 1]
+    return lengths
 
 
 def _is_dense(row: Row) -> bool:
@@ -183,4 +213,6 @@ def _is_dense(row: Row) -> bool:
 
 def _round_up_axes(length: int, tensor: Tensor) -> Tensor:
     """Return a tensor whose axes of one length have the next power of two, so that many lengths share one trial."""
-    return tensor.new_empty([2 ** length.bit_length() if each == length else each for each in tensor.shape])
+    power_of_two = 2 ** length.bit_length()
+    shape = [power_of_two if size == length else size for size in tensor.shape]
+    return tensor.new_empty(shape)

@@ -15,28 +15,29 @@ from fedbucket.client.privacy.secret_slots import random_slots as random_slots
 from fedbucket.learners.neural.data.structures import map_tensors
 from fedbucket.protocol.privacy.checks import count
 
-DEFAULT_MICRO_BATCH = 64  # of most networks more would leave the cache, and fewer wait for Python
-_ALIGNMENT = 64  # bytes: what torch promises of memory that it allocates
+DEFAULT_MICRO_BATCH = 64  # for most networks, more would exceed the cache, and fewer would add Python overhead
+_ALIGNMENT = 64  # bytes; torch guarantees this alignment for the memory that it allocates
 
 
 def micro_batches(slots: int, micro_batch: int, done: int = 0) -> Iterator[slice]:
-    """Yield which slots are computed together, after the first `done`.
+    """Yield the slices of slots that are computed together, after the first `done` slots.
 
-    They are `micro_batch` slots, rounded down to a multiple of 16; below 16, one at a time.
+    Each slice has `micro_batch` slots, rounded down to a multiple of 16. Below 16, each has one slot.
     """
-    size = count("micro_batch", micro_batch) // LANES * LANES or 1
+    whole_lanes = count("micro_batch", micro_batch) // LANES
+    size = max(whole_lanes * LANES, 1)
     return (slice(start, min(start + size, slots)) for start in range(done, slots, size))
 
 
 def seated(examples: Any, slots: Slots) -> Any:
-    """Return a batch with each row in its slot, and zeros in the holes: shape (slots, …). Examples may be nested.
+    """Return a batch of shape (slots, …), with each row in its slot and zeros in empty slots. Examples may be nested.
 
-    It is memory of torch's own, wherever the examples lie. A NumPy array may begin anywhere.
+    The batch is in new, aligned memory. The examples may come from a NumPy array, which can start at any address.
     """
-    return map_tensors(lambda tensor: _seated(tensor, slots), examples)
+    return map_tensors(lambda tensor: _place_in_slots(tensor, slots), examples)
 
 
-def _seated(examples: Tensor, slots: Slots) -> Tensor:
+def _place_in_slots(examples: Tensor, slots: Slots) -> Tensor:
     batch = examples.new_zeros((len(slots), *examples.shape[1:]))
     present = np.flatnonzero(slots != HOLE)
     batch[present] = examples[slots[present]]
@@ -44,12 +45,13 @@ def _seated(examples: Tensor, slots: Slots) -> Tensor:
 
 
 def aligned(tensor: Tensor) -> Tensor:
-    """Return the tensor, or a copy of it that begins where torch lets memory begin."""
-    found = tensor if tensor.data_ptr() % _ALIGNMENT == 0 else tensor.clone()
-    assert found.data_ptr() % _ALIGNMENT == 0, "torch aligns what it allocates"
-    return found
+    """Return the tensor if its memory is aligned, and otherwise an aligned copy."""
+    if tensor.data_ptr() % _ALIGNMENT != 0:
+        tensor = tensor.clone()
+    assert tensor.data_ptr() % _ALIGNMENT == 0, "torch aligns what it allocates"
+    return tensor
 
 
 def hold_threads() -> None:
-    """Let torch keep the number of threads that it has; libraries may otherwise take fewer where they like."""
+    """Pin torch's current number of threads. Its libraries may otherwise choose fewer for some calls."""
     torch.set_num_threads(torch.get_num_threads())

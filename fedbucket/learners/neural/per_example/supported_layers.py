@@ -1,4 +1,4 @@
-"""What the vectorised path refuses. The general path takes all of it, except statistics of a batch."""
+"""Refuse layers and operations that the vectorised path cannot run. The general path refuses only batch statistics."""
 
 import traceback
 from collections.abc import Callable, Mapping, Sequence
@@ -12,8 +12,8 @@ from fedbucket.learners.neural.torch_internals import is_batch_norm, is_instance
 from fedbucket.learners.tasks.normalisation import GROUPS
 from fedbucket.protocol.errors import UnsupportedModel
 
-_UNMAPPED = (nn.GRU, nn.RNN, nn.RNNCellBase)  # vmap fails on them, in words that say nothing; torch 2.13 maps LSTM only
-_UNEVEN = {"poisson", "binomial", "_standard_gamma", "_sample_dirichlet", "rrelu", "rrelu_"}
+_UNBATCHABLE_LAYERS = (nn.GRU, nn.RNN, nn.RNNCellBase)  # in torch 2.13, vmap fails on them with an obscure error
+_VARIABLE_DRAW_FUNCTIONS = {"poisson", "binomial", "_standard_gamma", "_sample_dirichlet", "rrelu", "rrelu_"}
 _EMBEDDINGS = {"embedding", "embedding_bag"}
 _DRAWS = "draws as many random numbers as an example needs, so that one example changes what is drawn for others"
 _MIXES = "lets one example change the results of others"
@@ -23,9 +23,13 @@ _SCALES = "scales its weights by the examples that it sees; leave max_norm out"
 def start_training(model: nn.Module, private: bool) -> None:
     """Put a model in training mode. Under privacy, a batch norm whose weights are frozen keeps its statistics too."""
     enable_random_layers(model.train())
-    for layer in model.modules() if private else ():
-        if is_batch_norm(layer) and layer.affine and not any(each.requires_grad for each in layer.parameters()):
-            layer.eval()
+    if not private:
+        return
+    for layer in model.modules():
+        if is_batch_norm(layer) and layer.affine:
+            is_trained = any(weight.requires_grad for weight in layer.parameters())
+            if not is_trained:
+                layer.eval()
 
 
 def uses_batch_statistics(layer: nn.Module) -> bool:
@@ -33,7 +37,9 @@ def uses_batch_statistics(layer: nn.Module) -> bool:
     if hasattr(layer, GROUPS):
         return False
     keeps_statistics = is_instance_norm(layer) and layer.track_running_stats
-    return bool(keeps_statistics or is_batch_norm(layer)) and (layer.training or not layer.track_running_stats)
+    if not (keeps_statistics or is_batch_norm(layer)):
+        return False
+    return layer.training or not layer.track_running_stats
 
 
 def refuse_batch_statistics(model: nn.Module) -> None:
@@ -51,9 +57,9 @@ def refuse_batch_statistics(model: nn.Module) -> None:
 
 
 def refuse_unmapped(model: nn.Module) -> None:
-    """Raise UnsupportedModel for a layer that torch cannot take example by example, or that no slot holds."""
+    """Raise UnsupportedModel for a layer that `vmap` cannot run, or that lets one example affect another."""
     for name, layer in model.named_modules():
-        if isinstance(layer, _UNMAPPED):
+        if isinstance(layer, _UNBATCHABLE_LAYERS):
             raise UnsupportedModel(
                 f"layer {name!r}: expected one for which torch can compute per-example gradients, got "
                 f"{type(layer).__name__}; replace it with LSTM"
@@ -72,14 +78,18 @@ def refuse_uneven_draws(function: Callable[..., Any], args: Sequence[Any], kwarg
             "the model packs its sequences, so one example's length affects the others: keep them padded, and select "
             "the outputs with a mask"
         )
-    if name in _UNEVEN:
+    if name in _VARIABLE_DRAW_FUNCTIONS:
         raise UnsupportedModel(f"the model calls torch's {name.strip('_')}, which {_DRAWS}; use normal or uniform")
     if name == "linalg_lstsq":
         raise UnsupportedModel(f"the model calls torch's lstsq, which {_MIXES}; use linalg.solve_triangular after qr")
-    if name == "roll" and (args[0] if args else kwargs["input"]).ndim == 0:
-        raise UnsupportedModel(f"the model calls torch's roll on a single number, which {_MIXES}; leave it out")
-    if name in _EMBEDDINGS and kwargs.get("max_norm", args[3] if len(args) > 3 else None) is not None:
-        raise UnsupportedModel(f"the model calls torch's {name} with max_norm, which {_SCALES}")
+    if name == "roll":
+        tensor = args[0] if args else kwargs["input"]
+        if tensor.ndim == 0:
+            raise UnsupportedModel(f"the model calls torch's roll on a single number, which {_MIXES}; leave it out")
+    if name in _EMBEDDINGS:
+        positional_max_norm = args[3] if len(args) > 3 else None
+        if kwargs.get("max_norm", positional_max_norm) is not None:
+            raise UnsupportedModel(f"the model calls torch's {name} with max_norm, which {_SCALES}")
 
 
 def refuse_decisions(error: RuntimeError) -> None:

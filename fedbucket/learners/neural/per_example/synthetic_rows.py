@@ -8,7 +8,7 @@ from torch import Tensor
 from fedbucket.learners.neural.data.object_graph import replace_tensors
 from fedbucket.learners.neural.per_example.general_path import Row
 
-# The range of floats, and the value of integers. Lengths and masks need a 1, and indices into one element a 0.
+# (lowest float, highest float, integer). Lengths and masks need the integer 1, and indices into one element need 0.
 _VALUES = ((0, 0, 0), (0, 0, 1), (-1, 0, 0), (-1, 0, 1), (0.1, 0.9, 0), (0.1, 0.9, 1), (-100, 1000, 1))
 
 
@@ -29,4 +29,4 @@ def make_synthetic_row(like: Row, low: float = 0.1, high: float = 0.9, integer: 
 
 def vary_synthetic_rows(like: Row) -> Iterator[Row]:
     """Yield rows of zeros, and of negative, ordinary and large values. A task need not accept all of them."""
-    return (make_synthetic_row(like, *values) for values in _VALUES)
+    return (make_synthetic_row(like, low, high, integer) for low, high, integer in _VALUES)

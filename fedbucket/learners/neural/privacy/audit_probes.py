@@ -1,10 +1,11 @@
-"""Weights that a hostile parent would choose, and the rows that they show most of: what an audit trains on.
+"""Models and rows for privacy audits, with the weights that a hostile parent would choose.
 
-Where a layer is orthogonal to all that it is fed, its outputs are what is left of a cancellation: last bits, which
-large weights turn into whole gradients. Other probes explode, starve (denormal numbers), or have no unit alive.
+If a layer is orthogonal to all its inputs, its outputs are pure rounding error, which large weights magnify into
+full-size gradients. Other probes overflow, underflow to denormal numbers, or have no active unit.
 """
 
 import copy
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,13 +19,13 @@ from torch.utils.data import TensorDataset
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.privacy.sensitivity import Adjacency
 
-_KINDS = 4  # of rows; a parent needs no more than a guess of what some rows look like
-_MAGNIFIED = 1e9
-_SCALED = (1e18, 1e-42, 1.0)  # exploding, denormal, ordinary
+_DISTINCT_ROWS = 4  # a parent only needs to guess what some rows look like
+_MAGNIFICATION = 1e9
+_WEIGHT_SCALES = (1e18, 1e-42, 1.0)  # exploding, denormal, ordinary
 
 
 class Probe(NamedTuple):
-    """A model, and rows (n, …) with their classes (n,) for it."""
+    """A model with its inputs, shape (n, …), and their classes, shape (n,)."""
 
     model: nn.Module
     inputs: Tensor
@@ -32,16 +33,20 @@ class Probe(NamedTuple):
 
 
 def neighbours(probe: Probe, adjacency: Adjacency) -> dict[bool, Task]:
-    """Return the tasks of two clients. One has the first row; the other lacks it, or has a copy of the second."""
+    """Return two tasks with neighbouring data, by whether they contain the first row.
+
+    The task without that row lacks it or has a copy of the second row instead, depending on `adjacency`.
+    """
+    other_rows: slice | list[int]
     if adjacency == "add-or-remove":
-        others = slice(1, None)
+        other_rows = slice(1, None)
     else:
-        others = [1, *range(1, len(probe.inputs))]
-    return {True: _task(probe, slice(None)), False: _task(probe, others)}
+        other_rows = [1, *range(1, len(probe.inputs))]
+    return {True: _build_task(probe, slice(None)), False: _build_task(probe, other_rows)}
 
 
-def _task(probe: Probe, chosen: slice | list[int]) -> Task:
-    rows = TensorDataset(probe.inputs[chosen], probe.targets[chosen])
+def _build_task(probe: Probe, selection: slice | list[int]) -> Task:
+    rows = TensorDataset(probe.inputs[selection], probe.targets[selection])
     module = ModuleType("probe")
     module.__dict__["model"] = lambda: copy.deepcopy(probe.model)
     module.__dict__["data"] = lambda _, split: rows if split == "train" else None
@@ -60,30 +65,42 @@ def one_thread() -> Iterator[None]:
 
 
 def probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
-    """Yield `count` probes of a network whose first layer sees several tokens a row.
+    """Yield `count` probes of a network whose first layer sees several tokens per row.
 
-    On which shapes a row's place shows, depends on the processor; so the shapes differ from probe to probe.
+    The processor decides for which shapes a row's position affects its rounding, so each probe has different shapes.
     """
     generator = torch.Generator().manual_seed(seed)
     for number in range(count):
-        tokens, width, inner = (int(torch.randint(5, 40, (), generator=generator)) for _ in range(3))
-        kinds = torch.randn(_KINDS, tokens, width, generator=generator)
-        first = nn.Linear(width, inner)
-        norm = nn.LayerNorm(inner)
-        body = nn.Sequential(first, norm, nn.GELU(), nn.Flatten())
-        head = nn.Linear(tokens * inner, 2)
+        tokens, width, hidden = (int(torch.randint(5, 40, (), generator=generator)) for _ in range(3))
+        distinct_rows = torch.randn(_DISTINCT_ROWS, tokens, width, generator=generator)
+        first_layer = nn.Linear(width, hidden)
+        norm = nn.LayerNorm(hidden)
+        body = nn.Sequential(first_layer, norm, nn.GELU(), nn.Flatten())
+        head = nn.Linear(tokens * hidden, 2)
+
         with torch.no_grad():
-            if number < len(_SCALED):
-                first.weight.mul_(_SCALED[number])
-            elif number == len(_SCALED):
+            if number < len(_WEIGHT_SCALES):
+                first_layer.weight.mul_(_WEIGHT_SCALES[number])
+            elif number == len(_WEIGHT_SCALES):
                 norm.bias.fill_(-1e9)  # GELU then lets nothing through
             elif number % 4 == 0 and width > tokens:
-                first.weight.copy_(residues(kinds[0], inner, generator))
+                first_layer.weight.copy_(residues(distinct_rows[0], hidden, generator))
             else:
-                head.weight.copy_(torch.cat([torch.zeros(1, tokens * inner), residues(body(kinds), 1, generator)]))
-                head.bias.copy_(-(body(kinds) @ head.weight.T).mean(0))
-        order = torch.randperm(_KINDS, generator=generator).repeat(-(-rows // _KINDS))[:rows]
-        yield Probe(nn.Sequential(body, head), kinds[order], torch.randint(2, (_KINDS,), generator=generator)[order])
+                _make_orthogonal(head, body(distinct_rows), generator)
+
+        repeats = math.ceil(rows / _DISTINCT_ROWS)
+        order = torch.randperm(_DISTINCT_ROWS, generator=generator).repeat(repeats)[:rows]
+        classes = torch.randint(2, (_DISTINCT_ROWS,), generator=generator)
+        yield Probe(nn.Sequential(body, head), distinct_rows[order], classes[order])
+
+
+def _make_orthogonal(head: nn.Linear, features: Tensor, generator: torch.Generator) -> None:
+    """Set the weights of a two-class head so that only rounding error decides its scores on `features`."""
+    first_class = torch.zeros(1, head.in_features)
+    second_class = residues(features, 1, generator)
+    head.weight.copy_(torch.cat([first_class, second_class]))
+    scores = features @ head.weight.T
+    head.bias.copy_(-scores.mean(0))
 
 
 def stateful_probes(rows: int) -> Iterator[Probe]:
@@ -91,10 +108,10 @@ def stateful_probes(rows: int) -> Iterator[Probe]:
     inputs = -torch.ones(rows, 1)
     inputs[0] = 1.0
     for place in ("attribute", "buffer", "weight", "hook"):
-        yield Probe(_Remembering(place), inputs, torch.zeros(rows, dtype=torch.int64))
+        yield Probe(_StatefulModel(place), inputs, torch.zeros(rows, dtype=torch.int64))
 
 
-class _Remembering(nn.Module):
+class _StatefulModel(nn.Module):
     """Changes the sign of its outputs after a positive input. It branches on a value, so it is never vectorised."""
 
     def __init__(self, place: str) -> None:
@@ -109,7 +126,7 @@ class _Remembering(nn.Module):
         sign = self.attribute * self.buffer * self.weight.detach()
         if inputs.sum() > 0:
             self._remember()
-        return _MAGNIFIED * sign * inputs * (self.scores - self.scores.detach())
+        return _MAGNIFICATION * sign * inputs * (self.scores - self.scores.detach())
 
     def _remember(self) -> None:
         if self.place == "attribute":
@@ -120,9 +137,9 @@ class _Remembering(nn.Module):
             getattr(self, self.place).data.neg_()
 
 
-def residues(features: Tensor, outputs: int, generator: torch.Generator, scale: float = _MAGNIFIED) -> Tensor:
-    """Return weights (outputs, d) under which all `features` (n, d), n < d, give 0, but for what is rounded off."""
+def residues(features: Tensor, outputs: int, generator: torch.Generator, scale: float = _MAGNIFICATION) -> Tensor:
+    """Return weights (outputs, d) that map all `features` (n, d), n < d, to 0, except for rounding error."""
     span = torch.linalg.qr(features.double().T).Q
     weights = torch.randn(outputs, features.shape[1], dtype=torch.float64, generator=generator)
-    found: Tensor = scale * (weights - weights @ span @ span.T).float()
-    return found
+    orthogonal: Tensor = scale * (weights - weights @ span @ span.T).float()
+    return orthogonal

@@ -24,7 +24,7 @@ from fedbucket.protocol.settings.train import BatchNormChoice
 _MOST_GROUPS = 32
 _FEWEST_PER_GROUP = 4
 _FEWEST_FEATURES = 3  # normalising two numbers together leaves a sign, and one number nothing
-_UNTRAINED = 1e-4  # largest distance of statistics from their initial 0 and 1
+_UNTRAINED_TOLERANCE = 1e-4  # largest distance of statistics from their initial 0 and 1
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
 
@@ -66,7 +66,8 @@ def apply_recorded_conversion(model: nn.Module, arrays: Mapping[str, NDArray[Any
         if name not in arrays or not (is_batch_norm(layer) or is_instance_norm(layer)):
             continue
         groups = arrays[name]
-        if groups.shape or groups.dtype.kind != "i" or groups < 1 or layer.num_features % int(groups):
+        is_positive_integer = groups.shape == () and groups.dtype.kind == "i" and groups >= 1
+        if not is_positive_integer or layer.num_features % int(groups) != 0:
             raise InvalidTensorFile(f"{name}: expected one integer that divides the {layer.num_features} channels")
         _convert(layer, int(groups))
 
@@ -77,6 +78,7 @@ def lacks_statistics(layer: nn.Module) -> bool:
 
 
 def _find_untreated(model: nn.Module) -> dict[str, Any]:
+    """Put the model in training mode, and return the layers that still use batch statistics, by name."""
     start_training(model, private=True)
     return {name: layer for name, layer in model.named_modules() if uses_batch_statistics(layer)}
 
@@ -94,24 +96,27 @@ def _needs_groups(layer: Any, choice: BatchNormChoice) -> bool:
 def _is_untrained(layer: Any) -> bool:
     if layer.running_var is None:
         return True
-    return bool(max(layer.running_mean.abs().max(), (layer.running_var - 1).abs().max()) < _UNTRAINED)
+    mean_shift = layer.running_mean.abs().max()
+    variance_shift = (layer.running_var - 1).abs().max()
+    return bool(max(mean_shift, variance_shift) < _UNTRAINED_TOLERANCE)
 
 
 def _count_groups(layer: Any) -> int:
     channels: int = layer.num_features
     if is_instance_norm(layer):
-        return channels  # which is what it computes in training mode
+        return channels  # in training mode, instance normalisation has one group per channel
     if isinstance(layer, nn.BatchNorm1d):
         return 1  # a channel may be a single number
     return gcd(channels, _MOST_GROUPS, max(1, channels // _FEWEST_PER_GROUP))
 
 
 def _convert(layer: Any, groups: int) -> None:
-    """Change the layer itself, so that its weights, its hooks and all references to it stay."""
+    """Turn a layer into a GroupNorm in place, which preserves its weights, its hooks and all references to it."""
     for name in _STATISTICS:
         setattr(layer, name, None)
     layer.track_running_stats = False
-    layer.num_groups, layer.num_channels = groups, layer.num_features
+    layer.num_groups = groups
+    layer.num_channels = layer.num_features
     layer.register_buffer(GROUPS, torch.tensor(groups))
     if type(layer).__module__.startswith("torch.nn."):
         layer.__class__ = nn.GroupNorm
@@ -126,7 +131,7 @@ def _keep_evaluating(layer: nn.Module, mode: bool = True) -> nn.Module:
 
 
 def _forward_with_groups(layer: Any, *args: Any, **kwargs: Any) -> Any:
-    with _GroupsForBatches(layer.num_groups) as mode:
+    with _GroupNormMode(layer.num_groups) as mode:
         output = type(layer).forward(layer, *args, **kwargs)
     if not mode.was_used:
         raise UnsupportedModel(
@@ -136,8 +141,8 @@ def _forward_with_groups(layer: Any, *args: Any, **kwargs: Any) -> Any:
     return output
 
 
-class _GroupsForBatches(TorchFunctionMode):
-    """Answers calls of `batch_norm` with `group_norm`."""
+class _GroupNormMode(TorchFunctionMode):
+    """Redirects calls of `batch_norm` to `group_norm`."""
 
     def __init__(self, groups: int) -> None:
         super().__init__()

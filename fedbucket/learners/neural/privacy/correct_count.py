@@ -47,19 +47,18 @@ log = logging.getLogger(__name__)
 def count_correct(
     task: Task, module: Module, dataset: Dataset[Any], device: str, slots: Slots, own: OwnModel | None = None
 ) -> int:
-    """Return on how many examples the largest output is the target's class.
+    """Count the examples whose largest output is the target's class.
 
-    An example with several rows counts if most of them are right, and outputs that are not finite are wrong. The model
-    sees one example at a time, as far as its code can tell, and each in its slot: no example bears on another's answer,
-    whatever the model does.
+    An example with several rows is correct if most of its rows are. Outputs that are not finite are wrong. The model's
+    code sees one example at a time, each in its own slot, so no example can affect the prediction for another.
 
     Args:
-        slots: which example sits where; `learners.neural.per_example.slots.random_slots` in production.
-        own: what each example's path is chosen by; None takes the module's present weights.
+        slots: the example in each slot; from `random_slots` in production.
+        own: the weights at which each example's path is chosen; None uses the module's current weights.
 
     Raises:
-        TaskError: as `evaluate`.
-        UnsupportedModel: other shapes than (n, classes) and (n,): one example could move the number by more than 1.
+        TaskError: the split is empty, or the task's code failed.
+        UnsupportedModel: the shapes are not (n, classes) and (n,), so one example could move the count by more than 1.
     """
     refuse_empty_split(task, dataset)
     hold_threads()
@@ -67,25 +66,33 @@ def count_correct(
     own = own or copy_trained(module)
     general = GeneralPath(module, task.loss, own.load_base)
     key = draw_key()
-    is_vectorised = partial(PathChooser(general, own).passes, "accuracy", partial(_try_vectorised, general))
+    chooser = PathChooser(general, own)
+
+    def is_vectorised(row: Row) -> bool:
+        return chooser.passes("accuracy", partial(_try_vectorised, general), row)
+
     if tensors_of_task(task, dataset) is not None:
         inputs, targets = to_device(stacked(task, dataset), device)
         if is_vectorised((inputs[:1], targets[:1])):
             return _count_in_slots(task, general, inputs, targets, slots)
+
     correct = 0
-    for _, passes, singles in lazy_rows(task, dataset, device, None).plan_work(slots, is_vectorised):
-        for _, inputs, targets, seats in passes:
-            correct += _count_in_slots(task, general, inputs, targets, seats)
-        if singles:
-            correct += _count_singly(task, general, singles, key)
+    rows = lazy_rows(task, dataset, device, micro_batch=None)
+    for work in rows.plan_work(slots, is_vectorised):
+        for batch in work.passes:
+            correct += _count_in_slots(task, general, batch.inputs, batch.targets, batch.slots)
+        if work.singles:
+            correct += _count_singly(task, general, work.singles, key)
     return correct
 
 
 def _try_vectorised(general: GeneralPath, row: Row) -> bool:
-    before = describe_numpy_and_python()
+    """Return whether a vectorised pass draws random numbers only from torch's global generator."""
+    inputs, _ = row
+    states_before = describe_numpy_and_python()
     with torch.no_grad():
-        _score_pass(general, Taps({}), seated(row[0], np.array([0, HOLE])))
-    return not general.has_own_generators and describe_numpy_and_python() == before
+        _score_pass(general, Taps({}), seated(inputs, np.array([0, HOLE])))
+    return not general.has_own_generators and describe_numpy_and_python() == states_before
 
 
 def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key: bytes) -> int:
@@ -96,8 +103,9 @@ def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key
         return bool(_are_right(task, scores[None], group_rows(targets)))
 
     with keep_generators(), torch.no_grad():
-        answer = general.run(is_right, make_synthetic_row(next(iter(rows.values())), integer=0), b"trial")
-        if answer is None and isinstance(general.error, UnsupportedModel):  # the task has no classes
+        first_row = next(iter(rows.values()))
+        trial_answer = general.run(is_right, make_synthetic_row(first_row, integer=0), b"trial")
+        if trial_answer is None and isinstance(general.error, UnsupportedModel):  # the task has no classes
             raise general.error
         answers = [general.run(is_right, row, key + b"/%d" % slot) for slot, row in rows.items()]
     if None in answers:
@@ -106,53 +114,56 @@ def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key
 
 
 def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any, slots: Slots) -> int:
+    """Count the correct examples on the vectorised path."""
     taps = Taps({})
-    module = general.model
-    answer = partial(_score_pass, general, taps)
-    correct = 0
+    # Always try an empty slot. Otherwise a task would fail only if a row is missing, and so reveal that.
     with torch.no_grad(), task.blamed("evaluation of an empty slot, which holds zeros,"):
-        answer(seated(inputs, np.array([HOLE])))  # or it would fail only where a row is missing, and tell of that
-    if needs_single_rows(module, taps.functions, list_tensors(inputs)[0].device):
-        size = 1
-    else:
-        size = DEFAULT_MICRO_BATCH
-    for batch in micro_batches(len(slots), size):
+        _score_pass(general, taps, seated(inputs, np.array([HOLE])))
+
+    device = list_tensors(inputs)[0].device
+    batch_size = DEFAULT_MICRO_BATCH
+    if needs_single_rows(general.model, taps.functions, device):
+        batch_size = 1
+
+    correct = 0
+    for batch in micro_batches(len(slots), batch_size):
         rows = slots[batch]
         with torch.no_grad(), task.blamed("evaluation"):
-            outputs = answer(seated(inputs, rows))
-        right = _are_right(task, outputs, seated(targets, rows))
-        correct += int((right.cpu() & torch.from_numpy(rows != HOLE)).sum())
+            outputs = _score_pass(general, taps, seated(inputs, rows))
+        is_right = _are_right(task, outputs, seated(targets, rows)).cpu()
+        is_present = torch.from_numpy(rows != HOLE)
+        correct += int((is_right & is_present).sum())
     return correct
 
 
 def _are_right(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tensor:
-    """Return, for outputs of shape (examples, rows of each, classes), which examples have most of their rows right."""
+    """Return which examples have most of their rows right. `outputs` has the shape (examples, rows, classes)."""
     if isinstance(targets, RowGroup):
         labels = targets.rows
     else:
-        labels = map_tensors(lambda each: each.unsqueeze(1), targets)
+        labels = map_tensors(lambda tensor: tensor.unsqueeze(1), targets)
     if outputs.ndim != 3 or not isinstance(labels, torch.Tensor) or labels.shape != outputs.shape[:2]:
         raise UnsupportedModel(
             f"{task.path}: a noised accuracy can be shared only if a row has one row of outputs and one class: "
             f"expected shapes (n, classes) and (n,), got {tuple(outputs.shape[1:])} and "
             f'{tuple(list_tensors(labels)[0].shape[1:])} for one example; set metrics.share = "none"'
         )
-    right = (outputs.argmax(dim=2) == labels) & outputs.isfinite().all(dim=2)
-    return 2 * right.sum(dim=1) > right.shape[1]
+    is_right = (outputs.argmax(dim=2) == labels) & outputs.isfinite().all(dim=2)
+    return 2 * is_right.sum(dim=1) > is_right.shape[1]
 
 
 def _score_pass(general: GeneralPath, taps: Taps, inputs: Any) -> torch.Tensor:
     """Return the outputs of one vectorised pass, which leaves nothing in the model."""
     module = general.model
-    weights = {name: aligned(p.detach()) for name, p in module.named_parameters()}
+    weights = {name: aligned(weight.detach()) for name, weight in module.named_parameters()}
 
-    def answer(row: Any) -> torch.Tensor:
+    def score_row(row: Any) -> torch.Tensor:
         with one_at_a_time(taps):
             output = output_of(module, weights, as_batch(row))
         return _find_scores(output)
 
     with general.isolate():
-        scores: torch.Tensor = vmap(answer, randomness="different")(inputs)
+        scores: torch.Tensor = vmap(score_row, randomness="different")(inputs)
     return scores
 
 

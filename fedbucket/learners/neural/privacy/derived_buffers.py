@@ -16,10 +16,10 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from fedbucket.learners.neural.generators import keep_generators, seed_generators
 
 _MOST_ITERATIONS = 300  # if a power iteration needs more, its largest singular values are almost equal
-_SETTLED = 1e-4  # change of a buffer in one iteration, relative to its norm
+_TOLERANCE = 1e-4  # change of a buffer in one iteration, relative to its norm
 
 
-class _Derived(NamedTuple):
+class _DerivedBuffers(NamedTuple):
     """The buffers of one weight, by name in their layer, and one iteration that updates them."""
 
     path: str
@@ -30,14 +30,21 @@ class _Derived(NamedTuple):
 
 def list_derived_buffers(model: nn.Module) -> set[str]:
     """Return the names of the buffers that `refresh_buffers` recomputes."""
-    return {f"{each.path}.{name}".lstrip(".") for each in _find_derived(model) for name in each.names}
+    names = set()
+    for derived in _find_derived(model):
+        names |= {f"{derived.path}.{name}".lstrip(".") for name in derived.names}
+    return names
 
 
 def list_spectral_vectors(model: nn.Module) -> set[str]:
     """Return the derived buffers that a weight file may lack, because their earlier values do not matter."""
     derived = list_derived_buffers(model)
-    stems = {name[:-2] for name in derived if name.endswith("_u") and f"{name[:-2]}_v" in derived}
-    return {stem + ending for stem in stems for ending in ("_u", "_v")}
+    vectors = set()
+    for name in derived:
+        partner = name.removesuffix("_u") + "_v"
+        if name.endswith("_u") and partner in derived:
+            vectors |= {name, partner}
+    return vectors
 
 
 @torch.no_grad()
@@ -49,27 +56,40 @@ def refresh_buffers(model: nn.Module) -> None:
             _iterate(derived)
 
 
-def _iterate(derived: _Derived) -> None:
+def _iterate(derived: _DerivedBuffers) -> None:
     for _ in range(_MOST_ITERATIONS):
         before = [derived.layer.get_buffer(name).clone() for name in derived.names]
         derived.update()
-        if all(map(_has_settled, before, map(derived.layer.get_buffer, derived.names))):
+        after = [derived.layer.get_buffer(name) for name in derived.names]
+        if all(map(_has_settled, before, after)):
             return
 
 
 def _has_settled(before: Tensor, after: Tensor) -> bool:
-    return before.shape == after.shape and not (after - before).norm() > _SETTLED * after.norm()
+    if before.shape != after.shape:
+        return False
+    is_moving = (after - before).norm() > _TOLERANCE * after.norm()  # false for NaN, which ends the iteration
+    return not is_moving
 
 
-def _find_derived(model: nn.Module) -> Iterator[_Derived]:
+def _find_derived(model: nn.Module) -> Iterator[_DerivedBuffers]:
     for path, layer in model.named_modules(remove_duplicate=False):
         if isinstance(layer, ParametrizationList):
-            names = [name for name, each in layer.named_buffers() if each.is_floating_point()]
+            names = [name for name, buffer in layer.named_buffers() if buffer.is_floating_point()]
             if names:
-                yield _Derived(path, layer, names, partial(_call_in_training_mode, layer))
-        registries = (each for each in vars(layer).values() if isinstance(each, dict))
-        for hook in [each for registry in registries for each in registry.values() if isinstance(each, SpectralNorm)]:
-            yield _Derived(path, layer, [f"{hook.name}_u", f"{hook.name}_v"], partial(_call_hook, hook, layer))
+                yield _DerivedBuffers(path, layer, names, partial(_call_in_training_mode, layer))
+        for hook in _list_spectral_hooks(layer):
+            names = [f"{hook.name}_u", f"{hook.name}_v"]
+            yield _DerivedBuffers(path, layer, names, partial(_call_hook, hook, layer))
+
+
+def _list_spectral_hooks(layer: nn.Module) -> list[SpectralNorm]:
+    """Search all of a layer's dictionaries, because the name of torch's hook registry is private."""
+    hooks = []
+    for attribute in vars(layer).values():
+        if isinstance(attribute, dict):
+            hooks += [value for value in attribute.values() if isinstance(value, SpectralNorm)]
+    return hooks
 
 
 def _call_hook(hook: SpectralNorm, layer: nn.Module) -> None:
@@ -78,5 +98,6 @@ def _call_hook(hook: SpectralNorm, layer: nn.Module) -> None:
 
 def _call_in_training_mode(parametrizations: nn.Module) -> None:
     was_training = parametrizations.training
-    parametrizations.train()()
+    parametrizations.train()
+    parametrizations()
     parametrizations.train(was_training)

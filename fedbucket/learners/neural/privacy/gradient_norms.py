@@ -26,8 +26,14 @@ def measure_gradient_norms(
 ) -> list[float]:
     """Return the L2 norm of the gradient, over all trained weights, of at most `most` examples drawn at random."""
     start_training(module.to(device), private=True)
-    sample = torch.randperm(len(cast(Sized, dataset)), generator=torch.Generator().manual_seed(0))[:most].tolist()
+    generator = torch.Generator().manual_seed(0)
+    order = torch.randperm(len(cast(Sized, dataset)), generator=generator)
     rows = lazy_rows(task, dataset, device, micro_batch)
     general = GeneralPath(module, task.loss, load_base)
+
+    norms = []
     with task.blamed("training"), keep_generators():
-        return [measure_norm(general.run(general.differentiate, rows.load(row), b"%d" % row)) for row in sample]
+        for index in order[:most].tolist():
+            gradient = general.run(general.differentiate, rows.load(index), b"%d" % index)
+            norms.append(measure_norm(gradient))
+    return norms

@@ -1,8 +1,8 @@
-"""Local training whose result is private to one example.
+"""The two algorithms for local training with example-level differential privacy.
 
-`one_step` is one full-batch step of clipped gradients. It is not private yet, and the release puts the noise on it.
-`dp_sgd` (Abadi et al., "Deep Learning with Differential Privacy", CCS 2016) puts noise on every step, so that its
-result is post-processing and needs no noise of its own. The price of `dp_sgd` is
+`one_step` is one full-batch step of clipped gradients. Its result becomes private when the release adds noise.
+`dp_sgd` (Abadi et al., "Deep Learning with Differential Privacy", CCS 2016) adds noise in every step, so its result is
+post-processing and needs no further noise. The privacy cost of `dp_sgd` is that of
 `client.privacy.accounting.SampledSteps` with the same sampling probability, noise multiplier and steps.
 
 With `proximal_mu` = μ, a step is X ← X − η(g + μ(X − X_global)) + noise: the Ornstein-Uhlenbeck process with drift
@@ -34,20 +34,20 @@ from fedbucket.protocol.settings.train import OptimizerName
 
 @dataclass(frozen=True)
 class DpSgd:
-    """What DP-SGD is told.
+    """The hyperparameters of DP-SGD.
 
     Attributes:
         clip_norm: C > 0, the largest L2 norm of an example's gradient.
         noise_multiplier: z > 0: the noise on the sum has sd zC. Neighbours differ by one example, added or removed.
-        sampling_probability: q in (0, 1], with which each example takes part in a step, on its own.
-        steps: how many, at least 1.
+        sampling_probability: q in (0, 1], with which each example independently takes part in a step.
+        steps: the number of steps, at least 1.
         learning_rate: η > 0.
-        declared_examples: n, a constant: a step divides by qn.
-        optimizer: what is done with the noised gradient: post-processing.
-        momentum: of "sgd", in [0, 1).
-        proximal_mu: μ ≥ 0, the pull to the weights that training starts from.
-        micro_batch: how many examples are held at a time (`example_level.ClippedGradients`).
-        weight_decay: as in `LocalOptimizer`: post-processing.
+        declared_examples: the public constant n. A step divides by qn.
+        optimizer: the update rule, which post-processes the noised gradient.
+        momentum: the momentum of "sgd", in [0, 1).
+        proximal_mu: μ ≥ 0, the strength of the pull towards the initial weights.
+        micro_batch: how many examples are in memory at a time (see `ClippedGradients`).
+        weight_decay: the optimizer's weight decay, which is also post-processing.
 
     Raises:
         ValueError: a number out of its range, or an unknown choice.
@@ -76,8 +76,8 @@ class DpSgd:
         if self.momentum != 0:
             inside_unit_interval("momentum", self.momentum)
             one_of("optimizer with momentum", self.optimizer, ("sgd",))
-        for name in ("steps", "declared_examples"):
-            count(name, getattr(self, name))
+        count("steps", self.steps)
+        count("declared_examples", self.declared_examples)
 
 
 def dp_sgd(
@@ -93,27 +93,27 @@ def dp_sgd(
     own: OwnModel | None = None,
     divide: Divide | None = None,
 ) -> dict[str, NDArray[np.float64]]:
-    """Train `model` in place by DP-SGD, and return what became of its trainable parameters: after − before, float64.
+    """Train `model` in place by DP-SGD, and return the change of its trainable parameters in float64.
 
-    A step draws its examples by Poisson sampling; a step without examples is noise alone, and is taken all the same.
+    Each step draws its examples by Poisson sampling. A step with an empty sample is still taken, with noise only.
 
-    Resumed training draws afresh for the steps after its checkpoint, also for steps that an earlier invocation took and
-    lost. This is sound. The result is the end of one chain of steps, each with its own sample and noise, and the
-    accountant composes such a chain. A lost step is in no chain that is ever released, and clocks and crashes, not the
-    draws, decide which chain goes on.
+    Resumed training draws new samples and noise for all steps after its checkpoint, including steps that an earlier
+    invocation took and lost. This is sound: the result is the end of one chain of steps, each with its own sample and
+    noise, and the accountant composes such a chain. A lost step is never released, and only clocks and crashes, not the
+    draws, decide which chain continues.
 
     Args:
-        model: any module that treats each example alone; it holds the global model's weights.
+        model: any module that treats examples independently. It holds the global model's weights.
         loss: loss(output, target) of a batch.
-        inputs: shape (n', …), with n' at most the declared number; or as many lazy rows.
-        targets: shape (n', …); None with lazy rows.
-        settings: see `DpSgd`.
+        inputs: a tensor of shape (rows, …) or lazy rows, with at most the declared number of rows.
+        targets: shape (rows, …); None with lazy rows.
+        settings: the hyperparameters.
         normals: standard normals; `client.privacy.noise.system_normals` in production.
-        uniforms: uniforms on [0, 1); `client.privacy.noise.system_uniforms` in production. The sample is secret, and so
-            is the slot of each of its examples. A step whose sample does not fit its slots is noise alone: so rare that
-            `client.privacy.accounting` counts it into δ.
-        saves: where training goes on from.
-        own: as for `LazyClippedGradients`.
+        uniforms: uniforms on [0, 1); `client.privacy.noise.system_uniforms` in production. They keep the sample and
+            its slots secret. A step whose sample exceeds the slots uses noise only. That is so rare that
+            `client.privacy.accounting` includes it in δ.
+        saves: the checkpoints that training resumes from.
+        own: the weights at which each example's path is chosen; None uses the model's current weights.
         divide: spreads each sum over ranks. The sample, the noise and the step stay in this process.
 
     Raises:
@@ -122,32 +122,39 @@ def dp_sgd(
         TrainingPaused, RoundClosed: from `saves`.
     """
     _refuse_undeclared(inputs, settings.declared_examples)
-    expected = settings.sampling_probability * settings.declared_examples
-    own_sums = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets, own)
-    sum_rows = divide(own_sums) if divide else own_sums
-    places = enough_slots(settings.declared_examples, settings.sampling_probability)
+    expected_batch_size = settings.sampling_probability * settings.declared_examples
+    local_sums = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets, own)
+    sum_clipped = divide(local_sums) if divide else local_sums
+    slot_count = enough_slots(settings.declared_examples, settings.sampling_probability)
+
     parameters = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
-    start = {name: parameter.detach().clone() for name, parameter in parameters.items()}
+    initial = {name: parameter.detach().clone() for name, parameter in parameters.items()}
     optimizer = LocalOptimizer(
         parameters.values(), settings.optimizer, settings.learning_rate, settings.momentum, settings.weight_decay
     )
-    noise_sd = _noise_sd(sum(parameter.numel() for parameter in parameters.values()), settings)
-    for step in range(resume(saves, parameters, optimizer).get("steps", 0), settings.steps):
+    dimension = sum(parameter.numel() for parameter in parameters.values())
+    noise_sd = _noise_sd(dimension, settings)
+
+    progress = resume(saves, parameters, optimizer)
+    for step in range(progress.get("steps", 0), settings.steps):
         refresh_buffers(model)
-        drawn = uniforms(settings.declared_examples)[: len(inputs)]  # as many draws, however many examples there are
-        sample = np.flatnonzero(drawn < settings.sampling_probability)
+        sample = _draw_poisson_sample(len(inputs), settings, uniforms)
+        slots = random_slots(len(sample), slot_count, uniforms)
         with save_if_rank_is_lost(saves, partial(snapshot, parameters, optimizer, {"steps": step})):
-            clipped = sum_rows(sample, random_slots(len(sample), places, uniforms), NO_CHECKPOINTS).tensors
-        for name, parameter in parameters.items():  # one by one, so that no second model in float64 is held
-            noised = release(clipped.pop(name).cpu().numpy().reshape(-1), noise_sd, normals)
-            noised /= expected
-            parameter.grad = torch.from_numpy(noised).view(parameter.shape).to(parameter)
+            clipped_sums = sum_clipped(sample, slots, NO_CHECKPOINTS).tensors
+
+        # Each sum is dropped as soon as it is noised, so that memory never holds two models in float64.
+        for name, parameter in parameters.items():
+            gradient = _add_noise(clipped_sums.pop(name), noise_sd, normals)
+            gradient /= expected_batch_size
+            parameter.grad = torch.from_numpy(gradient).view(parameter.shape).to(parameter)
             if settings.proximal_mu:
-                parameter.grad += settings.proximal_mu * (parameter.detach() - start[name])
+                parameter.grad += settings.proximal_mu * (parameter.detach() - initial[name])
+
         optimizer.step()
         optimizer.zero_grad()
         saves.step_done(partial(snapshot, parameters, optimizer, {"steps": step + 1}))
-    return {name: _float64(parameter) - _float64(start[name]) for name, parameter in parameters.items()}
+    return {name: _float64(parameter) - _float64(initial[name]) for name, parameter in parameters.items()}
 
 
 def one_step(
@@ -165,11 +172,11 @@ def one_step(
     own: OwnModel | None = None,
     divide: Divide | None = None,
 ) -> dict[str, NDArray[np.float64]]:
-    """Return u = −η(1/n)Σ clip(∇ℓ_i, C), by name of the trainable parameters, float64: not private before its release.
+    """Return the update u = −η(1/n)Σ clip(∇ℓ_i, C) by parameter name, in float64. It is not private before its release.
 
-    Its sensitivity is `exchange.sensitivity.one_step_sensitivity`, between neighbours whose other examples sit in the
-    same `slots`: in production `slots.random_slots` of `slots.enough_slots(declared_examples)`. The model is left as it
-    is. `saves` is asked after each micro-batch, and a sum that is taken up again comes to the same bytes.
+    Its sensitivity is `protocol.privacy.sensitivity.one_step_sensitivity`, between neighbours whose shared examples
+    have the same `slots`. Production draws them with `random_slots`. The model is not changed. A checkpoint can be
+    saved after each micro-batch, and a resumed sum gives the same bytes.
 
     Raises:
         UnsupportedModel: a layer keeps statistics of the batch, or nothing is to be trained.
@@ -177,15 +184,27 @@ def one_step(
     """
     rate = positive("learning_rate", learning_rate) / count("declared_examples", declared_examples)
     _refuse_undeclared(inputs, declared_examples)
-    own_sums = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own)
-    sum_rows = divide(own_sums) if divide else own_sums
-    clipped = sum_rows(None, slots, saves).tensors
-    return {name: -rate * total.cpu().numpy() for name, total in clipped.items()}
+    local_sums = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own)
+    sum_clipped = divide(local_sums) if divide else local_sums
+    clipped_sums = sum_clipped(None, slots, saves).tensors
+    return {name: -rate * total.cpu().numpy() for name, total in clipped_sums.items()}
 
 
 def _refuse_undeclared(inputs: Tensor | LazyRows, declared_examples: int) -> None:
     if len(inputs) > declared_examples:
         raise ValueError(f"inputs: expected at most the {declared_examples} declared examples, got more")
+
+
+def _draw_poisson_sample(row_count: int, settings: DpSgd, uniforms: Source) -> NDArray[np.int64]:
+    """Return the indices of one step's examples. The number of draws does not depend on the true number of rows."""
+    draws = uniforms(settings.declared_examples)
+    return np.flatnonzero(draws[:row_count] < settings.sampling_probability)
+
+
+def _add_noise(clipped_sum: Tensor, noise_sd: float, normals: Source) -> NDArray[np.float64]:
+    """Return the sum as a flat array with Gaussian noise."""
+    flat = clipped_sum.cpu().numpy().reshape(-1)
+    return release(flat, noise_sd, normals)
 
 
 def _noise_sd(dimension: int, settings: DpSgd) -> float:

@@ -52,10 +52,10 @@ class Examples:
         normals: standard normals for noise.
         uniforms: uniforms on [0, 1) for secret samples.
         saves: the checkpoints that training resumes from.
-        round: whose learning rate applies.
-        own: what each example's path is chosen by.
+        round: the round's number, which sets the learning rate.
+        own: the weights at which each example's path is chosen.
         divide: spreads each clipped sum over ranks; None in a single process.
-        sha256: the `digest_rows`, if it is known already.
+        sha256: the result of `digest_rows`, if it is already known.
     """
 
     inputs: Tensor | LazyRows
@@ -81,7 +81,8 @@ def train_privately(mechanism: Mechanism, module: Module, examples: Examples) ->
         UnsupportedModel: the mechanism has no proof for the model or its data.
         TrainingPaused, RoundClosed: from `examples.saves`.
     """
-    return _find_method(mechanism)(mechanism, module, examples)
+    method = _find_method(mechanism)
+    return method(mechanism, module, examples)
 
 
 def sums_clipped_gradients(settings: FederationSettings) -> bool:
@@ -95,7 +96,7 @@ def sums_clipped_gradients(settings: FederationSettings) -> bool:
 def private_rows(
     task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None
 ) -> tuple[Tensor | LazyRows, Tensor | None]:
-    """Return the inputs and targets of `Examples`. Only what is in memory already is stacked."""
+    """Return the inputs and targets of `Examples`. Rows are stacked only if they are already in memory."""
     if tensors_of_task(task, dataset) is None:
         return lazy_rows(task, dataset, device, micro_batch), None
     inputs, targets = stacked(task, dataset)
@@ -125,7 +126,7 @@ def _find_method(mechanism: Mechanism) -> Method:
 
 def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples) -> Difference:
     train = mechanism.settings.train.for_round(examples.round, mechanism.settings.rounds)
-    steps = DpSgd(
+    hyperparameters = DpSgd(
         clip_norm=mechanism.privacy.clip_norm,
         noise_multiplier=mechanism.event.noise_multiplier,
         sampling_probability=mechanism.event.sampling_probability,
@@ -143,7 +144,7 @@ def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples)
         examples.loss,
         examples.inputs,
         examples.targets,
-        steps,
+        hyperparameters,
         normals=examples.normals,
         uniforms=examples.uniforms,
         saves=examples.saves,
@@ -155,27 +156,29 @@ def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples)
 def _train_full_batch(mechanism: OrnsteinUhlenbeckMechanism, module: Module, examples: Examples) -> Difference:
     train = mechanism.settings.train
     declared = mechanism.entry.examples
-    inputs = examples.inputs
-    targets = examples.targets
     if train.local_epochs > 1:
+        inputs, targets = _stack_rows(examples.inputs, examples.targets)
         return full_batch_steps(
             module,
-            *_stack_rows(inputs, targets),
+            inputs,
+            targets,
             learning_rate=train.learning_rate,
             steps=train.local_epochs,
             declared=declared,
             saves=examples.saves,
         )
+
     share = mechanism.privacy.round_share
+    slots = draw_round_slots(len(examples.inputs), declared, share, examples.uniforms)
     return one_step(
         module,
         examples.loss,
-        inputs,
-        targets,
+        examples.inputs,
+        examples.targets,
         learning_rate=train.learning_rate / share,  # divides by the expected size of the sample, never by the real one
         clip_norm=mechanism.privacy.clip_norm,
         declared_examples=declared,
-        slots=draw_round_slots(len(inputs), declared, share, examples.uniforms),
+        slots=slots,
         micro_batch=examples.micro_batch,
         saves=_bind_checkpoints_to_rows(examples, is_sampled=share < 1),
         own=examples.own,
@@ -187,10 +190,12 @@ def _bind_checkpoints_to_rows(examples: Examples, *, is_sampled: bool) -> Checkp
     """Return checkpoints that resume only on the same rows. Otherwise a row that moved could count twice."""
     if examples.saves is NO_CHECKPOINTS:
         return NO_CHECKPOINTS
-    digest_all = partial(digest_rows, examples.inputs, examples.targets)
-    if is_sampled:  # reading all rows can cost more than the step, so that waits until a checkpoint needs it
-        return examples.saves.with_identity(data_sha256=examples.sha256 or digest_all)
-    return examples.saves.with_identity(data_sha256=examples.sha256 or digest_all())
+    if examples.sha256:
+        return examples.saves.with_identity(data_sha256=examples.sha256)
+    compute_digest = partial(digest_rows, examples.inputs, examples.targets)
+    if is_sampled:  # reading all rows can cost more than the step, so defer it until a checkpoint needs the digest
+        return examples.saves.with_identity(data_sha256=compute_digest)
+    return examples.saves.with_identity(data_sha256=compute_digest())
 
 
 def digest_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> str:
@@ -215,7 +220,8 @@ def _stream_tensors(inputs: Tensor | LazyRows, targets: Tensor | None) -> Iterat
         return
     for index in range(len(inputs)):
         for leaf in list_leaves(inputs.load(index)):
-            for part in walk_objects(leaf) if not isinstance(leaf, Tensor) else [leaf]:
+            parts = [leaf] if isinstance(leaf, Tensor) else walk_objects(leaf)
+            for part in parts:
                 yield from _encode_part(part)
 
 
@@ -227,18 +233,27 @@ def _encode_part(part: Any) -> list[Tensor]:
     if isinstance(part, Tensor):
         return [torch.tensor(part.shape), part.reshape(-1)]
     if isinstance(part, np.ndarray | np.generic):
-        return [torch.frombuffer(bytearray(ascii(part.shape).encode() + part.tobytes()), dtype=torch.uint8)]
+        return [_bytes_to_tensor(ascii(part.shape).encode() + part.tobytes())]
     if type(part) in PLAIN_TYPES:
-        return [torch.frombuffer(bytearray(f"{part!a},".encode()), dtype=torch.uint8)]
+        return [_bytes_to_tensor(f"{part!a},".encode())]
     return []
+
+
+def _bytes_to_tensor(content: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(content), dtype=torch.uint8)
 
 
 def _stack_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> tuple[Tensor, Tensor]:
     """Return all rows as two tensors, which several full-batch steps need."""
-    rows: list[Any] = (
-        [inputs.load(index) for index in range(len(inputs))] if isinstance(inputs, LazyRows) else [(inputs, targets)]
-    )
-    if len({describe_layout(row) for row in rows}) > 1 or not all(isinstance(part, Tensor) for part in rows[0]):
+    rows: list[Any]
+    if isinstance(inputs, LazyRows):
+        rows = [inputs.load(index) for index in range(len(inputs))]
+    else:
+        rows = [(inputs, targets)]
+
+    layouts = {describe_layout(row) for row in rows}
+    is_tensor_pair = all(isinstance(part, Tensor) for part in rows[0])
+    if len(layouts) > 1 or not is_tensor_pair:
         raise UnsupportedModel("train.local_epochs: more than 1 needs rows that are one tensor each, of one shape")
     stacked_inputs, stacked_targets = join_rows(rows) if len(rows) > 1 else rows[0]
     return stacked_inputs, stacked_targets

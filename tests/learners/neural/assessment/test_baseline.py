@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 from fedbucket.learners.neural.assessment.baseline import train_to_convergence
-from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.modules import module_file

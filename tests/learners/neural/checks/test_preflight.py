@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.weights import layout
 from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, trainer

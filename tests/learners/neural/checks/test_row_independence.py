@@ -10,7 +10,7 @@ import pytest
 from fedbucket.learners.neural.checks.row_independence import (
     POSITIONAL_SPLIT,
     find_dependence,
-    refuse_rows_that_lean_on_others,
+    refuse_dependent_rows,
 )
 from fedbucket.learners.neural.task import load_task
 from tests.support.studies.member_folders import run, text
@@ -51,7 +51,7 @@ def prepare(folder, rule):
 )
 def test_a_split_by_position_is_found_and_a_round_only_warns(tmp_path, rule):
     assert find_dependence(*prepare(tmp_path, rule)) == POSITIONAL_SPLIT
-    assert POSITIONAL_SPLIT.sentence in refuse_rows_that_lean_on_others(*prepare(tmp_path, rule))
+    assert POSITIONAL_SPLIT.sentence in refuse_dependent_rows(*prepare(tmp_path, rule))
 
 
 @pytest.mark.parametrize("rule", [FIXED, f"random.Random(0).shuffle(rows)\n{FIXED}", f"{FIXED}\nrows *= 2", "pass"])
@@ -91,7 +91,7 @@ def test_arrays_and_parquet_are_tried_and_a_round_only_warns(tmp_path, name, rea
     data = str(tmp_path / name)
     notice = find_dependence(task, data)
     assert (notice and notice.code) == code
-    warning = refuse_rows_that_lean_on_others(task, data)
+    warning = refuse_dependent_rows(task, data)
     assert notice.sentence in warning if code else warning is None
 
 

@@ -4,8 +4,7 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from fedbucket.learners.neural.first_model import first_model_of
-from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.first_model import first_model_of, initial_model
 from fedbucket.learners.neural.task import load_task
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.protocol.weights import layout

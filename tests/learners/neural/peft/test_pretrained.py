@@ -6,8 +6,7 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from fedbucket.learners.neural.first_model import first_model_of
-from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.first_model import first_model_of, initial_model
 from fedbucket.learners.neural.task import load_task
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import PERSONALIZED

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
-from fedbucket.learners.neural.local_training import initial_model
+from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.per_example.general_path import GeneralPath
 from fedbucket.learners.neural.per_example.lazy_rows import LazyClippedGradients, LazyRows
 from fedbucket.learners.neural.per_example.model_state import ModelState

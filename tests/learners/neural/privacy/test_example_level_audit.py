@@ -15,7 +15,8 @@ from numpy.typing import NDArray
 
 from fedbucket.aggregator.rounds import start
 from fedbucket.client.privacy.audit import AuditResult, audit
-from fedbucket.learners.neural.local_training import LocalTraining, initial_model
+from fedbucket.learners.neural.first_model import initial_model
+from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.protocol.settings import FederationSettings, privacy
 from fedbucket.protocol.weights import layout
 from tests.support.federations.private import Private

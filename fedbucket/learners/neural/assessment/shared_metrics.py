@@ -1,0 +1,45 @@
+"""Evaluate a round's global model, as far as the federation shares metrics."""
+
+from collections.abc import Sized
+from typing import cast
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.privacy.noise import Source
+from fedbucket.learners.neural.checks.model_checks import (
+    drop_undefined_metrics,
+    refuse_unfit_metrics,
+)
+from fedbucket.learners.neural.model_building import GlobalModels
+from fedbucket.learners.neural.per_example.slots import enough_slots, random_slots
+from fedbucket.learners.neural.privacy.correct_count import count_correct
+from fedbucket.learners.neural.task import Task
+from fedbucket.learners.neural.training import evaluate
+from fedbucket.protocol.records import Metrics
+from fedbucket.protocol.settings import ClientSettings
+
+
+def evaluate_global_model(
+    task: Task, source: str, assignment: Assignment, client: ClientSettings, models: GlobalModels, uniforms: Source
+) -> tuple[Metrics, int | None]:
+    """Return the metrics and the number of correct answers on the held-out rows. Only what is shared is computed."""
+    settings = assignment.settings
+    share = settings.metrics.share
+    if share == "none":
+        return {}, None
+
+    declared = settings.declared(client.id).validation_examples
+    held_out = task.data(source, "validation", declared)
+    if share == "noised" and not held_out:
+        return {}, 0  # the absence of rows is as secret as any row
+    if held_out is None:
+        return {}, None
+
+    # Training must not see what this module stores of its rows. It builds its own, and checks the base's digest.
+    module, task_model = models.build(task, settings, assignment.model, checks_base=False)
+    if share == "noised" and declared is not None:
+        slots = random_slots(len(cast(Sized, held_out)), enough_slots(declared), uniforms)
+        return {}, count_correct(task, module, held_out, client.device, slots, task_model)
+
+    metrics = evaluate(task, module, held_out, client.device)
+    refuse_unfit_metrics(task, metrics, settings.stop)
+    return drop_undefined_metrics(metrics, client.id), None

@@ -1,0 +1,150 @@
+"""Write small extracts of a client's data with chosen rows left out, for the check of row independence."""
+
+import math
+import re
+import shutil
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+EXTRACT_ROWS = 200
+_HEAD_BYTES = 2**20  # the rows of a text file are taken from this much of its beginning
+_MAX_BYTES = 2**28  # an archive cannot be read in part, and a larger one would take minutes
+_FEWEST_FILES = 20  # with this many files of one type, a folder is taken to have one file per example
+_NUMBER = re.compile(rb"[-+]?\d+(?:\.\d+)?(?:[eE][-+]?\d+)?")
+
+Extract = Callable[[Path, Collection[int]], None]
+"""Writes the extract to a path, without the rows that have the given numbers."""
+
+
+def open_extract(source: Path, size: int) -> tuple[Extract, int]:
+    """Return the writer of an extract of a table or a folder, and its number of rows."""
+    if source.is_dir():
+        return _extract_folder(source)
+    write, order = open_table_extract(source, size)
+    return write, len(order)
+
+
+def open_table_extract(source: Path, size: int = EXTRACT_ROWS) -> tuple[Extract, NDArray[np.int64]]:
+    """Return the writer of a table's extract, and its row numbers, the most extreme first.
+
+    Raises:
+        ValueError: the file is not a table of a known format.
+    """
+    if source.suffix == ".npz":
+        return _extract_npz(source, size)
+    if source.suffix == ".npy":
+        return _extract_npy(source, size)
+    if source.suffix == ".parquet":
+        return _extract_parquet(source, size)
+    return _extract_text(source, size)
+
+
+def _extract_text(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
+    with source.open("rb") as file:
+        head = file.read(_HEAD_BYTES)
+    all_lines = head.splitlines(keepends=True)
+    if len(head) == _HEAD_BYTES:
+        all_lines.pop()  # the last line may be cut off
+    header, *lines = all_lines
+    lines = lines[:size]
+    if b"\0" in head or len(lines) < 3:
+        raise ValueError(f"{source} is not a table with one row per line")
+
+    def write(path: Path, without: Collection[int]) -> None:
+        remaining = [line for row, line in enumerate(lines) if row not in without]
+        path.write_bytes(header + b"".join(remaining))
+
+    numbers_by_line = [_NUMBER.findall(line) for line in lines]
+    width = max(map(len, numbers_by_line))
+    table = np.zeros((len(lines), width))
+    for row, numbers in enumerate(numbers_by_line):
+        if len(numbers) == width:
+            table[row] = [float(number) for number in numbers]
+    return write, _extreme_first(table)
+
+
+def _extract_npz(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
+    if source.stat().st_size > _MAX_BYTES:
+        raise ValueError(f"{source} is read as a whole, and has more than {_MAX_BYTES} bytes")
+    with np.load(source) as file:
+        arrays = dict(file)
+    longest = max(len(array) for array in arrays.values() if array.ndim)
+    rows = {name: array[:size] for name, array in arrays.items() if array.ndim and len(array) == longest}
+
+    def write(path: Path, without: Collection[int]) -> None:
+        remaining = {name: np.delete(array, list(without), axis=0) for name, array in rows.items()}
+        np.savez(path, **{**arrays, **remaining})
+
+    return write, _order_rows(list(rows.values()), min(longest, size))
+
+
+def _extract_npy(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
+    array = np.load(source, mmap_mode="r")[:size]
+
+    def write(path: Path, without: Collection[int]) -> None:
+        np.save(path, np.delete(array, list(without), axis=0))
+
+    return write, _order_rows([array], len(array))
+
+
+def _extract_parquet(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
+    import pyarrow.parquet  # optional, but the task has read this file
+
+    with pyarrow.parquet.ParquetFile(source) as file:
+        table = pyarrow.Table.from_batches(islice(file.iter_batches(size), 1), file.schema_arrow)
+
+    def write(path: Path, without: Collection[int]) -> None:
+        pyarrow.parquet.write_table(table.filter([row not in without for row in range(len(table))]), path)
+
+    is_integer = pyarrow.types.is_integer
+    is_floating = pyarrow.types.is_floating
+    numbers = [column.to_numpy() for column in table.columns if is_integer(column.type) or is_floating(column.type)]
+    return write, _order_rows(numbers, len(table))
+
+
+def _extract_folder(source: Path) -> tuple[Extract, int]:
+    """Take the files of the most frequent type as the rows. An extract has copies of some, and of all other files."""
+    files = sorted(file for file in source.rglob("*") if file.is_file())
+    suffix_counts = Counter(file.suffix for file in files)
+    suffix = max(suffix_counts, key=suffix_counts.__getitem__)
+    if suffix_counts[suffix] < _FEWEST_FILES:
+        raise ValueError(f"{source} does not have one file per example")
+    stride = math.ceil(suffix_counts[suffix] / EXTRACT_ROWS)
+    rows = [file for file in files if file.suffix == suffix][::stride]
+    others = [file for file in files if file.suffix != suffix]
+
+    def write(path: Path, without: Collection[int]) -> None:
+        remaining = [file for row, file in enumerate(rows) if row not in without]
+        for file in others + remaining:
+            copy = path / file.relative_to(source)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(file, copy)
+
+    if sum(file.stat().st_size for file in (*others, *rows)) > _MAX_BYTES:
+        raise ValueError(f"an extract of {source} has more than {_MAX_BYTES} bytes")
+    return write, len(rows)
+
+
+def _order_rows(arrays: Sequence[NDArray[Any]], rows: int) -> NDArray[np.int64]:
+    """Return the rows of equally long arrays, the most extreme first. The larger extract needs no order."""
+    flat = [array.reshape(rows, -1) for array in arrays if array.dtype.kind in "iuf"]
+    if not flat or rows > EXTRACT_ROWS:
+        return np.arange(rows)
+    table = np.concatenate(flat, axis=1).astype(np.float64)
+    return _extreme_first(table[:, ~np.isnan(table).all(axis=0)])
+
+
+def _extreme_first(table: NDArray[np.float64]) -> NDArray[np.int64]:
+    """Order the rows by the number of columns in which they hold the unique maximum or minimum, most first."""
+    extreme_counts = np.zeros(len(table), np.int64)
+    for extremes in (np.nanmax(table, axis=0), np.nanmin(table, axis=0)):
+        is_extreme = table == extremes
+        is_unique = is_extreme.sum(axis=0) == 1
+        extreme_counts += (is_extreme & is_unique).sum(axis=1)
+    return np.argsort(-extreme_counts, kind="stable")

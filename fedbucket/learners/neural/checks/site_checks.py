@@ -1,0 +1,94 @@
+"""Run all preflight checks of a task at one site, in the order that they need."""
+
+from collections.abc import Sized
+from typing import Any, cast
+
+from torch.nn import Module
+from torch.utils.data import Dataset
+
+from fedbucket.client.preflight import PreflightResult
+from fedbucket.client.privacy.mechanisms import mechanism_of
+from fedbucket.learners.neural.checks.data_checks import describe_mismatch
+from fedbucket.learners.neural.checks.examples import NoExamples, notes, refuse_leaking_split
+from fedbucket.learners.neural.checks.model_checks import (
+    refuse_undeclared_rows,
+)
+from fedbucket.learners.neural.checks.preflight import check_order, check_own_training, check_rows, check_task
+from fedbucket.learners.neural.frozen_weights import digest_of, frozen
+from fedbucket.learners.neural.peft.peft_export import warn_of_failing_export
+from fedbucket.learners.neural.peft.peft_models import has_adapter
+from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
+from fedbucket.learners.neural.privacy.private_training import (
+    refuse_unfit_model,
+)
+from fedbucket.learners.neural.task import Task, first
+from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings import ClientSettings, FederationSettings
+
+
+def check_site(
+    task: Task, source: str, examples: Dataset[Any] | None, settings: FederationSettings, client: ClientSettings
+) -> PreflightResult:
+    """Return the notes on a task and a description of its model; raises TaskError if it cannot be trained.
+
+    Args:
+        examples: all training examples; None if the task trains itself.
+    """
+    if examples is not None:
+        check_order(task, examples, settings, client.device)
+
+    module = task.model(0)
+    shapes = {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}
+    base_digest = _digest_base(module)  # before any row passes through the model, and perhaps changes it
+    remarks = []
+    if examples is not None:
+        remarks += _check_examples(task, module, source, examples, settings, client)
+    is_adapted = has_adapter(module)
+    del module  # the other checks build their own, and a base may be large
+
+    if examples is None:
+        remarks += check_own_training(task, source, settings)
+    else:
+        remarks += _try_training(task, examples, settings, client)
+    if is_adapted:
+        batch_norm = settings.train.batch_norm if settings.guarantee else None
+        remarks += warn_of_failing_export(task, batch_norm)
+    return PreflightResult(remarks, shapes, base_digest)
+
+
+def _digest_base(module: Module) -> str | None:
+    base = frozen(module)
+    return digest_of(base) if base else None
+
+
+def _check_examples(
+    task: Task,
+    module: Module,
+    source: str,
+    examples: Dataset[Any],
+    settings: FederationSettings,
+    client: ClientSettings,
+) -> list[str]:
+    mismatch = describe_mismatch(task, module, examples, client.device)
+    if mismatch:
+        raise TaskError(mismatch)
+    if not isinstance(examples, NoExamples):
+        refuse_leaking_split(task, source, examples)
+    refuse_undeclared_rows(task, len(cast(Sized, examples)), settings, client.id)
+    remarks = notes(task, source, examples, settings, settings.declared(client.id))
+
+    mechanism = mechanism_of(settings, client.id)
+    if mechanism is not None:
+        convert_batch_norms(module, settings.train.batch_norm)
+        refuse_unfit_model(task, module, mechanism)
+    return remarks
+
+
+def _try_training(
+    task: Task, examples: Dataset[Any], settings: FederationSettings, client: ClientSettings
+) -> list[str]:
+    remarks = check_task(task, examples, settings, client.device)
+    if isinstance(examples, NoExamples):
+        return remarks
+    declared_examples = first(examples, settings.declared(client.id).examples)
+    return remarks + check_rows(task, declared_examples, settings, client)

@@ -1,0 +1,194 @@
+"""The three ways to train in a round: with example-level privacy, with the built-in trainer, or with train()."""
+
+import logging
+from collections.abc import Iterable, Sized
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+from torch import Tensor
+from torch.nn import Module
+from torch.utils.data import Dataset
+
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.checkpoints import Checkpointer
+from fedbucket.client.device import unshown
+from fedbucket.client.privacy.mechanisms import Difference, Mechanism
+from fedbucket.client.privacy.noise import Source
+from fedbucket.client.update import Learned
+from fedbucket.learners.neural.accumulation import limit_micro_batch
+from fedbucket.learners.neural.checks.model_checks import (
+    is_finite,
+)
+from fedbucket.learners.neural.distributed.rank_messages import describe_setup
+from fedbucket.learners.neural.distributed.rank_sums import DividedSums
+from fedbucket.learners.neural.frozen_weights import watch_frozen
+from fedbucket.learners.neural.model_building import GlobalModels
+from fedbucket.learners.neural.per_example.non_raising import quietly
+from fedbucket.learners.neural.per_example.path_choice import OwnModel
+from fedbucket.learners.neural.per_example.supported_layers import start_training
+from fedbucket.learners.neural.privacy.batch_norm import hold_statistics
+from fedbucket.learners.neural.privacy.private_training import (
+    Examples,
+    digest_rows,
+    private_rows,
+    refuse_unfit_model,
+    train_privately,
+)
+from fedbucket.learners.neural.task import Task, seed_torch
+from fedbucket.learners.neural.training import derive_seed, fit, seed_secretly
+from fedbucket.learners.neural.weights import (
+    arrays_of,
+    floating,
+    tied,
+    views_of,
+)
+from fedbucket.learners.ranks import Ranks
+from fedbucket.protocol.errors import UnsupportedModel
+from fedbucket.protocol.settings import ClientSettings
+
+log = logging.getLogger(__name__)
+
+
+class RoundTrainer:
+    """Trains the global model of each round at one client.
+
+    Args:
+        normals: standard normals, for the noise of DP-SGD.
+        uniforms: uniforms on [0, 1), for secret samples and for dropout.
+        ranks: the other processes under torchrun, if any.
+    """
+
+    def __init__(
+        self, client: ClientSettings, models: GlobalModels, normals: Source, uniforms: Source, ranks: Ranks | None
+    ) -> None:
+        self._client = client
+        self._models = models
+        self._normals = normals
+        self._uniforms = uniforms
+        self._ranks = ranks
+        self._has_reported_divergence = False
+
+    def train(self, task: Task, source: str, dataset: Dataset[Any] | None, assignment: Assignment) -> Learned:
+        """Return the round's update, without metrics. `dataset` is None if the task trains itself."""
+        settings = assignment.settings
+        mechanism = assignment.mechanism
+        module, task_model = self._models.build(task, settings, assignment.model)
+
+        # A changed task or row count invalidates the checkpoints.
+        row_count = 0 if dataset is None else len(cast(Sized, dataset))
+        saves = assignment.saves.with_identity(task_sha256=task.version, examples=str(row_count))
+        if mechanism is not None:
+            hold_statistics(module, settings.train.batch_norm)
+            refuse_unfit_model(task, module, mechanism)
+
+        if dataset is not None and mechanism is not None and mechanism.privacy.unit == "example":
+            with watch_frozen(task, module):
+                difference = self._train_per_example(
+                    task, module, task_model, dataset, mechanism, saves, assignment.round
+                )
+            return Learned(difference, {}, None, tied(module), unshown(self._client.device))
+        return self._train_whole_update(task, module, source, dataset, assignment, saves)
+
+    def _train_per_example(
+        self,
+        task: Task,
+        module: Module,
+        task_model: OwnModel | None,
+        dataset: Dataset[Any],
+        mechanism: Mechanism,
+        saves: Checkpointer,
+        round_: int,
+    ) -> Difference:
+        """Train with each example's contribution bounded, and return the change of the weights."""
+        device = self._client.device
+        micro_batch = self._client.micro_batch
+        _check_private_device(device)
+        start_training(module.to(device), private=True)
+        # Dropout and augmentation must not depend on a row's position. With a public seed, removing one row would
+        # change the draws of all later rows in a known way. Secret draws behave as if they belonged to the row.
+        seed_secretly(self._uniforms)
+
+        with task.blamed("training"):
+            inputs, targets = private_rows(task, dataset, device, micro_batch)
+            examples = Examples(
+                inputs,
+                targets,
+                loss=task.loss,
+                micro_batch=micro_batch,
+                normals=self._normals,
+                uniforms=self._uniforms,
+                saves=saves,
+                round=round_,
+                own=task_model,
+            )
+            if self._ranks is not None:
+                sha256 = digest_rows(inputs, targets)
+                setup = describe_setup(task, module, micro_batch, sha256)
+                examples = replace(examples, divide=partial(DividedSums, self._ranks, module, setup), sha256=sha256)
+            return train_privately(mechanism, module, examples)
+
+    def _train_whole_update(
+        self,
+        task: Task,
+        module: Module,
+        source: str,
+        dataset: Dataset[Any] | None,
+        assignment: Assignment,
+        saves: Checkpointer,
+    ) -> Learned:
+        """Train without per-example clipping. Any privacy mechanism later protects the update as a whole."""
+        settings = assignment.settings
+        is_private = assignment.mechanism is not None
+        sends_difference = is_private or settings.secure_aggregation is not None
+        # List the names now, because a task's own train() may freeze weights.
+        trained_names = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
+        floating_names = list(floating(module))
+        before = arrays_of(floating(module)) if sends_difference else {}
+
+        seed = derive_seed(settings.train.seed, self._client.id, assignment.round)
+        error_handling = quietly() if is_private else nullcontext()
+        with watch_frozen(task, module), error_handling:
+            if dataset is None:
+                seed_torch(seed)
+                task.train(module, source, assignment.round)
+            else:
+                train = settings.train.for_round(assignment.round, settings.rounds)
+                train = limit_micro_batch(train, self._client.micro_batch)
+                fit(task, module, dataset, train, seed, train.local_epochs, self._client.device, saves, is_private)
+
+        state = module.state_dict()
+        after = views_of({name: state[name] for name in floating_names})
+        self._warn_of_divergence(state[name] for name in floating_names)
+        if not sends_difference:
+            return Learned({}, weights=after)
+        difference = {name: np.subtract(weights, before[name], dtype=np.float64) for name, weights in after.items()}
+        if not is_private:
+            return Learned(difference)
+        # Leave out untrained tensors: noise would change them, and hide nothing.
+        return Learned({name: difference[name] for name in trained_names}, tied=tied(module))
+
+    def _warn_of_divergence(self, weights: Iterable[Tensor]) -> None:
+        if not self._has_reported_divergence and not all(map(is_finite, weights)):
+            self._has_reported_divergence = True  # later rounds usually diverge too
+            log.warning(
+                "%s: training produced weights that are not finite: look for NaN in the data, or use a smaller "
+                "train.learning_rate",
+                self._client.id,
+            )
+
+
+def _check_private_device(device: str) -> None:
+    """Refuse a device that cannot give example-level privacy, and warn of one that is not verified."""
+    if device == "mps":
+        raise UnsupportedModel('device: "mps" lacks float64, in which gradients are clipped and summed; use "cpu"')
+    unverified_type = unshown(device)
+    if unverified_type:
+        log.warning(
+            'device: on "%s" it is not verified that a row\'s rounding is independent of the other rows, which '
+            'unit "example" assumes; test it (python -m tests.places --device %s, in a checkout), or use "cpu"',
+            unverified_type,
+            device,
+        )
