@@ -34,4 +34,5 @@ def _is_array_source(source: bytes) -> bool:
             symbols = symtable.symtable(source.decode("utf-8-sig", "replace"), "task", "exec").get_symbols()
     except (SyntaxError, ValueError):
         return True  # loading it then reports the syntax error, and not that torch is missing
-    return _has_array_names({each.get_name() for each in symbols if each.is_assigned() or each.is_imported()})
+    defined_names = {symbol.get_name() for symbol in symbols if symbol.is_assigned() or symbol.is_imported()}
+    return _has_array_names(defined_names)

@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 class ArrayKind(TaskKind):
     """A task that takes and returns named arrays."""
 
-    _loaded: ArrayTask | None = None
+    _loaded_task: ArrayTask | None = None
 
     def load_task(self) -> ArrayTask:
         assert self.task is not None, "only its task makes a federation this kind"
-        if self._loaded is None:
-            self._loaded = _open_task(self.task, self.settings.table, approved_digest(self.settings))
-        return self._loaded
+        if self._loaded_task is None:
+            self._loaded_task = _open_task(self.task, self.settings.table, approved_digest(self.settings))
+        return self._loaded_task
 
     def initial_model(self, init: Path | None = None) -> bytes:
         weights = given_weights(init) if init else None

@@ -54,13 +54,14 @@ class ArraySite(Site[Weights]):
         return self._task.score(model, test, "test")
 
     def measure(self, model: Weights, test: str) -> Metrics:
-        result = self._task.evaluate(model, test, "test")
-        if result is None:
+        evaluation = self._task.evaluate(model, test, "test")
+        if evaluation is None:
             raise TaskError(
                 f"{self._task.path}: expected an evaluate() that returns metrics for the split 'test', since "
                 "local.toml names a test set: add one, or remove `test` from local.toml"
             )
-        return result[0]
+        metrics, _ = evaluation
+        return metrics
 
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
@@ -70,13 +71,11 @@ class ArraySite(Site[Weights]):
             return None
         settings = self.settings
         source = self.source
-        end = self.access.clock() + seconds
+        deadline = self.access.clock() + seconds
         weights = self._task.initial_weights(settings.train.seed)
         for round_ in range(settings.rounds):
-            is_late = self.access.clock() >= end
-            if is_late:
-                trained = None
-            else:
+            trained = None
+            if self.access.clock() < deadline:
                 trained = self._task.train(weights, source, settings, self.id, round_)
             if trained is None or list_non_finite(trained):
                 log.warning(

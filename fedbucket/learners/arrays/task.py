@@ -56,16 +56,16 @@ class ArrayTask:
             weights = as_weights(self.module.initial_weights(), f"{self.path}: initial_weights()")
         if not layout.count_floating(weights):
             raise TaskError(f"{self.path}: initial_weights() has nothing to train: expected a floating-point array")
-        unfit = list_non_finite(weights)
-        if unfit:
-            raise TaskError(f"{self.path}: initial_weights() returned NaN or infinity in {unfit}")
+        non_finite = list_non_finite(weights)
+        if non_finite:
+            raise TaskError(f"{self.path}: initial_weights() returned NaN or infinity in {non_finite}")
         return weights
 
     @cached_property
     def template(self) -> Weights:
         """Arrays with the names, order, shapes and dtypes of the task's weights. They take no memory."""
         weights = self.initial_weights(0)
-        return {name: np.broadcast_to(np.zeros((), each.dtype), each.shape) for name, each in weights.items()}
+        return {name: np.broadcast_to(np.zeros((), array.dtype), array.shape) for name, array in weights.items()}
 
     def read_weights(self, model: bytes) -> Weights:
         """Return the weights in a model file, in the task's order and dtypes."""
@@ -80,7 +80,8 @@ class ArrayTask:
         """Return the weights after one round of local training. `weights` is not changed."""
         seed = derive_seed(settings.train.seed, client, round_) % _SEEDS
         train = settings.train.for_round(round_, settings.rounds)
-        config = {name: getattr(train, name) for name in type(train).model_fields} | {"round": round_, "seed": seed}
+        config = {name: getattr(train, name) for name in type(train).model_fields}
+        config |= {"round": round_, "seed": seed}
         _seed_globals(seed)
         with share_with_children(self.imported), self.running("train()"):
             trained = as_weights(self.module.train(_copy(weights), source, config), f"{self.path}: train()")
@@ -113,10 +114,10 @@ class ArrayTask:
 
     def score(self, weights: Weights, source: str, split: str) -> Scores | None:
         """Return the finite metrics of `evaluate`. They have no intervals, as only the task sees single rows."""
-        result = self.evaluate(weights, source, split)
-        if result is None:
+        evaluation = self.evaluate(weights, source, split)
+        if evaluation is None:
             return None
-        metrics, rows = result
+        metrics, rows = evaluation
         return Scores(rows=rows, metrics={name: value for name, value in metrics.items() if isfinite(value)})
 
     def load_model(self, model: bytes) -> Any:
@@ -144,7 +145,7 @@ class ArrayTask:
 
 
 def load_array_task(path: Path, table: Table | None = None, approved_sha256: str | None = None) -> ArrayTask:
-    """Return the NumPy task in a file or folder; raises TaskError. `approved_sha256` is as for `read_task`."""
+    """Return the NumPy task in a file or folder; raises TaskError, also if its digest is not `approved_sha256`."""
     source = read_task(path, "initial_weights() and train()", approved_sha256)
     module = source.create_module(table)
     task = ArrayTask(source.path, module)
@@ -158,7 +159,8 @@ def load_array_task(path: Path, table: Table | None = None, approved_sha256: str
 
 def array_task_of(functions: Mapping[str, Callable[..., Any]]) -> ArrayTask:
     """Return the NumPy task that is made of `functions`, named as in a task file; raises TaskError."""
-    if not set(_REQUIRED) <= set(functions) <= {*_REQUIRED, *_OPTIONAL} or not all(map(callable, functions.values())):
+    has_valid_names = set(_REQUIRED) <= set(functions) <= {*_REQUIRED, *_OPTIONAL}
+    if not has_valid_names or not all(map(callable, functions.values())):
         raise TaskError(
             'tasks: expected the functions "initial_weights" and "train", and optionally "evaluate" and "load_model", '
             f"got {sorted(functions)}"
@@ -180,13 +182,13 @@ def dump_initial_model(task: ArrayTask, settings: FederationSettings, given: Wei
     weights = task.initial_weights(settings.train.seed)
     if given is not None:
         numbered = {f"arr_{index}": name for index, name in enumerate(weights)}
-        if given.keys() == numbered.keys() != weights.keys():
+        if given.keys() == numbered.keys() and given.keys() != weights.keys():
             given = {name: given[number] for number, name in numbered.items()}
         problem = f"the given weights are not those of initial_weights() in {task.path}"
         weights = conform_weights(given, weights, problem, "expected a file with the same names and shapes")
-        unfit = list_non_finite(weights)
-        if unfit:
-            raise TaskError(f"{problem}: {unfit} are too large for their dtype")
+        non_finite = list_non_finite(weights)
+        if non_finite:
+            raise TaskError(f"{problem}: {non_finite} are too large for their dtype")
     buffers = name_buffers(settings, list_untrained(settings, weights))
     return layout.dump(weights, {"federation": settings.name, "round": "0"} | buffers)
 

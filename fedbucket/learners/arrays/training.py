@@ -27,9 +27,9 @@ class ArrayTraining:
     """A client's `Learn` for NumPy tasks.
 
     Args:
-        folder: what the task's and the data's paths are relative to.
-        cache: a folder for data that lie in a bucket.
-        load: returns the task of a path, for the agreed [table].
+        folder: the folder that the paths of the task and the data are relative to.
+        cache: the folder for data that are downloaded from a bucket.
+        load: returns the task at a path, for the agreed [table].
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class ArrayTraining:
         cache: Path | None = None,
         load: Callable[[Path, Table | None], ArrayTask] = load_array_task,
     ) -> None:
-        self._settings = settings
+        self._client = settings
         self._folder = folder
         self._cache = cache
         self._load = load
@@ -54,25 +54,29 @@ class ArrayTraining:
             UnsupportedModel: the settings protect single rows.
         """
         settings = assignment.settings
-        task = self._task(assignment.agreement, settings)
+        task = self._get_task(assignment.agreement, settings)
         task.refuse_unsupported(settings)
         before = task.read_weights(assignment.model)
-        unfit = list_non_finite(before)
-        if unfit:
-            raise InvalidTensorFile(f"the global model has values that are not finite in {unfit}; nothing was learned")
-        source = client_source(self._folder, self._settings, self._cache)
+        non_finite = list_non_finite(before)
+        if non_finite:
+            raise InvalidTensorFile(
+                f"the global model has values that are not finite in {non_finite}; nothing was learned"
+            )
+
+        source = client_source(self._folder, self._client, self._cache)
         try:
             metrics = self._share_metrics(task, before, source, settings)
         except FedbucketError as error:
             self._tolerate(error, assignment, source, "no metrics are shared")
             metrics = {}
         try:
-            after = task.train(before, source, settings, self._settings.id, assignment.round)
+            after = task.train(before, source, settings, self._client.id, assignment.round)
         except FedbucketError as error:
             self._tolerate(error, assignment, source, "the update counts as 0 and is charged")
             after = before
         if list_non_finite(after):
-            log.warning("%s: train() returned weights that are not finite: look for NaN in the data", self._settings.id)
+            log.warning("%s: train() returned weights that are not finite: look for NaN in the data", self._client.id)
+
         if assignment.mechanism is None and settings.secure_aggregation is None:
             return Learned({}, metrics, weights=floating(after))
         with np.errstate(all="ignore"):  # the mechanism replaces a difference that is not finite by 0
@@ -89,15 +93,15 @@ class ArrayTraining:
             TaskError: train() or evaluate() fails, or train() changes nothing or returns unusable weights.
             UnsupportedModel: the settings protect single rows.
         """
-        task = self._task(agreed(self._settings, settings.name), settings)
+        task = self._get_task(agreed(self._client, settings.name), settings)
         task.refuse_unsupported(settings)
-        source = client_source(self._folder, self._settings, self._cache)
+        source = client_source(self._folder, self._client, self._cache)
         before = task.initial_weights(settings.train.seed)
-        after = task.train(before, source, settings, self._settings.id, 0)
-        unfit = list_non_finite(after)
-        if unfit:
+        after = task.train(before, source, settings, self._client.id, 0)
+        non_finite = list_non_finite(after)
+        if non_finite:
             raise TaskError(
-                f"{task.path}: train() returned NaN or infinity in {unfit}: look for NaN in the data, or use a smaller "
+                f"{task.path}: train() returned NaN or infinity in {non_finite}: look for NaN in the data, or use a smaller "
                 "learning rate; nothing was charged"
             )
         if is_unchanged(after, before):
@@ -105,18 +109,23 @@ class ArrayTraining:
                 f"{task.path}: train() changed no weight, so the federation would learn nothing. Return the trained "
                 "arrays; nothing was charged"
             )
-        task.evaluate(after, source, "validation")
-        if not self._share_metrics(task, after, source, settings) and settings.stop.patience is not None:
-            notes = ["evaluate() gives no validation metrics, so this client does not count in early stopping"]
-        else:
-            notes = []
+
+        task.evaluate(after, source, "validation")  # it must work even if no metrics are shared
+        shared_metrics = self._share_metrics(task, after, source, settings)
+        notes = []
+        if not shared_metrics and settings.stop.patience is not None:
+            notes.append("evaluate() gives no validation metrics, so this client does not count in early stopping")
         return PreflightResult(notes, {name: array.shape for name, array in before.items()}, None)
 
     def _share_metrics(self, task: ArrayTask, weights: Weights, source: str, settings: FederationSettings) -> Metrics:
-        if settings.metrics.share == "none" or (result := task.evaluate(weights, source, "validation")) is None:
+        if settings.metrics.share == "none":
             return {}
-        refuse_unfit_metrics(task, result[0], settings.stop, "evaluate()")
-        return drop_undefined_metrics(result[0], self._settings.id)
+        evaluation = task.evaluate(weights, source, "validation")
+        if evaluation is None:
+            return {}
+        metrics, _ = evaluation
+        refuse_unfit_metrics(task, metrics, settings.stop, "evaluate()")
+        return drop_undefined_metrics(metrics, self._client.id)
 
     def _tolerate(self, error: FedbucketError, assignment: Assignment, source: str, consequence: str) -> None:
         """Log a failure of the task under differential privacy, and raise it otherwise.
@@ -125,9 +134,9 @@ class ArrayTraining:
         """
         if assignment.mechanism is None or _cannot_open(error.__cause__, source):
             raise error
-        log.error("%s: round %d: %s: %s", self._settings.id, assignment.round, consequence, visible(str(error)))
+        log.error("%s: round %d: %s: %s", self._client.id, assignment.round, consequence, visible(str(error)))
 
-    def _task(self, agreement: Agreement, settings: FederationSettings) -> ArrayTask:
+    def _get_task(self, agreement: Agreement, settings: FederationSettings) -> ArrayTask:
         key = (settings.name, agreement.task)
         if key not in self._tasks:
             self._tasks[key] = self._load(task_file(self._folder, agreement.task), settings.table)

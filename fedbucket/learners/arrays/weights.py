@@ -11,17 +11,19 @@ from fedbucket.protocol.visible import visible
 
 Weights = dict[str, NDArray[Any]]
 
-_WIDEST = 8  # bytes of a number in a weight file
+_MAX_ITEM_SIZE = 8  # bytes of a number in a weight file
 
 
 def as_weights(value: Any, call: str) -> Weights:
     """Return copies of the arrays that `call` returned; raises TaskError unless they are real numbers by name."""
     if not isinstance(value, Mapping) or not all(isinstance(name, str) for name in value):
         raise TaskError(f'{call} returned {type(value).__name__}, expected arrays by name: {{"coef": array}}')
-    weights = {name: np.array(each) for name, each in value.items()}
-    unfit = [name for name, each in weights.items() if each.dtype.kind not in "biuf" or each.itemsize > _WIDEST]
-    if unfit:
-        raise TaskError(f"{call} returned something other than real numbers of at most 64 bits in {unfit}")
+    weights = {name: np.array(array) for name, array in value.items()}
+    invalid_names = [
+        name for name, array in weights.items() if array.dtype.kind not in "biuf" or array.itemsize > _MAX_ITEM_SIZE
+    ]
+    if invalid_names:
+        raise TaskError(f"{call} returned something other than real numbers of at most 64 bits in {invalid_names}")
     return weights
 
 
@@ -35,7 +37,7 @@ def conform_weights(weights: Weights, like: Weights, problem: str, remedy: str) 
     if differences:
         raise TaskError("\n".join([f"{problem}:", *differences, remedy]))
     with np.errstate(all="ignore"):
-        return {name: weights[name].astype(each.dtype, copy=False) for name, each in like.items()}
+        return {name: weights[name].astype(array.dtype, copy=False) for name, array in like.items()}
 
 
 def floating(weights: Weights) -> Weights:
@@ -55,7 +57,8 @@ def is_unchanged(weights: Weights, before: Weights) -> bool:
 
 def _describe_differences(weights: Weights, like: Weights) -> Iterator[str]:
     for name in sorted(weights.keys() | like.keys()):
-        got, expected = (each[name].shape if name in each else "absent" for each in (weights, like))
+        got = weights[name].shape if name in weights else "absent"
+        expected = like[name].shape if name in like else "absent"
         if got != expected:
             yield f"  {visible(name)}: expected {expected}, got {got}"
         elif (weights[name].dtype.kind == "f") != (like[name].dtype.kind == "f"):

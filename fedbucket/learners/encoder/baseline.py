@@ -15,27 +15,35 @@ from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
 _RIDGES = (10.0, 3.0, 1.0, 0.3, 0.1, 0.03, 0.01, 0.003)  # on the summed loss
-_VALIDATED = 5  # one in so many rows chooses the ridge
+_VALIDATION_STRIDE = 5  # every fifth row is used to choose the ridge
+_INTERCEPT_PENALTY = 1e-2  # relative to the other weights
 
 
 def fit_baseline(table: Table, rows: Columns) -> Head | None:
-    """Return the classifier on the federation's features, with the ridge that a fifth of the rows prefers."""
+    """Fit the classifier on the federation's features, with the ridge that is best on a fifth of the rows."""
     rows = embedded_rows(table, Columns(rows.values, np.ones(len(rows))))
     if not len(rows):
         return None
     head = _prepare(table, rows)
     features = head.features(rows.values[encoder_of(table).column].astype(np.float64))
     targets = rows.values[table.target]
-    is_validated = np.arange(len(rows)) % _VALIDATED == _VALIDATED - 1
-    best = (np.inf, _RIDGES[0], head.weights)
+
+    is_validated = np.arange(len(rows)) % _VALIDATION_STRIDE == _VALIDATION_STRIDE - 1
+    best_loss = np.inf
+    best_ridge = _RIDGES[0]
+    best_weights = head.weights
     weights = head.weights
     for ridge in _RIDGES:
         weights = _minimize(features[~is_validated], targets[~is_validated], ridge, weights)
         loss, _ = _loss(weights, features[is_validated], targets[is_validated], 0.0)
-        if loss >= best[0]:
+        if loss >= best_loss:
             break
-        best = (loss, ridge, weights)
-    return replace(head, weights=_minimize(features, targets, best[1], best[2]), scale=1.0)
+        best_loss = loss
+        best_ridge = ridge
+        best_weights = weights
+
+    final_weights = _minimize(features, targets, best_ridge, start=best_weights)
+    return replace(head, weights=final_weights, scale=1.0)
 
 
 def _prepare(table: Table, rows: Columns) -> Head:
@@ -44,7 +52,8 @@ def _prepare(table: Table, rows: Columns) -> Head:
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         if planned.kind in ("centre", "whiten"):
-            state = learner.advance(round_, state, Total(learner.row_sum(round_, state, Split(rows, rows)), 0.0))
+            sums = learner.row_sum(round_, state, Split(rows, rows))
+            state = learner.advance(round_, state, Total(sums, noise_sd=0.0))
     return Head.from_state(table, state)
 
 
@@ -55,8 +64,8 @@ def _minimize(features: Floats, targets: NDArray[Any], ridge: float, start: Floa
         loss, gradient = _loss(flat.reshape(start.shape), features, targets, ridge)
         return loss, gradient.ravel()
 
-    result = minimize(objective, start.ravel(), jac=True, method="L-BFGS-B", options={"maxiter": 200, "ftol": 1e-7})
-    return np.reshape(result.x, start.shape)
+    solution = minimize(objective, start.ravel(), jac=True, method="L-BFGS-B", options={"maxiter": 200, "ftol": 1e-7})
+    return np.reshape(solution.x, start.shape)
 
 
 def _loss(weights: Floats, features: Floats, targets: NDArray[Any], ridge: float) -> tuple[float, Floats]:
@@ -67,5 +76,9 @@ def _loss(weights: Floats, features: Floats, targets: NDArray[Any], ridge: float
     log_risks = scores - np.log(np.exp(scores).sum(axis=1, keepdims=True))
     residuals = np.exp(log_risks)
     residuals[rows, targets] -= 1
-    pull = ridge * weights * np.append(np.ones(len(weights) - 1), 1e-2)[:, None]
-    return float((pull * weights).sum() / 2 - log_risks[rows, targets].sum()), features.T @ residuals + pull
+
+    penalty_factors = np.append(np.ones(len(weights) - 1), _INTERCEPT_PENALTY)
+    penalty_gradient = ridge * weights * penalty_factors[:, None]
+    penalty = (penalty_gradient * weights).sum() / 2
+    loss = float(penalty - log_risks[rows, targets].sum())
+    return loss, features.T @ residuals + penalty_gradient

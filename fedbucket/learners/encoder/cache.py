@@ -13,6 +13,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.weights import layout
 
 _PART_ROWS = 2000
+_KEY_BYTES = 32
 _ENCODER = "encoder_sha256"  # metadata
 
 
@@ -39,7 +40,8 @@ class EmbeddingCache:
 
     def add(self, content: bytes, stamp: bytes, embedding: NDArray[np.float32]) -> None:
         """Keep an embedding under the digest of its content, and under a second key that is quicker to compute."""
-        self._embeddings[content] = self._embeddings[stamp] = embedding
+        self._embeddings[content] = embedding
+        self._embeddings[stamp] = embedding
         if self._parts is not None:
             self._unsaved.append((content + stamp, embedding))
         if len(self._unsaved) >= _PART_ROWS:
@@ -58,8 +60,9 @@ class EmbeddingCache:
         """Store the new embeddings as one more part."""
         if self._parts is None or not self._unsaved:
             return
-        names, embeddings = zip(*self._unsaved, strict=True)
-        tensors = {"keys": np.frombuffer(b"".join(names), np.uint8).reshape(-1, 64), "embeddings": np.array(embeddings)}
+        key_pairs, embeddings = zip(*self._unsaved, strict=True)
+        key_matrix = np.frombuffer(b"".join(key_pairs), np.uint8).reshape(-1, 2 * _KEY_BYTES)
+        tensors = {"keys": key_matrix, "embeddings": np.array(embeddings)}
         self._parts.append(layout.dump(tensors, {_ENCODER: self._identity}))
         self._unsaved = []
 
@@ -67,5 +70,8 @@ class EmbeddingCache:
         if layout.layout_of(data).metadata.get(_ENCODER) != self._identity:
             return
         tensors = layout.load(data)
-        for names, embedding in zip(tensors["keys"], tensors["embeddings"], strict=True):
-            self._embeddings[names[:32].tobytes()] = self._embeddings[names[32:].tobytes()] = embedding
+        for key_pair, embedding in zip(tensors["keys"], tensors["embeddings"], strict=True):
+            content_digest = key_pair[:_KEY_BYTES].tobytes()
+            stamp = key_pair[_KEY_BYTES:].tobytes()
+            self._embeddings[content_digest] = embedding
+            self._embeddings[stamp] = embedding

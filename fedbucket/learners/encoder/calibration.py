@@ -10,15 +10,19 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.learners.encoder.state import HeadState
 from fedbucket.protocol.sums import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
-# Weights in a row's vector. Its gap has a square of at most 1, its residual of 2, and its slopes of 1/8.
-_GAP = math.sqrt(0.3)
-_RESIDUAL = math.sqrt(0.55 / 2)
-_SLOPE = math.sqrt(0.15 * 8)
+# These weights keep a row's vector within norm 1. The squared norms are at most 1 for the confidence gap, 2 for the
+# residuals and 1/8 for the slopes.
+_GAP_WEIGHT = math.sqrt(0.3)
+_RESIDUAL_WEIGHT = math.sqrt(0.55 / 2)
+_SLOPE_WEIGHT = math.sqrt(0.15 * 8)
 _FIRST_SCALE = 0.6
-_FIRST_VARIANCE, _DRIFT = 0.25, 0.02  # of the factor's logarithm
+_FIRST_VARIANCE = 0.25  # of the factor's logarithm
+_DRIFT = 0.02  # the variance that each round adds to it
+_CONFIDENCE_SLOPE = 0.2  # the rise of a row's confidence with the factor's logarithm
 _BIAS_VARIANCE = 0.25
 _LONGEST_STEP = 1.0
 
@@ -39,25 +43,39 @@ def initial_state(classes: int) -> State:
 
 def sum_rows(risks: Floats, targets: NDArray[Any], weights: Floats) -> Floats:
     """Return the sums of confidence minus correctness and, by class, of the residuals and their slopes in the bias."""
-    gaps = risks.max(axis=1) - (risks.argmax(axis=1) == targets)
-    residuals = risks - (np.arange(risks.shape[1]) == targets[:, None])
-    contributions: Floats = np.column_stack([_GAP * gaps, _RESIDUAL * residuals, _SLOPE * risks * (1 - risks)])
+    is_correct = risks.argmax(axis=1) == targets
+    one_hot_targets = np.arange(risks.shape[1]) == targets[:, None]
+    gaps = risks.max(axis=1) - is_correct
+    residuals = risks - one_hot_targets
+    contributions: Floats = np.column_stack(
+        [_GAP_WEIGHT * gaps, _RESIDUAL_WEIGHT * residuals, _SLOPE_WEIGHT * risks * (1 - risks)]
+    )
     return weights @ contributions
 
 
 def step(state: State, total: Total, rows: float) -> State:
-    """Return the factor and the biases after a round over about so many rows."""
-    gap = total.values[0] / _GAP
-    (residuals, slopes) = total.values[1:].reshape(2, -1) / [[_RESIDUAL], [_SLOPE]]
-    classes = len(slopes)
-    variance = max(float(state["calibrate.variance"][0]), _DRIFT)
-    slopes = np.maximum(slopes, 0) + total.noise_sd / _SLOPE + 1
-    noise = (total.noise_sd / _RESIDUAL) ** 2 + slopes  # the second term is the sampling variance
-    shifts = (residuals - residuals.mean()) * slopes / (slopes**2 + noise / _BIAS_VARIANCE) * (classes - 1) / classes
-    sharpening = 0.2 * rows  # the rise of the summed confidence with the factor's logarithm
-    gain = variance / (variance + (total.noise_sd / _GAP / sharpening) ** 2)
+    """Return the updated factor and biases. `rows` is the estimated number of rows in `total`."""
+    current = HeadState(state)
+    gap = total.values[0] / _GAP_WEIGHT
+    variance = max(current.log_scale_variance, _DRIFT)
+    gap_slope = _CONFIDENCE_SLOPE * rows
+    measurement_variance = (total.noise_sd / _GAP_WEIGHT / gap_slope) ** 2
+    gain = variance / (variance + measurement_variance)
+    scale_step = np.clip(gain * gap / gap_slope, -_LONGEST_STEP, _LONGEST_STEP)
     return {
-        "model.log_scale": state["model.log_scale"] - np.clip(gain * gap / sharpening, -_LONGEST_STEP, _LONGEST_STEP),
-        "model.bias": state["model.bias"] - np.clip(shifts, -_LONGEST_STEP, _LONGEST_STEP),
+        "model.log_scale": np.array([current.log_scale - scale_step]),
+        "model.bias": current.bias - _compute_bias_steps(total),
         "calibrate.variance": np.array([variance * (1 - gain) + _DRIFT]),
     }
+
+
+def _compute_bias_steps(total: Total) -> Floats:
+    residual_sums, slope_sums = total.values[1:].reshape(2, -1)
+    classes = len(slope_sums)
+    residuals = residual_sums / _RESIDUAL_WEIGHT
+    slopes = np.maximum(slope_sums / _SLOPE_WEIGHT, 0) + total.noise_sd / _SLOPE_WEIGHT + 1
+    residual_variances = (total.noise_sd / _RESIDUAL_WEIGHT) ** 2 + slopes  # privacy noise, and sampling variance
+    centred_residuals = residuals - residuals.mean()
+    damped_steps = centred_residuals * slopes / (slopes**2 + residual_variances / _BIAS_VARIANCE)
+    steps: Floats = damped_steps * (classes - 1) / classes
+    return np.clip(steps, -_LONGEST_STEP, _LONGEST_STEP)

@@ -60,14 +60,14 @@ class Embedder:
         self._cache = cache
         self._label = label
         self._device = device
-        self._missing = np.full(encoder.width, np.nan, np.float32)
+        self._nan_embedding = np.full(encoder.width, np.nan, np.float32)
 
     def load_network(self) -> "Network":
-        """Return the encoder; raises TaskError if its libraries or its pinned files are not at hand."""
+        """Return the encoder; raises TaskError if its libraries or its pinned files are missing."""
         return _load_network(self._encoder.to_bytes(), self._folder, self._device)
 
     def prepare(self) -> None:
-        """Load the cache and, always, the encoder: no row and no cache may decide whether a missing one fails."""
+        """Load the cache and the encoder. The encoder is always loaded, so no row decides whether loading fails."""
         self.load_network()
         self._cache.load()
 
@@ -89,12 +89,12 @@ class Embedder:
                 if is_new:
                     computed += 1
                     if computed % REPORTED_ROWS == 0 and row + 1 < len(cells):
-                        self._report(row + 1, len(cells))
+                        self._log_progress(row + 1, len(cells))
                     after_row()
         finally:
             self._cache.save()
         if computed >= REPORTED_ROWS:
-            self._report(len(cells), len(cells))
+            self._log_progress(len(cells), len(cells))
         return embeddings
 
     def add_downloaded(self, stamp: bytes, content: bytes) -> NDArray[np.float32]:
@@ -102,8 +102,8 @@ class Embedder:
         embedding = self._cache.get(stamp)
         if embedding is None:
             digest = _digest_content(content)
-            known = self._cache.get(digest)
-            embedding = self._compute(content) if known is None else known
+            cached = self._cache.get(digest)
+            embedding = self._compute(content) if cached is None else cached
             self._cache.add(digest, stamp, embedding)
         return embedding
 
@@ -115,19 +115,23 @@ class Embedder:
                 stamp = _stamp_file(base / cell)
             else:
                 stamp = base.stamp(cell)
-        if stamp is not None and (known := self._cache.get(stamp)) is not None:
-            return known, False
+        if stamp is not None:
+            cached = self._cache.get(stamp)
+            if cached is not None:
+                return cached, False
+
         try:
             content = _read_content(self._encoder, cell, base)
         except UnreadableInput:
-            return self._missing, False
+            return self._nan_embedding, False
         if stamp is not None and not isinstance(base, Path):
             return self.add_downloaded(stamp, content), True
+
         digest = _digest_content(content)
-        known = self._cache.get(digest)
-        if known is not None:
-            self._cache.remember(stamp or digest, known)
-            return known, False
+        cached = self._cache.get(digest)
+        if cached is not None:
+            self._cache.remember(stamp or digest, cached)
+            return cached, False
         embedding = self._compute(content)
         self._cache.add(digest, stamp or digest, embedding)
         return embedding, True
@@ -136,9 +140,9 @@ class Embedder:
         try:
             return self.load_network().embed(content)
         except UnreadableInput:
-            return self._missing
+            return self._nan_embedding
 
-    def _report(self, done: int, rows: int) -> None:
+    def _log_progress(self, done: int, rows: int) -> None:
         log.warning("%s: embedded %d of %d %ss", self._label, done, rows, self._encoder.reads)
 
 

@@ -27,10 +27,13 @@ def limit_norms(rows: Floats, shortest: float) -> Floats:
 
 
 def normalize(rows: Floats) -> Floats:
-    """Return finite rows scaled to length 1, on the grid. A row of zeros stays one."""
-    return limit_norms(rows / np.maximum(np.abs(rows).max(axis=1, keepdims=True), 1e-300), 1.0)
+    """Return finite rows scaled to length 1, on the grid. A row of zeros stays zero."""
+    largest = np.maximum(np.abs(rows).max(axis=1, keepdims=True), 1e-300)
+    return limit_norms(rows / largest, shortest=1.0)
 
 
 def multiply(rows: Floats, weights: Floats) -> Floats:
     """Return the product of rows on the grid, of length at most 1, and weights, which are clipped to ±1,024."""
-    return rows @ (np.trunc(np.clip(weights, -_LARGEST_WEIGHT, _LARGEST_WEIGHT) / _WEIGHT_STEP) * _WEIGHT_STEP)
+    clipped = np.clip(weights, -_LARGEST_WEIGHT, _LARGEST_WEIGHT)
+    grid_weights = np.trunc(clipped / _WEIGHT_STEP) * _WEIGHT_STEP
+    return rows @ grid_weights

@@ -34,9 +34,9 @@ _PROMPTS = "config_sentence_transformers.json"
 _TOKENIZER_SETTINGS = "tokenizer_config.json"
 _INSTRUCTIONS = (_POOLING, _SENTENCES, _PROMPTS, _TOKENIZER_SETTINGS)
 _FULL_POSITIONS = ("bert", "distilbert", "albert", "electra")  # the others reserve two positions
-_TOKENS = 256
+_DEFAULT_TOKENS = 256
 _MOST_TOKENS = 2048
-_PIXELS = 224
+_DEFAULT_PIXELS = 224
 _SMALL_SIDES = (84, 112, 168)  # DINOv2 takes any multiple of 14 pixels, and its time grows with the area
 
 
@@ -54,31 +54,35 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
         name = folder.as_posix()
         revision = None
     elif is_hub_name(name):
-        _read_config(name, reads, _read_files(_download(name, None, (CONFIG,)), (CONFIG,), name))  # before the weights
+        # Check the configuration before the weights are downloaded.
+        folder = _download(name, revision=None, files=(CONFIG,))
+        _read_config(name, reads, _read_files(folder, (CONFIG,), name))
         folder = _download(name, None, (*ENCODER_FILES[reads], *_INSTRUCTIONS))
         revision = folder.name
     else:
         raise TaskError(f"--encoder {name}: expected a folder, or a name on the Hugging Face Hub")
+
     files = _read_files(folder, ENCODER_FILES[reads], name)
     config = _read_config(name, reads, files)
     prefix = None
     if reads == "text":
-        stated = {file: _read_optional(name, folder / file) for file in _INSTRUCTIONS}
-        size = _choose_tokens(config, stated)
-        prefix = _choose_prefix(stated[_PROMPTS])
-        pooling = stated[_POOLING]
-        is_first = pooling.get("pooling_mode_cls_token") or pooling.get("pooling_mode") == "cls"
+        instructions = {file: _read_optional(name, folder / file) for file in _INSTRUCTIONS}
+        size = _choose_tokens(config, instructions)
+        prefix = _choose_prefix(instructions[_PROMPTS])
+        pooling = instructions[_POOLING]
+        pools_first_token = pooling.get("pooling_mode_cls_token") or pooling.get("pooling_mode") == "cls"
     else:
         size = _choose_pixels(config, _read_json(name, files[PREPROCESSOR]), image_side)
-        is_first = "hidden_sizes" not in config  # a vision transformer's class token
+        pools_first_token = "hidden_sizes" not in config  # a vision transformer's class token
+
     content = {
         "column": column,
         "reads": reads,
         "name": name,
         "revision": revision,
-        "width": config.get("hidden_sizes", [config.get("hidden_size", config.get("dim"))])[-1],
+        "width": _read_width(config),
         "size": size,
-        "pooling": "first" if is_first else "mean",
+        "pooling": "first" if pools_first_token else "mean",
         "prefix": prefix,
         "sha256": {file: sha256(data) for file, data in files.items()},
     }
@@ -118,6 +122,12 @@ def read_tokenizer(encoder: Encoder, folder: Folder | None = None) -> dict[str, 
     return _read_json(encoder.name, data)
 
 
+def _read_width(config: Mapping[str, Any]) -> Any:
+    if "hidden_sizes" in config:  # a convolutional network lists the width of each stage
+        return config["hidden_sizes"][-1]
+    return config.get("hidden_size", config.get("dim"))
+
+
 def _find_folder(encoder: Encoder, own_copy: Folder | None, names: tuple[str, ...]) -> Folder:
     if own_copy is not None:
         return select_folder(own_copy, encoder)
@@ -146,10 +156,8 @@ def _download(name: str, revision: str | None, files: tuple[str, ...]) -> Path:
     try:
         if revision:
             cached = [try_to_load_from_cache(name, file, revision=revision) for file in files]
-        else:
-            cached = [None]
-        if all(isinstance(path, str) for path in cached):
-            return Path(str(cached[0])).parent
+            if all(isinstance(path, str) for path in cached):
+                return Path(str(cached[0])).parent
         return Path(snapshot_download(name, revision=revision, allow_patterns=[*files]))
     except Exception as error:  # the client's errors have no common base
         raise TaskError(
@@ -171,7 +179,8 @@ def _explain_hub_error(error: BaseException) -> str:
             )
         if isinstance(cause, RepositoryNotFoundError):
             return "there is no such model, or it is private and needs a token (HF_TOKEN)"
-        if getattr(getattr(cause, "response", None), "status_code", None) == HTTPStatus.TOO_MANY_REQUESTS:
+        response = getattr(cause, "response", None)
+        if getattr(response, "status_code", None) == HTTPStatus.TOO_MANY_REQUESTS:
             return "it limits the requests from this address, as it often does for cloud functions"
         cause = cause.__cause__
     return str(error).strip().partition("\n")[0].rstrip(".")
@@ -215,35 +224,42 @@ def _read_config(source: str, reads: str, files: Mapping[str, bytes]) -> dict[st
     return config
 
 
-def _choose_tokens(config: Mapping[str, Any], stated: Mapping[str, Mapping[str, Any]]) -> int:
+def _choose_tokens(config: Mapping[str, Any], instructions: Mapping[str, Mapping[str, Any]]) -> int:
     """Return the length that a sentence encoder states for itself, or a default; at most what the model can read."""
     positions = config.get("max_position_embeddings", 512)
-    own = stated[_SENTENCES].get("max_seq_length")
-    if isinstance(own, int):
-        limits = [own, _MOST_TOKENS, positions if config["model_type"] in _FULL_POSITIONS else positions - 2]
+    stated_length = instructions[_SENTENCES].get("max_seq_length")
+    if isinstance(stated_length, int):
+        usable_positions = positions if config["model_type"] in _FULL_POSITIONS else positions - 2
+        limits = [stated_length, _MOST_TOKENS, usable_positions]
     else:
-        limits = [_TOKENS, positions - 2, stated[_TOKENIZER_SETTINGS].get("model_max_length")]
+        limits = [_DEFAULT_TOKENS, positions - 2, instructions[_TOKENIZER_SETTINGS].get("model_max_length")]
     return min(limit for limit in limits if isinstance(limit, int))
 
 
 def _choose_prefix(settings: Mapping[str, Any]) -> Any:
     """Return the default prompt, else that for classification, else the query's if documents have a prompt too (E5)."""
-    given = settings.get("prompts")
-    if isinstance(given, dict):
-        prompts = {name.lower(): text for name, text in given.items()}
-    else:
-        prompts = {}
+    if not isinstance(settings.get("prompts"), dict):
+        return None
+    prompts = {name.lower(): text for name, text in settings["prompts"].items()}
     names = [str(settings.get("default_prompt_name")).lower(), "classification"]
     if prompts.get("document") or prompts.get("passage"):
         names.append("query")
-    return next((prompts[name] or None for name in names if name in prompts), None)
+    for name in names:
+        if name in prompts:
+            return prompts[name] or None
+    return None
 
 
 def _choose_pixels(config: Mapping[str, Any], preprocessor: Mapping[str, Any], image_side: int | None) -> int:
     if config["model_type"] in ("vit", "deit"):  # their position embeddings fit one size
-        return int(config.get("image_size", _PIXELS))
-    given = preprocessor.get("crop_size") or preprocessor.get("size") or _PIXELS
-    native = int(max(filter(None, given.values()), default=_PIXELS) if isinstance(given, dict) else given)
-    if image_side is None or not config["model_type"].startswith("dinov2") or config.get("patch_size") != 14:
-        return native
-    return min([native, *(side for side in _SMALL_SIDES if side >= 2 * image_side)])
+        return int(config.get("image_size", _DEFAULT_PIXELS))
+    size = preprocessor.get("crop_size") or preprocessor.get("size") or _DEFAULT_PIXELS
+    if isinstance(size, dict):
+        size = max((side for side in size.values() if side), default=_DEFAULT_PIXELS)
+    native_side = int(size)
+
+    takes_small_sides = config["model_type"].startswith("dinov2") and config.get("patch_size") == 14
+    if image_side is None or not takes_small_sides:
+        return native_side
+    sufficient_sides = [side for side in _SMALL_SIDES if side >= 2 * image_side]
+    return min([native_side, *sufficient_sides])

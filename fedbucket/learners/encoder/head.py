@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedbucket.learners.encoder.exact_rows import multiply, normalize, to_grid
+from fedbucket.learners.encoder.state import HeadState
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.tables.encoder import Encoder
@@ -14,6 +15,7 @@ from fedbucket.tables.rows.columns import Columns, Parsed
 from fedbucket.tables.rows.encoding import Floats
 
 INTERCEPT = 0.1  # the constant feature
+_MAX_LOG_SCALE = 5
 
 
 def encoder_of(table: Table) -> Encoder:
@@ -23,8 +25,9 @@ def encoder_of(table: Table) -> Encoder:
 
 
 def embedded_rows(table: Table, rows: Columns) -> Columns:
-    """Return the rows that have an embedding. That of a missing or unreadable input is not finite."""
-    is_embedded = np.asarray(np.isfinite(rows.values[encoder_of(table).column]).all(axis=1))
+    """Return the rows that have an embedding. A missing or unreadable input has NaN instead."""
+    embeddings = rows.values[encoder_of(table).column]
+    is_embedded = np.asarray(np.isfinite(embeddings).all(axis=1))
     if is_embedded.all():
         return rows
     return rows.take(is_embedded)
@@ -52,9 +55,17 @@ class Head:
     @classmethod
     def from_state(cls, table: Table, state: State) -> "Head":
         """Return the classifier in the tensors of a global model."""
-        centre, directions, damping = (to_grid(state[f"model.{name}"]) for name in ("centre", "directions", "damping"))
-        scale = math.exp(np.clip(state["model.log_scale"][0], -5, 5))
-        return cls(table, centre, directions, damping, state["model.weights"], scale, state["model.bias"])
+        stored = HeadState(state)
+        log_scale = np.clip(stored.log_scale, -_MAX_LOG_SCALE, _MAX_LOG_SCALE)
+        return cls(
+            table,
+            centre=to_grid(stored.centre),
+            directions=to_grid(stored.directions),
+            damping=to_grid(stored.damping),
+            weights=stored.weights,
+            scale=math.exp(log_scale),
+            bias=stored.bias,
+        )
 
     def centred(self, embeddings: Floats) -> Floats:
         """Return finite embeddings as centred rows of length at most 1."""
@@ -69,10 +80,12 @@ class Head:
 
     def probabilities(self, embeddings: Floats) -> Floats:
         """Return the class probabilities of finite embeddings, shape (n, classes)."""
-        return class_probabilities(self.scale * multiply(self.features(embeddings), self.weights) + self.bias)
+        scores = multiply(self.features(embeddings), self.weights)
+        return class_probabilities(self.scale * scores + self.bias)
 
     def outputs(self, rows: Parsed, /) -> Floats:
         """Return the class probabilities of rows with embeddings; NaN for a row without one."""
         embeddings = rows[encoder_of(self.table).column].astype(np.float64)
         is_embedded = np.isfinite(embeddings).all(axis=1, keepdims=True)
-        return np.where(is_embedded, self.probabilities(np.where(is_embedded, embeddings, 0.0)), np.nan)
+        probabilities = self.probabilities(np.where(is_embedded, embeddings, 0.0))
+        return np.where(is_embedded, probabilities, np.nan)

@@ -69,9 +69,10 @@ def _to_rgb(image: "Image") -> "Image":
         raise UnreadableInput("has 32-bit or signed pixels, whose range is not known: save it with 8 or 16 bits")
     if image.mode.startswith("I;16"):  # Pillow's own conversion would clip at 255
         values = np.asarray(image)
-        grey = ((values.astype(np.uint32) + 128) // 257).astype(np.uint8)
+        grey = ((values.astype(np.uint32) + 128) // 257).astype(np.uint8)  # rounds 0–65,535 to 0–255
         grey[values == image.info.get("transparency", -1)] = 255
         return Image.fromarray(grey).convert("RGB")
     if not image.has_transparency_data:
         return image.convert("RGB")
-    return Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA")).convert("RGB")
+    background = Image.new("RGBA", image.size, "white")
+    return Image.alpha_composite(background, image.convert("RGBA")).convert("RGB")

@@ -25,7 +25,8 @@ from fedbucket.tables.rows.columns import Columns
 if TYPE_CHECKING:
     from fedbucket.learners.sums.site import SumSite
 
-_POOR = 0.02  # noise × classes / rows, above which accuracy was measured to be .09 or more below the pooled model's
+# Above this value of noise × classes / rows, accuracy was measured to be 0.09 or more below the pooled model's.
+_MAX_RELATIVE_NOISE = 0.02
 
 
 class EncoderKind(SumKind):
@@ -68,9 +69,9 @@ class EncoderKind(SumKind):
             f"Classification of {self.table.target!r} from the {encoder.reads}s in {encoder.column!r}, with a linear "
             f"head on the frozen encoder {encoder.name!r}"
         )
-        cached = "Each site runs the encoder with PyTorch, and keeps the embeddings in its private state."
+        cache_disclosure = "Each site runs the encoder with PyTorch, and keeps the embeddings in its private state."
         common = super().describe()
-        return Description(model, (cached, *common.disclosures), common.notices)
+        return Description(model, (cache_disclosure, *common.disclosures), common.notices)
 
     def describe_fit(self, names: Names) -> str:
         encoder = encoder_of(self.table)
@@ -79,11 +80,11 @@ class EncoderKind(SumKind):
         else:
             name = PurePosixPath(encoder.name).name
         if encoder.reads == "image":
-            cut = f"resized to {encoder.size} pixels"
+            preparation = f"resized to {encoder.size} pixels"
         else:
-            cut = f"cut after {encoder.size} tokens"
+            preparation = f"cut after {encoder.size} tokens"
         return (
-            f"Each site embedded its {encoder.reads}s, {cut}, with the frozen encoder {name}. We fitted and "
+            f"Each site embedded its {encoder.reads}s, {preparation}, with the frozen encoder {name}. We fitted and "
             "calibrated a "
             f"linear classifier of {names.phrase(self.table.target)} on the whitened embeddings, scaled to unit length."
         )
@@ -114,15 +115,15 @@ class EncoderKind(SumKind):
         """Return a warning if the settings alone predict a poor model."""
         study = self.learner.study
         classes = len(self.table.classes)
-        needed = math.ceil(study.noise_sd * classes / _POOR)
-        if study.rows >= needed:
+        needed_rows = math.ceil(study.noise_sd * classes / _MAX_RELATIVE_NOISE)
+        if study.rows >= needed_rows:
             return Forecast()
         unit = "persons" if self.settings.protects_persons else "rows"
-        masks = "" if self.settings.secure_aggregation else ", secure aggregation"
+        masking_remedy = "" if self.settings.secure_aggregation else ", secure aggregation"
         notice = Notice(
             "excess-noise",
             "The noise is likely to make this model poor.",
-            f"{classes} classes need about {needed:,} training {unit} at this ε, and {study.rows:,} are declared.",
-            f"More {unit}, fewer classes{masks} or a larger ε help.",
+            f"{classes} classes need about {needed_rows:,} training {unit} at this ε, and {study.rows:,} are declared.",
+            f"More {unit}, fewer classes{masking_remedy} or a larger ε help.",
         )
         return Forecast(notices=(notice,))

@@ -9,12 +9,15 @@ step follows from the noise and the number of rows, and stopping after few steps
 import math
 from collections.abc import Iterator
 from functools import cached_property
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.learners.encoder import calibration
 from fedbucket.learners.encoder.exact_rows import limit_norms, multiply, normalize
 from fedbucket.learners.encoder.head import Head, embedded_rows, encoder_of
+from fedbucket.learners.encoder.state import HeadState
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.evaluation.risk_sums import RiskSums
 from fedbucket.learners.sums.learner import Study, SumLearner
@@ -26,18 +29,24 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 MOST_CLASSES = 1000
-_CENTRE_SHARE, _WHITEN_SHARE, _CALIBRATE_SHARE = 0.06, 0.10, 0.04  # of μ²; fitting takes the rest
+# Shares of the privacy budget μ². Fitting takes the rest.
+_CENTRE_SHARE = 0.06
+_WHITEN_SHARE = 0.10
+_CALIBRATE_SHARE = 0.04
+
 _WIDEST_WHITENED = 1024  # whitening uploads width²/2 numbers; a wider encoder calibrates once more instead
 _RANK = 96  # directions that are damped at most
-_NOISE_RIDGE, _ROW_RIDGE = 0.3, 2.0  # times the spectral norm of the noise, and times the mean eigenvalue
-_COUNT = 0.15  # the element with which a row is counted in the first round
+_NOISE_RIDGE = 0.3  # times the spectral norm of the noise
+_ROW_RIDGE = 2.0  # times the mean eigenvalue
+_COUNT_WEIGHT = 0.15  # the weight of the element that counts a row in the first round
+_EMBEDDING_WEIGHT = math.sqrt(1 - _COUNT_WEIGHT**2)  # so that count and embedding together have norm 1
 _DECLARED_ERROR = 0.15  # how far the declared rows are typically from the used ones
 _CLIP = 0.15  # longer residuals are cut to this length
 _MOMENTUM = 0.7
 _SCORE_NOISE = 1.3  # about the standard deviation that the noise of all steps leaves in a score
 _SAMPLING_NOISE = 0.7  # counts like privacy noise, so that a fit without privacy does not overfit
 _LARGEST_STEP = 150.0  # per mean gradient
-_USUAL_MISFIT = 0.7
+_USUAL_MISFIT = 0.7  # without noise, steps are lengthened when the mean squared clipped residual is below this
 _LARGEST_BOOST = 8.0
 _CHUNK = 256  # rows: their intermediate arrays stay in the CPU cache
 
@@ -56,8 +65,9 @@ class HeadLearner(SumLearner):
         if self._classes > MOST_CLASSES:
             raise SettingsError("table.columns", [f"expected at most {MOST_CLASSES} classes, got {self._classes}"])
         self._whitens = self._width <= _WIDEST_WHITENED
-        self._rank = min(_RANK, self._width) * self._whitens
-        self._fit_share = 1 - _CENTRE_SHARE - _WHITEN_SHARE * self._whitens - _CALIBRATE_SHARE
+        self._rank = min(_RANK, self._width) if self._whitens else 0
+        whiten_share = _WHITEN_SHARE if self._whitens else 0.0
+        self._fit_share = 1 - _CENTRE_SHARE - whiten_share - _CALIBRATE_SHARE
         self._weight_count = (self._width + 1) * self._classes
         self._is_exact = not study.noise_sd
         self._evaluation = RiskSums(self._classes, is_noised=not self._is_exact)
@@ -66,15 +76,22 @@ class HeadLearner(SumLearner):
     def plan(self) -> tuple[SumRound, ...]:
         width = self._width
         rounds = self.study.rounds
-        calibrations = CALIBRATION_ROUNDS + (not self._whitens)
-        fit_size = self._weight_count + 2 * self._classes * self._is_exact
-        return (
-            SumRound("centre", width + 1, _CENTRE_SHARE),
-            *[SumRound("whiten", width * (width + 1) // 2, _WHITEN_SHARE)] * self._whitens,
-            *[SumRound(FIT, fit_size, self._fit_share / rounds)] * rounds,
-            *[SumRound("calibrate", calibration.size(self._classes), _CALIBRATE_SHARE / calibrations)] * calibrations,
-            *(SumRound("evaluation", self._evaluation.size, share, held_out=True) for share in SHARES),
-        )
+        plan = [SumRound("centre", width + 1, _CENTRE_SHARE)]
+        calibrations = CALIBRATION_ROUNDS
+        if self._whitens:
+            plan.append(SumRound("whiten", width * (width + 1) // 2, _WHITEN_SHARE))
+        else:
+            calibrations += 1
+
+        fit_size = self._weight_count
+        if self._is_exact:
+            fit_size += 2 * self._classes  # each class's misfit and row count
+        fit_round = SumRound(FIT, fit_size, self._fit_share / rounds)
+        calibration_round = SumRound("calibrate", calibration.size(self._classes), _CALIBRATE_SHARE / calibrations)
+        plan += [fit_round] * rounds
+        plan += [calibration_round] * calibrations
+        plan += [SumRound("evaluation", self._evaluation.size, share, held_out=True) for share in SHARES]
+        return tuple(plan)
 
     def initial_state(self) -> State:
         weights = np.zeros((self._width + 1, self._classes))
@@ -101,21 +118,15 @@ class HeadLearner(SumLearner):
         embeddings = rows.values[encoder_of(table).column].astype(np.float64)
         targets = rows.values[table.target]
         weights = rows.weights
+
         if kind == "centre":
-            return np.append(math.sqrt(1 - _COUNT**2) * (weights @ normalize(embeddings)), _COUNT * weights.sum())
+            embedding_sum = weights @ normalize(embeddings)
+            return np.append(_EMBEDDING_WEIGHT * embedding_sum, _COUNT_WEIGHT * weights.sum())
         if kind == "whiten":
             centred = head.centred(embeddings)
             return _pack(centred.T @ (centred * weights[:, None]))
         if kind == FIT:
-            features = head.features(embeddings)
-            residuals = class_probabilities(multiply(features, head.weights + _MOMENTUM * state["fit.velocity"]))
-            residuals[np.arange(len(rows)), targets] -= 1
-            residuals = limit_norms(residuals, _CLIP)
-            gradient = (features.T @ (residuals * weights[:, None])).ravel()
-            if not self._is_exact:
-                return gradient
-            misfits = np.bincount(targets, weights * (residuals**2).sum(axis=1), self._classes)
-            return np.concatenate([gradient, misfits, np.bincount(targets, weights, self._classes)])
+            return self._sum_gradients(HeadState(state), head.features(embeddings), targets, weights)
         if kind == "calibrate":
             return calibration.sum_rows(head.probabilities(embeddings), targets, weights)
         index = self._evaluation_index(round_)
@@ -124,7 +135,7 @@ class HeadLearner(SumLearner):
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Return the tensors that a round changes. After a void round, the next one works with what is known."""
         kind = self.plan[round_].kind
-        rows = max(float(state["fit.rows"][0]), 1.0)
+        rows = max(HeadState(state).estimated_rows, 1.0)
         if total is None:
             return {}
         if kind == "evaluation":
@@ -134,8 +145,23 @@ class HeadLearner(SumLearner):
         if kind == "whiten":
             return self._whiten(total.extrapolated, rows)
         if kind == FIT:
-            return self._descend(state, total.extrapolated, rows)
+            return self._descend(HeadState(state), total.extrapolated, rows)
         return calibration.step(state, total.extrapolated, rows)
+
+    def _sum_gradients(self, state: HeadState, features: Floats, targets: NDArray[Any], row_weights: Floats) -> Floats:
+        """Return the summed clipped gradient. Without noise, each class's misfit and row count follow it."""
+        lookahead_weights = state.weights + _MOMENTUM * state.velocity
+        residuals = class_probabilities(multiply(features, lookahead_weights))
+        residuals[np.arange(len(targets)), targets] -= 1
+        residuals = limit_norms(residuals, _CLIP)
+        gradient = (features.T @ (residuals * row_weights[:, None])).ravel()
+        if not self._is_exact:
+            return gradient
+
+        squared_residuals = (residuals**2).sum(axis=1)
+        misfits = np.bincount(targets, row_weights * squared_residuals, self._classes)
+        counts = np.bincount(targets, row_weights, self._classes)
+        return np.concatenate([gradient, misfits, counts])
 
     def _evaluation_index(self, round_: int) -> int:
         return round_ - (len(self.plan) - len(SHARES))
@@ -143,36 +169,47 @@ class HeadLearner(SumLearner):
     def _centre(self, total: Total) -> State:
         """Return the number of rows, and their mean shrunk by the part of it that is noise (James and Stein)."""
         declared = self.study.rows
-        prior = (_DECLARED_ERROR * self.study.rows) ** 2
-        surprise = total.values[-1] / _COUNT - declared
-        noise = (total.noise_sd / _COUNT) ** 2
-        prior = max(prior, surprise**2 - 4 * noise)  # a declaration may be far off
-        rows = max(declared + surprise * prior / (prior + noise), 1.0)
+        discrepancy = total.values[-1] / _COUNT_WEIGHT - declared
+        noise_variance = (total.noise_sd / _COUNT_WEIGHT) ** 2
+        prior_variance = (_DECLARED_ERROR * declared) ** 2
+        prior_variance = max(prior_variance, discrepancy**2 - 4 * noise_variance)  # a declaration may be far off
+        correction = discrepancy * prior_variance / (prior_variance + noise_variance)
+        rows = max(declared + correction, 1.0)
+
         sums = total.values[:-1]
-        kept = max(0.0, 1 - len(sums) * total.noise_sd**2 / max(float(sums @ sums), 1e-12))
-        return {"model.centre": kept * sums / math.sqrt(1 - _COUNT**2) / rows, "fit.rows": np.array([rows])}
+        squared_norm = max(float(sums @ sums), 1e-12)
+        signal_share = max(0.0, 1 - len(sums) * total.noise_sd**2 / squared_norm)
+        centre = signal_share * sums / _EMBEDDING_WEIGHT / rows
+        return {"model.centre": centre, "fit.rows": np.array([rows])}
 
     def _whiten(self, total: Total, rows: float) -> State:
         """Return the directions whose variance stands out from the noise, and how much to damp each."""
-        values, vectors = np.linalg.eigh(_unpack(total.values, self._width))
-        values = values[-self._rank :]
+        eigenvalues, vectors = np.linalg.eigh(_unpack(total.values, self._width))
+        eigenvalues = eigenvalues[-self._rank :]
         vectors = vectors[:, -self._rank :]
-        edge = total.noise_sd * math.sqrt(2 * self._width)  # the largest eigenvalue of noise alone
-        signal = np.sqrt(np.maximum(values, edge) ** 2 - edge**2)
-        ridge = _NOISE_RIDGE * edge + _ROW_RIDGE * rows / self._width
-        signs = np.sign(vectors[np.abs(vectors).argmax(axis=0), np.arange(self._rank)])  # libraries differ in these
-        return {"model.directions": vectors * signs, "model.damping": 1 - 1 / np.sqrt(1 + signal / ridge)}
+        noise_edge = total.noise_sd * math.sqrt(2 * self._width)  # the largest eigenvalue of noise alone
+        signal = np.sqrt(np.maximum(eigenvalues, noise_edge) ** 2 - noise_edge**2)
+        ridge = _NOISE_RIDGE * noise_edge + _ROW_RIDGE * rows / self._width
+        damping = 1 - 1 / np.sqrt(1 + signal / ridge)
 
-    def _descend(self, state: State, gradient: Total, rows: float) -> State:
+        # Libraries differ in the signs of eigenvectors, so make each vector's largest element positive.
+        largest_elements = vectors[np.abs(vectors).argmax(axis=0), np.arange(self._rank)]
+        return {"model.directions": vectors * np.sign(largest_elements), "model.damping": damping}
+
+    def _descend(self, state: HeadState, total: Total, rows: float) -> State:
+        """Take one momentum step. Both the noise and the number of rows limit the learning rate."""
         noise = math.hypot(self.study.noise_sd, _SAMPLING_NOISE) * self.study.rounds / math.sqrt(self._fit_share)
-        rate = 1 / (noise / (_SCORE_NOISE * (1 - _MOMENTUM)) + rows / _LARGEST_STEP)
+        noise_term = noise / (_SCORE_NOISE * (1 - _MOMENTUM))
+        rate = 1 / (noise_term + rows / _LARGEST_STEP)
         if self._is_exact:
-            rate *= _choose_boost(*gradient.values[self._weight_count :].reshape(2, -1))
-        step = rate * gradient.values[: self._weight_count].reshape(-1, self._classes)
-        velocity = _MOMENTUM * state["fit.velocity"] - step
+            misfits, counts = total.values[self._weight_count :].reshape(2, -1)
+            rate *= _choose_boost(misfits, counts)
+
+        gradient = total.values[: self._weight_count].reshape(-1, self._classes)
+        velocity = _MOMENTUM * state.velocity - rate * gradient
         return {
-            "model.weights": state["model.weights"] + velocity,
-            "model.fitted_rounds": state["model.fitted_rounds"] + 1,
+            "model.weights": state.weights + velocity,
+            "model.fitted_rounds": np.array([state.fitted_rounds + 1]),
             "fit.velocity": velocity,
         }
 
@@ -183,10 +220,9 @@ def _choose_boost(misfits: Floats, counts: Floats) -> float:
     Curvature and sampling noise come from the rows that do not fit yet, so well separated classes allow longer steps.
     """
     is_present = counts > 1e-3
+    misfit = 1.0
     if is_present.any():
-        misfit = np.mean(misfits[is_present] / counts[is_present])
-    else:
-        misfit = 1.0
+        misfit = float(np.mean(misfits[is_present] / counts[is_present]))
     return float(np.clip(_USUAL_MISFIT / max(misfit, 1e-3), 1, _LARGEST_BOOST))
 
 
@@ -199,5 +235,7 @@ def _pack(matrix: Floats) -> Floats:
 def _unpack(triangle: Floats, width: int) -> Floats:
     rows, columns = np.triu_indices(width)
     matrix = np.zeros((width, width))
-    matrix[rows, columns] = matrix[columns, rows] = triangle / np.where(rows == columns, 1.0, math.sqrt(2))
+    entries = triangle / np.where(rows == columns, 1.0, math.sqrt(2))
+    matrix[rows, columns] = entries
+    matrix[columns, rows] = entries
     return matrix

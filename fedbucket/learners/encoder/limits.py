@@ -42,14 +42,16 @@ _LINEAR_REGEX = re.compile(rf"{_RUN}(?:\|{_RUN})*")  # runs of one class of char
 
 def check_sizes(config: Mapping[str, Any], reads: str, size: int) -> None:
     """Check a config.json, for texts of `size` tokens or images of `size` pixels a side."""
-    for name, most in _MAX_SIZES.items():
+    for name, maximum in _MAX_SIZES.items():
         values = _as_list(config.get(name))
-        if len(values) > _MAX_STEPS or not all(isinstance(each, int | float) and each <= most for each in values):
-            raise ValueError(f"expected at most {most:,} as {name}, got {config[name]!r:.40}")
+        are_in_range = all(isinstance(value, int | float) and value <= maximum for value in values)
+        if len(values) > _MAX_STEPS or not are_in_range:
+            raise ValueError(f"expected at most {maximum:,} as {name}, got {config[name]!r:.40}")
     heads = config.get("num_attention_heads") or config.get("n_heads")
     positions = size
     if reads == "image":
-        positions = (size // max(1, min(_as_list(config.get("patch_size")), default=16))) ** 2
+        patch_size = min(_as_list(config.get("patch_size")), default=16)
+        positions = (size // max(1, patch_size)) ** 2
     if heads and heads * positions**2 > _MAX_ATTENTION:
         raise ValueError(f"{heads} attention heads over {positions:,} positions need too much memory")
 
@@ -60,13 +62,17 @@ def limit_text_length(tokenizer: Mapping[str, Any], size: int) -> int:
     longest = max(map(len, _list_strings(parts)), default=0)
     if max(longest, tokenizer["model"].get("max_input_chars_per_word", 0)) > _MAX_STRING:
         raise ValueError(f"expected tokens and words of at most {_MAX_STRING} characters")
-    special = sum(map(_count_special_tokens, _list_steps(tokenizer.get("post_processor"))))
-    if special > min(_MAX_SPECIAL_TOKENS, size // 2):
-        raise ValueError(f"its post-processor adds {special} tokens to each text")
+    special_tokens = sum(map(_count_special_tokens, _list_steps(tokenizer.get("post_processor"))))
+    if special_tokens > min(_MAX_SPECIAL_TOKENS, size // 2):
+        raise ValueError(f"its post-processor adds {special_tokens} tokens to each text")
+
     steps = [*_list_steps(tokenizer.get("normalizer")), *_list_steps(tokenizer.get("pre_tokenizer"))]
     expansion = 1
     for is_unicode, run in groupby(steps, key=lambda step: step["type"] in _UNICODE_STEPS):
-        expansion *= _UNICODE_EXPANSION if is_unicode else math.prod(map(_bound_expansion, run))
+        if is_unicode:
+            expansion *= _UNICODE_EXPANSION
+        else:
+            expansion *= math.prod(map(_bound_expansion, run))
     if expansion > _MAX_EXPANSION:
         raise ValueError(f"its tokenizer could make a text more than {_MAX_EXPANSION:,} times as long")
     return min(MAX_CONTENT, _MAX_EXPANDED // expansion)
@@ -94,10 +100,14 @@ def _list_steps(step: Mapping[str, Any] | None) -> list[Mapping[str, Any]]:
     """Return the steps of a part of a tokenizer, with nested sequences flattened."""
     if step is None:
         return []
-    nested = [each for name in ("normalizers", "pretokenizers", "processors") for each in step.get(name, ())]
+    nested: list[Any] = []
+    for name in ("normalizers", "pretokenizers", "processors"):
+        nested += step.get(name, ())
     if step["type"] != "Sequence" and not nested:
         return [step]
-    steps = [inner for each in nested for inner in _list_steps(each)]
+    steps = []
+    for nested_step in nested:
+        steps += _list_steps(nested_step)
     if step["type"] != "Sequence" or len(steps) > _MAX_STEPS:
         raise ValueError(f"expected a sequence of at most {_MAX_STEPS} steps in its tokenizer")
     return steps
@@ -109,8 +119,12 @@ def _count_special_tokens(step: Mapping[str, Any]) -> int:
     pieces = step["single"]
     if sum("Sequence" in piece for piece in pieces) != 1:
         raise ValueError("its post-processor repeats the text")
-    added = (piece["SpecialToken"]["id"] for piece in pieces if "SpecialToken" in piece)
-    return sum(max(1, *map(len, map(step["special_tokens"][name].get, ("ids", "tokens")))) for name in added)
+    count = 0
+    for piece in pieces:
+        if "SpecialToken" in piece:
+            token = step["special_tokens"][piece["SpecialToken"]["id"]]
+            count += max(1, len(token.get("ids")), len(token.get("tokens")))
+    return count
 
 
 def _bound_expansion(step: Mapping[str, Any]) -> int:
@@ -119,13 +133,14 @@ def _bound_expansion(step: Mapping[str, Any]) -> int:
     if kind == "Replace":
         return max(1, math.ceil(len(step["content"]) / _shortest_match(step["pattern"])))
     if kind == "Split":
-        _shortest_match(step["pattern"])
+        _shortest_match(step["pattern"])  # raises for a pattern without a bound
         return 1
     if kind == "Prepend":
         return 1 + len(step["prepend"])
     if kind == "Precompiled":  # SentencePiece's table: the size of a trie, the trie, and NUL-terminated replacements
         table = base64.b64decode(step["precompiled_charsmap"] or "")
-        replacements = table[4 + int.from_bytes(table[:4], "little") // 4 * 4 :].decode(errors="replace")
+        trie_bytes = int.from_bytes(table[:4], "little") // 4 * 4
+        replacements = table[4 + trie_bytes :].decode(errors="replace")
         return max(1, *map(len, replacements.split("\0")))
     if kind not in _FIXED_EXPANSIONS:
         raise ValueError(f"its tokenizer has the step {kind!r:.40}, whose work has no known bound")
@@ -134,6 +149,8 @@ def _bound_expansion(step: Mapping[str, Any]) -> int:
 
 def _shortest_match(pattern: Mapping[str, str]) -> int:
     ((form, text),) = pattern.items()
-    if not 0 < len(text) <= _MAX_STRING or (form != "String" and not _LINEAR_REGEX.fullmatch(text)):
+    has_valid_length = 0 < len(text) <= _MAX_STRING
+    is_bounded = has_valid_length and (form == "String" or _LINEAR_REGEX.fullmatch(text) is not None)
+    if not is_bounded:
         raise ValueError(f"its tokenizer searches for {text!r:.40}, whose work has no known bound")
     return len(text) if form == "String" else 1

@@ -28,7 +28,7 @@ class Network:
     """An encoder, built from the checked content of its files alone.
 
     Raises:
-        TaskError: the files are not a working encoder of the agreed width. No row has a part in that.
+        TaskError: the files are not a working encoder of the agreed width. No row influences that.
     """
 
     def __init__(self, encoder: Encoder, files: Mapping[str, bytes], device: str = "cpu") -> None:
@@ -38,9 +38,9 @@ class Network:
             self._model = _build_model(files).to(device)
             if encoder.reads == "text":
                 self._tokenizer = _build_tokenizer(files[TOKENIZER], encoder.size)
-                self._characters = limit_text_length(json.loads(files[TOKENIZER]), encoder.size)
+                self._max_characters = limit_text_length(json.loads(files[TOKENIZER]), encoder.size)
                 ids = self._tokenizer.encode("a short text").ids or [0]
-                probe = self._as_input(ids * encoder.size)  # as long as any text, whatever the tokenizer makes of this
+                probe = self._as_input(ids * encoder.size)  # repeated to the greatest length that a text can have
             else:
                 self._preprocessor = json.loads(files[PREPROCESSOR])
                 probe = self._standardize(np.full((encoder.size, encoder.size, 3), 128, np.uint8))
@@ -54,9 +54,11 @@ class Network:
         """Return the embedding of an image file or of a text in UTF-8, shape (width,); raises UnreadableInput."""
         try:
             if self._encoder.reads == "text":
-                embedding = self._forward(self._tokenize(content.decode()))
+                inputs = self._tokenize(content.decode())
             else:
-                embedding = self._forward(self._standardize(to_square(decode_image(content), self._encoder.size)))
+                pixels = to_square(decode_image(content), self._encoder.size)
+                inputs = self._standardize(pixels)
+            embedding = self._forward(inputs)
         except BaseException as error:  # the parent chooses the encoder, and could make it fail on one person's row
             if isinstance(error, UnreadableInput | KeyboardInterrupt | SystemExit):
                 raise
@@ -67,7 +69,7 @@ class Network:
 
     def _tokenize(self, text: str) -> dict[str, torch.Tensor]:
         text = (self._encoder.prefix or "") + text
-        return self._as_input(self._tokenizer.encode(text[: self._characters]).ids)
+        return self._as_input(self._tokenizer.encode(text[: self._max_characters]).ids)
 
     def _as_input(self, ids: list[int]) -> dict[str, torch.Tensor]:
         return {"input_ids": torch.tensor([ids[: self._encoder.size]], device=self._device)}
@@ -95,15 +97,15 @@ class Network:
 
 
 def _build_model(files: Mapping[str, bytes]) -> Any:
-    settings = {
-        name: value
-        for name, value in json.loads(files[CONFIG]).items()
-        if not name.startswith("_") and not any(word in name for word in _IGNORED_SETTINGS)
-    }
+    settings = {}
+    for name, value in json.loads(files[CONFIG]).items():
+        is_ignored = name.startswith("_") or any(word in name for word in _IGNORED_SETTINGS)
+        if not is_ignored:
+            settings[name] = value
     config = transformers.AutoConfig.for_model(**settings)
     architecture: Any = transformers.MODEL_MAPPING[type(config)]
     with _quiet():
-        model, loaded = architecture.from_pretrained(
+        model, loading_info = architecture.from_pretrained(
             None,
             config=config,
             state_dict=load_safetensors(files[WEIGHTS]),
@@ -111,8 +113,8 @@ def _build_model(files: Mapping[str, bytes]) -> Any:
             attn_implementation="eager",
             output_loading_info=True,
         )
-    # These would be random, and differ between the sites. The pooler's output is not used.
-    missing = sorted(name for name in loaded["missing_keys"] if not name.startswith("pooler."))
+    # Missing weights would be random, and differ between the sites. The pooler's output is not used.
+    missing = sorted(name for name in loading_info["missing_keys"] if not name.startswith("pooler."))
     if missing:
         raise ValueError(f"{WEIGHTS} lacks {missing[0]}")
     return model.eval()

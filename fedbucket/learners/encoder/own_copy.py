@@ -26,7 +26,7 @@ class BucketPath:
         return BucketPath(self.bucket, str(PurePosixPath(self.name, name)), self.identities)
 
     def is_file(self) -> bool:
-        """Return whether the object exists; raises TaskError if the caller may not know."""
+        """Return whether the object exists; raises TaskError if the caller lacks permission."""
         try:
             self._open().stat(self.name)
         except NotFound:
@@ -55,7 +55,8 @@ def locate_own_copy(client: ClientSettings, base: Path) -> Folder | None:
     location = in_bucket(client.encoder)
     if location is None:
         return base / client.encoder
-    return BucketPath(*location, tuple(client.identity))
+    bucket, name = location
+    return BucketPath(bucket, name, tuple(client.identity))
 
 
 def select_folder(copy: Folder, encoder: Encoder) -> Folder:

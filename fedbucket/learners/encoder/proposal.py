@@ -18,6 +18,7 @@ from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.sums.plans import sum_kind_of
 from fedbucket.protocol.errors import RequestError, TaskError, UnreadableInput
 from fedbucket.protocol.settings import FederationSettings, Table, validate
+from fedbucket.protocol.settings.tables.encoder import Encoder
 from fedbucket.tables.formats.contents import folder_of
 from fedbucket.tables.formats.image_folders import is_image_name
 from fedbucket.tables.formats.normalising import match_name
@@ -29,8 +30,8 @@ from fedbucket.wording import some
 
 DEFAULT_ENCODERS = {"image": "facebook/dinov2-small", "text": "sentence-transformers/all-MiniLM-L6-v2"}
 _FEWEST = 5  # persons in each of the two largest classes
-_SHOWN = 20  # classes
-_SAMPLED = 25  # images of each site, whose size chooses the resolution
+_LISTED_CLASSES = 20  # classes
+_SAMPLED_IMAGES = 25  # images of each site, whose size chooses the resolution
 
 
 @dataclass(frozen=True)
@@ -95,21 +96,26 @@ def propose_encoder(
         column = _find_image_column(sites)
     else:
         column = match_name(request.text, sites.names)
-    others = [name for name in sites.names if name != column]
-    if column not in sites.names or not others:
+    other_columns = [name for name in sites.names if name != column]
+    if column not in sites.names or not other_columns:
         raise TaskError(f"{sites.files[0]}: expected a column {column!r} and a target in every file: {sites.names}")
-    target = choose_target(Path(sites.files[0]), others, target)
-    if person == "":
-        persons = None
+    target = choose_target(Path(sites.files[0]), other_columns, target)
+
+    persons = None
+    if person != "":  # an empty name states that there is no person column
+        candidates = [name for name in other_columns if name != target]
+        persons = find_persons(sites, candidates, person)
+    if persons and (person or persons.most_rows > 1):
+        person = persons.column
     else:
-        persons = find_persons(sites, [name for name in others if name != target], person)
-    person = persons.column if persons and (person or persons.most_rows > 1) else None
+        person = None
+
     classes = count_values(sites, target, person)[target]
     levels = _choose_classes(sites, target, classes)
     side = _measure_images(sites, column) if reads == "image" else None
     encoder = pin_encoder(request.name or DEFAULT_ENCODERS[reads], reads, column, side)
     columns = _propose_criteria_columns(sites, target, person, include)
-    ignored = {name: "is not read by the encoder" for name in others if name not in (target, person, *columns)}
+    ignored = {name: "is not read by the encoder" for name in other_columns if name not in (target, person, *columns)}
     content = {
         "version": 2,
         "task": "classification",
@@ -120,36 +126,46 @@ def propose_encoder(
         "encoder": encoder.model_dump(mode="json"),
         "columns": columns | {target: {"kind": "category", "levels": levels}},
     }
-    rare = sorted(classes.words.keys() - levels)
-    doubt = None
-    if request.text is not None:
-        doubt = next(sites.list_doubts(target, "category"), None)
-    doubtful = {target: doubt} if doubt else {}
-    if reads == "text":
-        warning = warn_of_script(encoder.name, read_tokenizer(encoder), map(list, sites.values(column)))
-        doubtful |= {column: warning} if warning else {}
+    rare_classes = sorted(classes.words.keys() - levels)
+    doubtful = _find_text_doubts(sites, target, encoder) if reads == "text" else {}
     table = validate(Table, content, str(sites.files[0]))
-    return Proposal(table, ignored | sites.partial, rare, classes.absent, doubtful, persons=persons)
+    return Proposal(table, ignored | sites.partial, rare_classes, classes.absent, doubtful, persons=persons)
 
 
 def describe_encoder(settings: FederationSettings) -> Iterator[str]:
     """Yield the study in one phrase, and its classes."""
     kind = sum_kind_of(settings)
     yield kind.describe().model
-    yield f"{len(kind.table.classes)} classes: {some(kind.table.classes, _SHOWN)}"
+    yield f"{len(kind.table.classes)} classes: {some(kind.table.classes, _LISTED_CLASSES)}"
+
+
+def _find_text_doubts(sites: Sites, target: str, encoder: Encoder) -> dict[str, str]:
+    """Return the warnings about the target and the texts, by column."""
+    doubts = {}
+    target_doubt = next(sites.list_doubts(target, "category"), None)
+    if target_doubt:
+        doubts[target] = target_doubt
+    texts_by_site = map(list, sites.values(encoder.column))
+    script_warning = warn_of_script(encoder.name, read_tokenizer(encoder), texts_by_site)
+    if script_warning:
+        doubts[encoder.column] = script_warning
+    return doubts
 
 
 def _find_image_column(sites: Sites) -> str:
     def holds_paths(name: str) -> bool:
-        cells = [cell.strip() for counts in sites.values(name) for cell in counts if cell.strip()]
+        cells = []
+        for counts in sites.values(name):
+            cells += [cell.strip() for cell in counts if cell.strip()]
         return 2 * sum(map(is_image_name, cells)) > len(cells)
 
-    if len(found := [name for name in sites.names if holds_paths(name)]) != 1:
+    columns = [name for name in sites.names if holds_paths(name)]
+    if len(columns) != 1:
         raise TaskError(
             f"{sites.files[0]}: expected a folder of images for each class, or a table with one column of image paths "
-            f"such as a/1.jpg; got {len(found)} such columns that all sites have, among {sites.names[:10]}"
+            f"such as a/1.jpg; got {len(columns)} such columns that all sites have, among {sites.names[:10]}"
         )
-    return found[0]
+    return columns[0]
 
 
 def _choose_classes(sites: Sites, target: str, seen: ValueCounts) -> list[str]:
@@ -157,8 +173,9 @@ def _choose_classes(sites: Sites, target: str, seen: ValueCounts) -> list[str]:
     largest = {text for text, _ in seen.words.most_common(2) if seen.holders(text) >= _FEWEST}
     levels = sorted({*seen.common(), *largest} - {""})
     covers_most_rows = 2 * sum(seen.words[level] for level in levels) >= seen.words.total()
-    is_small = len(seen.words) <= _SHOWN  # then the warning on noise says what is wrong
-    if not (2 <= len(levels) <= MOST_CLASSES and (covers_most_rows or is_small)) or are_measurements(seen.words):
+    is_small = len(seen.words) <= _LISTED_CLASSES  # then the warning on noise says what is wrong
+    are_usable = 2 <= len(levels) <= MOST_CLASSES and (covers_most_rows or is_small)
+    if not are_usable or are_measurements(seen.words):
         raise TaskError(
             f"{sites.files[0]}: expected 2 to {MOST_CLASSES:,} classes in {target!r} that have {FEWEST_PERSONS} rows "
             f"each and most rows together, got {len(levels)} among {len(seen.words):,} values. Images need a folder "
@@ -172,9 +189,11 @@ def _measure_images(sites: Sites, column: str) -> int:
     require_pillow()
     sides = []
     for file, counts in zip(sites.files, sites.values(column), strict=True):
-        for cell in islice(counts, 0, None, max(1, len(counts) // _SAMPLED)):
+        stride = max(1, len(counts) // _SAMPLED_IMAGES)
+        for cell in islice(counts, 0, None, stride):
             with suppress(UnreadableInput):
-                sides.append(max(decode_image(read_image_file(folder_of(file) / cell.strip())).size))
+                content = read_image_file(folder_of(file) / cell.strip())
+                sides.append(max(decode_image(content).size))
     if not sides:
         raise TaskError(
             f"{sites.files[0]}: expected JPEG, PNG, BMP, WebP or TIFF images, and could read none. The paths in a "
@@ -184,8 +203,9 @@ def _measure_images(sites: Sites, column: str) -> int:
 
 
 def _propose_criteria_columns(sites: Sites, target: str, person: str | None, include: Sequence[str]) -> dict[str, Any]:
-    names = [name for name in sites.names if name != target and any(each.startswith(name) for each in include)]
-    if not names:
+    input_names = tuple(name for name in sites.names if name != target)
+    if not any(criterion.startswith(input_names) for criterion in include):
         return {}
-    table = with_criteria(propose(sites, target, DEFAULT_MODEL, person or "").table, include)
+    proposal = propose(sites, target, DEFAULT_MODEL, person or "")
+    table = with_criteria(proposal.table, include)
     return {name: table.columns[name].model_dump(mode="json") for name in table.include}

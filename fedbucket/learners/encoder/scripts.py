@@ -16,7 +16,9 @@ MULTILINGUAL_ENCODER = "sentence-transformers/paraphrase-multilingual-MiniLM-L12
 _HAN = "Chinese or Japanese"  # its characters are words, and are counted singly
 _SCRIPTS = {"CJK": _HAN, "HIRAGANA": "Japanese", "KATAKANA": "Japanese", "HANGUL": "Korean"}
 _SHORTEST_WORD = 2  # letters
-_ENOUGH_WORDS, _ENOUGH_CHARACTERS = 100, 1500  # English BERT has a few words of other scripts, and 244 characters
+# English BERT has a few words of other scripts, and 244 Han characters.
+_ENOUGH_WORDS = 100
+_ENOUGH_CHARACTERS = 1500
 _ENOUGH_SHARE = 0.05  # of a small vocabulary
 _SAMPLED_TEXTS = 1000
 _SAMPLED_CHARACTERS = 200
@@ -31,8 +33,8 @@ def warn_of_script(encoder: str, tokenizer: Mapping[str, Any], sites: Iterable[S
         tokenizer: the content of its tokenizer.json.
         sites: the texts of each site.
     """
-    known = list_known_scripts(tokenizer)
-    share, script = max((_measure_unknown(texts, known) for texts in sites), default=(0.0, ""))
+    known_scripts = list_known_scripts(tokenizer)
+    share, script = max((_measure_unknown(texts, known_scripts) for texts in sites), default=(0.0, ""))
     if share < _MANY_TEXTS:
         return None
     if encoder == MULTILINGUAL_ENCODER:
@@ -52,35 +54,43 @@ def list_known_scripts(tokenizer: Mapping[str, Any]) -> set[str]:
         scripts = [script for script in map(_find_script, token) if script]
         if len(set(scripts)) == 1 and (len(scripts) >= _SHORTEST_WORD or scripts[0] == _HAN):
             words[scripts[0]] += 1
-    known = set()
+    known_scripts = set()
     for script, number in words.items():
         enough = _ENOUGH_CHARACTERS if script == _HAN else _ENOUGH_WORDS
         if number >= min(enough, _ENOUGH_SHARE * words.total()):
-            known.add(script)
-    return known
+            known_scripts.add(script)
+    return known_scripts
 
 
-def _measure_unknown(texts: Sequence[str], known: set[str]) -> tuple[float, str]:
+def _measure_unknown(texts: Sequence[str], known_scripts: set[str]) -> tuple[float, str]:
     """Return the share of texts that are mostly in unknown scripts, and the most common of those."""
-    sample = [text for text in texts[:: max(1, len(texts) // _SAMPLED_TEXTS)] if text]
+    stride = max(1, len(texts) // _SAMPLED_TEXTS)
+    sample = [text for text in texts[::stride] if text]
     affected: Counter[str] = Counter()
     for text in sample:
-        letters = Counter(filter(None, map(_find_script, unicodedata.normalize("NFKC", text[:_SAMPLED_CHARACTERS]))))
-        unknown = Counter({script: number for script, number in letters.items() if script not in known})
+        beginning = unicodedata.normalize("NFKC", text[:_SAMPLED_CHARACTERS])
+        letters = Counter(script for script in map(_find_script, beginning) if script)
+        unknown = Counter({script: number for script, number in letters.items() if script not in known_scripts})
         if 2 * unknown.total() > letters.total():
-            affected[unknown.most_common(1)[0][0]] += 1
-    if affected:
-        return (affected.total() / len(sample), affected.most_common(1)[0][0])
-    return (0.0, "")
+            affected[_most_common(unknown)] += 1
+    if not affected:
+        return 0.0, ""
+    return affected.total() / len(sample), _most_common(affected)
+
+
+def _most_common(counts: Counter[str]) -> str:
+    script, _ = counts.most_common(1)[0]
+    return script
 
 
 @cache
 def _find_script(character: str) -> str | None:
     """Return the script of a letter or a vowel sign, by the first word of its Unicode name; None for anything else."""
-    first = unicodedata.name(character, "").replace("-", " ").partition(" ")[0]
-    if unicodedata.category(character) not in ("Lu", "Ll", "Lo", "Mn", "Mc") or first in ("", "COMBINING", "VARIATION"):
+    first_word = unicodedata.name(character, "").replace("-", " ").partition(" ")[0]
+    is_letter_or_mark = unicodedata.category(character) in ("Lu", "Ll", "Lo", "Mn", "Mc")
+    if not is_letter_or_mark or first_word in ("", "COMBINING", "VARIATION"):
         return None
-    return _SCRIPTS.get(first, first.capitalize())
+    return _SCRIPTS.get(first_word, first_word.capitalize())
 
 
 def _list_tokens(tokenizer: Mapping[str, Any]) -> Iterator[str]:

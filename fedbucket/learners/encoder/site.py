@@ -55,7 +55,8 @@ class EncoderSite(SumSite):
         self._folder = locate_own_copy(access.client, access.folder)
         self._cache = EmbeddingCache(access.state, self.settings.name, sha256(self._encoder.to_bytes()))
         self._embedder = Embedder(self._encoder, self._folder, self._cache, self.id, access.client.device)
-        self._table_rows, self._sums = self._sums, _EmbeddedSums(access, self._find_source, self._embed_split)
+        self._table_rows = self._sums  # the base class's reader, which gives texts and paths
+        self._sums = _EmbeddedSums(access, self._find_source, self._embed_split)
         self._downloads = 0
         self._test_sets: dict[str, Columns] = {}
 
@@ -75,7 +76,8 @@ class EncoderSite(SumSite):
         return PreflightResult(notes, {}, None)
 
     def count_unusable_held_out(self) -> int:
-        return sum(cell in self._unreadable for cell in self._read_split().held_out.values[self._encoder.column])
+        cells = self._read_split().held_out.values[self._encoder.column]
+        return sum(cell in self._unreadable for cell in cells)
 
     def list_unreadable_files(self) -> dict[str, str]:
         return {cell: reason for cell, reason in self._unreadable.items() if cell}
@@ -87,8 +89,7 @@ class EncoderSite(SumSite):
             tokenizer = read_tokenizer(self._encoder, self._folder)
         except (TaskError, StoreError):  # `list_missing_requirements` reports it
             return []
-        texts = join_columns(list(self._read_split())).values[self._encoder.column].tolist()
-        warning = warn_of_script(self._encoder.name, tokenizer, [texts])
+        warning = warn_of_script(self._encoder.name, tokenizer, [self._list_cells()])
         if warning is None:
             return []
         return [Notice("data-doubt", "The encoder does not suit these texts.", f"{self._encoder.column!r} {warning}")]
@@ -107,19 +108,28 @@ class EncoderSite(SumSite):
         return []
 
     def list_scored_rows(self, test: str | None) -> Iterator[Columns]:
-        if test is not None and test not in self._test_sets:
+        if test is None:
+            yield embedded_rows(self.table, self.split.held_out)
+            return
+        if test not in self._test_sets:
             (rows,) = super().list_scored_rows(test)
             self._test_sets[test] = embedded_rows(self.table, self._embed(rows, test))
-        yield embedded_rows(self.table, self.split.held_out) if test is None else self._test_sets[test]
+        yield self._test_sets[test]
 
     def _list_summed_rows(self) -> Iterator[Columns]:
         rows = self._read_split().training
-        yield rows.take(np.array([cell not in self._unreadable for cell in rows.values[self._encoder.column]], bool))
+        is_readable = [cell not in self._unreadable for cell in rows.values[self._encoder.column]]
+        yield rows.take(np.array(is_readable, bool))
 
     @cached_property
     def _unreadable(self) -> dict[str, str]:
-        cells = join_columns(list(self._read_split())).values[self._encoder.column]
-        return find_unreadable(self._encoder, cells.tolist(), _images_of(self.source))
+        return find_unreadable(self._encoder, self._list_cells(), _images_of(self.source))
+
+    def _list_cells(self) -> list[str]:
+        """Return the texts or image paths of all rows."""
+        rows = join_columns(list(self._read_split()))
+        cells: list[str] = rows.values[self._encoder.column].tolist()
+        return cells
 
     def _read_split(self, source: str | None = None) -> Split:
         """Return the rows with their texts or paths. A folder that has lost its last image has none."""
@@ -140,10 +150,14 @@ class EncoderSite(SumSite):
         rows = self._embed(join_columns(list(split)), source)
         if split.training.persons is not None and split.held_out.persons is not None:
             rows = replace(rows, persons=np.concatenate([split.training.persons, split.held_out.persons]))
-        trained = len(split.training)
+
+        training_count = len(split.training)
         if self.settings.guarantee is not None:
-            return replace(split, training=rows.take(slice(trained)), held_out=rows.take(slice(trained, None)))
-        is_held_out = (np.arange(len(rows)) >= trained) & np.isfinite(rows.values[self._encoder.column]).all(axis=1)
+            training = rows.take(slice(training_count))
+            held_out = rows.take(slice(training_count, None))
+            return replace(split, training=training, held_out=held_out)
+        is_embedded = np.isfinite(rows.values[self._encoder.column]).all(axis=1)
+        is_held_out = (np.arange(len(rows)) >= training_count) & is_embedded
         return replace(split, training=rows.take(~is_held_out), held_out=rows.take(is_held_out))
 
     def _embed(self, rows: Columns, source: str) -> Columns:

@@ -12,6 +12,7 @@ from fedbucket.learners.encoder.cache import EmbeddingCache
 from fedbucket.learners.encoder.embedder import Embedder, find_unreadable
 from fedbucket.learners.encoder.head import Head, encoder_of
 from fedbucket.learners.encoder.learner import HeadLearner
+from fedbucket.learners.encoder.state import HeadState
 from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
@@ -55,13 +56,16 @@ class EncoderTableModel(TableModel):
             return model, path, keep
         declared = declaration_of(path)
         renamed = {column: declared.column(column).model_copy(update={"name": IMAGE})}
-        return model, Source.of(path, declared.model_copy(update={"columns": renamed})), [column, *keep]
+        source = Source.of(path, declared.model_copy(update={"columns": renamed}))
+        return model, source, [column, *keep]
 
     def score_block(self, block: Block, check: InputCheck) -> Floats:
         encoder = encoder_of(self.table)
         cells = read_contents(block[encoder.column])
         embedder = Embedder(encoder, self.encoder_folder, EmbeddingCache(), "predict")
-        outputs = self.predictor.outputs({encoder.column: embedder.embed(cells.tolist(), self.image_folder)})
+        embeddings = embedder.embed(cells.tolist(), self.image_folder)
+        outputs = self.predictor.outputs({encoder.column: embeddings})
+
         unscored = cells[np.isnan(outputs[:, 0])].tolist()
         reasons = find_unreadable(encoder, unscored, self.image_folder)
         check.add(block, {encoder.column: cells})
@@ -78,20 +82,21 @@ def load_head(file: TableModelFile, source: str) -> EncoderTableModel:
         initial = HeadLearner(Study(file.table, rounds=1, rows=1, noise_sd=0.0)).initial_state()
     except SettingsError as error:
         raise InvalidTensorFile(f"{source}: {error}") from error
-    check_tensors(file, {name: tensor.shape for name, tensor in initial.items() if name.startswith("model.")}, source)
+    shapes = {name: tensor.shape for name, tensor in initial.items() if name.startswith("model.")}
+    check_tensors(file, shapes, source)
     try:
         evaluation = _read_evaluation(file.state)
     except (LookupError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{source}: its evaluation is damaged: {error}") from error
     is_chance = "auc" in evaluation.metrics and evaluation.metrics["auc"].ends[0] <= 0.5
-    notices = (NO_BETTER_THAN_CONSTANT,) * is_chance
-    is_fitted = bool(file.state["model.fitted_rounds"][0] > 0)
-    return EncoderTableModel(
-        Head.from_state(file.table, file.state), file.privacy, is_fitted, evaluation=evaluation, notices=notices
-    )
+    notices = (NO_BETTER_THAN_CONSTANT,) if is_chance else ()
+    is_fitted = HeadState(file.state).fitted_rounds > 0
+    head = Head.from_state(file.table, file.state)
+    return EncoderTableModel(head, file.privacy, is_fitted, evaluation=evaluation, notices=notices)
 
 
 def _read_evaluation(state: State) -> Evaluation:
-    if not state["evaluation.completed"][0] or not state["model.fitted_rounds"][0]:
+    stored = HeadState(state)
+    if not stored.is_evaluated or stored.fitted_rounds == 0:
         return Evaluation(withheld="the model has not been evaluated on held-out rows")
     return evaluate_risks(read_risk_counts(state))

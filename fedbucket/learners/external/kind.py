@@ -11,6 +11,7 @@ from fedbucket.learners.tasks.initial_weights import given_weights, read_base
 from fedbucket.learners.tasks.kind import TaskKind
 from fedbucket.learners.tasks.tensor_roles import list_trained, list_untrained, map_tied_names
 from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import name_buffers
 from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
 from fedbucket.protocol.weights import layout
@@ -44,11 +45,12 @@ class ExternalKind(TaskKind):
                 raise TaskError(f"{init}: train.untrained leaves no weight to train")
             metadata |= read_base(init.read_bytes())
         elif self.settings.strategy.keeps_state and "arr_0" in weights and not untrained:
-            log.warning(
-                "warning: the tensors of %s have no names, so running statistics cannot be recognised. List any in "
-                "train.untrained, or the server optimizer can make a variance negative",
-                init,
+            notice = Notice(
+                "unchecked-weights",
+                f"the tensors of {init} have no names, so running statistics cannot be recognised",
+                remedy="List any in train.untrained, or the server optimizer can make a variance negative",
             )
+            log.warning("%s", notice.line)
         return layout.dump(weights, metadata)
 
     def extract_init(self, model: bytes) -> bytes:

@@ -1,1 +1,1 @@
-"""What all kinds of model share whose clients train a task, and whose parent averages the weights."""
+"""Code shared by all models for which clients train a task and the parent averages the weights."""

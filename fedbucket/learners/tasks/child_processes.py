@@ -26,19 +26,20 @@ class ImportedTask(NamedTuple):
 
 
 def record_import(source: TaskSource, table: Table | None, main: ModuleType) -> ImportedTask:
-    """Return what a child process needs of a task whose main module has just run."""
+    """Record the code and the modules of a task that has just been imported, for its child processes."""
     package = main.__name__.partition(".")[0]
-    modules = {name: each for name, each in sys.modules.copy().items() if name.partition(".")[0] == package}
+    modules = {name: module for name, module in sys.modules.copy().items() if name.partition(".")[0] == package}
     return ImportedTask(source, table, package, modules)
 
 
 @contextmanager
 def share_with_children(task: ImportedTask | None) -> Iterator[None]:
-    """Let processes that start meanwhile import a task. None stands for functions, which Python finds itself."""
+    """Let processes that start within the block import a task. Pass None for a task of ordinary functions."""
     if task is None:
         yield
         return
-    sys.modules.update(task.modules)  # a later load has the same names, and a class is sent to a child by its name
+    # A class is sent to a child by its name, and a later load of the task may have taken over these module names.
+    sys.modules.update(task.modules)
     source = task.source
     table = task.table.to_bytes() if task.table else None
     arguments = (str(source.path.absolute()), source.code, dict(source.others), source.is_approved, table)
@@ -56,4 +57,5 @@ def share_with_children(task: ImportedTask | None) -> Iterator[None]:
 def import_task(path: str, code: bytes, others: dict[str, bytes], is_approved: bool, table: bytes | None) -> None:
     """Run a task in a child process. Its modules replace the one that calls this in `sys.modules`."""
     source = TaskSource(Path(path), code, others, is_approved)
-    source.run(source.create_module(None if table is None else Table.from_bytes(table, path)))
+    schema = None if table is None else Table.from_bytes(table, path)
+    source.run(source.create_module(schema))

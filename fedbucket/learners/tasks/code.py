@@ -1,4 +1,4 @@
-"""What all kinds of task share: running a user's module, seeding it, and checking the metrics that it returns."""
+"""Run a user's module, seed it, and check the metrics that it returns. All kinds of task use this."""
 
 import hashlib
 import importlib.util
@@ -53,7 +53,8 @@ class TaskSource(TaskFiles):
         name = f"{PREFIX}{self.path.stem}"
         spec = importlib.util.spec_from_file_location(name, self.path)
         assert spec is not None, "it is a .py file"
-        module = sys.modules[name] = importlib.util.module_from_spec(spec)
+        module = importlib.util.module_from_spec(spec)
+        sys.modules[name] = module
         module.__dict__["TABLE"] = table
         return module
 
@@ -78,8 +79,9 @@ def read_task(path: Path, expected: str, approved_sha256: str | None) -> TaskSou
     if approved_sha256 == sha256(files.code):  # a study of this one file: nothing beside it was approved
         return TaskSource(files.path, files.code, is_approved=True)
     if approved_sha256 not in (None, files.sha256):
+        file_names = visible(", ".join(files.by_name))
         raise TaskError(
-            f"{path}: has the SHA-256 {files.sha256} ({visible(', '.join(files.by_name))}), but the study names "
+            f"{path}: has the SHA-256 {files.sha256} ({file_names}), but the study names "
             f"{approved_sha256}, so it was not run. Put the approved task back into tasks/, under any name"
         )
     return TaskSource(files.path, files.code, files.others, is_approved=approved_sha256 is not None)
@@ -95,24 +97,25 @@ def approved_digest(settings: FederationSettings) -> str | None:
 def derive_seed(*parts: str | int) -> int:
     """Return a seed of 63 bits that depends on all of `parts`, and on nothing else."""
     text = "/".join(map(str, parts))
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") >> 1
+    digest = hashlib.sha256(text.encode()).digest()
+    return int.from_bytes(digest[:8], "big") >> 1
 
 
 @contextmanager
 def blame_task(path: Path, call: str) -> Iterator[None]:
     """Turn whatever the code in `path` raises into a TaskError that names its line.
 
-    What the task prints goes to standard error: the results of a command, say, are JSON and nothing else.
+    The task's printed output goes to standard error, so that it cannot corrupt a command's JSON output.
     """
     try:
         with redirect_stdout(sys.stderr):
             yield
     except FedbucketError:
-        raise  # our own: it is a TaskError already, or not the task's fault
-    except (Exception, SystemExit) as error:  # a task that calls exit() would end its process without a word
-        raise TaskError(
-            f"{path}: {call} raised {type(error).__name__}: {error}{_place(error, path)}{_beside(error, path)}"
-        ) from error
+        raise  # it is already a TaskError, or not the task's fault
+    except (Exception, SystemExit) as error:  # a task that calls exit() would end the process silently
+        location = _locate_error(error, path)
+        advice = _advise_on_missing_module(error, path)
+        raise TaskError(f"{path}: {call} raised {type(error).__name__}: {error}{location}{advice}") from error
 
 
 def drop_undefined_metrics(metrics: Metrics, client: str) -> Metrics:
@@ -133,33 +136,40 @@ def refuse_unfit_metrics(task: HasPath, metrics: Metrics, stop: StopSettings, ca
             f"{task.path}: {call} gave {sorted(metrics)}; expected {stop.metric!r} among them, which early "
             "stopping uses (stop.metric)"
         )
-    unfit = {
+    invalid = {
         name: value for name, value in metrics.items() if abs(value) >= LARGEST_METRIC or len(name) > MAX_METRIC_NAME
     }
-    if unfit or len(metrics) > MAX_METRICS:
+    if invalid or len(metrics) > MAX_METRICS:
         raise TaskError(
-            f"{task.path}: {call} gave {unfit or len(metrics)}, expected numbers below {LARGEST_METRIC:g} in "
+            f"{task.path}: {call} gave {invalid or len(metrics)}, expected numbers below {LARGEST_METRIC:g} in "
             f"magnitude, at most {MAX_METRICS}, with names of at most {MAX_METRIC_NAME} characters: these are shared"
         )
 
 
-def _place(error: BaseException, path: Path) -> str:
+def _locate_error(error: BaseException, path: Path) -> str:
     """Return the last line of the task's own code through which an error passed."""
-    place = ""
+    location = ""
     for frame, line in traceback.walk_tb(error.__traceback__):
         file = Path(frame.f_code.co_filename)
         if file == path:
-            place = f" (line {line})"
+            location = f" (line {line})"
         elif str(frame.f_globals.get("__name__")).startswith(PREFIX):
-            place = f" ({file.name}, line {line})"
-    return place
+            location = f" ({file.name}, line {line})"
+    return location
 
 
-def _beside(error: BaseException, path: Path) -> str:
-    """Return what to do where a module lies beside a task, and is not one of its files."""
-    name = (error.name or "") if isinstance(error, ModuleNotFoundError) else ""
-    name = (name.partition(".")[2] if name.startswith(PREFIX) else name).partition(".")[0]
-    if not name or not any((path.parent / found).exists() for found in (f"{name}.py", name)):
+def _advise_on_missing_module(error: BaseException, path: Path) -> str:
+    """Return advice if the missing module is in the task's folder, but is not one of the task's files."""
+    if not isinstance(error, ModuleNotFoundError):
+        return ""
+    full_name = error.name or ""
+    if full_name.startswith(PREFIX):
+        _, _, full_name = full_name.partition(".")
+    name, _, _ = full_name.partition(".")
+    if not name:
+        return ""
+    is_beside_task = (path.parent / f"{name}.py").exists() or (path.parent / name).exists()
+    if not is_beside_task:
         return ""
     return (
         f"; if {name} is part of the task, name the folder with {MAIN_MODULE} as the task, which covers all its modules"

@@ -51,7 +51,7 @@ def is_guarded(path: str | os.PathLike[str]) -> bool:
 
 
 def refuse_import(path: str | os.PathLike[str]) -> ImportError:
-    """Return the error for a file that the digest does not vouch for."""
+    """Return the error for a file that the approved digest does not cover."""
     return ImportError(
         f"{path} lies in the task's folder, and is not imported from there: only the task's own code can import its "
         f"modules, and only .py files that the digest covers. To cover them all, name the folder with {MAIN_MODULE} as "
@@ -75,10 +75,12 @@ class _FolderGuard(MetaPathFinder, Loader):
             return None
         if _belongs_to_program(fullname, spec.origin) and not _is_task_running():
             return None
-        elsewhere = PathFinder.find_spec(fullname, [entry for entry in path or sys.path if not is_guarded(entry)])
+
+        unguarded_entries = [entry for entry in path or sys.path if not is_guarded(entry)]
+        elsewhere = PathFinder.find_spec(fullname, unguarded_entries)
         if elsewhere is not None and elsewhere.origin is not None and not is_guarded(elsewhere.origin):
             return elsewhere
-        return ModuleSpec(fullname, self, origin=spec.origin)
+        return ModuleSpec(fullname, self, origin=spec.origin)  # `exec_module` refuses it
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None, "find_spec made it"
@@ -87,18 +89,22 @@ class _FolderGuard(MetaPathFinder, Loader):
 
 def _belongs_to_program(name: str, origin: str) -> bool:
     """Return whether the running program finds a module without a task's help, as a script finds those beside it."""
-    top = PathFinder.find_spec(name.partition(".")[0], _PROGRAM_PATH)
-    if top is None:
+    top_level_spec = PathFinder.find_spec(name.partition(".")[0], _PROGRAM_PATH)
+    if top_level_spec is None:
         return False
-    folders = top.submodule_search_locations or ()
-    return top.origin == origin or any(Path(origin).is_relative_to(folder) for folder in folders)
+    folders = top_level_spec.submodule_search_locations or ()
+    return top_level_spec.origin == origin or any(Path(origin).is_relative_to(folder) for folder in folders)
 
 
 def _is_task_running() -> bool:
+    """Return whether any frame of the call stack belongs to a task's module."""
     frame = inspect.currentframe()
-    while frame is not None and not str(frame.f_globals.get("__name__")).startswith(PREFIX):
+    while frame is not None:
+        module_name = str(frame.f_globals.get("__name__"))
+        if module_name.startswith(PREFIX):
+            return True
         frame = frame.f_back
-    return frame is not None
+    return False
 
 
 _GUARD = _FolderGuard()

@@ -32,17 +32,31 @@ def create_main_module(files: TaskFiles, preset: Mapping[str, Any]) -> ModuleTyp
         preset: globals that each module has before its code runs.
     """
     importer = _TaskImporter(files, preset)
-    earlier = [each for each in sys.meta_path if isinstance(each, _TaskImporter) and each.package == importer.package]
-    sys.meta_path[:] = [importer, *(each for each in sys.meta_path if each not in earlier)]
-    for name in [name for name in sys.modules if name.partition(".")[0] == importer.package]:
-        del sys.modules[name]
+    _forget_package(importer.package)
+    sys.meta_path.insert(0, importer)
+
     package = importlib.import_module(importer.package)
     spec = ModuleSpec(f"{importer.package}.{importer.main}", importer, origin=str(files.path))
     spec.has_location = True
-    module = sys.modules[spec.name] = module_from_spec(spec)
+    module = module_from_spec(spec)
+    sys.modules[spec.name] = module
     setattr(package, importer.main, module)
     module.__dict__.update(importer.globals)
     return module
+
+
+def _forget_package(package: str) -> None:
+    """Remove the importer and the modules of an earlier load of the same task."""
+    for finder in list(sys.meta_path):
+        if isinstance(finder, _TaskImporter) and finder.package == package:
+            sys.meta_path.remove(finder)
+    for name in list(sys.modules):
+        if _top_level(name) == package:
+            del sys.modules[name]
+
+
+def _top_level(module_name: str) -> str:
+    return module_name.partition(".")[0]
 
 
 class _TaskImporter(MetaPathFinder, Loader):
@@ -50,10 +64,13 @@ class _TaskImporter(MetaPathFinder, Loader):
 
     def __init__(self, files: TaskFiles, preset: Mapping[str, Any]) -> None:
         self._folder = files.path.resolve().parent
-        self.package = PREFIX + sha256(f"{files.sha256} {self._folder}".encode(errors="replace"))[:16]
+        identity = f"{files.sha256} {self._folder}".encode(errors="replace")
+        self.package = PREFIX + sha256(identity)[:16]
         self.main = files.path.stem.replace(".", "_")
         self._sources = {name: code for name, code in files.others.items() if name.endswith(".py")}
-        self._names = {self.main} | {name.partition("/")[0].removesuffix(".py") for name in self._sources}
+        self._top_level_names = {self.main} | {name.partition("/")[0].removesuffix(".py") for name in self._sources}
+
+        # The task sees copies of importlib and of __import__ that load its own modules from the checked bytes.
         util = _view_of(importlib.util, spec_from_file_location=self._find_spec_by_path)
         machinery = _view_of(importlib.machinery, SourceFileLoader=self._open_loader)
         top = _view_of(importlib, import_module=self._import_module, util=util, machinery=machinery)
@@ -101,35 +118,43 @@ class _TaskImporter(MetaPathFinder, Loader):
 
     def _find_file(self, name: str) -> str | None:
         stem = name.replace(".", "/")
-        return next((file for file in (f"{stem}/__init__.py", f"{stem}.py") if file in self._sources), None)
+        for file in (f"{stem}/__init__.py", f"{stem}.py"):
+            if file in self._sources:
+                return file
+        return None
 
     def _has_folder(self, name: str) -> bool:
-        return any(file.startswith(name.replace(".", "/") + "/") for file in self._sources)
+        prefix = name.replace(".", "/") + "/"
+        return any(file.startswith(prefix) for file in self._sources)
 
-    def _is_own(self, name: str) -> bool:
-        """Return whether an absolute import is of the task. As in Python, a library precedes a plain folder."""
-        top = name.partition(".")[0]
-        if top not in self._names or top == "fedbucket" or top in sys.builtin_module_names:
+    def _is_task_module(self, name: str) -> bool:
+        """Return whether an absolute import names a task module. As in Python, a library precedes a plain folder."""
+        top = _top_level(name)
+        if top not in self._top_level_names or top == "fedbucket" or top in sys.builtin_module_names:
             return False
-        if self._find_file(top) is not None or (top == self.main and f"{top}.py" == MAIN_MODULE):
+        is_main_module = top == self.main and f"{top}.py" == MAIN_MODULE
+        if is_main_module or self._find_file(top) is not None:
             return True
         return not _is_installed(top, unless_in=self._folder)
 
     def _find_package(self, name: str) -> str | None:
         """Return the private package that has the top level of an absolute import; None if it is not of the task."""
-        if self._is_own(name):
+        if self._is_task_module(name):
             return self.package
-        top = name.partition(".")[0]
-        if top == "fedbucket" or not any(f"/{top}/" in file or file.endswith(f"/{top}.py") for file in self._sources):
+        top = _top_level(name)
+        is_in_subfolder = any(f"/{top}/" in file or file.endswith(f"/{top}.py") for file in self._sources)
+        if top == "fedbucket" or not is_in_subfolder:
             return None
+
+        # The task may have put one of its subfolders on sys.path.
         for index, entry in enumerate(sys.path):
             folder = locate(entry, self._folder)
             if folder is None:
                 continue
             module = f"{folder}/{top}".replace("/", ".")
             has_file = self._find_file(module) is not None
-            rivals = sys.path[:index] if has_file else sys.path  # a library precedes a plain folder
-            if (has_file or self._has_folder(module)) and not self._is_library(top, rivals):
+            preferred_entries = sys.path[:index] if has_file else sys.path  # a library precedes a plain folder
+            if (has_file or self._has_folder(module)) and not self._is_library(top, preferred_entries):
                 return f"{self.package}.{folder.replace('/', '.')}"
         return None
 
@@ -147,17 +172,19 @@ class _TaskImporter(MetaPathFinder, Loader):
         fromlist: Sequence[str] = (),
         level: int = 0,
     ) -> ModuleType:
-        package = None if level else self._find_package(name)
+        is_relative = level != 0
+        package = None if is_relative else self._find_package(name)
         if package is None:
             module = builtins.__import__(name, globals, locals, fromlist, level)
             return self._views.get(getattr(module, "__name__", ""), module)
         module = builtins.__import__(f"{package}.{name}", globals, locals, fromlist)
         if fromlist:
             return module
-        return sys.modules[f"{package}.{name.partition('.')[0]}"]
+        return sys.modules[f"{package}.{_top_level(name)}"]
 
     def _import_module(self, name: str, package: str | None = None) -> ModuleType:
-        module = importlib.import_module(self._qualify(name), package and self._qualify(package))
+        anchor = self._qualify(package) if package else None
+        module = importlib.import_module(self._qualify(name), anchor)
         return self._views.get(name, module)
 
     def _qualify(self, name: str) -> str:

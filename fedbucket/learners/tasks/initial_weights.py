@@ -14,9 +14,9 @@ from fedbucket.protocol.weights import layout
 
 
 def given_weights(path: Path) -> dict[str, NDArray[Any]]:
-    """Return the weights in the file at `path`, a tied one under each name that the file's metadata tell.
+    """Return the weights in the file at `path`. A tied weight appears under each name that the metadata list.
 
-    Of an archive of NumPy's (.npz) the names are those in it. `numpy.savez` numbers arrays without names: arr_0, arr_1.
+    A NumPy archive (.npz) keeps its own names. `numpy.savez` numbers arrays without names: arr_0, arr_1.
 
     Raises:
         InvalidTensorFile: the file is of neither kind, or damaged, or nothing in it can be trained.
@@ -30,21 +30,28 @@ def given_weights(path: Path) -> dict[str, NDArray[Any]]:
             f"{path}: is a personalised model, which is not covered by differential privacy, and all parties can read "
             "model 0: start from the global model"
         )
-    unfit = [name for name, tensor in sorted(weights.items()) if not np.isfinite(tensor).all()]
-    if unfit:
-        raise InvalidTensorFile(f"{path}: expected finite weights to start from, got NaN or infinity in {unfit}")
+    non_finite = [name for name, tensor in sorted(weights.items()) if not np.isfinite(tensor).all()]
+    if non_finite:
+        raise InvalidTensorFile(f"{path}: expected finite weights to start from, got NaN or infinity in {non_finite}")
     if not layout.count_floating(weights):
-        kinds = {name: f"{each.dtype}{'' if each.size else ', empty'}" for name, each in sorted(weights.items())}
-        held = ", ".join(f"{name} ({kind})" for name, kind in kinds.items()) or "no tensor at all"
-        raise InvalidTensorFile(f"{path}: expected floating-point weights to train, got {held}")
+        raise InvalidTensorFile(f"{path}: expected floating-point weights to train, got {_describe_tensors(weights)}")
     return weights
+
+
+def _describe_tensors(weights: dict[str, NDArray[Any]]) -> str:
+    descriptions = []
+    for name, tensor in sorted(weights.items()):
+        emptiness = "" if tensor.size else ", empty"
+        descriptions.append(f"{name} ({tensor.dtype}{emptiness})")
+    return ", ".join(descriptions) or "no tensor at all"
 
 
 def read_weight_file(path: Path) -> tuple[dict[str, NDArray[Any]], dict[str, str]]:
     """Return the tensors and the metadata of a safetensors or .npz file; raises InvalidTensorFile."""
     with open_weight_file(path) as file:
         weights = dict(file)
-    weights |= {name: weights[kept] for name, kept in file.tied.items()}  # one array shows the tie
+    for name, stored_name in file.tied.items():
+        weights[name] = weights[stored_name]  # sharing one array marks the tie
     return weights, file.metadata
 
 
@@ -60,16 +67,16 @@ def find_adapter(path: Path) -> Path | None:
 def refuse_other_base(given: Path, model: bytes) -> None:
     """Raise TaskError if the weights in the file at `given` were trained on another base than that of `model`."""
     expected = read_base(model)
-    found = read_base(given.read_bytes())
-    if found not in ({}, expected):
+    actual = read_base(given.read_bytes())
+    if actual and actual != expected:
         raise TaskError(
-            f"{given} was trained on another base: SHA-256 {found[BASE][:16]}…, the task's model() freezes "
+            f"{given} was trained on another base: SHA-256 {actual[BASE][:16]}…, the task's model() freezes "
             f"{expected.get(BASE, 'nothing')[:16]}…"
         )
 
 
 def read_base(file: bytes) -> dict[str, str]:
-    """Return what a weight file says of the weights that it lacks since they are frozen; empty if it lacks none."""
+    """Return the metadata entry with the digest of a file's frozen base; empty if the model has no base."""
     if file.startswith(ZIP_STARTS):
         return {}
     metadata = layout.layout_of(file).metadata

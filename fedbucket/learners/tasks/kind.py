@@ -1,4 +1,4 @@
-"""What all kinds of model share whose clients train a task, and whose parent averages the weights."""
+"""The base class of the kinds of model for which clients train a task and the parent averages the weights."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -52,7 +52,8 @@ class TaskKind(ModelKind):
         if "arr_0" in weights:
             raise InvalidTensorFile(f"{init}: has numbers in place of names: pass --task, which supplies the names")
         metadata = {"federation": self.settings.name, "round": "0"} | read_base(init.read_bytes())
-        return layout.dump(weights, metadata | name_buffers(self.settings, list_untrained(self.settings, weights)))
+        metadata |= name_buffers(self.settings, list_untrained(self.settings, weights))
+        return layout.dump(weights, metadata)
 
     def describe(self) -> Description:
         table = self.settings.table
@@ -72,13 +73,18 @@ class TaskKind(ModelKind):
         return weights_differ(first, open_model(store, self.settings.name, round_))
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
-        treatments = read_treatments(store, self.settings, round_) if round_ else {}
-        results: dict[str, Any] = {"batch_norm": treatments} if treatments else {}
-        if self.settings.guarantee is not None and round_:
-            results |= self._judge_noise(store, round_)
-        if self.settings.table is None or not round_:
+        results: dict[str, Any] = {}
+        if round_ == 0:
             return results
-        return results | describe_flow(self.settings, None, read_absences(store, self.settings, (), round_))
+        treatments = read_treatments(store, self.settings, round_)
+        if treatments:
+            results["batch_norm"] = treatments
+        if self.settings.guarantee is not None:
+            results |= self._judge_noise(store, round_)
+        if self.settings.table is not None:
+            absences = read_absences(store, self.settings, (), round_)
+            results |= describe_flow(self.settings, None, absences)
+        return results
 
     def _judge_noise(self, store: Store, round_: int) -> dict[str, Any]:
         from fedbucket.client.privacy.noise_level import judge_noise  # the parent function's package has no client code

@@ -43,20 +43,22 @@ def describe_training(settings: FederationSettings) -> Iterator[str]:
         yield from _describe_memory_savings(train)
     if settings.round.max_update_norm is not None:
         yield f"Updates were limited to an L2 norm of {short(settings.round.max_update_norm)}."
+    yield from _describe_privacy(settings)
+
+
+def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
     guarantee = settings.guarantee
-    if guarantee is not None:
-        if guarantee.unit == "client":
-            clipped = "site's update"
-        else:
-            clipped = "example's gradient"
-        yield (
-            f"Each {clipped} was clipped to an L2 norm of {short(guarantee.clip_norm)}, and protected by "
-            f"{TITLES[guarantee.mechanism]}."
-        )
-        if settings.shares_noise:
-            yield f"Each site added a share of the noise, and any {noises(settings)} sites together added all of it."
-        elif settings.secure_aggregation is not None:
-            yield "Each site added all of its noise before masking, so ε did not depend on secure aggregation."
+    if guarantee is None:
+        return
+    clipped = "site's update" if guarantee.unit == "client" else "example's gradient"
+    yield (
+        f"Each {clipped} was clipped to an L2 norm of {short(guarantee.clip_norm)}, and protected by "
+        f"{TITLES[guarantee.mechanism]}."
+    )
+    if settings.shares_noise:
+        yield f"Each site added a share of the noise, and any {noises(settings)} sites together added all of it."
+    elif settings.secure_aggregation is not None:
+        yield "Each site added all of its noise before masking, so ε did not depend on secure aggregation."
 
 
 def _describe_memory_savings(train: TrainSettings) -> Iterator[str]:
@@ -87,11 +89,10 @@ def _describe_local_training(settings: FederationSettings) -> str:
         )
     if probability is not None:
         batches = f"Poisson batches with a sampling probability of {short(probability)}"
+    elif train.batch_size is None:
+        batches = "full batches"
     else:
-        if train.batch_size is None:
-            batches = "full batches"
-        else:
-            batches = f"batches of {train.batch_size}"
+        batches = f"batches of {train.batch_size}"
     is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
     if is_per_example and probability is None and train.local_epochs == 1:
         return f"In each round, every site took one gradient step on all its training examples, with {rate}."

@@ -1,4 +1,4 @@
-"""What a weight file records of batch normalisation. The parent reads it too, so this needs no torch."""
+"""Read from a weight file how batch normalisation was treated. The parent uses this too, so it needs no torch."""
 
 from collections.abc import Collection, Mapping
 
@@ -23,7 +23,9 @@ _VARIANCE = "running_var"
 def count_treatments(tensors: Collection[str], keeps_statistics: bool) -> dict[str, int]:
     """Return how many layers use "group" normalisation and "stored" statistics, by the names in a weight file."""
     endings = [name.rpartition(".")[2] for name in tensors]
-    counts = {"group": endings.count(GROUPS), "stored": endings.count(_VARIANCE) if keeps_statistics else 0}
+    counts = {"group": endings.count(GROUPS)}
+    if keeps_statistics:
+        counts["stored"] = endings.count(_VARIANCE)
     return {treatment: layers for treatment, layers in counts.items() if layers}
 
 
@@ -31,11 +33,12 @@ def read_treatments(store: Store, settings: FederationSettings, round_: int) -> 
     """Return the treatments of a global model; none if a bucket has let the models expire."""
     try:
         last = open_model(store, settings.name, round_)
-        variances = [Piece(each.name, 0, each.count) for each in last.layout.floating if each.name.endswith(_VARIANCE)]
+        variances = [tensor for tensor in last.layout.floating if tensor.name.endswith(_VARIANCE)]
         keeps_statistics = settings.guarantee is not None and bool(variances)
         if keeps_statistics:  # in a NumPy task, tensors of this name are trained like any other
             first = open_model(store, settings.name, 0)
-            keeps_statistics = np.allclose(read_all(first, variances[:1]), read_all(last, variances[:1]))
+            pieces = [Piece(variances[0].name, 0, variances[0].count)]
+            keeps_statistics = np.allclose(read_all(first, pieces), read_all(last, pieces))
     except NotFound:
         return {}
     return count_treatments(last.layout.tensors, keeps_statistics)

@@ -46,8 +46,8 @@ def list_declared_untrained(settings: FederationSettings, names: Collection[str]
         else:
             matches = {name for name in names if fnmatchcase(name, pattern)}
         if not matches:
-            known = some([repr(name) for name in sorted(names)], 6)
-            raise SettingsError(settings.name, [f"train.untrained: {pattern!r} matches no tensor of {known}"])
+            tensor_names = some([repr(name) for name in sorted(names)], 6)
+            raise SettingsError(settings.name, [f"train.untrained: {pattern!r} matches no tensor of {tensor_names}"])
         untrained |= matches
     return untrained
 
@@ -69,8 +69,9 @@ def map_tied_names(settings: FederationSettings, weights: Mapping[str, NDArray[A
         if len(arrays) < len(group) or len({array.shape for array in arrays}) > 1:
             problem = f"train.tied: expected floating-point tensors of the model with one shape, got {list(group)}"
             raise SettingsError(settings.name, [problem])
-        for name in group[1:]:
-            first_names[name] = group[0]
+        first_name, *further_names = group
+        for name in further_names:
+            first_names[name] = first_name
     return first_names
 
 
@@ -88,7 +89,8 @@ def find_shared_memory(weights: Mapping[str, NDArray[Any]]) -> dict[str, str]:
     first_names = {}
     for name, array in weights.items():
         if array.dtype.kind == "f" and array.size:
-            first_name = names_by_memory.setdefault((array.ctypes.data, array.shape, array.strides), name)
+            memory = (array.ctypes.data, array.shape, array.strides)
+            first_name = names_by_memory.setdefault(memory, name)
             if first_name != name:
                 first_names[name] = first_name
     return first_names

@@ -15,14 +15,15 @@ from numpy.typing import DTypeLike, NDArray
 from fedbucket.protocol.errors import InvalidTensorFile
 from fedbucket.protocol.weights import layout
 
-ZIP_STARTS = (b"PK\x03\x04", b"PK\x05\x06")  # also of what NumPy and PyTorch save; an empty zip's last
-_ONE_ARRAY, _OLD_CHECKPOINT = b"\x93NUMPY", b"\x80\x02\x8a\x0a"  # a .npy, and a .pt of before PyTorch 1.6
-_CONVERT = (
+ZIP_STARTS = (b"PK\x03\x04", b"PK\x05\x06")  # a zip file with members, and an empty one; NumPy and PyTorch write zips
+_NPY_MAGIC = b"\x93NUMPY"
+_OLD_CHECKPOINT_MAGIC = b"\x80\x02\x8a\x0a"  # a .pt file from before PyTorch 1.6
+_CONVERSION_ADVICE = (
     'convert it to safetensors with python -c "import torch, safetensors.torch as s; '
     "s.save_file(torch.load('FILE.pt', weights_only=True), 'weights.safetensors')\", which executes no code from the "
     "file"
 )
-_WIDEST = 8  # bytes of a number
+_MAX_ITEM_SIZE = 8  # bytes of a number
 _HEADER_BYTES = 2**14  # of an array in an archive; NumPy accepts 10,000
 
 
@@ -31,7 +32,7 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
 
     Attributes:
         outline: for each tensor, zeros of its shape and type, which take no memory.
-        metadata: that of a safetensors file.
+        metadata: the metadata of a safetensors file.
         tied: for each name of a tied weight that the file leaves out, the name under which it stores that weight.
 
     Raises:
@@ -44,11 +45,11 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
         self.outline: dict[str, NDArray[Any]] = {}
         self.metadata: dict[str, str] = {}
         self.tied: dict[str, str] = {}
-        start = self._read_range(0, len(_ONE_ARRAY))
-        if start.startswith(_ONE_ARRAY):
+        start = self._read_range(0, len(_NPY_MAGIC))
+        if start.startswith(_NPY_MAGIC):
             raise InvalidTensorFile("this is one array without a name: save named arrays with numpy.savez")
-        if start.startswith(_OLD_CHECKPOINT):
-            raise InvalidTensorFile(f"this is a PyTorch checkpoint, which can hold code: {_CONVERT}")
+        if start.startswith(_OLD_CHECKPOINT_MAGIC):
+            raise InvalidTensorFile(f"this is a PyTorch checkpoint, which can hold code: {_CONVERSION_ADVICE}")
         if start.startswith(ZIP_STARTS):
             with _explaining_damage():
                 self._index_archive()
@@ -73,15 +74,17 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
         return self._file.read(count)
 
     def _index_safetensors(self) -> None:
-        header = layout.read_layout(self._read_range, self._file.seek(0, SEEK_END))
+        file_size = self._file.seek(0, SEEK_END)
+        header = layout.read_layout(self._read_range, file_size)
         self.metadata = dict(header.metadata)
         tensors = dict(header.tensors)
-        if "federation" not in self.metadata:  # a model of ours has all names, and a federation may be called "weight"
-            # safetensors.torch.save_model keeps one name of a tied weight, and notes the others: left out → kept.
-            for name, kept in self.metadata.items():
-                if kept in header.tensors and name not in tensors:
-                    tensors[name] = header.tensors[kept]
-                    self.tied[name] = kept
+        # safetensors.torch.save_model stores a tied weight once, and maps its other names to that one in the metadata.
+        # Skip fedbucket's own files: they have all names, and a federation may be called "weight".
+        if "federation" not in self.metadata:
+            for name, stored_name in self.metadata.items():
+                if stored_name in header.tensors and name not in tensors:
+                    tensors[name] = header.tensors[stored_name]
+                    self.tied[name] = stored_name
         for name, tensor in tensors.items():
             self.outline[name] = _outline(tensor.shape, layout.decode(tensor.dtype, b"").dtype)
             self._readers[name] = partial(self._read_tensor, tensor, header.data_begin)
@@ -96,19 +99,19 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
     def _index_archive(self) -> None:
         archive = ZipFile(self._file)
         if any(name.endswith("data.pkl") for name in archive.namelist()):
-            raise InvalidTensorFile(f"this is a PyTorch checkpoint, which can hold code: {_CONVERT}")
-        others = []
+            raise InvalidTensorFile(f"this is a PyTorch checkpoint, which can hold code: {_CONVERSION_ADVICE}")
+        unsupported = []
         for member in archive.infolist():
             name = member.filename.removesuffix(".npy")
             outline = _outline_member(archive, member)
             if outline is None:
-                others.append(name)
+                unsupported.append(name)
             else:
                 self.outline[name] = outline
                 self._readers[name] = partial(_read_member, archive, member)
-        if others:
+        if unsupported:
             raise InvalidTensorFile(
-                f"expected numbers of at most 64 bits, got something else in {', '.join(others)}: remove those arrays"
+                f"expected numbers of at most 64 bits, got something else in {', '.join(unsupported)}: remove those arrays"
             )
 
 
@@ -129,7 +132,7 @@ def _outline_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any] | None:
         raise InvalidTensorFile(f"{member.filename!r} is not compressed as NumPy does it: save it with numpy.savez")
     with archive.open(member) as file:
         start = file.read(_HEADER_BYTES)
-    if not start.startswith(_ONE_ARRAY):
+    if not start.startswith(_NPY_MAGIC):
         return None
     header = BytesIO(start)
     if npy.read_magic(header) == (1, 0):
@@ -137,7 +140,7 @@ def _outline_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any] | None:
     else:
         read_header = npy.read_array_header_2_0
     shape, _, dtype = read_header(header)
-    if dtype.kind not in "biuf" or dtype.itemsize > _WIDEST:
+    if dtype.kind not in "biuf" or dtype.itemsize > _MAX_ITEM_SIZE:
         return None
     return _outline(shape, dtype)
 
