@@ -101,8 +101,8 @@ class ArrayTraining:
         non_finite = list_non_finite(after)
         if non_finite:
             raise TaskError(
-                f"{task.path}: train() returned NaN or infinity in {non_finite}: look for NaN in the data, or use a smaller "
-                "learning rate; nothing was charged"
+                f"{task.path}: train() returned NaN or infinity in {non_finite}: look for NaN in the data, or use a "
+                "smaller learning rate; nothing was charged"
             )
         if is_unchanged(after, before):
             raise TaskError(

@@ -72,8 +72,8 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
     replaced_names = [name for name, tensor in base.items() if not has_values(tensor, arrays[name])]
     if replaced_names:
         raise TaskError(
-            f"the global model has different values for {visible(replaced_names[0])}, which the task freezes: expected only "
-            "the trainable weights; nothing was learned. Contact the parent's operator"
+            f"the global model has different values for {visible(replaced_names[0])}, which the task freezes: expected "
+            "only the trainable weights; nothing was learned. Contact the parent's operator"
         )
 
 

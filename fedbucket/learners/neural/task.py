@@ -109,8 +109,8 @@ class Task:
         for name, value in state.items():
             if not isinstance(value, torch.Tensor):
                 raise TaskError(
-                    f"{self.path}: the state_dict() of model() has {_describe(value)} as {visible(name)}, expected only "
-                    "tensors: use layers that are not quantised, and keep extra state in buffers"
+                    f"{self.path}: the state_dict() of model() has {_describe(value)} as {visible(name)}, expected "
+                    "only tensors: use layers that are not quantised, and keep extra state in buffers"
                 )
             if not value.requires_grad:
                 continue
@@ -209,7 +209,8 @@ class Task:
         if aligned is None:
             raise TaskError(
                 f"{self.path}: has no metrics(), and accuracy, the default, takes outputs of shape (n, classes) and "
-                f"targets of shape (n,); got {_describe(output)} and {_describe(target)}: add metrics(output, target), which "
+                f"targets of shape (n,); got {_describe(output)} and {_describe(target)}: add metrics(output, target), "
+                "which "
                 'returns numbers by name, {"mse": 0.25}'
             )
         return aligned

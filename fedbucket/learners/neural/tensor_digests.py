@@ -92,6 +92,6 @@ def _split(tensor: Tensor) -> Iterator[Tensor]:
 def _to_array(piece: Tensor) -> NDArray[Any]:
     if piece.dtype != torch.bfloat16:
         return piece.numpy()
-    # By NumPy: torch would wake its threads for every piece, which is slow on a busy machine.
+    # Convert with NumPy: torch would start its threads for every piece, which is slow on a busy machine.
     bits: NDArray[np.uint32] = np.left_shift(piece.view(torch.uint16).numpy(), 16, dtype=np.uint32)
     return bits.view(np.float32)

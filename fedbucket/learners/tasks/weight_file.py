@@ -111,7 +111,8 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
                 self._readers[name] = partial(_read_member, archive, member)
         if unsupported:
             raise InvalidTensorFile(
-                f"expected numbers of at most 64 bits, got something else in {', '.join(unsupported)}: remove those arrays"
+                f"expected numbers of at most 64 bits, got something else in {', '.join(unsupported)}: remove those "
+                "arrays"
             )
 
 

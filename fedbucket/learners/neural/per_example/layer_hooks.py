@@ -100,7 +100,7 @@ class Taps(TorchFunctionMode):
         implementation: Callable[..., Any] = self._replacements.get(function) or function
         for device_type in _AUTOCAST_DEVICES:
             if torch.is_autocast_enabled(device_type):  # `vmap` has no autocast, so the model keeps its own precision
-                torch.set_autocast_enabled(device_type, False)
+                torch.set_autocast_enabled(device_type, enabled=False)
         return implementation(*args, **(kwargs or {}))
 
     def cut(self, weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor | None]:

@@ -1,7 +1,7 @@
 """Batch normalisation under differential privacy, where statistics of the rows can be neither used nor shared.
 
 A layer keeps its stored statistics, or becomes a GroupNorm (Wu and He, 2018). The choice is made once, for global model
-0, whose tensors record it. So all sites follow the same choice, and so does whoever loads a model.
+0, whose tensors record it. So all sites follow the same choice, as does anyone who loads a model.
 """
 
 from collections.abc import Callable, Mapping
