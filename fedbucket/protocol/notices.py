@@ -67,6 +67,10 @@ WarningCode = Literal[
     "in-memory",
     "old-party",
     "silent-party",
+    "cloud-setup",
+    "missed-round",
+    "unused-update",
+    "doubtful-update",
     # Whether an answer is true.
     "biased-method",
     "site-confounding",
