@@ -27,9 +27,11 @@ def install_libraries(
         imported: the requirements files of tasks.
     """
     files = [pins, *imported]
-    installed = cache / sha256(b"\0".join(file.read_bytes() for file in files))[:16]
+    digest = sha256(b"\0".join(file.read_bytes() for file in files))
+    installed = cache / digest[:16]
     if installed.exists():
         return installed
+
     announce("Installing the functions' libraries with pip, because Azure's remote build is limited to one minute.")
     shutil.rmtree(cache, ignore_errors=True)
     command = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *AZURE_PIP_OPTIONS]

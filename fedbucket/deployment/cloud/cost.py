@@ -1,4 +1,4 @@
-"""What a round and an idle month cost in the clouds, by what a run has recorded and a file of prices."""
+"""Estimate the cloud cost of a round and of an idle month, from a run's records and a price file."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,13 +17,13 @@ Dollars = Annotated[float, Field(ge=0)]
 Counts = Mapping[str, float]
 
 ROUND: Counts = {"create": 3, "list": 2, "read": 8}
-"""Requests of a round to the parent bucket, whoever answers; tests/deployment/cloud/test_cost.py counts them."""
+"""A round's fixed requests to the parent bucket; tests/deployment/cloud/test_cost.py counts them."""
 ANSWER: Counts = {"create": 2, "list": 5, "read": 14}
-"""The same for each client that answers."""
+"""The further requests to the parent bucket for each client that answers."""
 OWN: Counts = {"create": 3, "list": 1, "read": 5}
 """Requests of a round to the buckets of a client that answers."""
 IDLE: Mapping[str, Counts] = {"parent": {"list": 3, "read": 1}, "client": {"list": 1, "read": 1}}
-"""Requests of a timer's firing that finds a finished federation: as the benchmarks page has them, and the doctor's."""
+"""The requests of one timer invocation that finds a finished federation, including its check for a doctor's probe."""
 
 
 @dataclass(frozen=True)
@@ -58,8 +58,8 @@ REQUESTS: Mapping[tuple[bool, bool], Requests] = {
 Rounds with either are counted on warm instances, because a cold one reads a ledger of unknown length.
 """
 
-_FIRINGS = 4464  # of a timer in a month of 31 days: one every ten minutes
-_MINUTES = 31 * 24 * 60  # of the same month
+_MINUTES_PER_MONTH = 31 * 24 * 60
+_FIRINGS_PER_MONTH = _MINUTES_PER_MONTH // 10  # a timer fires every ten minutes
 _GB = 1e9
 PRICES = Path(__file__).with_name("prices.toml")
 _CLOUDS: Mapping[str, CloudName] = {"gs": "gcp", "az": "azure"}
@@ -102,7 +102,7 @@ class Job:
 
 
 class Cloud(Document):
-    """Prices of one cloud; prices.toml says of what."""
+    """The prices of one cloud; prices.toml explains each field."""
 
     write: Dollars
     read: Dollars
@@ -115,11 +115,12 @@ class Cloud(Document):
     job: JobPrices | None = None
 
     def requests(self, counts: Counts) -> float:
-        """Return what requests cost."""
-        return (self.write * (counts.get("create", 0) + counts["list"]) + self.read * counts["read"]) / 1000
+        """Return the cost of these requests in dollars. Prices are per 1,000, and a listing is billed as a write."""
+        writes = counts.get("create", 0) + counts["list"]
+        return (self.write * writes + self.read * counts["read"]) / 1000
 
     def seconds(self, party: Party, seconds: float) -> float:
-        """Return what so many seconds of a party's function cost."""
+        """Return the cost in dollars of running a party's function for `seconds`."""
         return seconds * (self.vcpu_second + party.gib * self.gib_second)
 
 
@@ -136,8 +137,10 @@ class Prices(Document):
         if prices is None or (job.gpu and prices.gpu_second is None):
             missing = f"{where}.job" if prices is None else f"{where}.job.gpu_second"
             raise SettingsError("prices", [f"{missing}: is missing: add it to a copy of {PRICES}, and use --prices"])
-        gpu = (prices.gpu_second or 0.0) if job.gpu else 0.0
-        return prices, prices.vcpu * prices.vcpu_second + prices.gib * prices.gib_second + gpu
+        per_second = prices.vcpu * prices.vcpu_second + prices.gib * prices.gib_second
+        if job.gpu and prices.gpu_second is not None:
+            per_second += prices.gpu_second
+        return prices, per_second
 
 
 @dataclass(frozen=True)
@@ -160,11 +163,11 @@ class Item:
 
 def is_timed(found: Recorded) -> bool:
     """Return whether a run has recorded how long its steps took, which a bucket does not."""
-    return found.summary.get("source") != "parent bucket"
+    return not found.fields.is_from_bucket
 
 
 def list_left_out(found: Recorded, job: Job | None) -> tuple[str, ...]:
-    """Return what the estimate for a run does not count, the largest part first."""
+    """Return the costs that the estimate for a run omits, the largest first."""
     if is_timed(found):
         return LEFT_OUT
     waiting = " and the jobs' waiting" if job else ""
@@ -174,38 +177,46 @@ def list_left_out(found: Recorded, job: Job | None) -> tuple[str, ...]:
 def of_a_round(
     found: Recorded, prices: Prices, parent: CloudName, clients: CloudName, run: str, job: Job | None = None
 ) -> Iterator[Item]:
-    """Yield what a mean round of a run cost; raises SettingsError for a run without counts."""
+    """Yield the cost items of a run's mean round; raises SettingsError for a run without counts."""
     if not found.rounds or any("bytes" not in line for line in found.rounds):
         raise SettingsError(run, ["has no counts of its rounds: `fedbucket cost` needs at least one round that closed"])
-    inboxes = {entry["id"]: entry.get("inbox") or "" for entry in found.summary["settings"]["client"]}
-    clouds = {client: cloud_of(inbox, clients) for client, inbox in inboxes.items()}
-    settings = found.summary["settings"]
+
+    settings = found.fields.settings  # not validated, so that the runs of every release can be priced
+    clouds = {}
+    for entry in settings["client"]:
+        clouds[entry["id"]] = cloud_of(entry.get("inbox") or "", otherwise=clients)
     is_private = settings.get("privacy", {}).get("mechanism", "none") != "none"
     is_masked = settings.get("secure_aggregation") is not None
-    total = _Total(prices, parent, clouds, REQUESTS[is_private, is_masked], timed=is_timed(found), job=job)
+    total = _CostTotals(prices, parent, clouds, REQUESTS[is_private, is_masked], timed=is_timed(found), job=job)
     for line in found.rounds:
         total.add(line)
     yield from total.items(len(found.rounds))
 
 
 def of_a_month(prices: Prices, parent: CloudName, clients: CloudName, job: Job | None = None) -> Iterator[Item]:
-    """Yield what a month costs in which all federations have finished, for the parent and for one client."""
-    for payer, where in (("parent", parent), ("client", clients)):
-        cloud: Cloud = getattr(prices, where)
+    """Yield the cost items of a month in which all federations have finished, for the parent and for one client."""
+    for payer, cloud_name in (("parent", parent), ("client", clients)):
+        cloud: Cloud = getattr(prices, cloud_name)
         party: Party = getattr(cloud, payer)
         if payer == "client" and job is not None:  # the job's schedule replaces the functions' timer
-            sized, per_second = prices.price_job(where, job)
-            starts = _MINUTES / (job.every_minutes or sized.every_minutes)
-            dollars = starts * (cloud.requests(IDLE[payer]) + sized.idle_seconds * per_second)
-            yield Item("an idle month", payer, "job", f"{starts:,.0f} starts of {sized.idle_seconds:g} s", dollars)
+            job_prices, per_second = prices.price_job(cloud_name, job)
+            starts = _MINUTES_PER_MONTH / (job.every_minutes or job_prices.every_minutes)
+            dollars = starts * (cloud.requests(IDLE[payer]) + job_prices.idle_seconds * per_second)
+            yield Item("an idle month", payer, "job", f"{starts:,.0f} starts of {job_prices.idle_seconds:g} s", dollars)
         else:
-            firings = cloud.requests(IDLE[payer]) + cloud.seconds(party, cloud.firing)
-            yield Item("an idle month", payer, "timer", f"{_FIRINGS:,} firings", _FIRINGS * firings)
-        yield Item("an idle month", payer, "alerts and the like", where, party.month)
+            dollars_per_firing = cloud.requests(IDLE[payer]) + cloud.seconds(party, cloud.firing)
+            yield Item(
+                "an idle month",
+                payer,
+                "timer",
+                f"{_FIRINGS_PER_MONTH:,} firings",
+                _FIRINGS_PER_MONTH * dollars_per_firing,
+            )
+        yield Item("an idle month", payer, "alerts and the like", cloud_name, party.month)
 
 
-class _Total:
-    """Adds up rounds, by (payer, what): how much, and dollars."""
+class _CostTotals:
+    """Sums the quantity and the cost of each item over rounds."""
 
     def __init__(
         self,
@@ -226,61 +237,78 @@ class _Total:
         self._sums: dict[tuple[str, str, str], tuple[float, float]] = {}
 
     def add(self, line: Mapping[str, Any]) -> None:
-        """Add a round, as rounds.jsonl has it."""
-        home = self._prices[self._parent]
+        """Add one round, given as a line of rounds.jsonl."""
+        parent_prices = self._prices[self._parent]
         uploaded = [*line["cohort"], *line["left_out"], *line["rejected"]]
         answered = [*uploaded, *line["withdrawn"]]
-        asked = {kind: self._requests.round[kind] + len(answered) * self._requests.answer[kind] for kind in ROUND}
-        self._note("parent", "requests", "", sum(asked.values()), home.requests(asked))
+        parent_requests = {
+            kind: self._requests.round[kind] + len(answered) * self._requests.answer[kind] for kind in ROUND
+        }
+        self._add_item("parent", "requests", "", sum(parent_requests.values()), parent_prices.requests(parent_requests))
         for client in answered:
             cloud = self._prices[self._clouds[client]]
-            self._note("clients", "requests", "", sum(self._requests.own.values()), cloud.requests(self._requests.own))
+            self._add_item(
+                "clients", "requests", "", sum(self._requests.own.values()), cloud.requests(self._requests.own)
+            )
+
         for client in uploaded:
-            there = self._clouds[client]
-            if there != self._parent:
-                down, up = (line["bytes"][way] / len(uploaded) / _GB for way in ("model_down", "updates_up"))
-                self._note("parent", f"egress to {there}", "GB", down, down * home.egress)
-                self._note("clients", f"egress to {self._parent}", "GB", up, up * self._prices[there].egress)
+            client_cloud = self._clouds[client]
+            if client_cloud != self._parent:
+                down_gb = line["bytes"]["model_down"] / len(uploaded) / _GB
+                up_gb = line["bytes"]["updates_up"] / len(uploaded) / _GB
+                client_prices = self._prices[client_cloud]
+                self._add_item("parent", f"egress to {client_cloud}", "GB", down_gb, down_gb * parent_prices.egress)
+                self._add_item("clients", f"egress to {self._parent}", "GB", up_gb, up_gb * client_prices.egress)
+
         if self._timed:
-            self._add_seconds(line["spans"], home)
+            self._add_seconds(line["spans"], parent_prices)
             if self._job is not None and line["spans"]:
                 self._add_waiting(line["spans"], self._job)
 
     def _add_waiting(self, spans: Sequence[Any], job: Job) -> None:
         """Add the time in which jobs poll: the rest of the round, and one pause for each of their steps."""
-        length = max(end for *_, end in spans) - min(start for *_, start, _ in spans)
+        round_start = min(start for _, _, start, _ in spans)
+        round_end = max(end for _, _, _, end in spans)
         for client, cloud in self._clouds.items():
-            own = [end - start for step, party, start, end in spans if party == client and step in _STEPS["client"]]
-            if own:
-                seconds = max(0.0, length - sum(own)) + len(own) * LONGEST_PAUSE
-                self._note("clients", "waiting", "job-seconds", seconds, seconds * self._price_job(cloud, job)[1])
+            durations = []
+            for step, party, start, end in spans:
+                if party == client and step in _STEPS["client"]:
+                    durations.append(end - start)
+            if not durations:
+                continue
+            idle_seconds = max(0.0, round_end - round_start - sum(durations))
+            seconds = idle_seconds + len(durations) * LONGEST_PAUSE
+            _, per_second = self._price_job(cloud, job)
+            self._add_item("clients", "waiting", "job-seconds", seconds, seconds * per_second)
 
-    def _add_seconds(self, spans: Sequence[Any], home: Cloud) -> None:
+    def _add_seconds(self, spans: Sequence[Any], parent_prices: Cloud) -> None:
         for step, client, start, end in spans:
             if step in _STEPS["parent"]:
-                memory = home.parent.gib
-                dollars = home.seconds(home.parent, end - start)
-                self._note("parent", step, "GiB-seconds", memory * (end - start), dollars)
+                memory = parent_prices.parent.gib
+                dollars = parent_prices.seconds(parent_prices.parent, end - start)
+                self._add_item("parent", step, "GiB-seconds", memory * (end - start), dollars)
             elif step in _STEPS["client"] and self._job is not None:
                 _, per_second = self._price_job(self._clouds[client], self._job)
                 seconds = end - start
-                self._note("clients", step, "job-seconds", seconds, seconds * per_second)
+                self._add_item("clients", step, "job-seconds", seconds, seconds * per_second)
             elif step in _STEPS["client"]:
                 cloud = self._prices[self._clouds[client]]
                 memory = cloud.client.gib
                 dollars = cloud.seconds(cloud.client, end - start)
-                self._note("clients", step, "GiB-seconds", memory * (end - start), dollars)
+                self._add_item("clients", step, "GiB-seconds", memory * (end - start), dollars)
 
     def items(self, rounds: int) -> Iterator[Item]:
         """Yield the sums, for a mean round."""
         for (payer, what, unit), (count, dollars) in sorted(self._sums.items(), reverse=True):
             yield Item("a round", payer, what, f"{count / rounds:,.3g} {unit}".strip(), dollars / rounds)
 
-    def _note(self, payer: str, what: str, unit: str, count: float, dollars: float) -> None:
-        before = self._sums.get((payer, what, unit), (0.0, 0.0))
-        self._sums[payer, what, unit] = before[0] + count, before[1] + dollars
+    def _add_item(self, payer: str, what: str, unit: str, count: float, dollars: float) -> None:
+        key = (payer, what, unit)
+        total_count, total_dollars = self._sums.get(key, (0.0, 0.0))
+        self._sums[key] = (total_count + count, total_dollars + dollars)
 
 
 def cloud_of(url: str, otherwise: CloudName) -> CloudName:
-    """Return the cloud of a bucket, or `otherwise` where its URL does not tell."""
-    return _CLOUDS.get(url.partition("://")[0], otherwise)
+    """Return the cloud of a bucket, or `otherwise` if its URL names none."""
+    scheme, _, _ = url.partition("://")
+    return _CLOUDS.get(scheme, otherwise)

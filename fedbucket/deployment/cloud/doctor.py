@@ -18,13 +18,14 @@ from fedbucket.protocol.stores.cloud import CloudStore
 from fedbucket.protocol.stores.urls import scheme_of
 
 Wakes = Sequence[tuple[Store, str]]
+"""The buckets and prefixes in which a new object triggers the functions."""
 
-_LOOK = 0.5  # seconds between two looks for an answer
-_CLOCK = 60.0  # seconds that two clocks may differ: tokens and signatures bear a few minutes
+_POLL_SECONDS = 0.5
+_MAX_CLOCK_SKEW = 60.0  # seconds; tokens and signatures tolerate a few minutes
 
 _NO_EVENT = "not checked: there is no inbox, or no federation has started"
-_EITHER = "the event subscription or the queue is missing, or the function fails"
-_FAILS = "the event subscription exists, so the function fails or serves another bucket"
+_UNKNOWN_CAUSE = "the event subscription or the queue is missing, or the function fails"
+_FUNCTION_FAILS = "the event subscription exists, so the function fails or serves another bucket"
 _NOT_DEPLOYED = (
     "expected a deployment's settings, with `bucket` (a parent's) or `state` (a client's): "
     "`terraform output -raw settings > deployed.toml` writes them, then `fedbucket doctor deployed.toml`"
@@ -47,20 +48,20 @@ _GUIDE = {
         "versions": "`az storage account blob-service-properties update --enable-versioning`",
     },
 }
-"""By cloud and check, what shows or mends what buckets cannot tell."""
+"""Advice for the problems that the buckets cannot diagnose, by cloud and check."""
 
 
 @dataclass
 class Visit:
-    """What is known of the functions that are looked at.
+    """One examination of a party's deployed functions.
 
     Attributes:
         home: the party's own bucket, where its functions answer.
-        wakes: buckets and prefixes in which a new object wakes the functions.
+        wakes: the buckets and prefixes in which a new object triggers the functions.
         package: the digest of the package that this fedbucket makes.
         wait: seconds within which functions must answer.
         probe: the name of this visit's probes.
-        answers: what the functions said, by what woke them.
+        answers: the functions' answers, by their trigger.
     """
 
     home: Store
@@ -71,9 +72,10 @@ class Visit:
     answers: dict[Trigger, ProbeAnswer] = field(default_factory=dict)
 
     def look(self, check: str) -> str:
-        """Return what a person types to look closer."""
+        """Return the advice for investigating a failed check in this cloud."""
         scheme = scheme_of(self.home.url)
-        return _GUIDE.get(scheme.name if scheme else "", {}).get(check, "check the functions and their logs")
+        guide = _GUIDE.get(scheme.name, {}) if scheme else {}
+        return guide.get(check, "check the functions and their logs")
 
 
 def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[str], None]) -> list[Finding]:
@@ -90,18 +92,21 @@ def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[st
     content = read_toml(path) if path else {}
     if path is None or not content.keys() & {"bucket", "state"}:  # a local run's settings have neither
         raise SettingsError(str(path or "SETTINGS"), [_NOT_DEPLOYED])
-    own, list_wakes = (_open_parent if "bucket" in content else _open_client)(content, path)
+    open_party = _open_parent if "bucket" in content else _open_client
+    responder, list_triggers = open_party(content, path)
     if here:
-        return list(own.examine(secrets.token_hex(6)))
-    _check_deployed(own.home)
-    findings = list(examine(Visit(own.home, list_wakes(), own.package, wait), announce))
+        return list(responder.examine(secrets.token_hex(6)))
+
+    _check_deployed(responder.home)
+    visit = Visit(responder.home, list_triggers(), responder.package, wait)
+    findings = list(examine(visit, announce))
     if content.get("masking_keys", "").startswith("gs:"):  # its settings are visible to administrators, not functions
         from fedbucket.client.doctor_probe import check_final_deletion
 
         checked = {finding.check for finding in findings}
-        findings += [
-            each for each in check_final_deletion(open_store(content["masking_keys"])) if each.check not in checked
-        ]
+        for finding in check_final_deletion(open_store(content["masking_keys"])):
+            if finding.check not in checked:
+                findings.append(finding)
     return findings
 
 
@@ -109,33 +114,39 @@ def _open_parent(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, C
     from fedbucket.aggregator.doctor_probe import make_responder
     from fedbucket.deployment.runtime.parent_side import deployed
 
-    parent = deployed(validate(ParentSettings, content, str(path), path.read_text(encoding="utf-8")))
+    settings = validate(ParentSettings, content, str(path), path.read_text(encoding="utf-8"))
+    parent = deployed(settings)
 
-    def list_wakes() -> Wakes:
-        wakes = [(parent.store, keys.models(name)) for name in parent.store.folders()][:1]
-        if parent.store.url.startswith("gs:"):  # there every object wakes them; elsewhere only those of a federation
-            return wakes or [(parent.store, "")]
-        return wakes
+    def list_triggers() -> Wakes:
+        folders = list(parent.store.folders())
+        if folders:
+            return [(parent.store, keys.models(folders[0]))]
+        if parent.store.url.startswith("gs:"):  # only in Google Cloud do objects outside a federation trigger events
+            return [(parent.store, "")]
+        return []
 
-    return make_responder(parent, time.time, {}), list_wakes
+    return make_responder(parent, time.time, {}), list_triggers
 
 
 def _open_client(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, Callable[[], Wakes]]:
     from fedbucket.client.doctor_probe import make_responder
     from fedbucket.deployment.runtime.client_side import deployed
 
-    here_only = content | {"device": "cpu"}  # the functions' own is not here
-    settings = validate(ClientSettings, here_only, str(path), path.read_text(encoding="utf-8"))
+    local_content = content | {"device": "cpu"}  # this machine may lack the functions' device
+    settings = validate(ClientSettings, local_content, str(path), path.read_text(encoding="utf-8"))
     folder = path.resolve().parent
     client = deployed(settings, folder, path.parent, str(path), is_function=False, environment=os.environ)
-    names = [*(each.federation for each in settings.agreement), *(each.name for each in settings.consortium)]
-    folders = [keys.tickets(name) for name in names[:1]]
-    wakes = [(client.inbox, prefix) for prefix in folders if client.inbox is not None]
-    return make_responder(client, time.time, {}, folder), lambda: wakes
+
+    names = [agreement.federation for agreement in settings.agreement]
+    names += [membership.name for membership in settings.consortium]
+    triggers = []
+    if names and client.inbox is not None:
+        triggers.append((client.inbox, keys.tickets(names[0])))
+    return make_responder(client, time.time, {}, folder), lambda: triggers
 
 
 def _check_deployed(home: Store) -> None:
-    """Raise SettingsError unless the bucket is there, and this person may look into it."""
+    """Raise SettingsError unless the bucket exists, and the caller may list it."""
     try:
         next(iter(home.list(keys.PROBES)), None)
     except NotFound:
@@ -153,144 +164,162 @@ def _check_deployed(home: Store) -> None:
 
 
 def examine(visit: Visit, announce: Callable[[str], None]) -> Iterator[Finding]:
-    """Ask the functions, and yield what comes of each check."""
+    """Probe the functions, and yield the findings of all checks."""
     visit.home.create(keys.probe("", visit.probe), b"")
     for store, prefix in visit.wakes:
         if prefix:
             store.create(keys.probe(prefix, visit.probe), b"")
-    _wait(visit, announce)
+    _await_answers(visit, announce)
     for check in CHECKS:
         yield from check(visit)
 
 
-def _wait(visit: Visit, announce: Callable[[str], None]) -> None:
-    """Wait for the functions' answers: no longer than the timer's period."""
-    until = time.monotonic() + visit.wait
-    wanted: set[Trigger] = {"event", "timer"} if visit.wakes else {"timer"}
-    announce(f"waiting for {' and '.join(sorted(wanted))} triggers, for up to {visit.wait} s")
-    while wanted - set(visit.answers) and time.monotonic() < until:
-        for trigger in wanted - set(visit.answers):
-            if exists(visit.home, key := answer_key(visit.probe, trigger)):
-                visit.answers[trigger] = ProbeAnswer.from_bytes(visit.home.read(key), key)
-                wanted -= {"event"} if visit.answers[trigger].by_schedule else set()
-        time.sleep(_LOOK if wanted - set(visit.answers) else 0)
+def _await_answers(visit: Visit, announce: Callable[[str], None]) -> None:
+    """Collect the functions' answers in `visit.answers`, for at most `visit.wait` seconds."""
+    deadline = time.monotonic() + visit.wait
+    triggers = _list_expected_triggers(visit)
+    announce(f"waiting for {' and '.join(triggers)} triggers, for up to {visit.wait} s")
+
+    pending = set(triggers) - set(visit.answers)
+    while pending and time.monotonic() < deadline:
+        for trigger in sorted(pending):
+            key = answer_key(visit.probe, trigger)
+            if not exists(visit.home, key):
+                continue
+            answer = ProbeAnswer.from_bytes(visit.home.read(key), key)
+            visit.answers[trigger] = answer
+            pending.discard(trigger)
+            if answer.by_schedule:  # no event starts such a job
+                pending.discard("event")
+        if pending:
+            time.sleep(_POLL_SECONDS)
 
 
-def _identity(visit: Visit) -> Iterator[Finding]:
+def _list_expected_triggers(visit: Visit) -> list[Trigger]:
+    return ["event", "timer"] if visit.wakes else ["timer"]
+
+
+def _check_identity(visit: Visit) -> Iterator[Finding]:
     if isinstance(visit.home, CloudStore):
         yield Finding(check=f"your own identity in {visit.home.url}", sound=True, came=visit.home.caller())
 
 
-def _clocks(visit: Visit) -> Iterator[Finding]:
+def _check_clocks(visit: Visit) -> Iterator[Finding]:
     now = visit.home.stat(keys.probe("", visit.probe)).now
-    off = {"this machine": time.time() - now}
+    offsets = {"this machine": time.time() - now}
     for trigger, answer in visit.answers.items():
-        off[f"the {trigger} function"] = answer.time - visit.home.stat(answer_key(visit.probe, trigger)).created
-    for whose, seconds in off.items():
-        if abs(seconds) < _CLOCK:
-            todo = ""
-        else:
-            todo = "synchronize the clock: `timedatectl set-ntp true`"
-        yield Finding(check=f"clock of {whose}", sound=not todo, came=f"{seconds:+.0f} s from the bucket's", todo=todo)
+        stored_at = visit.home.stat(answer_key(visit.probe, trigger)).created
+        offsets[f"the {trigger} function"] = answer.time - stored_at
+
+    for owner, seconds in offsets.items():
+        is_sound = abs(seconds) < _MAX_CLOCK_SKEW
+        todo = "" if is_sound else "synchronize the clock: `timedatectl set-ntp true`"
+        yield Finding(check=f"clock of {owner}", sound=is_sound, came=f"{seconds:+.0f} s from the bucket's", todo=todo)
 
 
-def _versions(visit: Visit) -> Iterator[Finding]:
+def _check_versioning(visit: Visit) -> Iterator[Finding]:
     if not isinstance(visit.home, CloudStore):
         return
-    tried = f"versioning in {visit.home.url}"
+    check = f"versioning in {visit.home.url}"
     todo = visit.look("versions")
     try:
-        found = visit.home.protection(keys.probe("", visit.probe))
+        protection = visit.home.protection(keys.probe("", visit.probe))
     except AccessDenied as error:
-        yield Finding(check=tried, sound=None, came=f"not checked: {error}", todo="ask the bucket's owner to check it")
+        yield Finding(check=check, sound=None, came=f"not checked: {error}", todo="ask the bucket's owner to check it")
         return
-    came = {"versions": found.versions, "days of soft delete": found.soft_delete, "of retention": found.retention}
-    said = ", ".join(f"{name}: {value}" for name, value in came.items() if value is not None)
-    if found.versions is None:
+
+    features = {
+        "versions": protection.versions,
+        "days of soft delete": protection.soft_delete,
+        "of retention": protection.retention,
+    }
+    description = ", ".join(f"{name}: {value}" for name, value in features.items() if value is not None)
+    if protection.versions is None:
         sound = None
     else:
-        sound = found.versions or bool(found.retention)
-    yield Finding(check=tried, sound=sound, came=said or "not reported", todo="" if sound else todo)
+        sound = protection.versions or bool(protection.retention)
+    yield Finding(check=check, sound=sound, came=description or "not reported", todo="" if sound else todo)
 
 
-def _woken(visit: Visit) -> Iterator[Finding]:
+def _check_triggers(visit: Visit) -> Iterator[Finding]:
     if not visit.wakes:
         yield Finding(check="event trigger", sound=None, came=_NO_EVENT)
-    for trigger in ("event", "timer") if visit.wakes else ("timer",):
-        tried = f"{trigger} trigger"
+    is_scheduled_job = any(answer.by_schedule for answer in visit.answers.values())
+    for trigger in _list_expected_triggers(visit):
+        check = f"{trigger} trigger"
         if trigger in visit.answers:
-            yield Finding(check=tried, sound=True, came="the function answered")
-            continue
-        if any(answer.by_schedule for answer in visit.answers.values()):
-            yield Finding(
-                check=tried, sound=None, came="in Google Cloud, jobs are started by their schedule, not by events"
-            )
-            continue
-        missing = _missing(visit) if trigger == "event" else None
-        why = f"no answer within {visit.wait} s"
-        todo = visit.look(trigger)
-        if missing:
-            why = f"{why}: {missing}"
-            todo = "run `terraform apply` to create the missing resources"
-        elif trigger == "event":
-            why = f"{why}: {_EITHER if missing is None else _FAILS}"
-        yield Finding(check=tried, sound=False, came=why, todo=todo)
+            yield Finding(check=check, sound=True, came="the function answered")
+        elif is_scheduled_job:
+            reason = "in Google Cloud, jobs are started by their schedule, not by events"
+            yield Finding(check=check, sound=None, came=reason)
+        else:
+            reason, todo = _explain_silence(visit, trigger)
+            yield Finding(check=check, sound=False, came=reason, todo=todo)
 
 
-def _missing(visit: Visit) -> str | None:
-    """Return what is missing between a new object and the functions; "" if nothing is, None where nobody tells."""
+def _explain_silence(visit: Visit, trigger: Trigger) -> tuple[str, str]:
+    """Return why a trigger gave no answer, and what to do."""
+    silence = f"no answer within {visit.wait} s"
+    if trigger != "event":
+        return silence, visit.look(trigger)
+    missing = _find_missing_resource(visit)
+    if missing:
+        return f"{silence}: {missing}", "run `terraform apply` to create the missing resources"
+    cause = _UNKNOWN_CAUSE if missing is None else _FUNCTION_FAILS
+    return f"{silence}: {cause}", visit.look(trigger)
+
+
+def _find_missing_resource(visit: Visit) -> str | None:
+    """Name the missing resource between a new object and the functions; "" if none is missing, None if unknown."""
     store, prefix = visit.wakes[0]
-    with suppress(StoreError):
-        if isinstance(store, CloudStore):
+    if isinstance(store, CloudStore):
+        with suppress(StoreError):
             return store.find_missing_trigger(keys.probe(prefix, visit.probe))
-        return None
     return None
 
 
-def _packages(visit: Visit) -> Iterator[Finding]:
+def _check_packages(visit: Visit) -> Iterator[Finding]:
     for trigger, answer in visit.answers.items():
-        same = answer.package == visit.package
-        if same:
-            todo = ""
-        else:
-            todo = (
-                "run `fedbucket package`, then `terraform apply`; or use the fedbucket version that built the functions"
-            )
-        if same:
-            came = answer.package
-        else:
-            came = f"{answer.package}, but the installed fedbucket builds {visit.package}"
-        yield Finding(check=f"package of the {trigger} function", sound=same, came=came, todo=todo)
+        check = f"package of the {trigger} function"
+        if answer.package == visit.package:
+            yield Finding(check=check, sound=True, came=answer.package, todo="")
+            continue
+        difference = f"{answer.package}, but the installed fedbucket builds {visit.package}"
+        todo = "run `fedbucket package`, then `terraform apply`; or use the fedbucket version that built the functions"
+        yield Finding(check=check, sound=False, came=difference, todo=todo)
 
 
-def _alerts(visit: Visit) -> Iterator[Finding]:
-    told = {
-        True: ("created by the deployment; email delivery is not checked", ""),
-        False: (
-            "off: nobody is notified of failures",
-            "set `alerts = true` and `alert_emails` in the module's block of main.tf",
-        ),
-        None: ("not checked", visit.look("alerts")),
-    }
-    for answer in list(visit.answers.values())[:1]:
-        came, todo = told[answer.alerts]
-        yield Finding(check="alerts", sound=answer.alerts, came=came, todo=todo)
+def _check_alerts(visit: Visit) -> Iterator[Finding]:
+    if not visit.answers:
+        return
+    has_alerts = next(iter(visit.answers.values())).alerts
+    if has_alerts is None:
+        status = "not checked"
+        todo = visit.look("alerts")
+    elif has_alerts:
+        status = "created by the deployment; email delivery is not checked"
+        todo = ""
+    else:
+        status = "off: nobody is notified of failures"
+        todo = "set `alerts = true` and `alert_emails` in the module's block of main.tf"
+    yield Finding(check="alerts", sound=has_alerts, came=status, todo=todo)
 
 
-def _rights(visit: Visit) -> Iterator[Finding]:
-    """Yield what the functions found out about themselves; all are one identity, so one of them tells."""
+def _check_permissions(visit: Visit) -> Iterator[Finding]:
+    """Yield the functions' checks of their own permissions. They share one identity, so one answer is enough."""
     if not visit.answers:
         yield Finding(check="IAM permissions of the functions", sound=None, came="not checked", todo=_SILENT)
-    for answer in list(visit.answers.values())[:1]:
-        yield from answer.findings
+        return
+    first_answer = next(iter(visit.answers.values()))
+    yield from first_answer.findings
 
 
 CHECKS: Sequence[Callable[[Visit], Iterator[Finding]]] = (
-    _identity,
-    _clocks,
-    _versions,
-    _woken,
-    _packages,
-    _alerts,
-    _rights,
+    _check_identity,
+    _check_clocks,
+    _check_versioning,
+    _check_triggers,
+    _check_packages,
+    _check_alerts,
+    _check_permissions,
 )

@@ -58,8 +58,10 @@ def add_tasks(folder: Path, tasks: Sequence[Path], requirements: Path | None) ->
             (folder / "tasks" / f"{name}.py").write_bytes(files.code)
             continue
         for file, content in {MAIN_MODULE: files.code, **files.others}.items():
-            (folder / "tasks" / name / file).parent.mkdir(parents=True, exist_ok=True)
-            (folder / "tasks" / name / file).write_bytes(content)
+            path = folder / "tasks" / name / file
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(content)
+
     if requirements is not None:
         had_encoders = has_encoders(folder)
         (folder / "requirements.txt").write_bytes(read_requirements(requirements).encode())
@@ -77,8 +79,8 @@ def add_encoder_requirements(folder: Path) -> None:
     """Add the libraries of pretrained encoders to a root's requirements, unless they are there."""
     path = folder / "requirements.txt"
     if not has_encoders(folder):
-        given = read_requirements(path) if path.exists() else ""
-        path.write_bytes(f"{given}\n{_ENCODERS}".encode())
+        existing = read_requirements(path) if path.exists() else ""
+        path.write_bytes(f"{existing}\n{_ENCODERS}".encode())
 
 
 def build_package(
@@ -95,14 +97,19 @@ def build_package(
         SettingsError: the zip is too large for Azure. The earlier one stays.
     """
     tasks = sorted(filter(is_task, folder.glob("tasks/*")))
-    imported = path if (path := folder / "requirements.txt").exists() else None
-    declared = [*filter(None, [imported]), *list_requirements(tasks)]
+    declared = list_requirements(tasks)
+    imported = None
+    if (folder / "requirements.txt").exists():
+        imported = folder / "requirements.txt"
+        declared.insert(0, imported)
     variant = choose_variant(tasks, encoders=has_encoders(folder))
     constraints = folder.with_name("constraints.txt")  # the Dockerfile's, in the checkout in which a job is built
-    refuse_conflicts(cloud, constraints if has_job and constraints.is_file() else pin_file(cloud, variant), declared)
+    if not (has_job and constraints.is_file()):
+        constraints = pin_file(cloud, variant)
+    refuse_conflicts(cloud, constraints, declared)
+
     if has_job and cloud == "azure":
         tasks = []
-        imported = None
         declared = []
         variant = "tables"
     if cloud == "azure":
@@ -110,19 +117,20 @@ def build_package(
         if libraries is None:
             pins = pin_file(cloud, variant)
             libraries = install_libraries(folder / "libraries", pins, announce, declared, has_torch=variant != "tables")
+
     (folder / "dist").mkdir(parents=True, exist_ok=True)
     with staging_folder(folder / "dist") as unchecked:
-        *_, client = package(
+        *_, client_zip = package(
             cloud,
             unchecked,
             tasks,
-            libraries,
-            imported,
+            brought=libraries,
+            imported=imported,
             tables=variant == "tables",
             encoders=variant == "encoders",
             is_idle=has_job,
         )
-        excess = describe_excess(client) if cloud == "azure" else None
+        excess = describe_excess(client_zip) if cloud == "azure" else None
         if excess is not None:
             raise SettingsError(str(folder), [f"{excess}. Nothing was applied"])
-        client.replace(folder / "dist" / client.name)
+        client_zip.replace(folder / "dist" / client_zip.name)

@@ -1,4 +1,4 @@
-"""`fedbucket package`: what a cloud is given to run, as a zip; the same bytes for the same source, whoever makes it."""
+"""Build the zip files of the cloud functions. The same source gives the same bytes on every machine."""
 
 from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
@@ -37,8 +37,8 @@ _LEFT_OUT = {
     "parent": ("fedbucket/tables/sql/", "fedbucket/learners/neural/"),
     "client": ("fedbucket/tables/sql/",),
 }
-_EPOCH = (1980, 1, 1, 0, 0, 0)  # the first date that a zip can tell
-_MODE = 0o644 << 16
+_EPOCH = (1980, 1, 1, 0, 0, 0)  # the earliest date that a zip can store
+_MODE = 0o644 << 16  # a zip keeps Unix permissions in the high 16 bits
 
 _Entry = tuple[str, Path | bytes]  # a name in the zip, and its file or content
 
@@ -59,7 +59,7 @@ def package(
     Args:
         tasks: the client's task files and folders, which lie beside its function; without any, only the parent's zip
             is made.
-        brought: a folder of libraries that the client's zip brings along, for Azure.
+        brought: a folder of libraries to bundle in the client's zip, for Azure.
         imported: a requirements file of what the tasks import, for Google Cloud, which installs it.
         tables: make a client's zip without PyTorch, which serves only the table models that are fitted from sums.
         encoders: make a client's zip that also runs pretrained encoders.
@@ -71,29 +71,34 @@ def package(
             such libraries. Nothing is written then.
         TaskError: the tasks' requirements conflict with ours, or with each other. Nothing is written then.
     """
-    parent: list[_Entry] = list(_files(cloud, "parent"))
+    parent_entries: list[_Entry] = list(_files(cloud, "parent"))
     if parent_libraries is not None:
-        parent += libraries(parent_libraries, needs_torch=False)
-    zips = {out / f"{cloud}-parent.zip": parent}
-    read_tasks(tasks)
+        parent_entries += libraries(parent_libraries, needs_torch=False)
+    zips = {out / f"{cloud}-parent.zip": parent_entries}
+
+    read_tasks(tasks)  # raises for a path that is not a task
     variant = choose_variant(tasks, tables=tables, encoders=encoders)
-    declared = [*filter(None, [imported]), *list_requirements(tasks)]
+    given_files = [imported] if imported else []
+    declared = given_files + list_requirements(tasks)
     refuse_conflicts(cloud, pin_file(cloud, variant), declared)
-    added = declared if cloud == "gcp" else filter(None, [imported])
-    more = {out / f"{cloud}-client.zip": "".join(f"\n{read_requirements(file)}" for file in added).encode()}
+    appended_files = declared if cloud == "gcp" else given_files
+    extra_requirements = "".join(f"\n{read_requirements(file)}" for file in appended_files).encode()
     if encoders and brought and not all((brought / name).is_dir() for name in ("transformers", "PIL")):
         advice = "fill it with deploy/azure-libraries.sh --encoders"
         raise SettingsError(str(brought), [f"lacks transformers or pillow, which encoders need: {advice}"])
+
+    client_zip = out / f"{cloud}-client.zip"
     if tasks or tables or encoders:
-        client: list[_Entry] = [*_files(cloud, "client", PIN_FILES[variant]), *_task_entries(tasks)]
+        client_entries: list[_Entry] = [*_files(cloud, "client", PIN_FILES[variant]), *_task_entries(tasks)]
         if brought:
-            client += libraries(brought, needs_torch=variant != "tables", is_idle=is_idle)
-        zips[out / f"{cloud}-client.zip"] = client
-    for path, files in zips.items():
-        _refuse_twice(path, [name for name, _ in files])
+            client_entries += libraries(brought, needs_torch=variant != "tables", is_idle=is_idle)
+        zips[client_zip] = client_entries
+
+    for path, entries in zips.items():
+        _refuse_duplicates(path, [name for name, _ in entries])
     out.mkdir(parents=True, exist_ok=True)
-    for path, files in zips.items():
-        _write(path, files, more.get(path, b""))
+    for path, entries in zips.items():
+        _write(path, entries, extra_requirements if path == client_zip else b"")
     return list(zips)
 
 
@@ -103,7 +108,7 @@ def needs_torch(tasks: Sequence[Path]) -> bool:
 
 
 def choose_variant(tasks: Sequence[Path], *, tables: bool = False, encoders: bool = False) -> Variant:
-    """Return which of the pinned requirements a client's package gets. Arguments as for `package`."""
+    """Return which pinned requirements a client's package gets. `tables` excludes PyTorch, and `encoders` needs it."""
     if encoders:
         return "encoders"
     if not tables and needs_torch(tasks):
@@ -112,15 +117,17 @@ def choose_variant(tasks: Sequence[Path], *, tables: bool = False, encoders: boo
 
 
 def unpacked(path: Path) -> tuple[int, bool]:
-    """Return how many bytes a package has when it is unpacked, and whether it brings libraries along."""
+    """Return a package's unpacked size in bytes, and whether it bundles libraries."""
     with ZipFile(path) as zip_:
         files = zip_.infolist()
-    return sum(file.file_size for file in files), any(file.filename.startswith(PLACE) for file in files)
+    size = sum(file.file_size for file in files)
+    has_libraries = any(file.filename.startswith(PLACE) for file in files)
+    return size, has_libraries
 
 
 def describe_excess(path: Path) -> str | None:
     """Return why a client's package does not fit into an instance of Azure's functions; None if it fits."""
-    size = unpacked(path)[0]
+    size, _ = unpacked(path)
     if size <= ROOM:
         return None
     with ZipFile(path) as zip_:
@@ -137,58 +144,58 @@ def describe_excess(path: Path) -> str | None:
 
 
 def read_tasks(tasks: Sequence[Path]) -> list[TaskFiles]:
-    """Return the files of each task; raises SettingsError for a path that is none."""
-    others = [task for task in tasks if not is_task(task)]
-    if others:
+    """Return the files of each task; raises SettingsError for a path that is not a task."""
+    invalid_paths = [task for task in tasks if not is_task(task)]
+    if invalid_paths:
         expected = f"expected a task, which is a Python module: NAME.py, or a folder with {MAIN_MODULE}"
-        raise SettingsError(str(others[0]), [expected])
+        raise SettingsError(str(invalid_paths[0]), [expected])
     return [read_task_files(task) for task in tasks]
 
 
 def _task_entries(tasks: Sequence[Path]) -> list[tuple[str, bytes]]:
     """Return (name in the zip, content) of all files of the tasks. A module that several import is there once."""
-    mains = []
-    others = set()
+    main_modules = []
+    other_modules = set()
     for task, files in zip(tasks, read_tasks(tasks), strict=True):
         folder = f"{task.resolve().name}/" if task.is_dir() else ""
         if folder == "fedbucket/":
             raise SettingsError(str(task), ["the package has its own folder of this name: rename the task's"])
-        mains.append((folder + files.path.name, files.code))
-        others |= {(folder + name, content) for name, content in files.others.items()}
-    return mains + sorted(others - set(mains))
+        main_modules.append((folder + files.path.name, files.code))
+        other_modules |= {(folder + name, content) for name, content in files.others.items()}
+    return main_modules + sorted(other_modules - set(main_modules))
 
 
-def _refuse_twice(path: Path, names: list[str]) -> None:
-    twice = sorted({name for name in names if names.count(name) > 1})
-    if twice:
-        raise SettingsError(str(path), [f"{name}: more than one file of this name" for name in twice])
+def _refuse_duplicates(path: Path, names: list[str]) -> None:
+    duplicates = sorted({name for name in names if names.count(name) > 1})
+    if duplicates:
+        raise SettingsError(str(path), [f"{name}: more than one file of this name" for name in duplicates])
 
 
 def _files(cloud: str, side: str, requirements: str = REQUIREMENTS) -> Iterator[tuple[str, Path]]:
     """Yield (name in the zip, file): the function's own folder, and the source of the packages below it."""
-    for function in sorted(_folder(f"{cloud}_function.{side}").iterdir()):
-        if function.name == requirements:
-            yield REQUIREMENTS, function
-        elif function.is_file() and function.name not in {"__init__.py", *PIN_FILES.values()}:
-            yield function.name, function
+    for file in sorted(_folder(f"{cloud}_function.{side}").iterdir()):
+        if file.name == requirements:
+            yield REQUIREMENTS, file
+        elif file.is_file() and file.name not in {"__init__.py", *PIN_FILES.values()}:
+            yield file.name, file
     for name in _SHARED_FILES:
         yield f"fedbucket/{name}", Path(__file__).parents[2] / name
     for name in _PACKAGES[side]:
         folder = _folder(name)
         for source in sorted(folder.rglob("*.py")):
-            packed = Path("fedbucket", *name.split("."), source.relative_to(folder)).as_posix()
-            if not packed.startswith(_LEFT_OUT[side]):
-                yield packed, source
+            zip_name = Path("fedbucket", *name.split("."), source.relative_to(folder)).as_posix()
+            if not zip_name.startswith(_LEFT_OUT[side]):
+                yield zip_name, source
 
 
 def _folder(name: str) -> Path:
-    """Return where a package of ours lies: below this one where it is installed, elsewhere in a checkout."""
-    found = find_spec(f"fedbucket.{name}")
-    assert found is not None
-    return Path(next(iter(found.submodule_search_locations or ())))
+    """Return the folder of one of fedbucket's packages. A checkout has the function packages at its top level."""
+    spec = find_spec(f"fedbucket.{name}")
+    assert spec is not None
+    return Path(next(iter(spec.submodule_search_locations or ())))
 
 
-def _write(path: Path, files: list[_Entry], imported: bytes) -> None:
+def _write(path: Path, files: list[_Entry], extra_requirements: bytes) -> None:
     with ZipFile(path, "w") as zip_:
         for name, file in sorted(files, key=lambda entry: entry[0]):
             info = ZipInfo(name, _EPOCH)
@@ -197,6 +204,8 @@ def _write(path: Path, files: list[_Entry], imported: bytes) -> None:
                 content = file
             else:
                 content = strip_symbols(name, file.read_bytes())
-            content += imported if name == REQUIREMENTS else b""
-            # Ours are not compressed: zlib's output is not the same everywhere.
-            zip_.writestr(info, content, ZIP_DEFLATED if name.startswith(PLACE) else ZIP_STORED)
+            if name == REQUIREMENTS:
+                content += extra_requirements
+            # Only bundled libraries are compressed, because zlib's output differs between machines.
+            compression = ZIP_DEFLATED if name.startswith(PLACE) else ZIP_STORED
+            zip_.writestr(info, content, compression)

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
 
 log = logging.getLogger(__name__)
 
@@ -27,23 +28,24 @@ _WITHOUT_SCHEDULER = {"europe-north1"}
 
 def require_scheduler(region: str) -> None:
     """Raise SettingsError for a Google Cloud region without Cloud Scheduler, and warn of one that may lack it."""
-    known = _list_scheduler_regions(region)
-    if region not in known:
-        nearby = ", ".join(known) or "europe-west1"
+    scheduler_regions = _list_scheduler_regions(region)
+    if region not in scheduler_regions:
+        nearby = ", ".join(scheduler_regions) or "europe-west1"
         problem = (
             f"{region} is not known to have Cloud Scheduler, which runs the timer. Add --timer-region with a region "
             f"that `gcloud scheduler locations list` shows, such as {nearby}. Data and functions stay in {region}"
         )
         if region in _WITHOUT_SCHEDULER:
             raise SettingsError("--region", [problem])
-        log.warning("warning: %s", problem)
+        log.warning("%s", Notice("cloud-setup", problem).line)
 
 
 def warn_of_timer_region(region: str) -> None:
     """Warn if the region that the user has chosen for the timer may lack Cloud Scheduler."""
     if region not in _list_scheduler_regions(region):
         advice = "check that `gcloud scheduler locations list` shows it before you apply"
-        log.warning("warning: --timer-region %s is not known to have Cloud Scheduler: %s", region, advice)
+        notice = Notice("cloud-setup", f"--timer-region {region} is not known to have Cloud Scheduler: {advice}")
+        log.warning("%s", notice.line)
 
 
 def _list_scheduler_regions(near: str) -> list[str]:
@@ -58,8 +60,9 @@ def require_azure_cli() -> None:
     if program is None:
         raise SettingsError("az", [f"is not installed: install the Azure CLI, {needed}, and rerun"])
     try:
-        done = subprocess.run([program, "version", "--output", "json"], stdout=subprocess.PIPE, check=True)
-        major, minor = map(int, json.loads(done.stdout)["azure-cli"].split(".")[:2])
+        process = subprocess.run([program, "version", "--output", "json"], stdout=subprocess.PIPE, check=True)
+        version = json.loads(process.stdout)["azure-cli"]
+        major, minor = map(int, version.split(".")[:2])
     except (OSError, subprocess.CalledProcessError, ValueError, LookupError, TypeError) as error:
         raise SettingsError("az", [f"`az version` gave no version: install {needed}, and rerun"]) from error
     if (major, minor) < AZURE_CLI:

@@ -83,9 +83,13 @@ def find_conflicts(cloud: str, pins: Path, declared: Sequence[Path]) -> list[str
                 problems.append(f"{path}: {text!r} {error}")
                 continue
             if requirement is not None and _applies(requirement, cloud):
-                by_name[canonicalize_name(requirement.name)].append(_Line(requirement, None if path is pins else path))
+                origin = None if path is pins else path
+                by_name[canonicalize_name(requirement.name)].append(_Line(requirement, origin))
+
     for lines in by_name.values():
-        problems += [_describe(*pair) for pair in combinations(lines, 2) if not _are_compatible(*pair)]
+        for first, second in combinations(lines, 2):
+            if not _are_compatible(first, second):
+                problems.append(_describe(first, second))
     return problems
 
 
@@ -98,12 +102,15 @@ def refuse_conflicts(cloud: str, pins: Path, declared: Sequence[Path]) -> None:
 
 def find_task_conflicts(task: Path, variant: Variant) -> list[str]:
     """Return the conflicts that a task would have in the functions of either cloud."""
-    by_cloud = (find_conflicts(cloud, pin_file(cloud, variant), list_requirements([task])) for cloud in PYTHONS)
-    return list(dict.fromkeys(conflict for conflicts in by_cloud for conflict in conflicts))
+    conflicts = []
+    for cloud in PYTHONS:
+        conflicts += find_conflicts(cloud, pin_file(cloud, variant), list_requirements([task]))
+    return list(dict.fromkeys(conflicts))
 
 
 def _list_lines(path: Path) -> Iterator[str]:
-    for line in re.sub(r"\\\r?\n", " ", read_requirements(path)).splitlines():
+    joined = re.sub(r"\\\r?\n", " ", read_requirements(path))  # a backslash continues a line
+    for line in joined.splitlines():
         text = _COMMENT.sub("", line).strip()
         if text:
             yield text

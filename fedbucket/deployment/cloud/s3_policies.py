@@ -9,17 +9,23 @@ from fedbucket.protocol.stores import urls
 
 def s3_policies(parent: str, members: Members) -> dict[str, str]:
     """Return each party's policy by its file name; empty unless the URL `parent` is an S3 bucket."""
-    found = urls.split(parent)
-    if found is None or found[0].name != "s3":
+    url_parts = urls.split(parent)
+    if url_parts is None:
         return {}
-    _, bucket, prefix = found
-    names = {"BUCKET": bucket, "FEDERATION": f"{prefix}/{members.consortium}".lstrip("/")}
-    clients = {f"client-{client}.json": _fill("client", names | {"CLIENT": client}) for client in members.signing_keys}
+    scheme, bucket, prefix = url_parts
+    if scheme.name != "s3":
+        return {}
+
     # The parent's template also names objects outside the consortium, which lie below the prefix too.
-    below = {"BUCKET/": f"{bucket}/{prefix}/" if prefix else f"{bucket}/", "FEDERATION": members.consortium}
-    return {"parent.json": _fill("parent", below | {"BUCKET": bucket})} | clients
+    root = f"{bucket}/{prefix}/" if prefix else f"{bucket}/"
+    policies = {"parent.json": _fill("parent", {"BUCKET/": root, "FEDERATION": members.consortium, "BUCKET": bucket})}
+    folder = f"{prefix}/{members.consortium}".lstrip("/")
+    for client in members.signing_keys:
+        policies[f"client-{client}.json"] = _fill("client", {"BUCKET": bucket, "FEDERATION": folder, "CLIENT": client})
+    return policies
 
 
 def _fill(role: str, names: dict[str, str]) -> str:
+    """Replace the placeholders in a role's template. If several match at one position, the first in `names` wins."""
     template = (files("fedbucket.deployment.cloud") / f"s3-{role}-policy.json").read_text(encoding="utf-8")
     return re.sub("|".join(names), lambda match: names[match[0]], template)

@@ -86,7 +86,7 @@ def check_parent_card(invitation: Invitation, client: str, known: dict[str, Any]
     if card.client not in (None, client):
         raise SettingsError(source, [f"is the reply to {card.client}: ask the parent for the one to {client}"])
     content = card.model_dump(mode="json")
-    if known and content == known | {"access": None, "client": None}:
+    if known and content == known | {"access": None, "client": None}:  # a reply adds only these two fields
         return known
     return content
 

@@ -62,12 +62,10 @@ class Root:
     def read_record(self, side: Side) -> Record | None:
         """Return what the root was written for; None if fedbucket has not written one for that side."""
         path = self.folder / _RECORD
-        record = None
-        if path.exists():
-            record = Record.from_bytes(path.read_bytes(), str(path))
-        if record and record.side == side:
-            return record
-        return None
+        if not path.exists():
+            return None
+        record = Record.from_bytes(path.read_bytes(), str(path))
+        return record if record.side == side else None
 
     def is_in_azure(self) -> bool:
         """Return whether the root was written for Azure."""
@@ -77,8 +75,8 @@ class Root:
     def check_fits(self, record: Record) -> None:
         """Raise SettingsError if the folder holds anything but a root for the same cloud, side and consortium."""
         existing = self.read_record(record.side)
-        others = {path.name for path in self.folder.glob("*.tf*")} - {"backend.tf", "override.tf"}
-        if existing is None and (others or (self.folder / _RECORD).exists()):
+        other_files = {path.name for path in self.folder.glob("*.tf*")} - {"backend.tf", "override.tf"}
+        if existing is None and (other_files or (self.folder / _RECORD).exists()):
             raise SettingsError(str(self.folder), ["holds another Terraform configuration: work in an empty folder"])
         if existing is not None and (existing.cloud, existing.consortium) != (record.cloud, record.consortium):
             problem = (
@@ -102,7 +100,8 @@ class Root:
         shutil.rmtree(self.folder / "modules", ignore_errors=True)
         for source in [*_INFRA.glob("modules/*/*.tf"), *_INFRA.glob("modules/*/*.sh")]:
             _write_text(self.folder / source.relative_to(_INFRA), source.read_text(encoding="utf-8"))
-        body = example.read_text(encoding="utf-8").partition("\n")[2].replace('"../../modules/', '"./modules/')
+        _heading, _, body = example.read_text(encoding="utf-8").partition("\n")
+        body = body.replace('"../../modules/', '"./modules/')
         _write_text(self.folder / "main.tf", _HEADING + body)
         _write_json(self.folder / _VARIABLES, variables)
 
@@ -131,22 +130,27 @@ class Root:
         if self.is_in_azure():
             require_azure_cli()
         self._run("init")
-        self._run("apply", *(["-auto-approve"] if auto_approve else []))
+        options = ["-auto-approve"] if auto_approve else []
+        self._run("apply", *options)
 
     def read_outputs(self, *names: str) -> list[Any]:
         """Return these outputs of the last apply; raises SettingsError if one is missing."""
         outputs = self._read_all_outputs()
-        if not outputs.keys() >= set(names):
+        if any(name not in outputs for name in names):
             raise self.not_applied()
         return [outputs[name]["value"] for name in names]
 
     def keep_operators(self) -> None:
         """Add the operators of the last apply to the variables, so that somebody else's apply keeps their access."""
-        if "operators" in (variables := self.read_variables()):
-            applied = self._read_all_outputs().get("operators", {}).get("value", ())
-            operators = sorted({*(variables["operators"] or ()), *applied})
-            if set(applied) - set(variables["operators"] or ()):
-                _write_json(self.folder / _VARIABLES, variables | {"operators": operators, "applier_is_operator": True})
+        variables = self.read_variables()
+        if "operators" not in variables:
+            return
+        output = self._read_all_outputs().get("operators", {})
+        applied = set(output.get("value", ()))
+        configured = set(variables["operators"] or ())
+        if applied - configured:
+            variables |= {"operators": sorted(configured | applied), "applier_is_operator": True}
+            _write_json(self.folder / _VARIABLES, variables)
 
     def may_hold_storage(self) -> bool:
         """Return False if Terraform's state certainly has no bucket or storage account."""
@@ -160,7 +164,8 @@ class Root:
         except SettingsError:  # Terraform is not installed, or the backend is not initialised
             if has_backend:
                 return True
-        return any(each["mode"] == "managed" and each["type"] in _STORAGE for each in state.get("resources", ()))
+        resources = state.get("resources", ())
+        return any(resource["mode"] == "managed" and resource["type"] in _STORAGE for resource in resources)
 
     def not_applied(self) -> SettingsError:
         """Return the error for outputs that are missing or out of date."""
@@ -178,12 +183,12 @@ class Root:
     def _run(self, *arguments: str, capture: bool = False) -> str:
         command = self._command(*arguments)
         try:
-            done = subprocess.run(command, stdout=subprocess.PIPE if capture else None, text=True, check=False)
+            process = subprocess.run(command, stdout=subprocess.PIPE if capture else None, text=True, check=False)
         except FileNotFoundError:
             raise SettingsError("terraform", ["is not installed: install version 1.11 or later, and rerun"]) from None
-        if done.returncode:
+        if process.returncode:
             raise SettingsError(shlex.join(command), ["failed or was cancelled: fix the error above, and rerun"])
-        return done.stdout or ""
+        return process.stdout or ""
 
 
 def _read_json(path: Path) -> dict[str, Any] | None:

@@ -14,7 +14,7 @@ from fedbucket.protocol.stores.urls import in_bucket
 _UUID = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _EMAIL = r"[^@ :]+@[^@ ]+"
 _GOOGLE_REGION = (r"[a-z]+-[a-z]+[0-9]+", "a region, such as europe-west1")
-_FIXED = {  # by cloud: (variable, option, pattern, example)
+_LOCATION_VARIABLES = {  # by cloud: (variable, option, pattern, example)
     "gcp": (
         ("project_id", "--project", r"[a-z][a-z0-9-]{4,28}[a-z0-9]", "a project's id, such as hospital-a-fl"),
         ("region", "--region", *_GOOGLE_REGION),
@@ -31,7 +31,7 @@ _APPROVER = {
 _IMAGE = r"[a-z0-9-]+(\.[a-z0-9-]+)+/[\w./:@-]+"
 _REGISTRY = rf"(?i)/subscriptions/{_UUID}/resourceGroups/[^/]+/providers/Microsoft\.ContainerRegistry/registries/\w+"
 _DATA = {"gcp": ("gs://", "data_bucket"), "azure": ("az://", "data_container")}
-_STEM = 12  # characters of an Azure name, which may have 20, before its random end
+_STEM_LENGTH = 12  # characters of an Azure name, which may have 20, before its random end
 
 
 @dataclass(frozen=True)
@@ -65,26 +65,28 @@ def merge_variables(
         "federations": existing.get("federations", []),
         "package": f"dist/{record.cloud}-{record.side}.zip",
     }
-    for (name, option, pattern, expected), given in zip(
-        _FIXED[record.cloud], (placement.account, placement.region), strict=True
-    ):
-        variables[name] = _check(option, given or existing.get(name), pattern, expected)
-        if existing.get(name, variables[name]) != variables[name] and may_hold_storage():
+    fixed_values = (placement.account, placement.region)
+    for (name, option, pattern, expected), value in zip(_LOCATION_VARIABLES[record.cloud], fixed_values, strict=True):
+        variables[name] = _check(option, value or existing.get(name), pattern, expected)
+        has_moved = name in existing and existing[name] != variables[name]
+        if has_moved and may_hold_storage():
             problem = (
                 f"the deployment is in {existing[name]}, and moving it would replace its storage: leave it out. If it "
                 "holds nothing yet, run `terraform destroy` in cloud/, remove that folder and start again"
             )
             raise SettingsError(option, [problem])
+
     if placement.alert_emails:
-        variables["alert_emails"] = [_check("--alert", each, _EMAIL, "an address") for each in placement.alert_emails]
+        variables["alert_emails"] = [_check("--alert", email, _EMAIL, "an address") for email in placement.alert_emails]
     if placement.approvers:
-        variables["approvers"] = [_check("--approver", each, *_APPROVER[record.cloud]) for each in placement.approvers]
+        pattern, expected = _APPROVER[record.cloud]
+        variables["approvers"] = [_check("--approver", approver, pattern, expected) for approver in placement.approvers]
     if placement.operators and record.cloud != "azure":
         raise SettingsError("--operator", ["applies only to Azure: in Google Cloud, grant the role Storage Admin"])
     if record.cloud == "azure":
-        stem = re.sub(r"^[0-9]+", "", party.replace("-", ""))[:_STEM] or "fedbucket"
+        stem = party.replace("-", "").lstrip("0123456789")[:_STEM_LENGTH] or "fedbucket"
         variables.setdefault("name", stem + random_bytes(4).hex())
-        added = [_check("--operator", each.lower(), *_APPROVER["azure"]) for each in placement.operators]
+        added = [_check("--operator", operator.lower(), *_APPROVER["azure"]) for operator in placement.operators]
         variables["operators"] = sorted({*(existing.get("operators") or ()), *added})
         variables.setdefault("applier_is_operator", True)
     return variables | _timer_variables(record, existing, placement)
@@ -107,20 +109,23 @@ def _timer_variables(record: Record, existing: Mapping[str, Any], placement: Pla
 def data_variables(record: Record, data: str, encoder: str | None = None) -> dict[str, str]:
     """Return the variable that lets a client's functions read `data`, and `encoder` beside it; raises SettingsError."""
     scheme, variable = _DATA[record.cloud]
-    if not data.startswith(scheme) or (located := in_bucket(data)) is None:
+    location = in_bucket(data) if data.startswith(scheme) else None
+    if location is None:
         bucket = "BUCKET" if record.cloud == "gcp" else "ACCOUNT/CONTAINER"
         problem = f"expected {scheme}{bucket}/NAME, got {data}: upload the data to a bucket in the functions' region"
         raise SettingsError("--data", [problem])
-    if encoder and "://" in encoder and not encoder.startswith(f"{located[0]}/"):
-        raise SettingsError(
-            "--encoder", [f"expected a prefix in {located[0]}, the only bucket that the functions read"]
-        )
-    return {variable: located[0].removeprefix(scheme)}
+    bucket, _ = location
+    if encoder and "://" in encoder and not encoder.startswith(f"{bucket}/"):
+        raise SettingsError("--encoder", [f"expected a prefix in {bucket}, the only bucket that the functions read"])
+    return {variable: bucket.removeprefix(scheme)}
 
 
 def require_one_data_bucket(client: ClientSettings) -> None:
     """Raise SettingsError unless all tables are in the bucket of `data`, the only one that the functions may read."""
-    bucket = (in_bucket(client.data) or (client.data,))[0]
+    bucket = client.data
+    location = in_bucket(client.data)
+    if location is not None:
+        bucket, _ = location
     for table in client.tables.values():
         if not table.data.startswith(f"{bucket}/"):
             raise SettingsError("--data", [f"expected {bucket}/NAME, got {table.data}: the functions read one bucket"])
@@ -137,14 +142,20 @@ def job_variables(
     """
     if registry is not None and (not image or record.cloud != "azure"):
         raise SettingsError("--registry", ["applies only to --job in Azure"])
-    if not image:
-        return {} if image is None else {"job": None}
+    if image is None:
+        return {}
+    if image == "":
+        return {"job": None}
+
     job = existing.get("job") or {}
-    server, _, name = _check("--job", image, _IMAGE, "an image with its registry, such as HOST/client:1").partition("/")
+    _check("--job", image, _IMAGE, "an image with its registry, such as HOST/client:1")
     if record.cloud == "gcp":
         return {"job": job | {"image": image}}
-    known = job.get("registry", {})
-    registry = registry or (known.get("id") if known.get("server") == server else None)
+
+    server, _, name = image.partition("/")
+    previous_registry = job.get("registry", {})
+    if not registry and previous_registry.get("server") == server:
+        registry = previous_registry.get("id")
     resource = _check("--registry", registry, _REGISTRY, "the registry's id, as `az acr show --query id` prints it")
     return {"job": job | {"image": name, "registry": {"id": resource, "server": server}}}
 

@@ -16,8 +16,9 @@ def require_trained(trained: Collection[str], agreed: Collection[str]) -> None:
     """Raise TaskError unless the script has a gradient for every tensor that the study trains."""
     missing = sorted(set(agreed) - set(trained))
     if missing:
+        names = some([repr(name) for name in missing], 6)
         raise TaskError(
-            f"the study trains {some([repr(name) for name in missing], 6)}, for which this script has no gradient. All "
+            f"the study trains {names}, for which this script has no gradient. All "
             "sites must train the same tensors. If these are frozen or are buffers, the coordinator creates the study "
             "with `--untrained PATTERN` or with fedbucket.new_from_model(). Nothing was charged or sent"
         )

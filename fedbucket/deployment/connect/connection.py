@@ -4,6 +4,7 @@ Every upload goes through `client.rounds`, which clips, adds noise, charges the 
 """
 
 import logging
+import math
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -41,6 +42,7 @@ from fedbucket.protocol.errors import (
     StoreUnavailable,
     TaskError,
 )
+from fedbucket.protocol.notices import Code, Notice
 from fedbucket.protocol.public import read_rejections, read_settings
 from fedbucket.protocol.records import Best, Finished
 from fedbucket.protocol.settings import FederationSettings
@@ -79,12 +81,12 @@ class Connection:
         self.study = self._participant.choose_study(study)
         self._report: Callable[[str], None] = lambda line: report(visible(f"{self.study}: {line}"))
         self._finished: Finished | None = None
-        self._submitted: int | None = None
-        self._missed: int | None = None
+        self._submitted_round: int | None = None
+        self._missed_round: int | None = None
         self._download: _Download | None = None
         self._warnings: set[str] = set()
         self.trainer = ModuleTrainer()
-        self._rejected: set[int] = set()
+        self._rejected_rounds: set[int] = set()
         self._participant.find_settings(self.study)
 
     def __enter__(self) -> Self:
@@ -132,8 +134,10 @@ class Connection:
         number = self._wait_for_round(-1, timeout)
         while number is not None:
             yield Round(number, self._read_model(number), self.settings.total_rounds, self)
-            if number != self._missed and not has_answered(self._participant.client, self._parent, self.study, number):
-                log.warning("warning: %s: %s has no update from %s", self.study, self._name_round(number), self.id)
+            if number != self._missed_round and not has_answered(
+                self._participant.client, self._parent, self.study, number
+            ):
+                self._warn("missed-round", f"{self._name_round(number)} has no update from {self.id}")
             number = self._wait_for_round(number, timeout)
         self._report_ending()
 
@@ -170,7 +174,7 @@ class Connection:
         *,
         metrics: Mapping[str, Any] | None = None,
     ) -> bool:
-        """Do what `Round.submit` does, for weights that were trained from the global model with this digest."""
+        """Upload weights that were trained from the global model with this digest. See `Round.submit`."""
         refuse_finished_weights(self.settings)
         return self._release(number, model_sha256, partial(make_update, weights), metrics)
 
@@ -184,56 +188,62 @@ class Connection:
         try:
             return self._release(round_.number, sha256(round_.content), learn, metrics)
         except RoundClosed:
-            self._missed = round_.number
-            self._warn_once(f"{self._name_round(round_.number)} closed before {self.id} answered. Nothing was charged")
+            self._missed_round = round_.number
+            round_label = self._name_round(round_.number)
+            self._warn_once("missed-round", f"{round_label} closed before {self.id} answered. Nothing was charged")
             return False
 
     def _release(self, number: int, model_sha256: str, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:
         """Answer a round, and return whether this call's update is the one that stands; raises RoundClosed."""
         client = self._prepare()
-        name = self._name_round(number)
+        round_label = self._name_round(number)
         if client is not None:
-            stored: list[keys.Release] = []
-            submitting = replace(
+            new_releases: list[keys.Release] = []
+            submitting_client = replace(
                 client,
                 learn=partial(self._learn_with_metrics, learn, metrics),
                 has_external_weights=True,
                 downloaded_model=self._find_download(number, model_sha256),
-                on_release=stored.append,
+                on_release=new_releases.append,
             )
-            answer = rounds.train(submitting, self.study, number, model_sha256)
+            answer = rounds.train(submitting_client, self.study, number, model_sha256)
             if answer is not None and answer.withdrawn:
                 raise BudgetExceeded(self._describe_withdrawal(number))
-            if answer is not None and stored:
-                self._submitted = number
+            if answer is not None and new_releases:
+                self._submitted_round = number
                 spending = describe_spending(client, self.settings, after_update=True)
-                self._report(f"{name}: uploaded {self._parent.url}/{answer}{spending}")
+                self._report(f"{round_label}: uploaded {self._parent.url}/{answer}{spending}")
                 return True
+
         if exists(self._parent, str(keys.Answer(self.study, self.id, number))):
-            message = "warning: %s: %s already has an update from %s, which stands. These weights were not used"
-            log.warning(message, self.study, name, self.id)
+            message = f"{round_label} already has an update from {self.id}, which stands. These weights were not used"
+            self._warn("unused-update", message)
             return False
         raise RoundClosed(
-            f"{self.study}: {name} has closed, so these weights are stale. They were neither charged nor sent: fetch "
-            "the current global model, and train from it"
+            f"{self.study}: {round_label} has closed, so these weights are stale. They were neither charged nor sent: "
+            "fetch the current global model, and train from it"
         )
 
     def _learn_with_metrics(self, learn: Learn, metrics: Mapping[str, Any] | None, assignment: Assignment) -> Learned:
         # The assignment's settings have passed the consent check. A second reading from the parent might differ.
-        shared = select_shared_metrics(metrics, assignment.settings, self.id, self._warn_once)
+        warn = partial(self._warn_once, "no-evaluation")
+        shared = select_shared_metrics(metrics, assignment.settings, self.id, warn)
         return replace(learn(assignment), metrics=shared)
 
-    def _warn_once(self, message: str) -> None:
+    def _warn(self, code: Code, message: str) -> None:
+        log.warning("%s", Notice(code, f"{self.study}: {message}").line)
+
+    def _warn_once(self, code: Code, message: str) -> None:
         if message not in self._warnings:
             self._warnings.add(message)
-            log.warning("warning: %s: %s", self.study, visible(message))
+            self._warn(code, visible(message))
 
     @property
     def _parent(self) -> Store:
         return self._participant.open_parent(self.study)
 
     def _prepare(self) -> Client | None:
-        """Return the client for the study's rounds, by today's client.toml; None if it has none to answer yet."""
+        """Return the client for the study's rounds, from the current client.toml; None if there is no round yet."""
         if self._file.has_changed():
             changed = WatchedFile(self._file.path)
             self._participant = Participant(changed.path)
@@ -243,7 +253,7 @@ class Connection:
         client = self._participant.prepare(self.study)
         if client is None:
             return None
-        # No function trains these rounds, so none is waited for.
+        # No cloud function trains these rounds, so there is no other attempt to wait for.
         return replace(client, time_limit=0, known_entries=client.entries)
 
     def _wait_for_round(self, after: int, timeout: float | None) -> int | None:
@@ -258,15 +268,17 @@ class Connection:
 
     def _attempts(self, awaited: str, timeout: float | None) -> Iterator[None]:
         """Yield at once, and then after each pause, until the time is up."""
-        end = time.monotonic() + (float("inf") if timeout is None else timeout)
-        is_free = self._parent.url.endswith(f"/{EMULATED_BUCKET}")  # a real cloud bills every request
-        pacing = Pacing(SHORTEST_PAUSE if is_free else None)
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        is_emulated = self._parent.url.endswith(f"/{EMULATED_BUCKET}")  # a real cloud bills every request
+        pacing = Pacing(SHORTEST_PAUSE if is_emulated else None)
         is_first = True
         yield
-        while time.monotonic() < end:
+        while time.monotonic() < deadline:
             if is_first:
                 self._report(f"waiting for {awaited}")
-            time.sleep(max(0.0, min(pacing.next_pause(is_first), end - time.monotonic())))
+            pause = pacing.next_pause(has_progressed=is_first)
+            seconds_left = max(0.0, deadline - time.monotonic())
+            time.sleep(min(pause, seconds_left))
             is_first = False
             yield
 
@@ -292,7 +304,7 @@ class Connection:
         if isinstance(answer, keys.UnmaskAnswer):
             self._report(f"{self._name_round(answer.round)}: answered the request to unmask the sum")
         elif answer is not None and answer.withdrawn:
-            log.warning("warning: %s", self._describe_withdrawal(answer.round))
+            log.warning("%s", Notice("missed-round", self._describe_withdrawal(answer.round)).line)
         elif answer is not None:
             self._report(f"{self._name_round(answer.round)}: uploaded the update that was submitted earlier")
         if number is None or has_answered(client, self._parent, self.study, number):
@@ -302,10 +314,11 @@ class Connection:
         return None
 
     def _owes_shares(self) -> bool:
-        if self._submitted is None or self._finished is not None or self.settings.secure_aggregation is None:
+        if self._submitted_round is None or self._finished is not None or self.settings.secure_aggregation is None:
             return False
-        ends = (keys.UnmaskAnswer(self.study, self.id, self._submitted), keys.Model(self.study, self._submitted + 1))
-        return not any(exists(self._parent, str(key)) for key in ends)
+        unmask_answer = keys.UnmaskAnswer(self.study, self.id, self._submitted_round)
+        next_model = keys.Model(self.study, self._submitted_round + 1)
+        return not exists(self._parent, str(unmask_answer)) and not exists(self._parent, str(next_model))
 
     def _find_download(self, number: int, model_sha256: str) -> bytes | None:
         """Return a global model without reading it again; None if it was not the last one read, or was replaced."""
@@ -313,7 +326,8 @@ class Connection:
         if download is None or download.key != str(keys.Model(self.study, number)):
             return None
         with suppress(NotFound):  # the model of a closed round may have expired
-            if self._parent.stat(download.key).version == download.version and sha256(download.content) == model_sha256:
+            is_current = self._parent.stat(download.key).version == download.version
+            if is_current and sha256(download.content) == model_sha256:
                 return download.content
         return None
 
@@ -322,22 +336,24 @@ class Connection:
         version = self._parent.stat(key).version
         content = self._parent.read(key, limit=ANY_SIZE)
         self._download = _Download(key, version, content)
+
         weights = layout.load(content)
         if not all(np.isfinite(array).all() for array in weights.values()):
             raise InvalidTensorFile(f"global model {number} of {self.study} is not finite: ask the parent")
         negative = [repr(name) for name in list_variances(weights) if (weights[name] < 0).any()]
         if negative:
             self._warn_once(
+                "lost-state",
                 f"the global model has negative variances in {some(negative)}, so it predicts NaN. Noise causes that, "
                 "or a server optimizer in a study of fedbucket 0.4.0. Start a new study, under noise with group "
-                "normalisation"
+                "normalisation",
             )
         return content
 
     def _warn_of_rejections(self) -> None:
-        for number, code in read_rejections(self._parent, self.study, self.id, skip=self._rejected).items():
-            log.warning("warning: %s: the update to %s was rejected: %s", self.study, self._name_round(number), code)
-            self._rejected.add(number)
+        for number, code in read_rejections(self._parent, self.study, self.id, skip=self._rejected_rounds).items():
+            self._warn("unused-update", f"the update to {self._name_round(number)} was rejected: {code}")
+            self._rejected_rounds.add(number)
 
     def _report_ending(self) -> None:
         assert self._finished is not None, "the wait has ended with the study"
@@ -347,7 +363,7 @@ class Connection:
         if outcome.exit_status != AS_INTENDED:
             raise RunStopped(f"{self.study}: {ending(last, reason)}. {outcome.warning or ''}".strip())
         if outcome.warning:
-            log.warning("warning: %s: %s", self.study, outcome.warning)
+            self._warn("abnormal-ending", outcome.warning)
         self._report(ending(last, reason))
 
     def _name_round(self, number: int) -> str:

@@ -1,4 +1,4 @@
-"""Rounds by files. `fetch` records in private state which global model it handed out, and `submit` answers that one."""
+"""Answer rounds through files. `fetch` records in private state the model that it wrote, and `submit` answers it."""
 
 import logging
 import time
@@ -12,6 +12,7 @@ from fedbucket.learners.tasks.weight_file import open_weight_file
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document, sha256
 from fedbucket.protocol.errors import InvalidTensorFile, NotFound, RoundClosed
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Sha256
 from fedbucket.protocol.stores import ObjectInfo, put
 
@@ -52,7 +53,9 @@ def submit_file(
     records = list(connection.state.list(keys.Fetched.prefix(federation=connection.study)))
     if not records:
         raise NotFound(f"no round of {connection.study} was fetched: run `fedbucket client fetch`, and train its model")
-    fetched = FetchedModel.from_bytes(connection.state.read(records[-1].key), records[-1].key)
+    newest_key = records[-1].key
+    fetched = FetchedModel.from_bytes(connection.state.read(newest_key), newest_key)
+
     with ExitStack() as stack:
         try:
             weights = stack.enter_context(open_weight_file(path))
@@ -66,7 +69,7 @@ def submit_file(
         except RoundClosed as error:
             if not skip_closed:
                 raise
-            log.warning("warning: %s", error)
+            log.warning("%s", Notice("missed-round", str(error)).line)
             return False
 
 
@@ -75,15 +78,16 @@ def _refuse_stale_file(
 ) -> None:
     names_study = metadata.get("federation") == fetched.federation
     names_other_round = names_study and metadata.get("round") not in (None, str(fetched.round))
-    if names_other_round or (len(records) > 1 and _is_older(path, records[-1])):
-        if names_other_round:
-            evidence = "its metadata name another round"
-        else:
-            evidence = "it is older than the last fetch"
-        raise RoundClosed(
-            f"{path} is stale: {evidence}. Expected weights that were trained from global model {fetched.round}: "
-            "train the fetched model, and write the file again. Nothing was charged or sent"
-        )
+    if names_other_round:
+        evidence = "its metadata name another round"
+    elif len(records) > 1 and _is_older(path, records[-1]):
+        evidence = "it is older than the last fetch"
+    else:
+        return
+    raise RoundClosed(
+        f"{path} is stale: {evidence}. Expected weights that were trained from global model {fetched.round}: "
+        "train the fetched model, and write the file again. Nothing was charged or sent"
+    )
 
 
 def _is_older(path: Path, record: ObjectInfo) -> bool:

@@ -35,18 +35,19 @@ class GradientFunction:
 
     def __call__(self, weights: Arrays, batch: Arrays, seeds: NDArray[np.uint32]) -> NDArray[np.float64]:
         """Return a new array of shape (batch size, trained weights); raises TaskError for other names or shapes."""
-        own_weights = _copy(weights)  # the function may change its arguments
+        weights_copy = _copy(weights)  # the function may change its arguments
         if self.weight_template is not None:
-            own_weights = fill_tree(self.weight_template, own_weights)
-        own_batch = fill_tree(self.batch_template, _copy(batch))
+            weights_copy = fill_tree(self.weight_template, weights_copy)
+        batch_copy = fill_tree(self.batch_template, _copy(batch))
         with np.errstate(all="ignore"):  # a gradient that is not finite counts as 0
             try:
-                returned = self.gradients(own_weights, own_batch, seeds.copy())
+                gradient_tree = self.gradients(weights_copy, batch_copy, seeds.copy())
             except KeyError as error:
                 if self.weight_template is None and any("/" in name for name in weights):
                     error.add_note("The weights are a flat dict. For nested ones, pass like=params.")
                 raise
-            gradients = flatten_tree(returned, weights)
+
+            gradients = flatten_tree(gradient_tree, weights)
             self._check_shapes(gradients, weights)
             for name, first_name in self.tied.items():
                 if name in gradients:

@@ -34,11 +34,12 @@ def probing(function: GradientFunction, weights: Arrays, columns: Arrays) -> Ite
 
     for trial_weights in (weights, synthetic_weights):
         expected = function(trial_weights, batch, seeds)
-        for kept in halves:
+        for unchanged_rows in halves:
             mixed_batch = {name: column.copy() for name, column in other_batch.items()}
             for name, column in mixed_batch.items():
-                column[kept] = batch[name][kept]
-            _require_equal(function(trial_weights, mixed_batch, seeds)[kept], expected[kept])
+                column[unchanged_rows] = batch[name][unchanged_rows]
+            actual = function(trial_weights, mixed_batch, seeds)
+            _require_equal(actual[unchanged_rows], expected[unchanged_rows])
     yield
     _require_equal(function(synthetic_weights, batch, seeds), expected)
 
@@ -59,7 +60,8 @@ def _draw_weights(function: GradientFunction, weights: Arrays, random: np.random
     for name, array in weights.items():
         if array.dtype.kind != "f":
             continue
-        values = random.normal(size=array.shape) / math.sqrt(max([1, *array.shape]))
+        longest_axis = max([1, *array.shape])
+        values = random.normal(size=array.shape) / math.sqrt(longest_axis)
         if name not in function.trained and array.ndim <= 1:
             values = 1 + np.abs(values)  # it may be a variance
         synthetic[name] = np.asarray(values, array.dtype)

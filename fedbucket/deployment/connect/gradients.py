@@ -20,6 +20,7 @@ from fedbucket.deployment.connect.gradient_probe import probing
 from fedbucket.deployment.connect.trees import Arrays, flatten_tree
 from fedbucket.learners.tasks.tensor_roles import list_trained, map_tied_names
 from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
@@ -44,7 +45,8 @@ def take_step(
     columns = read_examples(examples)
     count = count_examples(columns, declared)
     if assignment.is_first and not mechanism.entry.fits(count):
-        log.warning("warning: %d examples are declared, but there are only %d", declared, count)
+        notice = Notice("data-doubt", f"{declared} examples are declared, but there are only {count}")
+        log.warning("%s", notice.line)
 
     weights = {name: array.copy() for name, array in layout.load(assignment.model).items()}
     trained = list_trained(settings, weights)
@@ -91,9 +93,10 @@ def sum_clipped(
 ) -> NDArray[np.float64]:
     """Return the flat sum of the clipped gradients of the examples in `slots`. One that is not finite counts as 0."""
     batch_size = function.batch_size
-    slots = np.pad(slots, (0, -len(slots) % batch_size), constant_values=HOLE)
+    padding = -len(slots) % batch_size  # up to a whole number of batches
+    slots = np.pad(slots, (0, padding), constant_values=HOLE)
     dimension = sum(weights[name].size for name in function.trained)
-    limit = clip_norm * (1 - rounding(len(slots), dimension))
+    max_norm = clip_norm * (1 - rounding(len(slots), dimension))
     total = np.zeros(dimension)
     non_finite = 0
     for rows in slots.reshape(-1, batch_size):
@@ -107,9 +110,12 @@ def sum_clipped(
         gradients[~is_counted] = 0
         norms[~is_counted] = 0
         with np.errstate(all="ignore"):  # a script's np.seterr must not turn an underflow into a failure
-            total += (limit / np.maximum(norms, limit)) @ gradients
+            clipping_factors = max_norm / np.maximum(norms, max_norm)
+            total += clipping_factors @ gradients
+
     if non_finite:
-        log.warning("warning: %d examples count as 0, as their gradients are not finite: look for NaN", non_finite)
+        message = f"{non_finite} examples count as 0, as their gradients are not finite: look for NaN"
+        log.warning("%s", Notice("rows-left-out", message).line)
     return total
 
 

@@ -41,16 +41,19 @@ class ModuleTrainer:
         learned = self._adopt(model).train(assignment, dataset, loss, collate)
         weights = layout.load(assignment.model)
         trained = list_trained(assignment.settings, weights)
-        own_ties = {name: first for name, first in learned.tied.items() if first in learned.difference}
+        model_ties = {name: first for name, first in learned.tied.items() if first in learned.difference}
         if assignment.settings.shares_noise:
-            if group_tied_names(own_ties) != group_tied_names(map_tied_names(assignment.settings, weights)):
+            declared_ties = map_tied_names(assignment.settings, weights)
+            if group_tied_names(model_ties) != group_tied_names(declared_ties):
                 raise TaskError(
-                    f"{describe_undeclared_ties(own_ties)}, which fedbucket.new_from_model() writes. Nothing was "
+                    f"{describe_undeclared_ties(model_ties)}, which fedbucket.new_from_model() writes. Nothing was "
                     "charged or sent"
                 )
-            require_trained([*learned.difference, *own_ties], trained)
-        kept = {own_ties.get(name, name) for name in trained}
-        return replace(learned, difference={name: step for name, step in learned.difference.items() if name in kept})
+            require_trained([*learned.difference, *model_ties], trained)
+
+        uploaded_names = {model_ties.get(name, name) for name in trained}
+        difference = {name: step for name, step in learned.difference.items() if name in uploaded_names}
+        return replace(learned, difference=difference)
 
     def _adopt(self, model: Any) -> "ScriptModel":
         from fedbucket.learners.neural.script_model import ScriptModel

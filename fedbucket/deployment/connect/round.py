@@ -57,7 +57,7 @@ class Round(GlobalModel):
             dataset: a Dataset of (input, target) pairs or of dicts with "labels", or a tuple (inputs, targets).
             loss: loss(output, target), the mean over a batch; None for cross entropy.
             collate: makes a batch from a list of examples, as in a task.
-            metrics: as for `submit`.
+            metrics: the global model's metrics by name. They are sent only with `metrics.share = "open"`.
 
         Returns:
             False, with a warning and without a charge, if the round has closed or already has this site's update.
@@ -89,7 +89,7 @@ class Round(GlobalModel):
             examples: a tuple or dict of arrays with one example per row.
             like: nested dicts or lists in whose structure `gradients` takes the weights; None for a flat dict.
             batch_size: examples per call. It changes only the speed and the memory.
-            metrics: as for `submit`.
+            metrics: the global model's metrics by name. They are sent only with `metrics.share = "open"`.
 
         Example:
             round.submit_gradients(jax.jit(jax.vmap(jax.grad(loss), (None, 0, 0))), (x, y), like=params)

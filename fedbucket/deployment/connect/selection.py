@@ -51,11 +51,10 @@ class Participant:
         agreed = list(self._list_agreed())
         if wanted is None:
             candidates = list(filter(self._is_external, agreed))
+        elif wanted in agreed:
+            candidates = [wanted]
         else:
-            if wanted in agreed:
-                candidates = [wanted]
-            else:
-                candidates = [name for name in agreed if name.endswith(f".{wanted}")]
+            candidates = [name for name in agreed if name.endswith(f".{wanted}")]
         if not candidates:
             expected = repr(wanted) if wanted else f'a study with trainer = "{EXTERNAL}"'
             problem = (
@@ -63,13 +62,14 @@ class Participant:
                 "`fedbucket approve` in a consortium. Tasks and tables are answered by `fedbucket client run`"
             )
             raise SettingsError(self._source, [problem])
-        endings = {name: self._find_end_time(name) for name in candidates}
-        unfinished = [name for name, ended in endings.items() if ended is None]
+
+        end_times = {name: self._find_end_time(name) for name in candidates}
+        unfinished = [name for name, end_time in end_times.items() if end_time is None]
         if len(unfinished) > 1:
             raise SettingsError(self._source, [f"takes part in {some(unfinished, 8)}: name the study to answer"])
         if unfinished:
             return unfinished[0]
-        return max(endings, key=lambda name: endings[name] or 0.0)
+        return max(end_times, key=lambda name: end_times[name] or 0.0)
 
     def find_settings(self, study: str) -> FederationSettings | None:
         """Return a study's settings, or None before they are published; raises ConsentRefused for another trainer."""

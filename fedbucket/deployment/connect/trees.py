@@ -46,8 +46,10 @@ def fill_tree(template: Any, arrays: Arrays, prefix: str = "") -> Any:
         elif _is_branch(child):
             children[key] = fill_tree(child, arrays, f"{name}/")
         else:
-            known = some([repr(known_name) for known_name in sorted(arrays)], 6)
-            raise TaskError(f"the global model has no tensor {name!r}. It has {known}; nested keys are joined by '/'")
+            available = some([repr(known_name) for known_name in sorted(arrays)], 6)
+            raise TaskError(
+                f"the global model has no tensor {name!r}. It has {available}; nested keys are joined by '/'"
+            )
     if isinstance(template, Mapping):
         return children
     if hasattr(template, "_fields"):  # a named tuple

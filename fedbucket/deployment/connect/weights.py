@@ -20,6 +20,7 @@ from fedbucket.files import replacing
 from fedbucket.learners.tasks.tensor_roles import find_shared_memory, map_tied_names
 from fedbucket.learners.tasks.weight_file import LazyTensors
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 from fedbucket.wording import some
@@ -35,7 +36,7 @@ class GlobalModel:
     """One global model of a federation.
 
     Attributes:
-        number: from 0, the initial weights. Round `number` starts from it.
+        number: the round that starts from this model. Model 0 has the initial weights.
     """
 
     number: int
@@ -43,11 +44,11 @@ class GlobalModel:
 
     @property
     def weights(self) -> Arrays:
-        """A new, writable copy of its NumPy arrays, by name. Look them up by name: the order is not the model's."""
+        """A new, writable copy of the NumPy arrays. Look them up by name: their order is not the model's."""
         return {name: array.copy() for name, array in layout.load(self.content).items()}
 
     def weights_like(self, template: Any) -> Any:
-        """Return its arrays in the structure of `template`, such as the nested parameters of a JAX model.
+        """Return the weights in the structure of `template`, such as the nested parameters of a JAX model.
 
         Example:
             params = client.final_model().weights_like(params)
@@ -55,7 +56,9 @@ class GlobalModel:
         return fill_tree(template, self.weights)
 
     def load_into(self, module: Any) -> Any:
-        """Load it into a PyTorch module, and return that. It keeps its frozen base, and gets the study's normalisation.
+        """Load the weights into a PyTorch module, and return the module.
+
+        The module keeps its frozen base, and its batch normalisation is converted as in the study.
 
         Args:
             module: a module, or a function that builds one. A Keras model needs the function.
@@ -66,13 +69,21 @@ class GlobalModel:
         return load_module(module, self.content)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return a new copy of its PyTorch tensors, on the CPU, for `load_state_dict`."""
+        """Return a new copy of the weights as PyTorch tensors on the CPU.
+
+        Example:
+            model.load_state_dict(client.final_model().state_dict())
+        """
         import torch
 
         return {name: torch.from_numpy(array) for name, array in self.weights.items()}
 
     def save(self, path: str | Path) -> None:
-        """Write it as a NumPy archive if `path` ends in .npz, and otherwise as a safetensors file."""
+        """Write the model as a NumPy archive if `path` ends in .npz, and otherwise as a safetensors file.
+
+        Example:
+            client.final_model().save("model.safetensors")
+        """
         with replacing(Path(path)) as draft:
             if Path(path).suffix.lower() != ".npz":
                 draft.write_bytes(self.content)
@@ -110,6 +121,7 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
     if settings.guarantee is not None:
         _warn_of_undeclared_ties(after, tied)
     _require_same_tensors(after, before)
+
     with np.errstate(all="ignore"):  # the mechanism replaces an update that is not finite by zero
         after = {name: after[name].astype(array.dtype, copy=False) for name, array in before.items()}
         _check_values(after, before, is_private=assignment.mechanism is not None)
@@ -157,10 +169,10 @@ def _select_floating(tensors: Mapping[str, Any], expected: Arrays) -> Arrays:
 
 def _warn_of_undeclared_ties(after: Arrays, declared: Mapping[str, str]) -> None:
     """Warn of tensors that share their memory. Only the settings may tie them, because all sites must do so alike."""
-    own_ties = find_shared_memory(after)
-    for name, first_name in own_ties.items():
+    model_ties = find_shared_memory(after)
+    for name, first_name in model_ties.items():
         if declared.get(name, name) != declared.get(first_name, first_name):
-            log.warning("warning: %s. Here each name gets its own noise", describe_undeclared_ties(own_ties))
+            _warn(describe_undeclared_ties(model_ties), detail="Here each name gets its own noise")
             return
 
 
@@ -168,12 +180,14 @@ def _warn_of_clipping(difference: Arrays, clip_norm: float) -> None:
     """Tell the site, and nobody else, how much of its update the mechanism will keep."""
     norm = math.hypot(*(float(np.linalg.norm(tensor.ravel())) for tensor in difference.values()))
     if clip_norm < norm < math.inf:
-        log.warning(
-            "warning: the update has a norm of %.3g, and is clipped to %g (privacy.clip_norm). Train less per round, "
-            "or agree on a larger clip norm, which adds more noise",
-            norm,
-            clip_norm,
+        _warn(
+            f"the update has a norm of {norm:.3g}, and is clipped to {clip_norm:g} (privacy.clip_norm)",
+            remedy="Train less per round, or agree on a larger clip norm, which adds more noise",
         )
+
+
+def _warn(sentence: str, *, detail: str = "", remedy: str = "") -> None:
+    log.warning("%s", Notice("doubtful-update", sentence, detail, remedy).line)
 
 
 def _require_same_tensors(submitted: Arrays, expected: Arrays) -> None:
@@ -208,6 +222,6 @@ def _check_values(after: Arrays, before: Arrays, is_private: bool) -> None:
             "submit again. Nothing was sent"
         )
     if not_finite:
-        log.warning("warning: NaN or infinity in %s. The round is charged, and only noise is uploaded", not_finite)
+        _warn(f"NaN or infinity in {not_finite}", detail="The round is charged, and only noise is uploaded")
     elif all(np.array_equal(after[name], array) for name, array in before.items()):
-        log.warning("warning: the submitted weights equal the global model, so they add no training")
+        _warn("the submitted weights equal the global model, so they add no training")

@@ -38,7 +38,7 @@ from fedbucket.protocol.triggers.events import ObjectCreated
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-_NOTHING: Mapping[str, str] = MappingProxyType({})
+_EMPTY_ENVIRONMENT: Mapping[str, str] = MappingProxyType({})
 
 
 def deployed(
@@ -48,7 +48,7 @@ def deployed(
     source: str,
     *,
     is_function: bool = True,
-    environment: Mapping[str, str] = _NOTHING,
+    environment: Mapping[str, str] = _EMPTY_ENVIRONMENT,
     ranks: Ranks | None = None,
 ) -> Client:
     """Return the client of `settings`, with its buckets.
@@ -70,32 +70,41 @@ def deployed(
             source, ['state: is missing: a bucket for private state, such as "file:///var/lib/fedbucket"']
         )
     check_device(settings.device, source)
-    opened = cache(lambda url: open_store(url, settings.identity))
-    pace = pace_of_function if is_function else pace_of_machine
+
+    open_bucket = cache(lambda url: open_store(url, settings.identity))
+    make_pace = pace_of_function if is_function else pace_of_machine
     state = open_state(settings.state, settings.identity)
     access = SiteAccess(settings, folder, data, is_deployed=True, state=state, ranks=ranks, is_function=is_function)
     return Client(
         settings=settings,
-        open_parent=lambda agreement: opened(parent_url(agreement, source)),
-        inbox=opened(settings.inbox) if settings.inbox is not None else None,
+        open_parent=lambda agreement: open_bucket(parent_url(agreement, source)),
+        inbox=open_bucket(settings.inbox) if settings.inbox is not None else None,
         state=state,
         learn=SiteUpdates(access),
         normals=system_normals,
         time_limit=settings.time_limit,
-        pace=pace(time.monotonic, settings.time_limit),
+        pace=make_pace(time.monotonic, settings.time_limit),
         open_key=partial(open_key, folder, environment),
         erasable_state=None if is_function else state,
     )
 
 
 def member_of(client: Client, folder: Path, source: str, data: Path | None = None) -> Member:
-    """Return `client` as a consortium member, with its approval and key stores. Arguments as for `deployed`."""
+    """Return `client` as a consortium member, with its approval and key stores.
+
+    Args:
+        folder: the base of relative paths in the settings.
+        source: the name of the settings in error messages.
+        data: the local folder for data downloaded from a bucket.
+    """
     settings = client.settings
     if settings.approvals is None or settings.masking_keys is None:
         missing = "approvals" if settings.approvals is None else "masking_keys"
         raise SettingsError(source, [f"{missing}: is missing: a member of a consortium needs a bucket for it"])
-    if len({url.rstrip("/") for url in (settings.state or "", settings.approvals, settings.masking_keys)}) < 3:
+    urls = (settings.state or "", settings.approvals, settings.masking_keys)
+    if len({url.rstrip("/") for url in urls}) < len(urls):
         raise SettingsError(source, ["state, approvals and masking_keys: expected three different buckets"])
+
     is_function = isinstance(client.learn, SiteUpdates) and client.learn.is_function
     return Member(
         client=client,
@@ -121,10 +130,10 @@ def side(environment: Mapping[str, str], folder: Path, data: Path) -> Side:
     """
     settings = client_from_environment(environment)
     client = deployed(settings, folder, data, "FEDBUCKET_CLIENT", environment=environment)
-    on_timer = replace(client, pace=pace_of_function(time.monotonic, settings.time_limit, settings.timer_limit))
-    return _side(
-        client, on_timer, make_responder(client, time.time, environment, folder), folder, data, lambda *_: None
-    )
+    timer_pace = pace_of_function(time.monotonic, settings.time_limit, settings.timer_limit)
+    timer_client = replace(client, pace=timer_pace)
+    responder = make_responder(client, time.time, environment, folder)
+    return _build_handlers(client, timer_client, responder, folder, data, observe=lambda *_: None)
 
 
 def job(
@@ -143,12 +152,12 @@ def job(
 
     Args:
         folder: the folder that holds the task.
-        data: as for `side`.
-        is_shutting_down: as in `Pace`.
+        data: the local folder for data downloaded from a bucket.
+        is_shutting_down: whether the job has been asked to stop, so that training must save a checkpoint and pause.
         on_ready: called when the member has just answered "ready" to a study.
 
     Raises:
-        SettingsError: as for `side`.
+        SettingsError: FEDBUCKET_CLIENT is missing or invalid.
         StoreError: the messages could not be removed.
     """
     queue = environment.get("FEDBUCKET_QUEUE_URL")
@@ -160,19 +169,20 @@ def job(
     client = deployed(
         settings, folder, data, "FEDBUCKET_CLIENT", is_function=False, environment=environment, ranks=ranks
     )
-    client = replace(client, pace=replace(client.pace, is_shutting_down=is_shutting_down), erasable_state=None)
-    own = replace(
+    pace = replace(client.pace, is_shutting_down=is_shutting_down)
+    client = replace(client, pace=pace, erasable_state=None)
+    responder = replace(
         make_responder(client, time.time, environment, folder),
         polled_by="event" if queue else "timer",
         by_schedule="CLOUD_RUN_JOB" in environment,  # on Google Cloud, only a schedule starts a job
     )
-    return _side(client, client, own, folder, data, observe, on_ready)
+    return _build_handlers(client, client, responder, folder, data, observe, on_ready)
 
 
-def _side(
+def _build_handlers(
     client: Client,
-    on_timer: Client,
-    own: ProbeResponder,
+    timer_client: Client,
+    responder: ProbeResponder,
     folder: Path,
     data: Path,
     observe: rounds.Observer,
@@ -186,8 +196,8 @@ def _side(
             client=client.settings.id,
             bucket=client.settings.inbox,
             handle=partial(relay.handle, member),
-            sweep=lambda _: relay.sweep(replace(member, client=on_timer), observe, on_ready),
-            responder=own,
+            sweep=lambda _: relay.sweep(replace(member, client=timer_client), observe, on_ready),
+            responder=responder,
             send_heartbeats=partial(relay.send_heartbeats, member),
         )
         return _with_clean_up(handlers, partial(delete_unused_copies, client, member, data))
@@ -195,8 +205,8 @@ def _side(
         client=client.settings.id,
         bucket=client.settings.inbox,
         handle=lambda event: rounds.handle(client, event),
-        sweep=lambda _: rounds.sweep(on_timer, observe),
-        responder=own,
+        sweep=lambda _: rounds.sweep(timer_client, observe),
+        responder=responder,
     )
     return _with_clean_up(handlers, partial(delete_unused_copies, client, None, data))
 

@@ -23,7 +23,8 @@ LONG_WAIT = 1800
 LONGEST_PAUSE = 15
 """Seconds between two polls, at most."""
 
-_LIMIT = "FEDBUCKET_POLL_SECONDS"
+_LIMIT_VARIABLE = "FEDBUCKET_POLL_SECONDS"
+_PAUSE_GROWTH = 0.25  # seconds of pause per second without progress
 
 
 class JobPolling:
@@ -33,9 +34,10 @@ class JobPolling:
         self, environment: Mapping[str, str], clock: Callable[[], float], sleep: Callable[[float], None]
     ) -> None:
         is_in_cloud = "CLOUD_RUN_JOB" in environment or "CONTAINER_APP_JOB_NAME" in environment
-        limit = environment.get(_LIMIT, str(LONG_WAIT if is_in_cloud else 0))
+        default_limit = LONG_WAIT if is_in_cloud else 0
+        limit = environment.get(_LIMIT_VARIABLE, str(default_limit))
         if not limit.isdecimal():
-            raise SettingsError(_LIMIT, [f"expected whole seconds, such as {LONG_WAIT}, got {limit!r}"])
+            raise SettingsError(_LIMIT_VARIABLE, [f"expected whole seconds, such as {LONG_WAIT}, got {limit!r}"])
         self._clock = clock
         self._sleep = sleep
         self._wait_after_answer = SHORT_WAIT if environment.get("FEDBUCKET_QUEUE_URL") else LONG_WAIT
@@ -48,16 +50,16 @@ class JobPolling:
     def observe(self, client: Client, agreement: Agreement, has_answered: bool) -> None:
         """Note the outcome of one federation's sweep; raises TaskError while a failed round waits for its retry."""
         if has_answered:
-            self._active_at, self._wait = self._clock(), self._wait_after_answer
+            self._active_at = self._clock()
+            self._wait = self._wait_after_answer
             self._is_running = True
             self._start_expected_until = -inf
             return
         parent = client.open_parent(agreement)
         name = agreement.federation
         if exists(parent, str(keys.Finished(name))):
-            round_ = None
-        else:
-            round_ = newest_model(parent, name)
+            return
+        round_ = newest_model(parent, name)
         if round_ is None:
             return
         self._is_running = True
@@ -91,7 +93,8 @@ class JobPolling:
     def _wait_for_next_poll(self, is_shutting_down: Callable[[], bool]) -> bool:
         """Sleep until the next poll; return False if the execution ends instead."""
         now = self._clock()
-        pause = min(LONGEST_PAUSE, ceil(1 + (now - self._active_at) / 4))
+        idle_seconds = now - self._active_at
+        pause = min(LONGEST_PAUSE, ceil(1 + _PAUSE_GROWTH * idle_seconds))
         if self._is_running:
             waits_until = self._active_at + self._wait
         else:

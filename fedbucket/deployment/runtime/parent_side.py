@@ -13,7 +13,7 @@ from fedbucket.protocol.stores import Store, open_store
 from fedbucket.protocol.triggers.dispatch import Side
 
 # Inboxes written concurrently: writes mostly wait for the network, and a thousand in sequence would take minutes.
-_TICKETS = 16
+_TICKET_WRITERS = 16
 
 
 def deployed(settings: ParentSettings) -> Parent:
@@ -24,7 +24,7 @@ def deployed(settings: ParentSettings) -> Parent:
         return open_store(url, settings.identity)
 
     store = open_store(settings.bucket, settings.identity)
-    return Parent(store, open_inbox, settings.time_limit, settings.workers, _TICKETS)
+    return Parent(store, open_inbox, settings.time_limit, settings.workers, _TICKET_WRITERS)
 
 
 def side(environment: Mapping[str, str]) -> Side:

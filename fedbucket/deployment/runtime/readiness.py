@@ -29,35 +29,35 @@ def check_header(
     """
     if settings.table is None:
         return
-    own = select_table(client, settings)
+    site = select_table(client, settings)
     try:
-        with private_scratch(choose_download_scratch(own)) as scratch:
-            _check_table(own, folder, cache or scratch, settings, settings.table, is_function)
+        with private_scratch(choose_download_scratch(site)) as scratch:
+            _check_table(site, folder, cache or scratch, settings, settings.table, is_function)
     except (LimitExceeded, ClusterError) as error:
-        raise TaskError(f"{own.id} is not ready for {settings.name}, and was not charged: {error}") from error
+        raise TaskError(f"{site.id} is not ready for {settings.name}, and was not charged: {error}") from error
     except (NotFound, TaskError) as error:
         raise TaskError(
-            f"{own.id} is not ready for {settings.name}, because it cannot use its table {own.data}: {error}. It was "
+            f"{site.id} is not ready for {settings.name}, because it cannot use its table {site.data}: {error}. It was "
             "not charged. Restore the table, or leave the study with `fedbucket withdraw`"
         ) from error
 
 
 def _check_table(
-    own: ClientSettings, folder: Path, cache: Path, settings: FederationSettings, table: Table, is_function: bool
+    client: ClientSettings, folder: Path, cache: Path, settings: FederationSettings, table: Table, is_function: bool
 ) -> None:
     if table.encoder is not None and table.encoder.reads == "image":
-        source = locate_images(folder, own, cache, DigestCache(None, settings.name), lambda *_: None)
+        source = locate_images(folder, client, cache, DigestCache(None, settings.name), lambda *_: None)
         if Path(source).is_dir() and find_manifest(Path(source)) is None:
             return  # there is no header, and each file is a row
     else:
-        source = client_source(folder, own, cache)
+        source = client_source(folder, client, cache)
     has_own_task = settings.study is not None and settings.study.task_sha256 is not None
     if has_own_task and not os.path.exists(source):  # noqa: PTH110 - it accepts text that is too long for a path
         return  # the task may interpret any text
     if table.version != 1:
         require_header(source, table.read_columns)
         if settings.uses_sums:
-            _check_size(source, own, folder, settings, table, is_function)
+            _check_size(source, client, folder, settings, table, is_function)
         return
     names = read_column_names(Path(source))
     missing = [name for name in table.read_columns if name not in names]
@@ -66,10 +66,13 @@ def _check_table(
 
 
 def _check_size(
-    source: str, own: ClientSettings, folder: Path, settings: FederationSettings, table: Table, is_function: bool
+    source: str, client: ClientSettings, folder: Path, settings: FederationSettings, table: Table, is_function: bool
 ) -> None:
-    judge_size(source, settings, own, is_function)
-    if find_block_obstacle(settings, own, is_function) is None and is_large(source, len(table.read_columns)):
-        choose_engine(own, folder)
-        with temporary_folder(root := scratch_root(own.scratch)):
-            require_space(root, RowPlan(table).disk_per_row * count_rows(source))
+    judge_size(source, settings, client, is_function)
+    can_use_blocks = find_block_obstacle(settings, client, is_function) is None
+    if can_use_blocks and is_large(source, len(table.read_columns)):
+        choose_engine(client, folder)  # raises if the engine cannot be used
+        root = scratch_root(client.scratch)
+        with temporary_folder(root):
+            needed_bytes = RowPlan(table).disk_per_row * count_rows(source)
+            require_space(root, needed_bytes)

@@ -38,8 +38,9 @@ def open_site(settings: FederationSettings, access: SiteAccess, task: Path | Non
     if kind.needs_torch and not settings.uses_sums and find_spec("torch") is None:
         if task is not None and not task.exists():
             raise TaskError(f"{task}: no such file; expected the task that the agreement names")
+        subject = task.name if task else settings.name
         raise TaskError(
-            f"{task.name if task else settings.name} trains with PyTorch, which is not installed here: install "
+            f"{subject} trains with PyTorch, which is not installed here: install "
             "'fedbucket[client]', or build the function with `fedbucket package --task` instead of --tables"
         )
     return kind.open_site(access)
@@ -58,7 +59,8 @@ def load_encoder(access: SiteAccess, settings: FederationSettings) -> None:
 
 def open_agreed_site(settings: FederationSettings, access: SiteAccess) -> Site[Any]:
     """Return the site for the task in the client's agreement; raises ConsentRefused if there is none."""
-    return open_site(settings, access, task_file(access.folder, agreed(access.client, settings.name).task))
+    agreement = agreed(access.client, settings.name)
+    return open_site(settings, access, task_file(access.folder, agreement.task))
 
 
 class SiteUpdates:

@@ -15,6 +15,7 @@ from fedbucket.deployment.runtime.sites import SiteUpdates
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import list_studies
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, UpgradeNeeded
+from fedbucket.protocol.settings import Agreement
 from fedbucket.protocol.stores import exists
 
 if TYPE_CHECKING:
@@ -29,17 +30,13 @@ def delete_unused_copies(client: Client, member: "Member | None", cache: Path) -
     delete_unused_blocks(client, member)
     try:
         # Listed first, so that a copy which a concurrent call makes for a new study stays.
-        copies = {
-            each.data: list_copies(each.data, cache, settings.identity) for each in settings.list_tables().values()
-        }
+        copies = {}
+        for table in settings.list_tables().values():
+            copies[table.data] = list_copies(table.data, cache, settings.identity)
         if not any(copies.values()):
             return
-        used = set(_list_tables_of_studies(member)) if member else set()
-        if any(
-            not exists(client.open_parent(each), str(keys.Finished(each.federation))) for each in settings.agreement
-        ):
-            used.add(settings.data)
-        for data in copies.keys() - used:
+
+        for data in copies.keys() - _list_tables_in_use(client, member):
             if isinstance(client.learn, SiteUpdates):
                 client.learn.close_sites(data)
             for copy in copies[data]:
@@ -63,10 +60,21 @@ def delete_unused_blocks(client: Client, member: "Member | None") -> None:
             log.warning("%s: could not check or delete its blocks; the next call tries again: %s", study, error)
 
 
+def _list_tables_in_use(client: Client, member: "Member | None") -> set[str]:
+    tables = set(_list_tables_of_studies(member)) if member else set()
+    if any(_is_unfinished(client, agreement) for agreement in client.settings.agreement):
+        tables.add(client.settings.data)
+    return tables
+
+
+def _is_unfinished(client: Client, agreement: Agreement) -> bool:
+    return not exists(client.open_parent(agreement), str(keys.Finished(agreement.federation)))
+
+
 def _is_running(client: Client, member: "Member | None", study: str) -> bool:
     agreement = client.settings.agreement_on(study)
     if agreement is not None:
-        return not exists(client.open_parent(agreement), str(keys.Finished(study)))
+        return _is_unfinished(client, agreement)
     if member is None or client.settings.membership_of(keys.consortium_of(study)) is None:
         return False
     from fedbucket.client.consortium.approvals import has_ended  # needs the extra "secure"
@@ -76,11 +84,8 @@ def _is_running(client: Client, member: "Member | None", study: str) -> bool:
 
 def _list_tables_of_studies(member: "Member") -> Iterator[str]:
     """Yield the `data` of each study whose approval is in force."""
-    from fedbucket.client.consortium.approvals import (
-        drop_closed_studies,
-        find_approval,
-        has_ended,
-    )  # these need the extra "secure"
+    # These modules need the extra "secure".
+    from fedbucket.client.consortium.approvals import drop_closed_studies, find_approval, has_ended
     from fedbucket.client.consortium.copies import read_copied_proposal
 
     for membership in member.client.settings.consortium:
@@ -88,4 +93,5 @@ def _list_tables_of_studies(member: "Member") -> Iterator[str]:
         for study in drop_closed_studies(member, membership.name, studies):
             if not has_ended(member, study) and find_approval(member, study) is not None:
                 with suppress(ConsentRefused, UpgradeNeeded):  # such a study reads no table
-                    yield select_table(member.client.settings, read_copied_proposal(member, study)).data
+                    proposal = read_copied_proposal(member, study)
+                    yield select_table(member.client.settings, proposal).data

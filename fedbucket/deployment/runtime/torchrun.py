@@ -54,7 +54,7 @@ class Launch:
 
 
 def find_launch(environment: Mapping[str, str]) -> Launch | None:
-    """Return what torchrun's variables say; None for a single process. Raises SettingsError for invalid ones."""
+    """Read torchrun's environment variables; None for a single process. Raises SettingsError for invalid ones."""
     if "RANK" not in environment or environment.get("WORLD_SIZE", "1") == "1":
         return None
     names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
@@ -78,11 +78,16 @@ def choose_rendezvous(launch: Launch, settings: Torchrun, environment: Mapping[s
     if len(folders) < 3 or not _is_private(folders[2]):
         problem = "expected torchrun's private log folder: start the ranks with torchrun, without --log-dir /dev/null"
         raise SettingsError("TORCHELASTIC_ERROR_FILE", [problem])
-    return folders[1] / "fedbucket-ranks"
+    attempt_folder = folders[1]
+    return attempt_folder / "fedbucket-ranks"
 
 
 def _is_private(folder: Path) -> bool:
-    return folder.is_dir() and folder.stat().st_uid == os.geteuid() and not folder.stat().st_mode & 0o077
+    if not folder.is_dir():
+        return False
+    status = folder.stat()
+    is_open_to_others = bool(status.st_mode & 0o077)
+    return status.st_uid == os.geteuid() and not is_open_to_others
 
 
 def join_ranks(launch: Launch, client: ClientSettings, environment: MutableMapping[str, str]) -> "RankGroup":
@@ -103,7 +108,12 @@ def join_ranks(launch: Launch, client: ClientSettings, environment: MutableMappi
 
 
 def serve_rank_zero(group: "RankGroup", launch: Launch, client: ClientSettings, folder: Path, data: Path) -> None:
-    """Compute sums for rank 0 until it ends; raises RankLost if it dies. `folder` and `data` are as for `deployed`."""
+    """Compute sums for rank 0 until it ends; raises RankLost if it dies.
+
+    Args:
+        folder: the base of relative paths in the settings.
+        data: the local folder for data downloaded from a bucket.
+    """
     from fedbucket.learners.neural.distributed.rank_worker import RankWorker
 
     if client.device == "cuda":
@@ -120,11 +130,20 @@ def find_approved_task(folder: Path, client: ClientSettings, settings: Federatio
     """
     if settings.study is None:
         return consent.check(client, settings.name, settings).task
-    if client.approvals is not None:
-        approvals = open_store(client.approvals, client.identity)
-        approval = find(approvals, str(keys.Approval(settings.name)), Approval)
-        decided = approval and (approval.client, approval.settings_sha256, approval.task_sha256, approval.answer)
-        is_approved = decided == (client.id, settings.sha256, settings.study.task_sha256, "ready")
-        if is_approved and not exists(approvals, str(keys.Revocation(settings.name))):
-            return find_task(Installed(tasks=list_approvable_files(folder), has_torch=True), settings)
-    raise ConsentRefused(f"{client.id} has no approval of {settings.name} with these settings, so its task was not run")
+    if not _is_approved(client, settings, settings.study.task_sha256):
+        raise ConsentRefused(
+            f"{client.id} has no approval of {settings.name} with these settings, so its task was not run"
+        )
+    return find_task(Installed(tasks=list_approvable_files(folder), has_torch=True), settings)
+
+
+def _is_approved(client: ClientSettings, settings: FederationSettings, task_sha256: str | None) -> bool:
+    if client.approvals is None:
+        return False
+    approvals = open_store(client.approvals, client.identity)
+    approval = find(approvals, str(keys.Approval(settings.name)), Approval)
+    if approval is None or approval.client != client.id or approval.answer != "ready":
+        return False
+    if approval.settings_sha256 != settings.sha256 or approval.task_sha256 != task_sha256:
+        return False
+    return not exists(approvals, str(keys.Revocation(settings.name)))

@@ -75,7 +75,7 @@ class Participation:
         self._describe_evaluation = at_end
         self._save_model = save_model
         self._check_libraries = check_libraries
-        self._checked: set[str] = set()
+        self._libraries_checked: set[str] = set()
         self._active = {agreement.federation: agreement for agreement in client.settings.agreement}
         self._failed: set[str] = set()
         self._refused: set[str] = set()
@@ -87,7 +87,7 @@ class Participation:
         self._ended: list[str] = []
         self._rejected: dict[str, set[int]] = {}
         self._outcome_status = AS_INTENDED
-        self._newest: dict[str, int | None] = {}
+        self._newest_rounds: dict[str, int | None] = {}
         self._has_progressed = False
 
     @property
@@ -142,7 +142,9 @@ class Participation:
 
     def retry(self) -> None:
         """Let the next poll try every federation that has failed or was refused, without waiting."""
-        self._active |= {each.federation: each for each in self.settings.agreement if each.federation in self._refused}
+        for agreement in self.settings.agreement:
+            if agreement.federation in self._refused:
+                self._active[agreement.federation] = agreement
         self._failed.clear()
         self._refused.clear()
         self._problems.clear()
@@ -150,7 +152,8 @@ class Participation:
     def evaluate_ended(self) -> None:
         """Log the evaluation of each finished federation's model on this client's data."""
         for name in self._ended:
-            settings = read_settings(self._client.open_parent(agreed(self._client.settings, name)), name)
+            parent = self._client.open_parent(agreed(self.settings, name))
+            settings = read_settings(parent, name)
             if kind_of(settings).holds_out_rows:
                 self._evaluate(name)
 
@@ -164,9 +167,10 @@ class Participation:
         federations = list(self._active)
         if not self.poll():
             return FAILED
-        status = self._status or self._outcome_status
-        if status:
-            return status
+        if self._status != AS_INTENDED:
+            return self._status
+        if self._outcome_status != AS_INTENDED:
+            return self._outcome_status
         if any(map(self._was_not_averaged, federations)):
             return NOT_AVERAGED
         return AS_INTENDED
@@ -214,7 +218,7 @@ class Participation:
 
     def _find_delay(self, name: str) -> float:
         """Return the seconds until a failure is retried: one during training waits for the time limit."""
-        newest = self._newest.get(name)
+        newest = self._newest_rounds.get(name)
         limit = self._client.time_limit
         with suppress(FedbucketError):
             if newest is not None and is_attempt_running(self._client.state, name, newest, limit):
@@ -237,59 +241,66 @@ class Participation:
         self._require_ledger(agreement)
         finished = find(parent, str(keys.Finished(name)), Finished)
         newest = self._client.models.find_newest(parent, name)
-        is_new_round = self._newest.get(name, -1) != newest
+        is_new_round = name not in self._newest_rounds or self._newest_rounds[name] != newest
         if is_new_round or finished is not None:  # rejections are published before the next model
             self._report_rejections(parent, name)
             self._has_progressed = True
-        self._newest[name] = newest
+        self._newest_rounds[name] = newest
         if finished is not None:
-            erase_working_files(self._client, name)
-            ClientBlocks(self.settings).delete(name)
-            self._report_ending(parent, name, finished)
-            if self._save_model is not None:
-                self._save_model(parent, finished, name)
-            self._ended.append(name)
+            self._finish(parent, name, finished)
             return True
-        if self._check_libraries and name not in self._checked and exists(parent, str(keys.Settings(name))):
+
+        if self._check_libraries and name not in self._libraries_checked and exists(parent, str(keys.Settings(name))):
             self._check_libraries(read_settings(parent, name))
-            self._checked.add(name)
-        # A failure in this process is retried only after the time limit, or it would recur at every poll.
-        # A new process retries at once: the cause may be fixed, and otherwise it must be reported again.
-        retries_at_once = name not in self._failed and (self._is_sole_process or self._failed_earlier(name, newest))
-        if retries_at_once:
-            client = replace(self._client, time_limit=0)
-        else:
-            client = self._client
-        if newest is None:
-            update = None
-        else:
-            update = sweep_federation(client, agreement, logs_waiting=name not in self._failed)
-        self._has_progressed |= update is not None
+            self._libraries_checked.add(name)
+        answer = None
+        if newest is not None:
+            client = self._client_for_attempt(name, newest)
+            answer = sweep_federation(client, agreement, logs_waiting=name not in self._failed)
         self._table_errors.pop(name, None)
-        if isinstance(update, keys.UnmaskAnswer):
+
+        if answer is not None:
+            self._has_progressed = True
             self._failed.discard(name)
-            log.info("%s: %s: shares of the masks uploaded", name, _format_round(parent, name, update.round))
-        elif update is not None:
-            self._failed.discard(name)
-            is_unapproved = is_beyond_approval(client, update.round)
-            if is_unapproved:
-                reason = "this round was not approved"
-            else:
-                reason = "the privacy budget is spent"
-            answer = f"skipped: {reason}" if update.withdrawn else "update uploaded"
-            log.info(
-                "%s: %s: %s%s",
-                name,
-                _format_round(parent, name, update.round),
-                answer,
-                describe_spending(self._client, read_settings(parent, name), after_update=not update.withdrawn),
-            )
+            self._report_answer(parent, name, answer)
         elif name not in self._idle_reported:
             self._report_idle_once(parent, name, newest)
         return False
 
-    def _failed_earlier(self, name: str, newest: int | None) -> bool:
-        return newest is not None and has_failed(self._client.state, name, newest)
+    def _finish(self, parent: Store, name: str, finished: Finished) -> None:
+        erase_working_files(self._client, name)
+        ClientBlocks(self.settings).delete(name)
+        self._report_ending(parent, name, finished)
+        if self._save_model is not None:
+            self._save_model(parent, finished, name)
+        self._ended.append(name)
+
+    def _client_for_attempt(self, name: str, round_: int) -> Client:
+        """Return the client, with a time limit of 0 if it need not wait for an earlier attempt at the round.
+
+        A failure in this process is retried only after the time limit, or it would recur at every poll. A new process
+        retries at once: the cause may be fixed, and otherwise it must be reported again.
+        """
+        if name in self._failed:
+            return self._client
+        if self._is_sole_process or has_failed(self._client.state, name, round_):
+            return replace(self._client, time_limit=0)
+        return self._client
+
+    def _report_answer(self, parent: Store, name: str, answer: keys.Answer | keys.UnmaskAnswer) -> None:
+        round_label = _format_round(parent, name, answer.round)
+        if isinstance(answer, keys.UnmaskAnswer):
+            log.info("%s: %s: shares of the masks uploaded", name, round_label)
+            return
+
+        if not answer.withdrawn:
+            outcome = "update uploaded"
+        elif is_beyond_approval(self._client, answer.round):
+            outcome = "skipped: this round was not approved"
+        else:
+            outcome = "skipped: the privacy budget is spent"
+        spending = describe_spending(self._client, read_settings(parent, name), after_update=not answer.withdrawn)
+        log.info("%s: %s: %s%s", name, round_label, outcome, spending)
 
     def _report_rejections(self, parent: Store, name: str) -> None:
         """Log each rejection of this client's updates once."""
@@ -332,30 +343,36 @@ class Participation:
         self._idle_reported.add(name)
 
     def _answered_elsewhere(self, parent: Store, name: str, round_: int) -> bool:
-        kinds = (False, True)
-        answers = (keys.Answer(name, self._client.settings.id, round_, withdrawn) for withdrawn in kinds)
-        releases = (keys.Release(name, round_, withdrawn) for withdrawn in kinds)
+        answers = [keys.Answer(name, self.settings.id, round_, withdrawn) for withdrawn in (False, True)]
+        releases = [keys.Release(name, round_, withdrawn) for withdrawn in (False, True)]
         is_answered = any(exists(parent, str(key)) for key in answers)
         return is_answered and not any(exists(self._client.state, str(key)) for key in releases)
 
     def _was_not_averaged(self, name: str) -> bool:
+        """Return whether the client's latest answer was a withdrawal, was rejected, or was left out."""
         parsed = [keys.parse(info.key) for info in self._client.state.list(keys.releases(name))]
         releases = [key for key in parsed if isinstance(key, keys.Release)]
         last = max(releases, key=lambda release: release.round, default=None)
         if last is not None and last.withdrawn:
             return True
-        rejected = set() if name in self._ended else self._rejected.get(name, set())
-        if last is not None and {last.round - 1, last.round} & rejected:  # the newest answer may have no receipt yet
-            return True
+        if last is not None and name not in self._ended:
+            rejected_rounds = self._rejected.get(name, set())
+            recent_rounds = {last.round - 1, last.round}  # the newest answer may have no receipt yet
+            if recent_rounds & rejected_rounds:
+                return True
+        ticket = self._read_newest_ticket(name)
+        return ticket is not None and ticket.last not in {None, "averaged"}
+
+    def _read_newest_ticket(self, name: str) -> Ticket | None:
         inbox = self._client.inbox
-        if inbox:
-            listed = [info.key for info in inbox.list(keys.tickets(name))]
-        else:
-            listed = []
-        tickets = [key for key in listed if isinstance(keys.parse(key), keys.Ticket)]
-        if not inbox or not tickets:
-            return False
-        return Ticket.from_bytes(inbox.read(tickets[-1]), tickets[-1]).last not in {None, "averaged"}
+        if inbox is None:
+            return None
+        objects = inbox.list(keys.tickets(name))
+        ticket_keys = [info.key for info in objects if isinstance(keys.parse(info.key), keys.Ticket)]
+        if not ticket_keys:
+            return None
+        newest_key = ticket_keys[-1]
+        return Ticket.from_bytes(inbox.read(newest_key), newest_key)
 
     def _evaluate(self, name: str) -> None:
         """Log the final model's evaluation. A failure is only a warning, because the participation has succeeded."""
@@ -367,7 +384,8 @@ class Participation:
 
     def _require_ledger(self, agreement: Agreement) -> None:
         """Raise LedgerError, before the first round opens, if the agreement needs a privacy ledger and has none."""
-        if not self._has_ledger and set(agreement.mechanisms) - {"none"}:
+        allows_privacy = any(mechanism != "none" for mechanism in agreement.mechanisms)
+        if allows_privacy and not self._has_ledger:
             Ledger(self._client.state, self._client.settings.dataset).read()
             self._has_ledger = True
 
@@ -390,6 +408,7 @@ def describe_spending(client: Client, settings: FederationSettings, *, after_upd
     events = count_events(chain.costs.values())
     spent = epsilon_of_repeated(events, budget.delta)
     spent_if_unmasked = epsilon_of_repeated_without_masks(events, budget.delta)
+
     terms = f"({budget.in_words}){if_masks_fail(spent_if_unmasked, budget.in_words)}"
     total = f"; ε = {spent:.4g} of {budget.epsilon:g} is spent on {dataset!r} {terms}"
     return "; ".join([total, *describe_caveats(client.state, snapshot, chain, budget.delta)])

@@ -50,7 +50,7 @@ def _save_best(folder: Path, parent: Store, federation: str) -> None:
         return
     data = parent.read(str(keys.Model(federation, best.round)), limit=ANY_SIZE)
     path = folder / "best.safetensors"
-    if path.is_file() and path.read_bytes() != data:  # of an earlier federation with this name
+    if path.is_file() and path.read_bytes() != data:  # keep the model of an earlier federation with this name
         path = folder / sha256(data)[:12] / path.name
     path.parent.mkdir(parents=True, exist_ok=True)
     with replacing(path) as draft:
@@ -63,7 +63,7 @@ def _save_final(settings: FederationSettings, folder: Path, parent: Store, finis
     digest = finished.sha256
     key = str(keys.Model(settings.name, finished.round))
     path = folder / "model.safetensors"
-    if path.is_file() and sha256(path.read_bytes()) != digest:  # of an earlier federation with this name
+    if path.is_file() and sha256(path.read_bytes()) != digest:  # keep that of an earlier federation with this name
         path = folder / digest[:12] / path.name
     if path.is_file():
         data = path.read_bytes()
@@ -71,18 +71,22 @@ def _save_final(settings: FederationSettings, folder: Path, parent: Store, finis
         data = parent.read(key, limit=ANY_SIZE)
     if sha256(data) != digest:
         raise InvalidTensorFile("its SHA-256 is not the one in finished.json")
+
     if not path.is_file():
         if not kind.is_fitted(parent, finished.round):
             log.warning("%s: no round has fitted the model, so there is none to save", settings.name)
             return
         path.parent.mkdir(parents=True, exist_ok=True)
-        for file, content in ((path.with_name("federation.json"), settings.to_bytes()), (path, data)):
-            with replacing(file) as draft:
-                draft.write_bytes(content)
+        with replacing(path.with_name("federation.json")) as draft:
+            draft.write_bytes(settings.to_bytes())
+        with replacing(path) as draft:
+            draft.write_bytes(data)
     log.info("%s: the final model is saved in %s", settings.name, path)
+
     findings = read_findings(settings, kind.read_results(parent, finished.round))
-    for text in filter(None, [findings.answer, *findings.context]):
-        log.info("%s: %s", settings.name, one_line(str(text)))
+    for text in (findings.answer, *findings.context):
+        if text:
+            log.info("%s: %s", settings.name, one_line(str(text)))
     for notice in findings.notices:
         level = logging.INFO if notice.severity == "note" else logging.WARNING
         log.log(level, "%s: %s", settings.name, one_line(notice.line))

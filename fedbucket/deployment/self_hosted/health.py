@@ -1,4 +1,4 @@
-"""What a running client tells its own console, and the console's request for another attempt.
+"""A running client's health report for its own console, and the console's request for another attempt.
 
 Both pass through a folder of the user on this machine, never through a bucket: an error can quote the data.
 """
@@ -63,7 +63,8 @@ class HealthFolder:
     def of_client(cls, client_file: Path, environment: Mapping[str, str]) -> Self:
         """Return the folder in the user's XDG state directory."""
         home = Path(environment.get("XDG_STATE_HOME") or Path.home() / ".local/state")
-        return cls(home / "fedbucket/clients" / sha256(bytes(client_file.resolve()))[:_NAME_DIGITS])
+        name = sha256(bytes(client_file.resolve()))[:_NAME_DIGITS]
+        return cls(home / "fedbucket/clients" / name)
 
     def read(self) -> Health | None:
         """Return the last report; None if this user has not run the client on this machine."""
@@ -88,7 +89,8 @@ class HealthFolder:
                 import fcntl
 
                 make_private(self.path)
-                fcntl.flock(stack.enter_context((self.path / "running").open("a")), fcntl.LOCK_SH)
+                lock = stack.enter_context((self.path / "running").open("a"))
+                fcntl.flock(lock, fcntl.LOCK_SH)
             yield
 
     def is_running(self) -> bool:
@@ -128,14 +130,16 @@ class Pauses:
     def __init__(self, folder: HealthFolder, files: Sequence[Path]) -> None:
         self._folder = folder
         self._files = files
-        self._tried = self._seen = self._read_stamps()
+        self._latest_stamps = self._read_stamps()
+        self._stamps_at_last_attempt = self._latest_stamps
         folder.clear_request()
         folder.write(Health())
 
     def report(self, problems: Sequence[Problem], pause: float | None = None) -> Health:
         """Record the end of a poll, after which the client pauses for so many seconds, or ends."""
         now = time.time()
-        health = Health(polled_at=now, next_poll_at=None if pause is None else now + pause, problems=tuple(problems))
+        next_poll_at = None if pause is None else now + pause
+        health = Health(polled_at=now, next_poll_at=next_poll_at, problems=tuple(problems))
         self._folder.write(health)
         return health
 
@@ -148,7 +152,7 @@ class Pauses:
             time.sleep(seconds)
             should_retry = False
         if should_retry or not problems:
-            self._tried = self._read_stamps()
+            self._stamps_at_last_attempt = self._read_stamps()
             self._folder.clear_request()
         self._folder.write(health.model_copy(update={"next_poll_at": None}))
         return should_retry
@@ -157,25 +161,30 @@ class Pauses:
         while seconds > 0:
             time.sleep(min(seconds, SHORTEST_PAUSE))
             seconds -= SHORTEST_PAUSE
-            earlier = self._seen
-            self._seen = self._read_stamps()
-            has_settled = earlier == self._seen  # a table that is still being copied must not be read
-            if self._folder.is_retry_requested() or (has_settled and self._seen != self._tried):
+            earlier = self._latest_stamps
+            self._latest_stamps = self._read_stamps()
+            has_settled = earlier == self._latest_stamps  # a table that is still being copied must not be read
+            has_changed = self._latest_stamps != self._stamps_at_last_attempt
+            if self._folder.is_retry_requested() or (has_changed and has_settled):
                 return True
         return False
 
     def _read_stamps(self) -> _Stamps:
-        return [_read_stamp(path) for file in self._files for path in (file, *_list_children(file))]
+        paths = []
+        for file in self._files:
+            paths += [file, *_list_children(file)]
+        return [_read_stamp(path) for path in paths]
 
 
 def list_watched_files(client: ClientSettings, folder: Path) -> list[Path]:
     """Return a client's local tables and tasks; `folder` is that of its client.toml."""
-    names = [table.data for table in client.list_tables().values()] + [each.task for each in client.agreement]
+    names = [table.data for table in client.list_tables().values()]
+    names += [agreement.task for agreement in client.agreement]
     return [folder / name for name in (*names, "tasks") if "://" not in name]
 
 
 def _list_children(path: Path) -> list[Path]:
-    """Return the shards or tasks in a folder; none if it has too many to look at every second, as one of images has."""
+    """Return the shards or tasks in a folder; none if there are too many to check every second, as with images."""
     try:
         children = list(islice(path.iterdir(), _MOST_CHILDREN + 1))
     except (OSError, ValueError):

@@ -23,7 +23,8 @@ from fedbucket.protocol.stores import Store, exists
 log = logging.getLogger(__name__)
 
 _TRANSIENT = (StoreUnavailable, VersionMismatch, MemoryError, ConnectionError, TimeoutError)
-_SCAN_PAUSE, _SCAN_SHARE = 10.0, 0.01  # the fewest seconds between two scans, and their largest share of the time
+_SCAN_PAUSE = 10.0  # the fewest seconds between two scans
+_SCAN_SHARE = 0.01  # the largest share of the time that scans may take
 _INBOX_GROUP = re.compile(r"\b\d+ clients\b")  # in the message of the aggregator's groups of failed inboxes
 
 
@@ -68,7 +69,8 @@ class _StrayScan:
         for name in federations:
             with suppress(FedbucketError, OSError):  # the poll has reported what cannot be read
                 self._log.check_folders(name)
-        self._due = start + max(_SCAN_PAUSE, (time.monotonic() - start) / _SCAN_SHARE)
+        duration = time.monotonic() - start
+        self._due = start + max(_SCAN_PAUSE, duration / _SCAN_SHARE)
 
 
 def run_parent(
@@ -97,7 +99,8 @@ def run_parent(
         before = cache.progress
         try:
             unfinished = _poll(parent, cache)
-            is_done = _is_done(parent.store, until, bool(cache.newest) and not unfinished)
+            all_finished = bool(cache.newest) and not unfinished
+            is_done = _is_done(parent.store, until, all_finished)
         except StoreUnavailable as error:
             log.warning("%s; retrying at the next poll", error)
             is_clean = False
@@ -109,7 +112,8 @@ def run_parent(
                 return True
         if once:
             return is_clean
-        sleep(pacing.next_pause(cache.progress != before))
+        has_progressed = cache.progress != before
+        sleep(pacing.next_pause(has_progressed))
 
 
 def finish_stopped(parent: Parent, name: str) -> None:
@@ -128,9 +132,8 @@ def find_study(store: Store, study: str) -> str | None:
     """Return the federation that `study` names, with or without its consortium; None if there is none yet."""
     names = list_federations(store)
     if study in names:
-        matches = [study]
-    else:
-        matches = [name for name in names if name.partition(".")[2] == study]
+        return study
+    matches = [name for name in names if name.partition(".")[2] == study]
     if len(matches) > 1:
         raise SettingsError(study, [f"expected one study, got {' and '.join(matches)}: give its full name"])
     return matches[0] if matches else None
@@ -174,9 +177,11 @@ def report_federations(store: Store, names: Collection[str]) -> int:
 
 
 def _describe_failure(outcome: RunOutcome) -> str:
-    if outcome.warning and outcome.rounds:
+    if not outcome.warning:
+        return ending(outcome.rounds, outcome.reason)
+    if outcome.rounds:
         return outcome.warning
-    return ". ".join(filter(None, [ending(outcome.rounds, outcome.reason), outcome.warning]))
+    return f"{ending(outcome.rounds, outcome.reason)}. {outcome.warning}"
 
 
 def _poll(parent: Parent, cache: _PollCache) -> dict[str, list[Failure]]:
@@ -184,23 +189,29 @@ def _poll(parent: Parent, cache: _PollCache) -> dict[str, list[Failure]]:
     store = parent.store
     unfinished = {}
     names = _list_unfinished(store, cache)
-    for consortium in filter(cache.is_consortium.get, cache.is_consortium):
-        parent.heartbeats.send(store, consortium, None, time.time())
+    for folder, is_consortium in cache.is_consortium.items():
+        if is_consortium:
+            parent.heartbeats.send(store, folder, None, time.time())
+
     for name in names:
         failures = _sweep_federation(parent, name)
         newest = parent.models.find_newest(store, name)
-        if cache.newest.get(name, -1) != newest:
-            if keys.consortium_of(name):
-                waiting = "waiting for approvals"
-            else:
-                waiting = "not started yet"
-            log.info("%s: %s", name, waiting if newest is None else f"model {newest} is published")
+        if name not in cache.newest or cache.newest[name] != newest:
+            log.info("%s: %s", name, _describe_progress(name, newest))
         cache.newest[name] = newest
         if not failures and exists(store, str(keys.Finished(name))):
             cache.finished.add(name)
         else:
             unfinished[name] = failures
     return unfinished
+
+
+def _describe_progress(name: str, newest: int | None) -> str:
+    if newest is not None:
+        return f"model {newest} is published"
+    if keys.consortium_of(name):
+        return "waiting for approvals"
+    return "not started yet"
 
 
 def _list_unfinished(store: Store, cache: _PollCache) -> list[str]:
@@ -213,7 +224,10 @@ def _list_unfinished(store: Store, cache: _PollCache) -> list[str]:
                 cache.is_consortium[folder] = True
             else:
                 continue
-        names += list_studies(store, folder) if cache.is_consortium[folder] else [folder]
+        if cache.is_consortium[folder]:
+            names += list_studies(store, folder)
+        else:
+            names.append(folder)
     return [name for name in names if name not in cache.finished]
 
 
@@ -231,11 +245,13 @@ def _flatten(error: Exception, *, in_inbox: bool) -> Iterator[Failure]:
     A failure in a client's inbox is never permanent: that client also polls, and must not be able to stop the parent.
     """
     if isinstance(error, ExceptionGroup):
+        is_inbox_group = _INBOX_GROUP.search(error.message) is not None
         for inner in error.exceptions:
-            yield from _flatten(inner, in_inbox=in_inbox or bool(_INBOX_GROUP.search(error.message)))
+            yield from _flatten(inner, in_inbox=in_inbox or is_inbox_group)
     else:
         notes = "".join(f" ({note})" for note in getattr(error, "__notes__", ()))
-        yield Failure(_describe_error(error) + notes, not in_inbox and not isinstance(error, _TRANSIENT))
+        is_transient = in_inbox or isinstance(error, _TRANSIENT)
+        yield Failure(_describe_error(error) + notes, is_permanent=not is_transient)
 
 
 def _describe_error(error: Exception) -> str:
@@ -249,16 +265,22 @@ def _describe_error(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"
 
 
+def _is_blocked(failures: list[Failure]) -> bool:
+    return any(failure.is_permanent for failure in failures)
+
+
 def _report_failures(unfinished: dict[str, list[Failure]]) -> None:
     """Log each failure, or raise FedbucketError if no federation can advance."""
-    if unfinished and all(any(each.is_permanent for each in failures) for failures in unfinished.values()):
-        causes = [f"{name}: {each.message}" for name, failures in unfinished.items() for each in failures]
-        raise FedbucketError(
-            "\n".join([*causes, "Retrying cannot fix this. Fix the cause and rerun: the run resumes."])
-        )
+    if unfinished and all(map(_is_blocked, unfinished.values())):
+        lines = []
+        for name, failures in unfinished.items():
+            lines += [f"{name}: {failure.message}" for failure in failures]
+        lines.append("Retrying cannot fix this. Fix the cause and rerun: the run resumes.")
+        raise FedbucketError("\n".join(lines))
+
     for name, failures in unfinished.items():
-        for each in failures:
-            if each.is_permanent:
-                log.error("%s: %s; this federation is blocked until that is fixed", name, each.message)
+        for failure in failures:
+            if failure.is_permanent:
+                log.error("%s: %s; this federation is blocked until that is fixed", name, failure.message)
             else:
-                log.warning("%s: %s; retrying at the next poll", name, each.message)
+                log.warning("%s: %s; retrying at the next poll", name, failure.message)

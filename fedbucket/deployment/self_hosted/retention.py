@@ -6,7 +6,7 @@ interruption. At a client, it removes the releases of closed rounds, after recor
 and the checkpoints and embeddings of ended federations, which are derived from rows without noise.
 
 This module is separate from the handlers, which are deployed and remove nothing. Elsewhere, the doctor removes its own
-probes, and a local run removes files that a power failure truncated (`runs.bucket`).
+probes, and a local run removes files that a power failure truncated.
 """
 
 import logging
@@ -42,16 +42,20 @@ def list_removable_updates(store: Store, federation: str, before: int) -> dict[i
             case keys.Answer(name, client, round_, withdrawn=False) if name == federation:
                 by_round[round_].append(info)
                 newest[client] = max(round_, newest.get(client, 0))
-    if exists(store, str(keys.Finished(federation))):
-        kept = set()
-    else:
-        kept = set(newest.values())
+
+    needed_rounds = set()
+    if not exists(store, str(keys.Finished(federation))):
+        needed_rounds = set(newest.values())
     models = {keys.parse(info.key) for info in store.list(keys.models(federation))}
-    closed = [round_ for round_ in sorted(by_round) if round_ < before and keys.Model(federation, round_ + 1) in models]
-    selected = {
-        round_: _select_recorded(store, federation, round_, by_round[round_]) for round_ in closed if round_ not in kept
-    }
-    return {round_: updates for round_, updates in selected.items() if updates}
+
+    removable = {}
+    for round_ in sorted(by_round):
+        is_closed = keys.Model(federation, round_ + 1) in models
+        if round_ < before and is_closed and round_ not in needed_rounds:
+            updates = _select_recorded(store, federation, round_, by_round[round_])
+            if updates:
+                removable[round_] = updates
+    return removable
 
 
 def prune(store: PrunableStore, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> int:
@@ -83,7 +87,9 @@ def list_removable_releases(state: Store, parent: Store, federation: str) -> dic
         if isinstance(key, keys.Release) and not key.withdrawn:
             releases[key.round] = info
     open_round = newest_model(parent, federation) or 0
-    return {round_: info for round_, info in releases.items() if round_ < min(open_round, max(releases))}
+    newest_release = max(releases, default=0)
+    first_kept_round = min(open_round, newest_release)
+    return {round_: info for round_, info in releases.items() if round_ < first_kept_round}
 
 
 def prune_releases(state: PrunableStore, dataset: str, releases: Collection[ObjectInfo]) -> None:
@@ -92,8 +98,12 @@ def prune_releases(state: PrunableStore, dataset: str, releases: Collection[Obje
     Raises:
         LedgerError: a release has no entry in that ledger; nothing was removed.
     """
-    entries = [open_weights(state, info.key, info.version).layout.metadata.get(ENTRY) for info in releases]
-    if charges := [entry for entry in entries if entry is not None]:  # without privacy there is no ledger
+    charges = []
+    for info in releases:
+        metadata = open_weights(state, info.key, info.version).layout.metadata
+        if ENTRY in metadata:
+            charges.append(metadata[ENTRY])
+    if charges:  # without privacy there is no ledger
         Ledger(state, dataset).note_pruned(charges)
     for info in releases:
         state.remove(info.key)
@@ -118,18 +128,18 @@ def erase_working_files(client: Client, name: str, has_ended: Callable[[str], bo
             continue
         try:
             remove_files(client.erasable_state, files)
-        except StoreError:  # private state may deny deletion on purpose, and the study's other steps must go on
+        except StoreError:  # private state may deny deletion on purpose, and the study's other steps must continue
             _warn_once(client.state.url, federation)
 
 
 def remove_files(state: PrunableStore, files: list[ObjectInfo]) -> None:
-    """Delete what `list_working_files` has found."""
+    """Delete files from `list_working_files`."""
     for info in files:
         state.remove(info.key)
 
 
 def remove_heartbeats(store: PrunableStore, heartbeats: Sequence[ObjectInfo]) -> int:
-    """Delete what `list_old_heartbeats` has found, as far as the caller may, and return their number."""
+    """Delete the heartbeats that the caller has permission to delete, and return their number."""
     removed = 0
     for info in heartbeats:
         with suppress(Refused):  # an operator may have the permission for updates/ only
@@ -146,22 +156,21 @@ def _warn_once(state: str, federation: str) -> None:
 
 def _select_recorded(store: Store, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> list[ObjectInfo]:
     record = read_pruned(store, federation, round_)
-    if record:
-        names = {removed.key for removed in record.removed}
-    else:
-        names = {update.key for update in updates}
+    if record is None:
+        return list(updates)
+    names = {removed.key for removed in record.removed}
     return [update for update in updates if update.key in names]
 
 
 def _build_pruned_record(store: Store, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> Pruned:
     key = str(keys.Cohort(federation, round_))
-    members = {member.key: member for member in Cohort.from_bytes(store.read(key), key).members}
+    cohort = Cohort.from_bytes(store.read(key), key)
+    members = {member.key: member for member in cohort.members}
     removed = []
     for update in updates:
         try:
-            removed.append(
-                RemovedUpdate(key=update.key, size=update.size, sha256=_digest_update(store, update, members))
-            )
+            digest = _digest_update(store, update, members)
+            removed.append(RemovedUpdate(key=update.key, size=update.size, sha256=digest))
         except Refused as error:  # an unreadable update cannot have been averaged
             if update.key in members:
                 raise
