@@ -19,8 +19,11 @@ def find_azurite() -> Path | None:
     """Return the script of Azurite's blob service; None if it or Node.js is missing."""
     if shutil.which("node") is None:
         return None
-    scripts = (folder / _BLOB_SERVICE for folder in (_IN_CHECKOUT, _user_folder()))
-    return next(filter(Path.is_file, scripts), None)
+    for folder in (_IN_CHECKOUT, _user_folder()):
+        script = folder / _BLOB_SERVICE
+        if script.is_file():
+            return script
+    return None
 
 
 def format_azurite_command() -> str:
@@ -49,4 +52,5 @@ def require_azure_tools() -> None:
 
 
 def _user_folder() -> Path:
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").resolve() / "fedbucket/azurite"
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    return cache.resolve() / "fedbucket/azurite"

@@ -23,10 +23,10 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
 
 _QUEUE = "objects"
-_TIMER = 5.0  # seconds between two firings; a real cloud uses minutes, because each sweep costs money
-_EVERY = "1"  # seconds between the polls of the client on its own hardware
+_TIMER_SECONDS = 5.0  # between two firings; a real cloud uses minutes, because each sweep costs money
+_POLL_SECONDS = "1"  # of the client on its own hardware
 _ONE_THREAD = {"OMP_NUM_THREADS": "1"}  # as in a local run, so that torch adds its sums in the same order
-_PARENTS = 2  # instances of the parent's function in Google Cloud: they race, as they do there
+_PARENT_INSTANCES = 2  # in Google Cloud, so that instances race as they do there
 
 
 class Functions:
@@ -39,7 +39,7 @@ class Functions:
         timer: seconds between two firings of each timer.
 
     Attributes:
-        processes: those of the parent and of each client, once they run.
+        processes: the running processes, by party.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Functions:
         folder: Path,
         logs: Path,
         router: Router,
-        timer: float = _TIMER,
+        timer: float = _TIMER_SECONDS,
     ) -> None:
         self.processes: dict[str, list[Process]] = {}
         self._placement = placement
@@ -63,22 +63,22 @@ class Functions:
     def running(self, published: FederationSettings) -> Iterator[None]:
         """Run all functions within the context. The clients pin the `published` settings."""
         with ExitStack() as running:
-            with ThreadPoolExecutor(os.cpu_count()) as starting:
-                for _ in starting.map(lambda start: start(running), self._parties(published)):
-                    pass
+            with ThreadPoolExecutor(os.cpu_count()) as pool:
+                starts = pool.map(lambda start: start(running), self._list_starters(published))
+                list(starts)  # waits for all parties, and raises the first error
             yield
 
-    def _parties(self, published: FederationSettings) -> Iterator[Callable[[ExitStack], None]]:
+    def _list_starters(self, published: FederationSettings) -> Iterator[Callable[[ExitStack], None]]:
         """Yield the function that starts each party."""
-        parent = {"FEDBUCKET_PARENT": format_toml(self._placement.parent_settings())}
-        yield partial(self._start, "parent", self._placement.parent, self._placement.parent_bucket, parent)
+        parent_variables = {"FEDBUCKET_PARENT": format_toml(self._placement.parent_settings())}
+        yield partial(self._start, "parent", self._placement.parent, self._placement.parent_bucket, parent_variables)
         for client, place in self._placement.places.items():
-            own = self._placement.client_settings(client, published)
-            if place == "own hardware" or own.inbox is None:
-                yield partial(self._start_own, client, own)
+            settings = self._placement.client_settings(client, published)
+            if place == "own hardware" or settings.inbox is None:
+                yield partial(self._start_polling_client, client, settings)
             else:
-                variables = {"FEDBUCKET_CLIENT": format_toml(own), **self._placement.secrets(client)}
-                yield partial(self._start, client, place, own.inbox, variables)
+                variables = {"FEDBUCKET_CLIENT": format_toml(settings), **self._placement.secrets(client)}
+                yield partial(self._start, client, place, settings.inbox, variables)
 
     def _start(self, party: str, cloud: Cloud, bucket: str, variables: Mapping[str, str], running: ExitStack) -> None:
         """Start a party's functions with its bucket and its timer as their triggers."""
@@ -86,7 +86,7 @@ class Functions:
         environment = {**self._environment, **variables, "HF_HOME": _find_model_cache()}
         environment |= _lease_scratch(running)
         log = self._logs / f"{party}.log"
-        instances = _PARENTS if party == "parent" else 1
+        instances = _PARENT_INSTANCES if party == "parent" else 1
         self.processes[party] = start_functions(
             source, cloud, bucket, environment, log, self._router, self._timer, running, instances
         )
@@ -94,23 +94,27 @@ class Functions:
     def _unpack(self, cloud: Cloud, party: str) -> Path:
         """Return the folder of a function: its package, unpacked."""
         side = "parent" if party == "parent" else "client"
-        tables = self._placement.federation.settings.uses_sums
-        tasks = [] if side == "parent" or tables else [self._placement.task(party)]
-        zips = package(cloud, self._folder / "zips" / party, tasks, tables=tables)
-        with ZipFile(next(path for path in zips if path.stem.endswith(side))) as content:
+        uses_sums = self._placement.federation.settings.uses_sums
+        tasks = []
+        if side == "client" and not uses_sums:
+            tasks.append(self._placement.task(party))
+        zip_folder = self._folder / "zips" / party
+        package(cloud, zip_folder, tasks, tables=uses_sums)
+        with ZipFile(zip_folder / f"{cloud}-{side}.zip") as content:
             content.extractall(self._folder / party)
         return self._folder / party
 
-    def _start_own(self, client: str, settings: ClientSettings, running: ExitStack) -> None:
+    def _start_polling_client(self, client: str, settings: ClientSettings, running: ExitStack) -> None:
         """Start a client on its own hardware: a process that polls for new models."""
         folder = self._folder / client
         folder.mkdir(parents=True)
         (agreement,) = settings.agreement
         if agreement.task not in BUILT_IN:
-            in_place = agreement.model_copy(update={"task": str(self._placement.task(client))})
-            settings = settings.model_copy(update={"agreement": (in_place,)})
+            local_agreement = agreement.model_copy(update={"task": str(self._placement.task(client))})
+            settings = settings.model_copy(update={"agreement": (local_agreement,)})
         (folder / "client.toml").write_text(format_toml(settings), encoding="utf-8")
-        program = ("fedbucket", "client", "run", str(folder / "client.toml"), "--every", _EVERY)
+
+        program = ("fedbucket", "client", "run", str(folder / "client.toml"), "--every", _POLL_SECONDS)
         log = self._logs / f"{client}.log"
         environment = {**self._environment, **self._placement.secrets(client), **_lease_scratch(running)}
         process = Process(client, until_end_of_input(*program), environment, log=log)
@@ -129,7 +133,7 @@ def start_functions(
     instances: int = 1,
 ) -> list[Process]:
     """Start the functions of an unpacked package, triggered by `bucket` and by a timer every `period` seconds."""
-    name = bucket.partition("://")[2]
+    _, _, name = bucket.partition("://")
     if cloud == "gcp":
         host = running.enter_context(gcp_function(source, "on_object", environment, log, instances))
         timer = running.enter_context(gcp_function(source, "on_timer", environment, log))

@@ -32,8 +32,8 @@ from fedbucket.reports.content.bucket import read_bucket
 from fedbucket.reports.content.run_summary import parse_run_summary, write_run_summary
 from fedbucket.reports.runs.folder import FederationFolder
 
-_POLL = 0.2  # seconds between two reads of the logs while nothing is created
-_STALL = 90.0  # seconds without progress after an error, in which a function has been retried many times
+_POLL_SECONDS = 0.2  # between two reads of the logs while nothing is created
+_STALL_SECONDS = 90.0  # without progress after an error; a function has been retried many times by then
 
 
 class LocalCloud:
@@ -58,7 +58,7 @@ class LocalCloud:
         self._events: SimpleQueue[ObjectCreated] = SimpleQueue()
         self._processes: list[Process] = []
         self._logs = LogFollower(run.logs)
-        self._started = 0.0
+        self._started_at = 0.0
 
     @property
     def parent_bucket(self) -> str:
@@ -74,14 +74,17 @@ class LocalCloud:
         with ExitStack() as stack:
             router = stack.enter_context(Router(dead_letters=run.dead_letters))
             (emulator,) = stack.enter_context(running_storage(placement, run, router, self._events.put))
-            stack.callback(lambda: results.keep(placement, run) if emulator.ended is None else None)
+            stack.callback(self._copy_buckets, emulator)
             self.variables = list_variables([emulator])
             functions = Functions(placement, self.variables, run.path / "functions", run.logs, router)
             stack.enter_context(functions.running(settings))
-            self._processes = [emulator, *(process for party in functions.processes.values() for process in party)]
+            self._processes = [emulator]
+            for processes in functions.processes.values():
+                self._processes += processes
+
             self._write_user_files()
             self._narrator = Narrator(open_store(self.parent_bucket), settings)
-            self._started = time.time()
+            self._started_at = time.time()
             rounds.start(open_store(self.parent_bucket), settings, self._model)
             yield
 
@@ -91,22 +94,25 @@ class LocalCloud:
         Raises:
             RunStopped: a process has died or, with `stops_on_failure`, an error has halted the federation.
         """
-        finished = str(keys.Finished(self.federation.settings.name))
+        finished_key = str(keys.Finished(self.federation.settings.name))
         failed_at = None
         event = None
-        while event is None or event.key != finished:
+        while event is None or event.key != finished_key:
             with suppress(Empty):
-                event = self._events.get(timeout=_POLL)
+                event = self._events.get(timeout=_POLL_SECONDS)
                 line = self._narrator.describe(event)
                 if line is not None:
                     self._say(line)
                 if isinstance(keys.parse(event.key), keys.Model):
                     failed_at = None
+
             for is_error, line in self._logs.read_new():
                 self._say(line)
                 if is_error and failed_at is None:
                     failed_at = time.monotonic()
-            if stops_on_failure and failed_at is not None and time.monotonic() - failed_at > _STALL:
+
+            is_stalled = failed_at is not None and time.monotonic() - failed_at > _STALL_SECONDS
+            if stops_on_failure and is_stalled:
                 raise RunStopped(f"the error above has halted the federation; the logs are in {self._run.logs}")
             for process in self._processes:
                 if process.ended is not None:
@@ -120,8 +126,9 @@ class LocalCloud:
         emulated = {"emulated": {"parent": self._placement.parent, "clients": self._placement.places}}
         if not federation.settings.is_external:
             with Pool(federation, run) as pool:
-                results.write_rounds(federation, run, pool, self._started)
+                results.write_rounds(federation, run, pool, self._started_at)
                 return write_results(federation, run, pool, Progress(None, 0), emulated)
+
         content, lines = read_bucket(open_store(self.parent_bucket), federation.settings.name)  # the copy has no times
         summary = parse_run_summary(content)
         assert summary.rounds is not None
@@ -134,6 +141,10 @@ class LocalCloud:
         write_run_summary(run.summary, summary)
         write_report(run)
         return summary.to_dict()
+
+    def _copy_buckets(self, emulator: Process) -> None:
+        if emulator.ended is None:  # the buckets of a dead emulator are lost
+            results.keep(self._placement, self._run)
 
     def _write_user_files(self) -> None:
         """Write the environment and, for users' scripts, each client's settings with a scratch ledger."""
@@ -150,5 +161,7 @@ class LocalCloud:
             pinned = {"parent": self.parent_bucket, "settings_sha256": settings.sha256}
             if agreement.key is not None and not agreement.key.startswith("env:"):
                 pinned["key"] = str(self.federation.client_folder / agreement.key)
-            own = self._placement.isolate_client(name, agreement.model_copy(update=pinned), run.state(name).url)
-            (run.client_files / f"{name}.toml").write_text(format_toml(own), encoding="utf-8")
+            client_settings = self._placement.isolate_client(
+                name, agreement.model_copy(update=pinned), run.state(name).url
+            )
+            (run.client_files / f"{name}.toml").write_text(format_toml(client_settings), encoding="utf-8")

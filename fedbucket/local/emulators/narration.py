@@ -7,6 +7,7 @@ from pathlib import Path
 from fedbucket.local.emulators.results import parse_log_line
 from fedbucket.protocol import keys
 from fedbucket.protocol.endings import VOID_REASONS
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import final_reason, open_model, participants
 from fedbucket.protocol.records import Receipt, Summary
 from fedbucket.protocol.settings import FederationSettings
@@ -36,7 +37,8 @@ class Narrator:
             return self._describe_model(key)
         if isinstance(key, keys.Ticket | keys.Answer | keys.Receipt | keys.UnmaskRequest | keys.Summary):
             text = self._describe_step(key)
-            return text and f"{self._name_round(key.round)}: {text}"
+            if text is not None:
+                return f"{self._name_round(key.round)}: {text}"
         return None
 
     def _describe_model(self, key: keys.Model) -> str:
@@ -50,14 +52,16 @@ class Narrator:
 
     def _describe_step(self, key: keys.Key) -> str | None:
         match key:
-            case keys.Ticket() if self._count("ticket", key.round) == 1:
-                return f"clients triggered: {some(participants(self._parent, self._settings, key.round), 6)}"
-            case keys.UnmaskRequest() if self._count("request", key.round) == 1:
+            case keys.Ticket() if self._increment("ticket", key.round) == 1:
+                clients = participants(self._parent, self._settings, key.round)
+                return f"clients triggered: {some(clients, 6)}"
+            case keys.UnmaskRequest() if self._increment("request", key.round) == 1:
                 return "clients asked to unmask the sum"
             case keys.Answer():
                 return self._describe_ignored(key)
             case keys.Receipt():
-                return self._describe_receipt(Receipt.from_bytes(self._parent.read(str(key)), str(key)))
+                receipt = Receipt.from_bytes(self._parent.read(str(key)), str(key))
+                return self._describe_receipt(receipt)
             case keys.Summary():
                 summary = Summary.from_bytes(self._parent.read(str(key)), str(key))
                 return _describe_summary(summary, self._settings.asked)
@@ -67,7 +71,8 @@ class Narrator:
         is_repeated = key in self._answers
         self._answers.add(key)
         if is_repeated and key.round <= self._open_round:
-            return f"warning: {key.client} overwrote its upload, which a real bucket refuses. The first verdict stands"
+            sentence = f"{key.client} overwrote its upload, which a real bucket refuses"
+            return Notice("unused-update", sentence, detail="The first verdict stands").line
         if key.round < self._open_round:
             return f"upload of {key.client} ignored: the round has closed"
         return None
@@ -77,9 +82,11 @@ class Narrator:
             return f"{receipt.client} skips the round"
         if receipt.outcome == "rejected":
             return f"upload of {receipt.client} rejected, {receipt.code}: {receipt.detail}"
-        return f"upload of {receipt.client} recorded ({self._count('update', receipt.round)} of {self._settings.asked})"
+        recorded = self._increment("update", receipt.round)
+        return f"upload of {receipt.client} recorded ({recorded} of {self._settings.asked})"
 
-    def _count(self, kind: str, round_: int) -> int:
+    def _increment(self, kind: str, round_: int) -> int:
+        """Count one more event of this kind in a round, and return the new count."""
         self._counts[kind, round_] += 1
         return self._counts[kind, round_]
 
@@ -103,7 +110,7 @@ class LogFollower:
     def __init__(self, logs: Path) -> None:
         self._logs = logs
         self._offsets: Counter[Path] = Counter()
-        self._seen: set[str] = set()
+        self._reported_lines: set[str] = set()
 
     def read_new(self) -> Iterator[tuple[bool, str]]:
         """Yield whether each new message is an error, and its line. A retry's identical message is left out."""
@@ -120,7 +127,9 @@ class LogFollower:
             severity = record.get("severity")
             message = str(record.get("message"))
             is_ours = str(record.get("logger")).startswith("fedbucket")
+            if not is_ours or severity not in {"WARNING", "ERROR"} or _REJECTION in message:
+                continue
             line = f"{str(severity).lower()} from {party}: {message}"
-            if is_ours and severity in {"WARNING", "ERROR"} and _REJECTION not in message and line not in self._seen:
-                self._seen.add(line)
+            if line not in self._reported_lines:
+                self._reported_lines.add(line)
                 yield severity == "ERROR", line

@@ -17,7 +17,7 @@ from fedbucket.reports.runs.folder import FederationFolder
 
 Cloud = Literal["gcp", "azure"]
 Place = Literal["gcp", "azure", "own hardware"]
-_BUCKETS = {"gcp": f"{GOOGLE.name}://", "azure": f"{AZURE.name}://{ACCOUNT}/", "own hardware": "s3://"}
+_URL_PREFIXES = {"gcp": f"{GOOGLE.name}://", "azure": f"{AZURE.name}://{ACCOUNT}/", "own hardware": "s3://"}
 KEY = "FEDBUCKET_KEY"  # the variable with a client's private key for secure aggregation
 TIME_LIMIT = 60  # seconds that a function may run; short, because the sweep waits that long for a killed one
 
@@ -53,7 +53,7 @@ class Placement:
     @property
     def parent_bucket(self) -> str:
         """The URL of the parent bucket."""
-        return _BUCKETS[self.parent] + self.parent_name
+        return _URL_PREFIXES[self.parent] + self.parent_name
 
     def inbox(self, client: str) -> str | None:
         """The URL of the client's bucket for tickets; on its own hardware it has none."""
@@ -73,23 +73,27 @@ class Placement:
         """Yield the URLs of all buckets."""
         yield self.parent_bucket
         for client in self.places:
-            yield from filter(None, (self.inbox(client), self.state(client), self.data(client)))
+            inbox = self.inbox(client)
+            if inbox is not None:
+                yield inbox
+            yield self.state(client)
+            yield self.data(client)
 
     def settings(self) -> FederationSettings:
-        """Return what the parent publishes here: the federation's settings with these inboxes."""
+        """Return the federation's settings with the emulated inboxes, as the parent publishes them."""
         content = self.federation.settings.model_dump(mode="json")
         for entry in content["client"]:
             entry["inbox"] = self.inbox(entry["id"])
         return validate(FederationSettings, content, "federation.toml")
 
     def parent_settings(self) -> ParentSettings:
-        """Return what the parent's functions find in their environment."""
+        """Return the settings of the parent's functions."""
         return ParentSettings(bucket=self.parent_bucket, time_limit=TIME_LIMIT)
 
     def client_settings(self, client: str, published: FederationSettings) -> ClientSettings:
-        """Return what a client's functions find in their environment: its own settings, in these buckets."""
-        own = self.federation.clients[client]
-        agreement = own.agreement_on(published.name)
+        """Return the settings of a client's functions, pointed at the emulated buckets."""
+        original = self.federation.clients[client]
+        agreement = original.agreement_on(published.name)
         if agreement is None:
             raise SettingsError(f"{client}.toml", [f"agreement: expected one on {published.name}"])
         if agreement.task in BUILT_IN:
@@ -99,14 +103,15 @@ class Placement:
         pinned = {"parent": self.parent_bucket, "settings_sha256": published.sha256, "task": task}
         if agreement.key is not None:
             pinned["key"] = f"env:{KEY}"
-        if own.encoder:
-            paths = {"encoder": str(self.federation.client_folder / own.encoder)}
-        else:
-            paths = {}
+
+        paths = {}
+        if original.encoder:
+            paths["encoder"] = str(self.federation.client_folder / original.encoder)
         if any(self.data_objects(client)):
             paths["data"] = f"{self.data(client)}/{self.data_file(client).name}"
         elif self.data_file(client).exists():
             paths["data"] = str(self.data_file(client))
+
         isolated = self.isolate_client(client, agreement.model_copy(update=pinned), self.state(client))
         return isolated.model_copy(update={**paths, "time_limit": TIME_LIMIT})
 
@@ -117,7 +122,7 @@ class Placement:
         return self.federation.clients[client].model_copy(update={**cleared, **emulated})
 
     def secrets(self, client: str) -> dict[str, str]:
-        """Return what a secret manager has for the client's functions, by the name of the variable."""
+        """Return the environment variables that a secret manager would give the client's functions."""
         agreement = self.federation.clients[client].agreement_on(self.federation.settings.name)
         if agreement is None or agreement.key is None:
             return {}
@@ -142,7 +147,8 @@ class Placement:
         else:
             files = sorted(path for path in root.rglob("*") if path.is_file())
         objects = {path.relative_to(root.parent).as_posix(): path for path in files}
-        if all(map(is_key, objects)) and (table is None or table.encoder is None):
+        has_encoder = table is not None and table.encoder is not None
+        if not has_encoder and all(map(is_key, objects)):
             yield from objects.items()
 
     def task(self, client: str) -> Path:
@@ -150,5 +156,5 @@ class Placement:
         agreement = self.federation.clients[client].agreement_on(self.federation.settings.name)
         return task_file(self.federation.client_folder, agreement.task if agreement else "")
 
-    def _bucket(self, client: str, what: str) -> str:
-        return f"{_BUCKETS[self.places[client]]}{what}-{client}"
+    def _bucket(self, client: str, purpose: str) -> str:
+        return f"{_URL_PREFIXES[self.places[client]]}{purpose}-{client}"

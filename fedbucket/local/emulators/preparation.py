@@ -43,9 +43,13 @@ def prepare_run(
             if federation.local.test is not None:
                 pool.call("check_test_set")
             model = pool.call("first_model", init.resolve() if init else None)
-    for text in filter(None, [describe_learned_columns(settings), describe_noise_level(settings, model)]):
-        note(text)
-    for notice in (*check_noise(settings, model), *list_launch_notices(settings, with_terms=settings.is_external)):
+
+    for text in (describe_learned_columns(settings), describe_noise_level(settings, model)):
+        if text:
+            note(text)
+    noise_notices = check_noise(settings, model)
+    launch_notices = list_launch_notices(settings, with_terms=settings.is_external)
+    for notice in (*noise_notices, *launch_notices):
         note(notice.line)
     return federation, model
 
@@ -54,6 +58,6 @@ def _refuse_real_buckets(federation: FederationFolder) -> None:
     sources = {"local.toml": [federation.local.test]}
     sources |= {f"{name}.toml": [client.data, client.encoder] for name, client in federation.clients.items()}
     for file, values in sources.items():
-        for source in filter(None, values):
-            if in_bucket(source) and not source.startswith("file:"):
+        for source in values:
+            if source and in_bucket(source) and not source.startswith("file:"):
                 raise SettingsError(file, [f"{source}: the emulators reach no real bucket: name a local copy"])

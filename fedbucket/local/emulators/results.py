@@ -40,13 +40,14 @@ def write_rounds(federation: FederationFolder, run: RunFolder, pool: Executor, b
         if line.get("outcome") == "done" and "round" in line:
             ended = datetime.fromisoformat(line["time"]).timestamp()
             journal.span(line["round"], line["step"], line.get("client"), ended - line["seconds"], ended)
-    made = range(newest_model(run.parent, settings.name) or 0)
+
+    closed_rounds = range(newest_model(run.parent, settings.name) or 0)
+    evaluations = []
     if federation.local.test is not None:
-        tested = [pool.submit("evaluate", round_ + 1) for round_ in made]
-    else:
-        tested = []
-    for round_ in made:
-        journal.close(round_, value_of(tested[round_]) if tested else {})
+        evaluations = [pool.submit("evaluate", round_ + 1) for round_ in closed_rounds]
+    for round_ in closed_rounds:
+        metrics = value_of(evaluations[round_]) if evaluations else {}
+        journal.close(round_, metrics)
 
 
 def seconds_to_model(created: Mapping[str, float], federation: str) -> list[float]:
@@ -55,12 +56,18 @@ def seconds_to_model(created: Mapping[str, float], federation: str) -> list[floa
     Args:
         created: the creation time of each key of the parent bucket, in seconds on any clock.
     """
-    last: dict[int, float] = {}
-    for name, when in created.items():
-        if isinstance(key := keys.parse(name), keys.Answer):
-            last[key.round] = max(when, last.get(key.round, when))
-    models = {round_: created.get(str(keys.Model(federation, round_ + 1))) for round_ in sorted(last)}
-    return [round(made - last[round_], 3) for round_, made in models.items() if made is not None]
+    last_upload: dict[int, float] = {}
+    for name, created_at in created.items():
+        key = keys.parse(name)
+        if isinstance(key, keys.Answer):
+            last_upload[key.round] = max(created_at, last_upload.get(key.round, created_at))
+
+    delays = []
+    for round_, uploaded_at in sorted(last_upload.items()):
+        published_at = created.get(str(keys.Model(federation, round_ + 1)))
+        if published_at is not None:
+            delays.append(round(published_at - uploaded_at, 3))
+    return delays
 
 
 def final_model(run: RunFolder) -> str:
@@ -81,10 +88,10 @@ def parse_log_line(text: str) -> Iterator[dict[str, Any]]:
     """Yield the JSON records in one line. Processes that share a log can write several into the same line."""
     while text.startswith("{"):
         try:
-            found, end = json.JSONDecoder().raw_decode(text)
+            record, end = json.JSONDecoder().raw_decode(text)
         except json.JSONDecodeError:
             return
-        yield found
+        yield record
         text = text[end:]
 
 

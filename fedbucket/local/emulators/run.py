@@ -1,6 +1,7 @@
 """`fedbucket run --emulators`: a federation across the emulated clouds, compared with the same in one process."""
 
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -66,21 +67,23 @@ def run_emulated(
     with claim_folder(run, keep_earlier=False):
         published, model = prepare_run(placement, run, init, progress.note)
         started = time.time()
-        watch = Watch(
-            placement.parent_bucket.partition("://")[2],
-            progress,
-            lambda round_: participants(open_store(placement.parent_bucket), published.settings, round_),
-        )
+
+        def list_participants(round_: int) -> Sequence[str]:
+            return participants(open_store(placement.parent_bucket), published.settings, round_)
+
+        _, _, bucket_name = placement.parent_bucket.partition("://")
+        watch = Watch(bucket_name, progress, list_participants)
         _run_to_end(placement, run, model, watch, chaos)
         progress.end()
-        more = {
+
+        extra_fields = {
             "emulated": {"parent": parent, "clients": placement.places},
             "last_upload_to_model_seconds": results.seconds_to_model(watch.created, folder.settings.name),
             **_compare_with_local(folder, run, model, progress),
         }
         with Pool(published, run) as pool:
             results.write_rounds(published, run, pool, started)
-            return run, write_results(published, run, pool, progress, more)
+            return run, write_results(published, run, pool, progress, extra_fields)
 
 
 def _choose_placement(folder: FederationFolder, parent: Cloud, progress: Progress) -> Placement:
@@ -95,8 +98,9 @@ def _choose_placement(folder: FederationFolder, parent: Cloud, progress: Progres
 def _run_to_end(placement: Placement, run: EmulatedRun, model: bytes, watch: Watch, chaos: int | None) -> None:
     """Run the storage, the functions and the router until the federation ends, and copy the buckets."""
     settings = placement.settings()
+    faults = None if chaos is None else Chaos(chaos)
     with (
-        Router(None if chaos is None else Chaos(chaos), dead_letters=run.dead_letters) as router,
+        Router(faults, dead_letters=run.dead_letters) as router,
         running_storage(placement, run, router, watch.saw) as emulators,
     ):
         functions = Functions(placement, list_variables(emulators), run.path / "functions", run.logs, router)
@@ -115,8 +119,8 @@ def _compare_with_local(folder: FederationFolder, run: RunFolder, model: bytes, 
     with lock_run(embedded), Pool(folder, embedded) as pool:
         LocalFederation(folder, embedded, pool, Queue(None), Progress(None, 0)).run(model)
     lines = read_rounds(embedded.rounds)
-    same = results.final_model(run) == results.final_model(embedded)
+    is_same_model = results.final_model(run) == results.final_model(embedded)
     return {
-        "same_model_as_embedded": same if folder.settings.guarantee is None else None,  # the noise differs
+        "same_model_as_embedded": is_same_model if folder.settings.guarantee is None else None,  # the noise differs
         "embedded_accuracy": lines[-1]["accuracy"] if lines else None,
     }

@@ -4,7 +4,6 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import count
 from pathlib import Path
 
 from fedbucket.protocol.errors import RunStopped
@@ -51,8 +50,9 @@ def claim_folder(run: EmulatedRun, keep_earlier: bool) -> Iterator[Path | None]:
     Raises:
         RunStopped: the folder is in use, or holds files with a run's names that no emulated run has written.
     """
-    own = [run.logs, run.client_files, run.environment_file, run.dead_letters, run.rounds, *run.results]
-    existing = [path for path in (*(run.path / name for name in _PARTS), *own) if path.exists()]
+    run_paths = [run.path / name for name in _PARTS]
+    run_paths += [run.logs, run.client_files, run.environment_file, run.dead_letters, run.rounds, *run.results]
+    existing = [path for path in run_paths if path.exists()]
     if existing and not (run.path / _MARK).exists():
         raise RunStopped(f"{existing[0]} is not from an emulated run: choose another folder with --out")
     run.path.mkdir(parents=True, exist_ok=True)
@@ -66,8 +66,10 @@ def claim_folder(run: EmulatedRun, keep_earlier: bool) -> Iterator[Path | None]:
 
 
 def _move_aside(run: EmulatedRun, paths: list[Path]) -> Path:
-    folders = (run.path / f"earlier-{number}" for number in count(1))
-    target = next(folder for folder in folders if not folder.exists())
+    number = 1
+    while (run.path / f"earlier-{number}").exists():
+        number += 1
+    target = run.path / f"earlier-{number}"
     target.mkdir()
     for path in paths:
         path.rename(target / path.name)

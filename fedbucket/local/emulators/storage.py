@@ -27,18 +27,18 @@ def running_storage(
         on_created: called from an emulator's thread with each new object, as is the router.
     """
 
-    def in_gcs(resource: Mapping[str, Any]) -> None:
+    def on_gcs_object(resource: Mapping[str, Any]) -> None:
         router.gcs_object(resource)
         on_created(ObjectCreated(resource["bucket"], resource["name"], ""))
 
-    def in_azure(event: Mapping[str, Any]) -> None:
+    def on_azure_blob(event: Mapping[str, Any]) -> None:
         router.blob(event)
         for created in from_event_grid(event):
             on_created(created)
 
     factories = {
-        "gcp": lambda: gcs_emulator(in_gcs),
-        "azure": lambda: azure_emulator(in_azure),
+        "gcp": lambda: gcs_emulator(on_gcs_object),
+        "azure": lambda: azure_emulator(on_azure_blob),
         "own hardware": s3_emulator,
     }
     with ExitStack() as stack:
@@ -51,10 +51,15 @@ def running_storage(
 
 def list_variables(emulators: list[Emulator]) -> dict[str, str]:
     """Return the environment variables that lead the SDKs to the emulators, and past any proxy."""
-    variables = {name: value for emulator in emulators for name, value in emulator.environment.items()}
+    variables: dict[str, str] = {}
+    for emulator in emulators:
+        variables.update(emulator.environment)
+
     proxies = getproxies()
     exempt = [host for host in proxies.get("no", "").split(",") if host]
-    if proxies.keys() & {"http", "all"} and {"127.0.0.1", "*"}.isdisjoint(exempt):
+    has_proxy = "http" in proxies or "all" in proxies
+    is_loopback_exempt = "127.0.0.1" in exempt or "*" in exempt
+    if has_proxy and not is_loopback_exempt:
         variables["no_proxy"] = ",".join([*exempt, "127.0.0.1"])
     return variables
 

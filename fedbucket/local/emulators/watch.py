@@ -26,7 +26,7 @@ class Watch:
         self.created: dict[str, float] = {}
         self._bucket = bucket
         self._progress = progress
-        self._asked = asked
+        self._list_participants = asked
         self._answers: defaultdict[int, set[str]] = defaultdict(set)
         self._changed = Condition()
 
@@ -53,4 +53,4 @@ class Watch:
                 self._progress.evaluated(round_ - 1, {})
             case keys.Receipt(_, round_, client):
                 self._answers[round_].add(client)
-                self._progress.answered(round_, self._answers[round_], self._asked(round_))
+                self._progress.answered(round_, self._answers[round_], self._list_participants(round_))

@@ -43,7 +43,7 @@ def test_an_answer_that_was_just_read_is_nothing_to_break_off() -> None:
     with called(caller) as (connection, answer):
         with caller._lock:
             connection.sendall(ANSWER)
-            (waiting,) = caller._open
+            (waiting,) = caller._open_sockets
             until = time.monotonic() + PATIENCE
             while waiting.fileno() != -1 and time.monotonic() < until:
                 time.sleep(0.001)

@@ -31,7 +31,7 @@ class Caller:
     def __init__(self) -> None:
         self._lock = Lock()
         self._is_aborted = False
-        self._open: set[socket.socket] = set()
+        self._open_sockets: set[socket.socket] = set()
 
     def post(self, host: Host, request: Request) -> tuple[int, Failed | None]:
         """Post to a host and wait for its answer; return the status (0 without one) and what failed."""
@@ -40,7 +40,9 @@ class Caller:
                 connection.request("POST", request.path, json.dumps(request.body).encode(), dict(request.headers))
                 with connection.getresponse() as response:
                     response.read()
-                return response.status, None if response.status < 300 else "raised"
+                if response.status >= 300:
+                    return response.status, "raised"
+                return response.status, None
         except ConnectionRefusedError:
             return 0, "nobody"
         except (OSError, HTTPException):
@@ -50,23 +52,23 @@ class Caller:
         """Abort all open calls, and every later one."""
         with self._lock:
             self._is_aborted = True
-            for connection in self._open:
+            for connection in self._open_sockets:
                 _shut(connection)
 
     @contextmanager
     def _connected(self, host: Host, timeout: float) -> Iterator[HTTPConnection]:
         connection = HTTPConnection("127.0.0.1", host.port, timeout=timeout)
         connection.connect()
-        opened: socket.socket = connection.sock
+        sock: socket.socket = connection.sock
         with self._lock:
-            self._open.add(opened)
+            self._open_sockets.add(sock)
             if self._is_aborted:
-                _shut(opened)
+                _shut(sock)
         try:
             yield connection
         finally:
             with self._lock:
-                self._open.discard(opened)
+                self._open_sockets.discard(sock)
             connection.close()
 
 

@@ -27,8 +27,8 @@ class Notification:
     """The request that announces a new object to a function.
 
     Attributes:
-        headers: of an HTTP request.
-        body: its content, to be written as JSON.
+        headers: the HTTP headers.
+        body: the request's content, which is sent as JSON.
         created: the object that it announces.
     """
 
@@ -49,12 +49,14 @@ def object_finalized(resource: Mapping[str, Any]) -> Notification:
         "eventTime": resource["timeCreated"],
     }
     message_id = str(uuid.uuid4().int)[:16]
-    published = datetime.now(UTC).isoformat().replace("+00:00", "Z")
+    published = _format_now()
     message = {
         "attributes": attributes,
         "data": base64.b64encode(json.dumps(resource).encode()).decode(),
-        **dict.fromkeys(("messageId", "message_id"), message_id),
-        **dict.fromkeys(("publishTime", "publish_time"), published),
+        "messageId": message_id,
+        "message_id": message_id,
+        "publishTime": published,
+        "publish_time": published,
     }
     body = {"message": message, "subscription": "projects/emulator/subscriptions/objects"}
     (created,) = from_gcs({}, body)
@@ -64,14 +66,14 @@ def object_finalized(resource: Mapping[str, Any]) -> Notification:
 def blob_created(logged: Mapping[str, Any]) -> dict[str, Any]:
     """Return the Event Grid event of a line that `azurite.js` prints."""
     _, account, container, name = unquote(logged["path"]).split("/", 3)
-    taken = ("api", "clientRequestId", "requestId", "contentType", "contentLength", "blobType")
+    copied_fields = ("api", "clientRequestId", "requestId", "contentType", "contentLength", "blobType")
     return {
         "topic": _TOPIC + account,
         "subject": f"/blobServices/default/containers/{container}/blobs/{name}",
         "eventType": "Microsoft.Storage.BlobCreated",
         "id": str(uuid.uuid4()),
         "data": {
-            **{field: logged[field] for field in taken},
+            **{field: logged[field] for field in copied_fields},
             "eTag": logged["eTag"].strip('"'),
             "url": f"https://{account}.blob.core.windows.net" + logged["path"].removeprefix(f"/{account}"),
             "sequencer": f"{next(_sequence):032x}",
@@ -79,7 +81,7 @@ def blob_created(logged: Mapping[str, Any]) -> dict[str, Any]:
         },
         "dataVersion": "",
         "metadataVersion": "1",
-        "eventTime": datetime.now(UTC).isoformat().replace("+00:00", "Z"),
+        "eventTime": _format_now(),
     }
 
 
@@ -106,3 +108,7 @@ def queue_message(event: Mapping[str, Any], copy: int, dequeue_count: int) -> di
         "DequeueCount": dequeue_count,
         "MessageText": base64.b64encode(json.dumps(event).encode()).decode(),
     }
+
+
+def _format_now() -> str:
+    return datetime.now(UTC).isoformat().replace("+00:00", "Z")

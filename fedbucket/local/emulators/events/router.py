@@ -26,6 +26,9 @@ from fedbucket.local.emulators.hosts.functions import Host
 from fedbucket.protocol.triggers.events import ObjectCreated
 
 PUT_BACK = 201  # an Azure host's status when the function has succeeded and has enqueued its message again
+_TIMER_TIMEOUT = 1800.0  # seconds
+
+_Outcome = Literal["done", "again", "dead"]
 
 
 @dataclass(frozen=True)
@@ -33,11 +36,11 @@ class DeliveryAttempt:
     """One attempt to deliver a notification.
 
     Attributes:
-        subscription: its name.
+        subscription: the subscription's name.
         number: 1 for the first try of this copy.
         started: seconds since the epoch.
         seconds: how long it took.
-        status: the function's; 0 without an answer.
+        status: the function's HTTP status; 0 without a response.
         outcome: what becomes of the notification; `dead` is final.
     """
 
@@ -47,7 +50,7 @@ class DeliveryAttempt:
     started: float
     seconds: float
     status: int
-    outcome: Literal["done", "again", "dead"]
+    outcome: _Outcome
 
 
 @dataclass(frozen=True)
@@ -57,7 +60,7 @@ class DeadLetter:
     Attributes:
         where: the name of the poison queue, or of the topic for dead letters.
         attempts: how often it was tried.
-        body: as it came from the cloud.
+        body: the notification's original body.
     """
 
     subscription: str
@@ -95,7 +98,7 @@ class Router:
         dead_letters: Path | None = None,
     ) -> None:
         self.dead_letters: list[DeadLetter] = []
-        self._file = dead_letters
+        self._dead_letter_file = dead_letters
         self._on_attempt = tell
         self._queue: Queue[_Posted] = Queue(chaos)
         self._subscribed: list[tuple[Subscription, ThreadPoolExecutor]] = []
@@ -165,15 +168,18 @@ class Router:
                     failing = self._queue.failure(delivery)
                     delivery.event.workers.submit(self._deliver, replace(delivery, failing=failing))
                 due = self._queue.next_due
-                self._changed.wait(None if due is None else max(0.0, due - time.monotonic()))
+                timeout = None if due is None else max(0.0, due - time.monotonic())
+                self._changed.wait(timeout)
 
     def _deliver(self, delivery: Delivery[_Posted]) -> None:
         """Call the function, and then acknowledge, retry or dead-letter the notification."""
         try:
-            started, clock = time.time(), time.monotonic()
+            started = time.time()
+            monotonic_start = time.monotonic()
             status, failed = self._call_function(delivery)
             if not self._stopping.is_set():
-                self._settle(delivery, started, time.monotonic() - clock, status, failed)
+                seconds = time.monotonic() - monotonic_start
+                self._settle(delivery, started, seconds, status, failed)
         except Exception:
             logging.exception("delivery of %s", delivery.event.notification.created)
         finally:
@@ -187,19 +193,28 @@ class Router:
         posted = delivery.event
         request = posted.subscription.request(posted.notification, delivery.copy, delivery.attempt)
         status, failed = self._caller.post(posted.subscription.host, request)
-        return status, "raised" if delivery.failing == "after" else failed
+        if delivery.failing == "after":
+            return status, "raised"
+        return status, failed
 
     def _settle(
         self, delivery: Delivery[_Posted], started: float, seconds: float, status: int, failed: Failed | None
     ) -> None:
+        """Report an attempt, and schedule the notification's next delivery if it needs one."""
         posted = delivery.event
         now = time.monotonic()
         wait = None
         if failed:
             wait = posted.subscription.wait(delivery.attempt, now - posted.at, failed)
         put_back = posted.subscription.pulled and not failed and status == PUT_BACK
-        again = put_back or wait is not None
-        outcome: Literal["done", "again", "dead"] = "again" if again else "dead" if failed else "done"
+        outcome: _Outcome
+        if put_back or wait is not None:
+            outcome = "again"
+        elif failed:
+            outcome = "dead"
+        else:
+            outcome = "done"
+
         created = posted.notification.created
         try:
             self._on_attempt(
@@ -212,7 +227,7 @@ class Router:
                 elif put_back:
                     self._queue.post(posted, now)
                 elif wait is not None and failed == "nobody" and posted.subscription.pulled:
-                    self._queue.postpone(delivery, now + wait)
+                    self._queue.postpone(delivery, now + wait)  # a stopped host uses up no attempt
                 elif wait is not None:
                     self._queue.retry(delivery, now, wait)
 
@@ -223,15 +238,16 @@ class Router:
             subscription.name, subscription.dead, notification.created, delivery.attempt, notification.body
         )
         self.dead_letters.append(letter)
-        if self._file is not None:
-            with self._file.open("a") as file:
+        if self._dead_letter_file is not None:
+            with self._dead_letter_file.open("a") as file:
                 file.write(json.dumps(asdict(letter)) + "\n")
 
     def _tick(self, host: Host, path: str, period: float) -> None:
         while not self._stopping.wait(period):
             with self._changed:
                 self._in_flight += 1
-            self._caller.post(host, Request(path, {"Content-Type": "application/json"}, {}, timeout=1800.0))
+            request = Request(path, headers={"Content-Type": "application/json"}, body={}, timeout=_TIMER_TIMEOUT)
+            self._caller.post(host, request)
             with self._changed:
                 self._in_flight -= 1
 

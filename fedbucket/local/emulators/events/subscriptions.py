@@ -12,7 +12,7 @@ from fedbucket.local.emulators.events.calls import Failed, Request
 from fedbucket.local.emulators.events.notifications import Notification, queue_message
 from fedbucket.local.emulators.hosts.functions import Host
 
-SCALE = 1 / 200  # of a cloud's waits: Pub/Sub's first, 10 s, becomes 50 ms
+SCALE = 1 / 200  # for example, Pub/Sub's first wait of 10 s becomes 50 ms
 
 
 class Subscription(Protocol):
@@ -54,8 +54,8 @@ class PubSub:
     """GCS to a Cloud Run function: notifications of the bucket, pushed by a subscription as `infra/` makes it.
 
     Attributes:
-        longest: seconds between two deliveries at most; the first wait is `first`, each next one twice as long.
-        tries: after so many deliveries it is a dead letter.
+        first, longest: the first and the longest wait between deliveries, in seconds. Each wait is twice the last.
+        tries: the number of deliveries after which a notification is a dead letter.
         timeout: seconds that Pub/Sub waits for an answer.
     """
 
@@ -82,7 +82,8 @@ class PubSub:
     def wait(self, attempt: int, age: float, failed: Failed) -> float | None:
         if attempt >= self.tries:
             return None
-        return min(self.longest, self.first * 2.0 ** min(attempt - 1, 30))
+        doublings = min(attempt - 1, 30)  # limited, so that the power cannot overflow
+        return min(self.longest, self.first * 2.0**doublings)
 
 
 @dataclass(frozen=True)

@@ -46,7 +46,7 @@ class StatusResult(Message):
 
 
 BindingInfo = type("BindingInfo", (Message,), {"in": 0, "out": 1, "inout": 2})
-_OTHERS = (
+_PLAIN_MESSAGES = (
     "FunctionLoadResponse",
     "FunctionMetadataResponse",
     "InvocationResponse",
@@ -58,7 +58,9 @@ _OTHERS = (
     "WorkerInitResponse",
     "WorkerMetadata",
 )
-PROTOCOL = SimpleNamespace(StatusResult=StatusResult, BindingInfo=BindingInfo, **dict.fromkeys(_OTHERS, Message))
+PROTOCOL = SimpleNamespace(
+    StatusResult=StatusResult, BindingInfo=BindingInfo, **dict.fromkeys(_PLAIN_MESSAGES, Message)
+)
 
 
 class App:
@@ -76,11 +78,9 @@ class App:
         Thread(target=self._loop.run_forever, daemon=True).start()
         engine.start_threadpool_executor()
         init = Message(capabilities={}, function_app_directory=str(Path.cwd()))
-        _check(
-            self._call_runtime(
-                engine.worker_init_request, {"host": "127.0.0.1", "protos": PROTOCOL}, worker_init_request=init
-            )
-        )
+        properties = {"host": "127.0.0.1", "protos": PROTOCOL}
+        _check(self._call_runtime(engine.worker_init_request, properties, worker_init_request=init))
+
         indexed = self._call_runtime(engine.functions_metadata_request, {}).function_metadata_results
         self.functions = {function.name: function for function in indexed or []}
         for function in self.functions.values():
@@ -96,10 +96,11 @@ class App:
 
     def of_queue(self, queue: str) -> str | None:
         """Return the name of the function that a queue's messages call."""
-        triggers = {name: self.trigger(name) for name in self.functions}
-        return next(
-            (name for name, found in triggers.items() if _expand_settings(found.get("queueName", "")) == queue), None
-        )
+        for name in self.functions:
+            queue_name = self.trigger(name).get("queueName", "")
+            if _expand_settings(queue_name) == queue:
+                return name
+        return None
 
     def call(self, name: str, data: Message, metadata: Mapping[str, Message]) -> list[tuple[str, str]] | None:
         """Call a function; return the messages that it enqueues, as (queue, text).
@@ -117,19 +118,18 @@ class App:
         )
         response = self._call_runtime(self._engine.invocation_request, {}, invocation_request=request)
         if response.result.status == StatusResult.Success:
-            queues = {
-                each["name"]: _expand_settings(each["queueName"])
-                for each in self.bindings(name)
-                if each["type"] == "queue"
-            }
-            return [(queues[given.name], given.data.string) for given in response.output_data]
+            queues = {}
+            for binding in self.bindings(name):
+                if binding["type"] == "queue":
+                    queues[binding["name"]] = _expand_settings(binding["queueName"])
+            return [(queues[output.name], output.data.string) for output in response.output_data]
         failed = f"Executed 'Functions.{name}' (Failed, Id={invocation})"
         logging.getLogger(f"Function.{name}").error("%s\n%s", failed, response.result.exception.stack_trace)
         return None
 
-    def _call_runtime(self, what: Any, properties: Mapping[str, Any], **request: Message) -> Any:
-        asked: Coroutine[Any, Any, Any] = what(Message(request=Message(**request), properties=properties))
-        return asyncio.run_coroutine_threadsafe(asked, self._loop).result()
+    def _call_runtime(self, handler: Any, properties: Mapping[str, Any], **request: Message) -> Any:
+        coroutine: Coroutine[Any, Any, Any] = handler(Message(request=Message(**request), properties=properties))
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
 
 def _check(response: Any) -> None:
@@ -161,11 +161,10 @@ def queue_data(message: Mapping[str, Any], encoding: str) -> tuple[str, dict[str
         "PopReceipt": Message(string=message["PopReceipt"]),
         "QueueTrigger": Message(string=text),
         "DequeueCount": Message(json=json.dumps(message["DequeueCount"])),
-        **{
-            name: Message(json=json.dumps(parsedate_to_datetime(message[field]).isoformat()))
-            for name, field in times.items()
-        },
     }
+    for name, field in times.items():
+        timestamp = parsedate_to_datetime(message[field]).isoformat()
+        metadata[name] = Message(json=json.dumps(timestamp))
     return text, metadata
 
 
@@ -183,19 +182,27 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
-        kind, _, name = self.path.rpartition("/")
-        if kind == "/queue" and (function := self.app.of_queue(name)):
-            text, metadata = queue_data(json.loads(body), self.encoding)
-            put = self.app.call(function, Message(string=text), metadata)
-            if put and put != [(name, text)]:
-                self.send_error(501, "a function may put nothing but the message that called it into its own queue")
-            else:
-                self._respond(500 if put is None else 201 if put else 200)
-        elif kind == "/admin/functions" and name in self.app.functions:
+        route, _, name = self.path.rpartition("/")
+        queue_function = self.app.of_queue(name) if route == "/queue" else None
+        if queue_function:
+            self._deliver_message(queue_function, name, body)
+        elif route == "/admin/functions" and name in self.app.functions:
             failed = self.app.call(name, Message(json=json.dumps(TIMER)), {}) is None
             self._respond(500 if failed else 202)
         else:
             self.send_error(404, f"no function is called by {self.path}")
+
+    def _deliver_message(self, function: str, queue: str, body: bytes) -> None:
+        text, metadata = queue_data(json.loads(body), self.encoding)
+        enqueued = self.app.call(function, Message(string=text), metadata)
+        if enqueued is None:  # the function raised
+            self._respond(500)
+        elif not enqueued:
+            self._respond(200)
+        elif enqueued == [(queue, text)]:
+            self._respond(201)
+        else:
+            self.send_error(501, "a function may put nothing but the message that called it into its own queue")
 
     def _respond(self, status: int) -> None:
         self.send_response(status)

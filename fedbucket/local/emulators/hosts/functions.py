@@ -45,8 +45,9 @@ class Host(Process):
         self.log = log.resolve()
         self.port = free_port()
         self.instances = instances
-        command = until_end_of_input(*(word.format(port=self.port) for word in program), python=python)
-        environment = {"PYTHONUNBUFFERED": "1", **environment}  # a killed process has logged what it printed
+        arguments = [word.format(port=self.port) for word in program]
+        command = until_end_of_input(*arguments, python=python)
+        environment = {"PYTHONUNBUFFERED": "1", **environment}  # so that a killed process loses no output
         super().__init__(log.stem, command, environment, self.port, self.folder, self.log)
 
 
@@ -67,7 +68,7 @@ def gcp_function(
     """Run one function of `folder`/main.py as Cloud Run does: any request to its port calls it.
 
     Args:
-        target: the function's name; its decorator (`cloud_event`, `http`) says what it is called with.
+        target: the function's name. Its decorator (`cloud_event` or `http`) determines its argument.
         instances: processes, each of which handles one request at a time, as is Cloud Run functions' default.
 
     Raises:

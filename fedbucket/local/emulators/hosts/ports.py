@@ -6,7 +6,7 @@ import subprocess
 import time
 
 _START_TIMEOUT = 60.0  # seconds until a process must answer: two busy cores take ten
-# Below the ports that systems give to outgoing connections: one of those would hold it while its process is down.
+# Stay below the ephemeral ports. An outgoing connection could otherwise take a port while its process is restarting.
 _LOWEST = 20_000
 _HIGHEST = 32_000
 
@@ -15,9 +15,9 @@ def free_port() -> int:
     """Return a loopback port on which nothing listens."""
     while True:
         port = random.SystemRandom().randrange(_LOWEST, _HIGHEST)
-        with socket.socket() as found:
+        with socket.socket() as probe:
             try:
-                found.bind(("127.0.0.1", port))
+                probe.bind(("127.0.0.1", port))
             except OSError:
                 continue
             return port
@@ -29,8 +29,8 @@ def wait_for(process: "subprocess.Popen[bytes]", port: int, name: str) -> None:
     Raises:
         RuntimeError: it ended, or a minute has passed.
     """
-    until = time.monotonic() + _START_TIMEOUT
-    while time.monotonic() < until and process.poll() is None:
+    deadline = time.monotonic() + _START_TIMEOUT
+    while time.monotonic() < deadline and process.poll() is None:
         try:
             socket.create_connection(("127.0.0.1", port), timeout=1).close()
             return

@@ -11,6 +11,8 @@ from typing import Self
 
 from fedbucket.local.emulators.hosts.ports import wait_for
 
+_QUOTED_LOG_LINES = 15
+
 
 class Process:
     """One process, which runs within its context.
@@ -81,13 +83,7 @@ class Process:
             raise
         except RuntimeError as error:
             self.kill()
-            if self._log:
-                last = self._log.read_text(errors="replace").splitlines()[-15:]
-            else:
-                last = []
-            raise RuntimeError(
-                "\n".join([f"{error}; the end of {self._log}:", *last] if last else [str(error)])
-            ) from None
+            raise RuntimeError(self._append_log_tail(str(error))) from None
 
     def kill(self) -> None:
         """Kill the process and its children, if it is running."""
@@ -110,6 +106,14 @@ class Process:
         if self._process is not None:
             with suppress(ProcessLookupError):  # the whole group has already exited
                 os.killpg(self._process.pid, number)
+
+    def _append_log_tail(self, message: str) -> str:
+        if self._log is None:
+            return message
+        lines = self._log.read_text(errors="replace").splitlines()
+        if not lines:
+            return message
+        return "\n".join([f"{message}; the end of {self._log}:", *lines[-_QUOTED_LOG_LINES:]])
 
     def _popen(self) -> "subprocess.Popen[bytes]":
         output = self._log.open("ab") if self._log is not None else None

@@ -20,11 +20,11 @@ def _end_with_input() -> None:
 def main() -> None:
     Thread(target=_end_with_input, daemon=True).start()
     del sys.argv[0]
-    if sys.argv[0].endswith(".py"):
-        run = runpy.run_path
+    program = sys.argv[0]
+    if program.endswith(".py"):
+        runpy.run_path(program, run_name="__main__")
     else:
-        run = runpy.run_module
-    run(sys.argv[0], run_name="__main__")
+        runpy.run_module(program, run_name="__main__")
 
 
 if __name__ == "__main__":

@@ -18,4 +18,5 @@ def make_bucket(url: str) -> None:
         from azure.storage.blob import BlobServiceClient
 
         account = BlobServiceClient.from_connection_string(os.environ["AZURE_STORAGE_CONNECTION_STRING"])
-        account.create_container(name.partition("/")[2])
+        _, _, container = name.partition("/")
+        account.create_container(container)

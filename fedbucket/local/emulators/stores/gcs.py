@@ -44,10 +44,13 @@ from fedbucket.loopback import FOREIGN_REQUEST, LoopbackServer, is_local_request
 PAGE = 1000  # objects of a listing, as in Cloud Storage
 _LISTING = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o")
 _SERVED = "/emulator/served"
+_END_OF_HEADERS = b"\r\n\r\n"
+_RESUME_INCOMPLETE = 308  # Cloud Storage's status for an upload that needs more bytes
+_CANCELLED = 499
 
 
 class Guard(RequestHandler):  # type: ignore[misc]
-    """One connection."""
+    """Handles one connection. It checks each request as Cloud Storage does, before the emulator serves it."""
 
     protocol_version = "HTTP/1.1"
     path: str
@@ -73,13 +76,17 @@ class Guard(RequestHandler):  # type: ignore[misc]
 
     def do_HEAD(self) -> None:
         self.command = "GET"
-        self._guard(super().do_GET, head_alone=True)
+        self._guard(super().do_GET, headers_only=True)
 
     def do_POST(self) -> None:
         self._guard(super().do_POST)
 
     def do_PUT(self) -> None:
-        self._guard(super().do_PATCH if OBJECT.fullmatch(urlsplit(self.path).path) else super().do_PUT)
+        is_metadata_update = OBJECT.fullmatch(urlsplit(self.path).path) is not None
+        if is_metadata_update:
+            self._guard(super().do_PATCH)
+        else:
+            self._guard(super().do_PUT)
 
     def do_PATCH(self) -> None:
         self._guard(super().do_PATCH)
@@ -87,7 +94,7 @@ class Guard(RequestHandler):  # type: ignore[misc]
     def do_DELETE(self) -> None:
         self._guard(super().do_DELETE)
 
-    def _guard(self, serve: Any, head_alone: bool = False) -> None:
+    def _guard(self, serve: Any, headers_only: bool = False) -> None:
         """Read the whole request, answer it into memory under the lock, and send the answer without it."""
         length = int(self.headers.get("Content-Length") or 0)
         in_chunks = self.headers.get("Transfer-Encoding") == "chunked"
@@ -96,6 +103,7 @@ class Guard(RequestHandler):  # type: ignore[misc]
             self.close_connection = True
             return
         self._set_header("Content-Length", str(len(body)))
+
         connection = (self.rfile, self.wfile)
         answer = BytesIO()
         self.rfile = BytesIO(body)
@@ -105,94 +113,127 @@ class Guard(RequestHandler):  # type: ignore[misc]
                 self._answer(serve, body)
         finally:
             self.rfile, self.wfile = connection
+
         query = dict(parse_qsl(urlsplit(self.path).query))
-        said = answered(answer.getvalue(), query.get("fields", "") if query.get("alt") != "media" else "")
-        self.wfile.write(said.partition(b"\r\n\r\n")[0] + b"\r\n\r\n" if head_alone else said)
+        is_download = query.get("alt") == "media"
+        fields = "" if is_download else query.get("fields", "")
+        response = answered(answer.getvalue(), fields)
+        if headers_only:
+            headers, _, _ = response.partition(_END_OF_HEADERS)
+            self.wfile.write(headers + _END_OF_HEADERS)
+        else:
+            self.wfile.write(response)
         with self.lock:
-            self.served.update({"requests": 1, "bytes_in": len(body), "bytes_out": len(said)})
+            self.served.update({"requests": 1, "bytes_in": len(body), "bytes_out": len(response)})
 
     def _answer(self, serve: Any, body: bytes) -> None:
         url = urlsplit(self.path)
         query = dict(parse_qsl(url.query))
+        listing = _LISTING.fullmatch(url.path)
         if url.path == _SERVED:
             self._respond(200, dict(self.served))
-        elif self.command == "GET" and (match := _LISTING.fullmatch(url.path)):
-            self._list(match[1], query)
-        elif session := query.get("upload_id"):
-            self._continue_upload(serve, session, body)
-        elif (target := target_of(url.path, query, body)) is None:
-            serve()
-        elif not is_name(target[1]):
-            self._refuse(400)
-        elif query.get("uploadType") == "resumable":  # whether it may create the object is decided at its end
-            before = set(self.storage.resumable)
-            announced = self.headers.get("X-Upload-Content-Length")
-            serve()
-            self.sessions.update((new, (target, announced)) for new in set(self.storage.resumable) - before)
-        elif status := self._refusal(target) or self._refusal_of_sources(sources_of(url.path, query, body)):
-            self._refuse(status)
-        elif not self._has_range(target):
-            self._refuse(416)
+        elif self.command == "GET" and listing:
+            self._list(listing[1], query)
+        elif query.get("upload_id"):
+            self._continue_upload(serve, query["upload_id"], body)
         else:
-            if query.get("uploadType") == "media" and not body:
-                self._rewrite_empty_upload()
-            whole = with_destination(url.path, body)
-            if whole != body:
-                self._set_body(whole)
+            self._answer_object_request(serve, url.path, query, body)
+
+    def _answer_object_request(self, serve: Any, path: str, query: dict[str, str], body: bytes) -> None:
+        target = target_of(path, query, body)
+        if target is None:
             serve()
+            return
+        _, name, _ = target
+        if not is_name(name):
+            self._refuse(HTTPStatus.BAD_REQUEST)
+            return
+        if query.get("uploadType") == "resumable":
+            self._start_upload(serve, target)
+            return
+
+        error_status = self._check_preconditions(target) or self._check_sources(sources_of(path, query, body))
+        if error_status:
+            self._refuse(error_status)
+            return
+        if not self._has_range(target):
+            self._refuse(HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE)
+            return
+
+        if query.get("uploadType") == "media" and not body:
+            self._rewrite_empty_upload()
+        completed_body = with_destination(path, body)
+        if completed_body != body:
+            self._set_body(completed_body)
+        serve()
+
+    def _start_upload(self, serve: Any, target: Target) -> None:
+        """Start a resumable upload. Its preconditions are checked when it ends."""
+        earlier_sessions = set(self.storage.resumable)
+        announced_length = self.headers.get("X-Upload-Content-Length")
+        serve()
+        for session in set(self.storage.resumable) - earlier_sessions:
+            self.sessions[session] = (target, announced_length)
 
     def _continue_upload(self, serve: Any, session: str, body: bytes) -> None:
         """Answer a request of a resumable upload."""
-        content_range = self.headers.get("Content-Range", "")
-        there = self.storage.get_resumable_byte_count(session)
-        match = re.match(r"bytes (\d+)-", content_range)
-        if match:
-            begin = int(match[1])
-        else:
-            begin = there
+        received = self.storage.get_resumable_byte_count(session)
         if self.command == "DELETE":
             self.storage.resumable.pop(session, None)
-            self._respond(499, {})
+            self._respond(_CANCELLED, {})
         elif session in self.storage.finished:
             self._respond(200, self.storage.finished[session])
         elif session not in self.storage.resumable:
-            self._refuse(404)
-        elif begin > there or (body and begin + len(body) <= there):  # a gap, or nothing new
-            self._respond(308, {}, {"Range": f"bytes=0-{there - 1}"} if there else {})
-        elif finishes(content_range, there, begin + len(body) - there) and (
-            status := self._check_upload_end(session, begin, body)
-        ):
-            self._refuse(status)
+            self._refuse(HTTPStatus.NOT_FOUND)
         else:
-            if begin < there:
-                self._set_body(body[there - begin :])
-                self._set_header("Content-Range", content_range.replace(f" {begin}-", f" {there}-"))
-            serve()
+            self._receive_chunk(serve, session, received, body)
 
-    def _check_upload_end(self, session: str, begin: int, body: bytes) -> int:
-        """Return the status with which the end of a resumable upload is refused; 0 if it is accepted."""
-        target, announced = self.sessions[session]
-        if announced not in (None, str(begin + len(body))):
-            return 400
-        return 412 * bool(self._refusal(target))
+    def _receive_chunk(self, serve: Any, session: str, received: int, body: bytes) -> None:
+        content_range = self.headers.get("Content-Range", "")
+        match = re.match(r"bytes (\d+)-", content_range)
+        start = int(match[1]) if match else received
+        end = start + len(body)
+
+        has_gap = start > received
+        is_repeated = bool(body) and end <= received
+        if has_gap or is_repeated:
+            headers = {"Range": f"bytes=0-{received - 1}"} if received else {}
+            self._respond(_RESUME_INCOMPLETE, {}, headers)
+            return
+        if finishes(content_range, received, end - received):
+            error_status = self._check_upload_end(session, end)
+            if error_status:
+                self._refuse(error_status)
+                return
+
+        if start < received:  # drop the bytes that have already arrived
+            self._set_body(body[received - start :])
+            self._set_header("Content-Range", content_range.replace(f" {start}-", f" {received}-"))
+        serve()
+
+    def _check_upload_end(self, session: str, length: int) -> HTTPStatus | None:
+        """Return the status with which the end of a resumable upload is refused; None if it is accepted."""
+        target, announced_length = self.sessions[session]
+        if announced_length not in (None, str(length)):
+            return HTTPStatus.BAD_REQUEST
+        if self._check_preconditions(target):
+            return HTTPStatus.PRECONDITION_FAILED
+        return None
 
     def _has_range(self, target: Target) -> bool:
         """Return whether the requested range overlaps the object, and make both of its ends explicit."""
         bucket, name, query = target
-        if (
-            "Range" not in self.headers
-            or query.get("alt") != "media"
-            or name not in self.storage.objects.get(bucket, {})
-        ):
+        is_range_download = "Range" in self.headers and query.get("alt") == "media"
+        if not is_range_download or not self._find_resource(bucket, name):
             return True
-        wanted = satisfiable(self.headers["Range"], len(self.storage.get_file(bucket, name)))
-        self._set_header("Range", wanted or "")
-        return wanted is not None
+        byte_range = satisfiable(self.headers["Range"], len(self.storage.get_file(bucket, name)))
+        self._set_header("Range", byte_range or "")
+        return byte_range is not None
 
     def _rewrite_empty_upload(self) -> None:
         """Rewrite an empty upload as a multipart one, which the emulator understands."""
-        kind = self.headers.get("Content-Type") or "application/octet-stream"
-        self._set_body(b"--_\r\n\r\n{}\r\n--_\r\nContent-Type: %s\r\n\r\n\r\n--_--" % kind.encode())
+        content_type = self.headers.get("Content-Type") or "application/octet-stream"
+        self._set_body(b"--_\r\n\r\n{}\r\n--_\r\nContent-Type: %s\r\n\r\n\r\n--_--" % content_type.encode())
         self._set_header("Content-Type", "multipart/related; boundary=_")
         self.path = self.path.replace("uploadType=media", "uploadType=multipart")
 
@@ -205,48 +246,67 @@ class Guard(RequestHandler):  # type: ignore[misc]
         del self.headers[name]
         self.headers[name] = value
 
-    def _refusal(self, target: Target) -> int:
-        bucket, name, query = target
-        there = self.storage.objects.get(bucket, {}).get(name, {})
-        if not there and self.command not in ("POST", "PUT"):
-            return 404
-        for kind in ("generation", "metageneration"):
-            found = there.get(kind, "0")
-            word = kind.capitalize()
-            if query.get(f"if{word}Match", found) != found:
-                return 412
-            if query.get(f"if{word}NotMatch") == found:
-                return 304 if self.command == "GET" else 412
-        if query.get("generation", there.get("generation")) == there.get("generation"):
-            return 0
-        return 404
+    def _find_resource(self, bucket: str, name: str) -> dict[str, Any]:
+        """Return an object's metadata; empty if it does not exist."""
+        resource: dict[str, Any] = self.storage.objects.get(bucket, {}).get(name, {})
+        return resource
 
-    def _refusal_of_sources(self, sources: Iterable[Target]) -> int:
-        there = (each for each in sources if each[1] in self.storage.objects.get(each[0], {}))  # or it is a 404 anyway
-        return next(filter(None, map(self._refusal, there)), 0)
+    def _check_preconditions(self, target: Target) -> HTTPStatus | None:
+        """Return the status for a missing object or a failed precondition; None if the request may proceed."""
+        bucket, name, query = target
+        resource = self._find_resource(bucket, name)
+        if not resource and self.command not in ("POST", "PUT"):
+            return HTTPStatus.NOT_FOUND
+
+        for field in ("Generation", "Metageneration"):
+            current = resource.get(field.lower(), "0")  # 0 stands for an object that does not exist
+            if query.get(f"if{field}Match", current) != current:
+                return HTTPStatus.PRECONDITION_FAILED
+            if query.get(f"if{field}NotMatch") == current:
+                if self.command == "GET":
+                    return HTTPStatus.NOT_MODIFIED
+                return HTTPStatus.PRECONDITION_FAILED
+
+        if "generation" in query and query["generation"] != resource.get("generation"):
+            return HTTPStatus.NOT_FOUND
+        return None
+
+    def _check_sources(self, sources: Iterable[Target]) -> HTTPStatus | None:
+        for source in sources:
+            bucket, name, _ = source
+            if not self._find_resource(bucket, name):
+                continue  # the emulator answers 404 itself
+            error_status = self._check_preconditions(source)
+            if error_status:
+                return error_status
+        return None
 
     def _list(self, bucket: str, query: dict[str, str]) -> None:
         if bucket not in self.storage.buckets:
-            self._refuse(404)
+            self._refuse(HTTPStatus.NOT_FOUND)
             return
         if not query.get("maxResults", "1").isdecimal():
-            self._refuse(400)
+            self._refuse(HTTPStatus.BAD_REQUEST)
             return
+
         files, prefixes = self.storage.get_file_list(bucket, query.get("prefix"), query.get("delimiter"))
-        found = [*((file["name"], file) for file in files), *((prefix, None) for prefix in prefixes)]
-        first, after, end = (query.get(name, "") for name in ("startOffset", "pageToken", "endOffset"))
-        found = [each for each in found if first <= each[0] and after < each[0] and (not end or each[0] < end)]
-        found.sort(key=lambda each: each[0])
-        count = min(int(query.get("maxResults", 0)) or PAGE, PAGE)
+        entries: list[tuple[str, Any]] = [(file["name"], file) for file in files]
+        entries += [(prefix, None) for prefix in prefixes]
+        entries = [(name, file) for name, file in entries if _is_in_listed_range(name, query)]
+        entries.sort(key=lambda entry: entry[0])
+
+        requested_size = int(query.get("maxResults", 0)) or PAGE
+        page_entries = entries[: min(requested_size, PAGE)]
         page: dict[str, Any] = {"kind": "storage#objects"}
-        page["items"] = [file for _, file in found[:count] if file is not None]
-        page["prefixes"] = [name for name, file in found[:count] if file is None]
-        if len(found) > count:
-            page["nextPageToken"] = found[count - 1][0]
+        page["items"] = [file for _, file in page_entries if file is not None]
+        page["prefixes"] = [name for name, file in page_entries if file is None]
+        if len(entries) > len(page_entries):
+            last_name, _ = page_entries[-1]
+            page["nextPageToken"] = last_name
         self._respond(200, page)
 
-    def _refuse(self, status: int) -> None:
-        self._respond(status, {"error": {"code": status, "message": HTTPStatus(status).phrase}})
+    def _refuse(self, status: HTTPStatus) -> None:
+        self._respond(status.value, {"error": {"code": status.value, "message": status.phrase}})
 
     def _respond(self, status: int, content: dict[str, Any], headers: Mapping[str, str] | None = None) -> None:
         body = json.dumps(content).encode()
@@ -260,20 +320,30 @@ class Guard(RequestHandler):  # type: ignore[misc]
 
     def send_response(self, code: int, message: str | None = None) -> None:
         # After the checks above, the emulator refuses an upload only for its checksum.
-        super().send_response(412 if code == 400 and "uploadType=" in self.path else code, message)
+        if code == HTTPStatus.BAD_REQUEST and "uploadType=" in self.path:
+            code = HTTPStatus.PRECONDITION_FAILED
+        super().send_response(code, message)
 
     def send_header(self, keyword: str, value: str) -> None:
-        if keyword == "Range" and value == "bytes=0-0":  # of a session that has received nothing yet
+        if keyword == "Range" and value == "bytes=0-0":  # the emulator sends this when it has received nothing yet
             return
         super().send_header(keyword, value)
 
     def end_headers(self) -> None:
-        url = urlsplit(self.path)
-        if self.command == "GET" and (match := OBJECT.fullmatch(url.path)):
-            there = self.storage.objects.get(match[1], {}).get(unquote(match[2]), {})
-            for kind in {"generation", "metageneration"} & set(there):
-                self.send_header(f"X-Goog-{kind.capitalize()}", there[kind])
+        match = OBJECT.fullmatch(urlsplit(self.path).path)
+        if self.command == "GET" and match:
+            resource = self._find_resource(bucket=match[1], name=unquote(match[2]))
+            for field in ("generation", "metageneration"):
+                if field in resource:
+                    self.send_header(f"X-Goog-{field.capitalize()}", resource[field])
         super().end_headers()
+
+
+def _is_in_listed_range(name: str, query: Mapping[str, str]) -> bool:
+    if name < query.get("startOffset", "") or name <= query.get("pageToken", ""):
+        return False
+    end = query.get("endOffset")
+    return not end or name < end
 
 
 def main() -> None:

@@ -6,7 +6,8 @@ from typing import Any, BinaryIO
 from urllib.parse import unquote
 
 OBJECT = re.compile(r"(?:/storage/v1|/download/storage/v1)?/b/([^/]+)/o/(.+)")
-_LONGEST = 1024  # bytes of an object's name
+_MAX_NAME_BYTES = 1024
+_MAX_RESOURCE_BYTES = 2**16
 _UPLOAD = re.compile(r"/upload/storage/v1/b/([^/]+)/o")
 _MADE_OF_OTHERS = re.compile(  # the object that a copy or a composition writes
     r"(?:/storage/v1)?/b/(?:[^/]+/o/[^/]+/(?:rewriteTo|copyTo)/b/)?([^/]+)/o/([^/]+)(?:/compose)?"
@@ -25,42 +26,46 @@ def target_of(path: str, query: dict[str, str], body: bytes) -> Target | None:
     match = _UPLOAD.fullmatch(path)
     if not match:
         return None
+    bucket = match[1]
     if "name" in query:
-        return match[1], query["name"], query
+        return bucket, query["name"], query
+
     # Both a resumable upload's first request and a multipart body begin with the object's resource.
-    text = body[max(0, body.find(b"{")) :][: 2**16].decode(errors="replace")
+    start = max(0, body.find(b"{"))
+    text = body[start : start + _MAX_RESOURCE_BYTES].decode(errors="replace")
     try:
         resource, _ = json.JSONDecoder().raw_decode(text)
     except ValueError:
         resource = {}
-    return match[1], resource.get("name", ""), query
+    return bucket, resource.get("name", ""), query
 
 
 def is_name(name: str) -> bool:
     """Return whether Cloud Storage accepts this name for an object."""
-    return name not in {"", ".", ".."} and not set(name) & {"\r", "\n"} and len(name.encode()) <= _LONGEST
+    if name in {"", ".", ".."} or "\r" in name or "\n" in name:
+        return False
+    return len(name.encode()) <= _MAX_NAME_BYTES
 
 
 def sources_of(path: str, query: dict[str, str], body: bytes) -> list[Target]:
     """Return the objects that a copy or a composition reads, each with the conditions on it."""
     match = _COPIED.fullmatch(path)
     if match:
-        # ifSourceGenerationMatch, say, is the source's ifGenerationMatch.
+        # For example, ifSourceGenerationMatch is the source's ifGenerationMatch.
         conditions = {name.replace("ifSource", "if"): value for name, value in query.items() if "ifSource" in name}
         if "sourceGeneration" in query:
-            generation = {"generation": query["sourceGeneration"]}
-        else:
-            generation = {}
-        return [(match[1], unquote(match[2]), conditions | generation)]
+            conditions["generation"] = query["sourceGeneration"]
+        return [(match[1], unquote(match[2]), conditions)]
+
     match = _COMPOSED.fullmatch(path)
-    if match:
-        parts = json.loads(body).get("sourceObjects", [])
-        wanted = [part.get("objectPreconditions", {}) | {"generation": part.get("generation")} for part in parts]
-        return [
-            (match[1], part["name"], {name: str(value) for name, value in each.items() if value is not None})
-            for part, each in zip(parts, wanted, strict=True)
-        ]
-    return []
+    if not match:
+        return []
+    sources = []
+    for part in json.loads(body).get("sourceObjects", []):
+        preconditions = part.get("objectPreconditions", {}) | {"generation": part.get("generation")}
+        conditions = {name: str(value) for name, value in preconditions.items() if value is not None}
+        sources.append((match[1], part["name"], conditions))
+    return sources
 
 
 def with_destination(path: str, body: bytes) -> bytes:
@@ -75,8 +80,13 @@ def satisfiable(wanted: str, size: int) -> str | None:
     match = re.fullmatch(r"bytes=(\d*)-(\d*)", wanted)
     if match is None or not any(match.groups()):
         return wanted
-    begin = int(match[1]) if match[1] else max(0, size - int(match[2]))
-    end = int(match[2]) if match[1] and match[2] else size - 1
+    first, last = match.groups()
+    if first:
+        begin = int(first)
+        end = int(last) if last else size - 1
+    else:  # "bytes=-N" asks for the final N bytes
+        begin = max(0, size - int(last))
+        end = size - 1
     if begin <= end and begin < size:
         return f"bytes={begin}-{min(end, size - 1)}"
     return None
@@ -84,13 +94,16 @@ def satisfiable(wanted: str, size: int) -> str | None:
 
 def finishes(content_range: str, there: int, size: int) -> bool:
     """Return whether a resumable upload that has received `there` bytes is complete with `size` more."""
-    total = content_range.rpartition("/")[2]
-    return not content_range or content_range.endswith("-*/*") or (total.isdecimal() and there + size >= int(total))
+    if not content_range or content_range.endswith("-*/*"):
+        return True
+    _, _, total = content_range.rpartition("/")
+    return total.isdecimal() and there + size >= int(total)
 
 
 def chosen(resource: Any, fields: str) -> Any:
     """Return the parts of a resource that `fields` selects, for example `items(name,size),nextPageToken`."""
-    return _pick(resource, _parse(re.findall(r"[^(),\s]+|[()]", fields)))
+    tokens = re.findall(r"[^(),\s]+|[()]", fields)
+    return _pick(resource, _parse(tokens))
 
 
 def answered(answer: bytes, fields: str) -> bytes:
@@ -99,7 +112,8 @@ def answered(answer: bytes, fields: str) -> bytes:
     if not fields or not re.match(rb"HTTP/1.1 2\d\d", head) or b"application/json" not in head:
         return answer
     body = json.dumps(chosen(json.loads(body), fields)).encode()
-    return re.sub(rb"(?i)(content-length: )\d+", b"\\g<1>%d" % len(body), head) + b"\r\n\r\n" + body
+    head = re.sub(rb"(?i)(content-length: )\d+", b"\\g<1>%d" % len(body), head)
+    return head + b"\r\n\r\n" + body
 
 
 def unchunked(file: BinaryIO) -> bytes | None:
@@ -117,22 +131,26 @@ def unchunked(file: BinaryIO) -> bytes | None:
     return None
 
 
-def _parse(words: list[str]) -> _Tree:
-    found: _Tree = {}
-    last = found
-    while words and (word := words.pop(0)) != ")":
-        if word == "(":
-            last.update(_parse(words))
+def _parse(tokens: list[str]) -> _Tree:
+    """Consume the tokens of a field selection, up to the closing parenthesis of the current level."""
+    tree: _Tree = {}
+    last_field = tree
+    while tokens:
+        token = tokens.pop(0)
+        if token == ")":
+            break
+        if token == "(":
+            last_field.update(_parse(tokens))
             continue
-        last = found
-        for name in word.split("/"):
-            last = last.setdefault(name, {})
-    return found
+        last_field = tree
+        for name in token.split("/"):
+            last_field = last_field.setdefault(name, {})
+    return tree
 
 
-def _pick(resource: Any, wanted: _Tree) -> Any:
+def _pick(resource: Any, fields: _Tree) -> Any:
     if isinstance(resource, list):
-        return [_pick(each, wanted) for each in resource]
-    if not wanted or not isinstance(resource, dict):
+        return [_pick(element, fields) for element in resource]
+    if not fields or not isinstance(resource, dict):
         return resource
-    return {name: _pick(resource[name], below) for name, below in wanted.items() if name in resource}
+    return {name: _pick(resource[name], subfields) for name, subfields in fields.items() if name in resource}

@@ -29,6 +29,7 @@ class Emulator(Process):
 
     Args:
         tell: called with each JSON line that it prints, one per new object.
+        more: additional environment variables for the emulator's own process.
 
     Attributes:
         environment: the variables by which the SDKs find it.
@@ -56,11 +57,13 @@ class Emulator(Process):
 def s3_emulator() -> Emulator:
     """Return moto's server, one request at a time. It keeps nothing when it is killed."""
     port = free_port()
-    names = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
-    found = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}", "AWS_DEFAULT_REGION": "us-east-1"}
-    return Emulator(
-        "s3", _build_command("s3", port), port, {**found, **dict.fromkeys(names, "emulator")}, lambda line: None
-    )
+    environment = {
+        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}",
+        "AWS_DEFAULT_REGION": "us-east-1",
+        "AWS_ACCESS_KEY_ID": "emulator",
+        "AWS_SECRET_ACCESS_KEY": "emulator",
+    }
+    return Emulator("s3", _build_command("s3", port), port, environment, tell=lambda line: None)
 
 
 def gcs_emulator(created: Created | None = None, folder: Path | None = None) -> Emulator:
@@ -72,13 +75,12 @@ def gcs_emulator(created: Created | None = None, folder: Path | None = None) -> 
     """
     port = free_port()
 
-    def tell(line: str) -> None:
+    def on_line(line: str) -> None:
         if created is not None:
             created(json.loads(line))
 
-    return Emulator(
-        "gcs", _build_command("gcs", port, folder), port, {"STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}"}, tell
-    )
+    environment = {"STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}"}
+    return Emulator("gcs", _build_command("gcs", port, folder), port, environment, on_line)
 
 
 def azure_emulator(created: Created | None = None, folder: Path | None = None) -> Emulator:
@@ -94,31 +96,22 @@ def azure_emulator(created: Created | None = None, folder: Path | None = None) -
     port = free_port()
     key = base64.b64encode(os.urandom(32)).decode()
 
-    def tell(line: str) -> None:
+    def on_line(line: str) -> None:
         if created is not None:
             created(blob_created(json.loads(line)))
 
-    # Both flags are required: the SDK speaks a newer version of the protocol, and telemetry wants the network.
-    flags = ("--disableTelemetry", "--skipApiVersionCheck")
+    command = ["node", str(TELLING_AZURITE), str(azurite), "--blobHost", "127.0.0.1", "--blobPort", str(port)]
+    # Both flags are required: telemetry needs the network, and the SDK uses a newer version of the protocol.
+    command += ["--disableTelemetry", "--skipApiVersionCheck"]
     if folder is None:
-        kept = ("--inMemoryPersistence",)
+        command.append("--inMemoryPersistence")
     else:
-        kept = ("--location", str(folder.resolve()))
-    command = [
-        "node",
-        str(TELLING_AZURITE),
-        str(azurite),
-        "--blobHost",
-        "127.0.0.1",
-        "--blobPort",
-        str(port),
-        *flags,
-        *kept,
-    ]
+        command += ["--location", str(folder.resolve())]
+
     endpoint = f"http://127.0.0.1:{port}/{ACCOUNT}"
-    text = f"DefaultEndpointsProtocol=http;AccountName={ACCOUNT};AccountKey={key};BlobEndpoint={endpoint};"
-    found = {"AZURE_STORAGE_CONNECTION_STRING": text}
-    return Emulator("azure", command, port, found, tell, {"AZURITE_ACCOUNTS": f"{ACCOUNT}:{key}"})
+    connection = f"DefaultEndpointsProtocol=http;AccountName={ACCOUNT};AccountKey={key};BlobEndpoint={endpoint};"
+    environment = {"AZURE_STORAGE_CONNECTION_STRING": connection}
+    return Emulator("azure", command, port, environment, on_line, more={"AZURITE_ACCOUNTS": f"{ACCOUNT}:{key}"})
 
 
 @contextmanager
@@ -130,7 +123,7 @@ def s3() -> Iterator[Mapping[str, str]]:
 
 @contextmanager
 def gcs(created: Created | None = None) -> Iterator[Mapping[str, str]]:
-    """Run Cloud Storage in memory, and yield its environment variables; `created` as for `gcs_emulator`."""
+    """Run Cloud Storage in memory, and yield its environment variables. `created` gets each new object's resource."""
     with gcs_emulator(created) as running:
         yield running.environment
 
@@ -143,25 +136,27 @@ def azure(created: Created | None = None) -> Iterator[Mapping[str, str]]:
 
 
 def _build_command(name: str, port: int, folder: Path | None = None) -> Sequence[str]:
-    kept = [] if folder is None else [str(folder.resolve())]
-    return [sys.executable, "-P", "-m", f"fedbucket.local.emulators.stores.{name}", str(port), *kept]
+    command = [sys.executable, "-P", "-m", f"fedbucket.local.emulators.stores.{name}", str(port)]
+    if folder is not None:
+        command.append(str(folder.resolve()))
+    return command
 
 
-def _follow_output(output: IO[bytes] | None, tell: Callable[[str], None]) -> None:
+def _follow_output(output: IO[bytes] | None, on_line: Callable[[str], None]) -> None:
     """Read a process's output in a thread, because a full pipe would block the emulator."""
 
     def read(lines: IO[bytes]) -> None:
         with TextIOWrapper(lines) as texts:
             for line in texts:
-                _notify(line, tell)
+                _notify(line, on_line)
 
     Thread(target=read, args=[output], daemon=True).start()
 
 
-def _notify(line: str, tell: Callable[[str], None]) -> None:
+def _notify(line: str, on_line: Callable[[str], None]) -> None:
     if not line.startswith("{"):  # Azurite's greeting
         return
     try:
-        tell(line)
+        on_line(line)
     except Exception:
         logging.exception("the event of a new object was lost: %s", line)
