@@ -20,17 +20,20 @@ def count_concordant(risks: Floats, times: Floats, events: NDArray[Any]) -> tupl
     is_event = events[order] != 0
     # An event is compared with the rows after all events at its time.
     first_at_time = np.searchsorted(times, times)
-    first_later = first_at_time + np.bincount(first_at_time, is_event)[first_at_time]
-    agreeing = np.zeros(len(risks))
+    events_at_time = np.bincount(first_at_time, is_event)[first_at_time]
+    first_later = first_at_time + events_at_time
+
+    # Each pair is counted for both of its rows.
+    concordant = np.zeros(len(risks))
     pairs = np.zeros(len(risks))
     for row in np.flatnonzero(is_event).tolist():
         start = int(first_later[row])
         wins = (1 + np.sign(risks[row] - risks[start:])) / 2
-        agreeing[start:] += wins
+        concordant[start:] += wins
         pairs[start:] += 1
-        agreeing[row] += wins.sum()
+        concordant[row] += wins.sum()
         pairs[row] += len(wins)
     if not pairs.any():
         return 0.0, 0.0, 0.0
-    influences = agreeing - agreeing.sum() / pairs.sum() * pairs
-    return float(agreeing.sum() / 2), float(pairs.sum() / 2), float(np.square(influences).sum())
+    influences = concordant - concordant.sum() / pairs.sum() * pairs
+    return float(concordant.sum() / 2), float(pairs.sum() / 2), float(np.square(influences).sum())

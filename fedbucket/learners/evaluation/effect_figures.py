@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from datetime import date
+from itertools import chain
 
 from fedbucket.learners.prediction.column_effects import Effect, PairEffect, SiteEffect
 from fedbucket.learners.results.exhibits import Axis, DotPlot, Figure, HeatMap, LinePlot, Mark, Point, Series
@@ -22,10 +23,9 @@ _SITES_NOTE = (
     "differences in recording and in whatever the inputs miss, and do not rank the sites."
 )
 _NOTE = (
-    "The most important column comes first, and all share one scale. Importance is the standard deviation "
-    "of the effect "
-    "over the training rows. Curves leave out sparse tails. Effects are associations, not causes: correlated columns "
-    "share them, and small ones may be noise."
+    "The most important column comes first, and all share one scale. Importance is the standard deviation of the "
+    "effect over the training rows. Curves leave out sparse tails. Effects are associations, not causes: correlated "
+    "columns share them, and small ones may be noise."
 )
 
 
@@ -33,8 +33,11 @@ def present_effects(effects: Sequence[Effect], table: Table, names: Names) -> tu
     """Return the figure of the most important columns, and that of the others. Either list may be empty."""
     if not effects:
         return [], []
-    values = [value for effect in effects for row in effect.values for value in row]
-    values += [value for effect in effects if effect.kind == "category" for value in effect.otherwise or ()]
+    values: list[float] = []
+    for effect in effects:
+        values += chain.from_iterable(effect.values)
+        if effect.kind == "category" and effect.otherwise:
+            values += effect.otherwise
     axis = Axis(limits=(min(0.0, *values), max(0.0, *values)), reference=0.0)
     plots = [_plot(effect, axis, table, names) for effect in effects]
     caption = f"What each column adds to {_describe_score(table, names)}, compared with an average {names.noun}"
@@ -48,7 +51,8 @@ def present_pairs(pairs: Sequence[PairEffect], table: Table, names: Names) -> tu
     """Return the heat maps of the most important interactions, and those of the others. Either list may be empty."""
     if not pairs:
         return [], []
-    limit = max(abs(value) for pair in pairs for row in pair.values for value in row) or 1.0
+    rows = chain.from_iterable(pair.values for pair in pairs)
+    limit = max(abs(value) for row in rows for value in row) or 1.0
     plots = tuple(_map_pair(pair, limit, table, names) for pair in pairs)
     caption = f"What each pair of columns adds to {_describe_score(table, names)}, beyond their own effects"
     leading = [Figure("interactions", caption, plots[:_LEADING_PAIRS], (_PAIRS_NOTE,))]
@@ -69,22 +73,27 @@ def present_sites(effects: Sequence[SiteEffect], table: Table, names: Names) -> 
 
 
 def _map_pair(pair: PairEffect, limit: float, table: Table, names: Names) -> HeatMap:
-    (down, across) = pair.columns
-    values = pair.values
-    rows, columns = (
-        _label_points(table.columns[name].kind, at) for name, at in zip(pair.columns, pair.at, strict=True)
-    )
-    title = f"{names.label(down)} with {names.phrase(across)} (importance {format_significant(pair.importance, 2)})"
-    if len("".join(columns)) > len("".join(rows)):  # long labels have more room beside the rows
-        down, across, rows, columns, values = across, down, columns, rows, tuple(zip(*values, strict=True))
-    return HeatMap(title, names.with_unit(across), names.with_unit(down), columns, rows, values, limit)
+    first, second = pair.columns
+    first_points, second_points = pair.at
+    first_labels = _label_points(table.columns[first].kind, first_points)
+    second_labels = _label_points(table.columns[second].kind, second_points)
+    first_axis = names.with_unit(first)
+    second_axis = names.with_unit(second)
+    title = f"{names.label(first)} with {names.phrase(second)} (importance {format_significant(pair.importance, 2)})"
+
+    # The column with the longer labels goes on the y axis, which has more room.
+    if len("".join(second_labels)) > len("".join(first_labels)):
+        transposed = tuple(zip(*pair.values, strict=True))
+        return HeatMap(title, first_axis, second_axis, first_labels, second_labels, transposed, limit)
+    return HeatMap(title, second_axis, first_axis, second_labels, first_labels, pair.values, limit)
 
 
 def _label_points(kind: str, points: Sequence[str | float]) -> tuple[str, ...]:
     if kind == "category":
         return tuple(name_level(str(level)) for level in points)
     if kind == "date":
-        return tuple(str(date.fromordinal(min(max(int(day), 1), date.max.toordinal()))) for day in points)
+        valid_days = [min(max(int(day), 1), date.max.toordinal()) for day in points]
+        return tuple(date.fromordinal(day).isoformat() for day in valid_days)
     return tuple(f"{point:.10g}".replace("-", "\N{MINUS SIGN}") for point in points)
 
 
@@ -102,26 +111,28 @@ def _plot(effect: Effect, axis: Axis, table: Table, names: Names) -> LinePlot | 
     scores = table.classes if len(table.classes) > 2 else ("effect",)
     remark = f"importance {format_significant(effect.importance, 2)}"
     if effect.otherwise and getattr(table.columns[effect.column], "missing", None) == "column":
-        remark += f"; if missing: {', '.join(format_significant(value, 2) for value in effect.otherwise)}"
+        if_missing = ", ".join(format_significant(value, 2) for value in effect.otherwise)
+        remark += f"; if missing: {if_missing}"
     if len(effect.at) > _MOST_LEVELS and effect.kind == "category":
         remark += f"; {len(effect.at) - _MOST_LEVELS} smaller effects not shown"
     title = f"Effect of {names.phrase(effect.column)} ({remark})"
     if effect.kind == "category":
         return DotPlot(title, axis, scores, _list_levels(effect))
-    places = [float(each) for each in effect.at]
-    series = [
-        Series(name, tuple(Point(x, row[index]) for x, row in zip(places, effect.values, strict=True)))
-        for index, name in enumerate(scores)
-    ]
-    x = Axis(names.with_unit(effect.column), "date" if effect.kind == "date" else "linear")
-    return LinePlot(title, x, axis, tuple(series))
+
+    series = []
+    for index, name in enumerate(scores):
+        points = tuple(Point(float(x), row[index]) for x, row in zip(effect.at, effect.values, strict=True))
+        series.append(Series(name, points))
+    x_axis = Axis(names.with_unit(effect.column), "date" if effect.kind == "date" else "linear")
+    return LinePlot(title, x_axis, axis, tuple(series))
 
 
 def _list_levels(effect: Effect) -> tuple[tuple[str, tuple[Mark, ...]], ...]:
     """Return the levels with the largest effects, in descending order."""
-    levels = [(name_level(str(level)), values) for level, values in zip(effect.at, effect.values, strict=True)]
-    largest = sorted(levels, key=lambda level: -max(map(abs, level[1])))[:_MOST_LEVELS]
-    rows = sorted(largest, key=lambda level: -level[1][-1])
+    values_by_level = dict(zip(effect.at, effect.values, strict=True))
+    by_size = sorted(values_by_level, key=lambda level: -max(map(abs, values_by_level[level])))
+    by_last_score = sorted(by_size[:_MOST_LEVELS], key=lambda level: -values_by_level[level][-1])
+    rows = [(name_level(str(level)), values_by_level[level]) for level in by_last_score]
     if effect.otherwise:
         rows.append(("(any other)", effect.otherwise))
     return tuple((level, tuple(map(Mark, values))) for level, values in rows)

@@ -16,13 +16,15 @@ def tabulate_effects(
     importances = [(effect.column, effect.importance) for effect in effects]
     by_column = [row for effect in effects for row in _list_column(table, effect)]
     by_pair = [row for pair in pairs for row in _list_pair(table, pair)]
-    by_site = [(site.site, *cells) for site in sites for cells in _list_outputs(table, site.values)]
-    about = ("outcome", "effect", "scale")
+    by_site = []
+    for site in sites:
+        by_site += [(site.site, *cells) for cells in _list_outputs(table, site.values)]
+    effect_columns = ("outcome", "effect", "scale")
     tables = [
         DataTable("importance", ("column", "importance"), importances),
-        DataTable("effects", ("column", "value", "level", *about), by_column),
-        DataTable("pair-effects", ("first", "first_at", "second", "second_at", *about), by_pair),
-        DataTable("site-effects", ("site", *about), by_site),
+        DataTable("effects", ("column", "value", "level", *effect_columns), by_column),
+        DataTable("pair-effects", ("first", "first_at", "second", "second_at", *effect_columns), by_pair),
+        DataTable("site-effects", ("site", *effect_columns), by_site),
     ]
     return [data for data in tables if data.rows]
 
@@ -37,15 +39,16 @@ def _list_column(table: Table, effect: Effect) -> Iterator[tuple[Any, ...]]:
     elif effect.otherwise and any(effect.otherwise):
         points.append(("(missing)", effect.otherwise))
     for point, values in points:
-        place = (None, point) if isinstance(point, str) else (point, None)
+        value_and_level = (None, point) if isinstance(point, str) else (point, None)
         for cells in _list_outputs(table, values):
-            yield effect.column, *place, *cells
+            yield effect.column, *value_and_level, *cells
 
 
 def _list_pair(table: Table, pair: PairEffect) -> Iterator[tuple[Any, ...]]:
     first, second = pair.columns
-    for first_at, values in zip(pair.at[0], pair.values, strict=True):
-        for second_at, value in zip(pair.at[1], values, strict=True):
+    first_points, second_points = pair.at
+    for first_at, values in zip(first_points, pair.values, strict=True):
+        for second_at, value in zip(second_points, values, strict=True):
             (cells,) = _list_outputs(table, [value])
             yield first, _write_point(table, first, first_at), second, _write_point(table, second, second_at), *cells
 

@@ -14,7 +14,7 @@ from fedbucket.learners.evaluation.figures import (
     Evaluation,
     gather_metrics,
 )
-from fedbucket.learners.results.intervals import Estimate, around, between, estimate_ratio
+from fedbucket.learners.results.intervals import Estimate, around, between, divide_sums, estimate_ratio
 
 _FEWEST_ROWS = 10
 _CLIPPED_SQUARES = 1.0  # standard deviation of what a clipped row lacks of its square, in squared limits
@@ -32,16 +32,16 @@ def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: floa
         scale: the unit of `total.limit`, in the unit of the target.
         largest_error: the standard error beyond which r² is withheld.
     """
-    rows = around(float(total.sums[0]), float(total.noise_sds[0]))
-    beyond = estimate_ratio(np.array([0.0, 1]), np.array([1.0, 0]), total.sums[[0, 4]], total.noise_sds[[0, 4]] ** 2)
-    if beyond is None or rows.value < _FEWEST_ROWS:
+    rows = total.rows
+    clipped_share = divide_sums(total.clipped_rows, rows)
+    if clipped_share is None or rows.value < _FEWEST_ROWS:
         return gather_metrics({}, rows)
-    if beyond.value > _MOST_CLIPPED:
+    if clipped_share.value > _MOST_CLIPPED:
         return gather_metrics({}, rows).model_copy(update={"withheld": CLIPPED})
     evaluation = gather_metrics({"r2": _estimate_r2(total, largest_error)}, rows)
-    if evaluation.withheld or beyond.ends[1] < 1e-9:
+    if evaluation.withheld or clipped_share.ends[1] < 1e-9:
         return evaluation
-    clipping = Clipping(limit=total.limit * scale, share_beyond=beyond.within(0, 1))
+    clipping = Clipping(limit=total.limit * scale, share_beyond=clipped_share.within(0, 1))
     return evaluation.model_copy(update={"clipping": clipping})
 
 
@@ -50,22 +50,28 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     rows, deviations, squares, errors, clipped = total.sums.tolist()
     if rows < _FEWEST_ROWS:
         return TOO_FEW
+    rows_sd, deviations_sd, squares_sd, errors_sd, clipped_sd = total.noise_sds
+
+    # r² = 1 − errors / spread. The delta method gives the noise in the spread.
     mean = deviations / rows
     spread = squares - deviations * mean
-    spread_variance = float(np.square(total.noise_sds[:3] * [mean**2, 2 * mean, 1]).sum())
+    spread_variance = float(np.square([rows_sd * mean**2, deviations_sd * (2 * mean), squares_sd]).sum())
     sums = np.array([errors, spread])
-    variances = np.array([total.noise_sds[3] ** 2, spread_variance])
+    variances = np.array([errors_sd**2, spread_variance])
+
     # A far outcome adds about the same to both sums, which matters less the closer their ratio is to 1.
     if spread > 0:
         imbalance = max(abs(1 - errors / spread), _LEAST_IMBALANCE)
     else:
         imbalance = 1.0
-    clipping = _CLIPPED_SQUARES * imbalance * math.hypot(clipped, total.noise_sds[4])
+    clipping = _CLIPPED_SQUARES * imbalance * math.hypot(clipped, clipped_sd)
     sampling = around(0.0, math.hypot(2 * errors / math.sqrt(rows), clipping))
     unexplained = estimate_ratio(np.array([1.0, 0]), np.array([0.0, 1]), sums, variances, sampling)
     if unexplained is None:
         return TOO_FEW
-    r2 = between(1 - unexplained.value, 1 - unexplained.ends[1], 1 - unexplained.ends[0])
-    if r2.ends[1] - r2.ends[0] <= 4 * largest_error:
+
+    least_unexplained, most_unexplained = unexplained.ends
+    r2 = between(1 - unexplained.value, 1 - most_unexplained, 1 - least_unexplained)
+    if r2.width <= 4 * largest_error:
         return r2.within(most=1)
     return TOO_WIDE

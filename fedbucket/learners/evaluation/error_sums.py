@@ -8,15 +8,19 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from fedbucket.learners.evaluation.state import EvaluationState
+from fedbucket.learners.results.intervals import Estimate, around
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
 _SIZES = 2.0 ** (np.arange(47) / 2 - 4)  # the edges of the first round, in scales
-_WEIGHTS = np.sqrt([0.06, 0.1, 0.3, 0.44, 0.1])  # of `ErrorMoments.sums` in a row's vector: the squares add up to 1
-_DEFAULT_LIMIT = 3.0
+_WEIGHTS = np.sqrt([0.06, 0.1, 0.3, 0.44, 0.1])  # one for each of `ErrorMoments.sums`: the squares add up to 1
+_DEFAULT_LIMIT = 3.0  # if the first round is void
+_NOISY_LIMIT = 2.0  # if noise hides every bin of the first round
 _FEW_CLIPPED = 0.015  # share of the rows
 _AFFORDABLE = 0.03  # noise times the squared limit, per row: about the noise in r²
-_FALSE_ALARM, _BESIDE = 4.0, 2.0  # standard deviations from which a bin holds rows: anywhere, and next to one that does
+_SIGNIFICANT_SDS = 4.0  # standard deviations of noise from which any bin holds rows
+_NEIGHBOUR_SDS = 2.0  # the same for a bin next to an occupied one
 
 
 @dataclass(frozen=True)
@@ -26,13 +30,28 @@ class ErrorMoments:
     Attributes:
         sums: noised: the rows, their deviations, squared deviations and squared errors in units of `limit`, and the
             rows that were clipped.
-        noise_sds: of each sum.
-        limit: in scales.
+        noise_sds: the standard deviation of each sum's noise.
+        limit: the size at which values were clipped, in scales.
     """
 
     sums: Floats
     noise_sds: Floats
     limit: float
+
+    @property
+    def rows(self) -> Estimate:
+        return self._estimate(0)
+
+    @property
+    def squared_errors(self) -> Estimate:
+        return self._estimate(3)
+
+    @property
+    def clipped_rows(self) -> Estimate:
+        return self._estimate(4)
+
+    def _estimate(self, index: int) -> Estimate:
+        return around(float(self.sums[index]), float(self.noise_sds[index]))
 
 
 class ErrorSums:
@@ -61,7 +80,8 @@ class ErrorSums:
         sizes = np.maximum(np.abs(deviations), np.abs(errors))
         if index == 0:
             return np.bincount(np.searchsorted(_SIZES, sizes), weights, self.size).astype(np.float64)
-        limit = max(float(state["evaluation.threshold"][0]), 1e-6)
+
+        limit = max(EvaluationState(state).threshold, 1e-6)
         deviations = np.clip(deviations / limit, -1, 1)
         errors = np.clip(errors / limit, -1, 1)
         sums = np.array([np.ones(len(sizes)), deviations, deviations**2, errors**2, sizes > limit]) @ weights
@@ -80,8 +100,8 @@ class ErrorSums:
 
 def read_error_moments(state: State) -> ErrorMoments:
     """Return the total of the second round in a state."""
-    noise_sds = state["evaluation.noise_sd"][0] / _WEIGHTS
-    return ErrorMoments(state["evaluation.counts"], noise_sds, float(state["evaluation.threshold"][0]))
+    stored = EvaluationState(state)
+    return ErrorMoments(stored.counts, stored.noise_sd / _WEIGHTS, stored.threshold)
 
 
 def _find_limit(counts: Floats, noise_sd: float) -> float:
@@ -89,13 +109,16 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
 
     The noise in r² grows with the square of the limit.
     """
-    occupied = np.flatnonzero(counts > _FALSE_ALARM * noise_sd + 1e-3)
+    occupied = np.flatnonzero(counts > _SIGNIFICANT_SDS * noise_sd + 1e-3)
     if not len(occupied):
-        return 2.0
+        return _NOISY_LIMIT
     last = int(occupied[-1])
-    while last + 1 < len(counts) and counts[last + 1] > _BESIDE * noise_sd + 1e-3:
+    while last + 1 < len(counts) and counts[last + 1] > _NEIGHBOUR_SDS * noise_sd + 1e-3:
         last += 1
-    seen = np.cumsum(counts[occupied[0] : last + 1])
-    nearly_all = occupied[0] + int(np.argmax(seen >= (1 - _FEW_CLIPPED) * seen[-1]))
-    affordable = int(np.searchsorted(noise_sd * _SIZES**2, _AFFORDABLE * seen[-1], "right")) - 1
-    return float(_SIZES[min(last, max(nearly_all, affordable), len(_SIZES) - 1)])
+
+    cumulative = np.cumsum(counts[occupied[0] : last + 1])
+    rows = cumulative[-1]
+    covering_bin = occupied[0] + int(np.argmax(cumulative >= (1 - _FEW_CLIPPED) * rows))
+    affordable_bin = int(np.searchsorted(noise_sd * _SIZES**2, _AFFORDABLE * rows, "right")) - 1
+    limit_bin = min(max(covering_bin, affordable_bin), last, len(_SIZES) - 1)
+    return float(_SIZES[limit_bin])

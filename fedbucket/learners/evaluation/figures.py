@@ -1,4 +1,4 @@
-"""What an evaluation publishes."""
+"""The figures that an evaluation publishes."""
 
 from collections.abc import Mapping
 
@@ -18,8 +18,8 @@ class CalibrationBin(Document):
     """Rows with about the same predicted probability, and the share of them that had the outcome.
 
     Attributes:
-        predicted: about their mean prediction.
-        error, low, high: of `observed`, as in `Estimate`.
+        predicted: their approximate mean prediction.
+        error, low, high: the uncertainty of `observed`, as in `Estimate`.
         predicted_from, predicted_below: the bin's edges, between which the mean prediction certainly lies.
     """
 
@@ -53,7 +53,7 @@ class Capping(Document):
 
 
 class Evaluation(Document):
-    """What the evaluation rounds released. Intervals include the noise, the binning and the sampling of rows.
+    """The results of the evaluation rounds. Intervals include the noise, the binning and the sampling of rows.
 
     Attributes:
         rows: the estimated number of rows; None if the figures are withheld.
@@ -81,8 +81,8 @@ class Evaluation(Document):
 
 def gather_metrics(metrics: Mapping[str, Estimate | str], rows: Estimate) -> Evaluation:
     """Return the evaluation of metrics that are each an estimate, or the reason why there is none."""
-    given = {name: each for name, each in metrics.items() if isinstance(each, Estimate)}
-    if not given:
+    estimates = {name: metric for name, metric in metrics.items() if isinstance(metric, Estimate)}
+    if not estimates:
         return Evaluation(row_count=rows.within(0), withheld=TOO_FEW)
-    reasons = {name: each for name, each in metrics.items() if isinstance(each, str)}
-    return Evaluation(rows=round(rows.value), row_count=rows.within(0), metrics=given, withheld_metrics=reasons)
+    reasons = {name: metric for name, metric in metrics.items() if isinstance(metric, str)}
+    return Evaluation(rows=round(rows.value), row_count=rows.within(0), metrics=estimates, withheld_metrics=reasons)

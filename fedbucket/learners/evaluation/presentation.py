@@ -21,6 +21,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.wording import SPACE, label, sentence
 
+_CALIBRATION_AXIS_ENDS = (0.05, 0.1, 0.2, 0.5)  # round limits for low risks
 _EXACT_PLOTS = (
     "These plots were computed from the held-out rows without noise, which only a local run can do. They are outside "
     "the privacy guarantee."
@@ -40,18 +41,23 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
     names = Names(settings)
     table = settings.table
     assert table is not None, "only a table model has an evaluation"
-    evaluation, exact = (_read_evaluation(summary, field) for field in ("evaluation", "exact_curves"))
-    stored = [exhibit for each in tables_in(summary) if each.name not in FLOW_TABLES for exhibit in each.present()]
+    evaluation = _read_evaluation(summary, "evaluation")
+    exact = _read_evaluation(summary, "exact_curves")
+    stored = []
+    for stored_table in tables_in(summary):
+        if stored_table.name not in FLOW_TABLES:
+            stored += stored_table.present()
     if evaluation is None:
         return StudyResult("Prediction model", exhibits=tuple(stored), methods=(method,), last_stage="Used for fitting")
-    effects = [parse_field(Effect, each, "effects") for each in summary.get("effects", ())]
+
+    effects = [parse_field(Effect, content, "effects") for content in summary.get("effects", ())]
     leading, further = present_effects(effects, table, names)
-    pairs = [parse_field(PairEffect, each, "pair_effects") for each in summary.get("pair_effects", ())]
-    sites = [parse_field(SiteEffect, each, "site_effects") for each in summary.get("site_effects", ())]
+    pairs = [parse_field(PairEffect, content, "pair_effects") for content in summary.get("pair_effects", ())]
+    sites = [parse_field(SiteEffect, content, "site_effects") for content in summary.get("site_effects", ())]
     leading_pairs, further_pairs = present_pairs(pairs, table, names)
     leading += [*leading_pairs, *present_sites(sites, table, names)]
     further += further_pairs
-    charts = [each for each in stored if isinstance(each, Figure)]
+    charts = [exhibit for exhibit in stored if isinstance(exhibit, Figure)]
     tables = [] if evaluation.withheld else [_tabulate(evaluation, names)]
     return StudyResult(
         title="Prediction model",
@@ -63,7 +69,7 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
             *leading,
             *charts,
         ),
-        details=(*further, *(each for each in stored if each not in charts)),
+        details=(*further, *(exhibit for exhibit in stored if exhibit not in charts)),
         estimates={} if evaluation.withheld else evaluation.metrics,
         data=tuple(tabulate_effects(table, effects, pairs, sites)),
         methods=(method, *_describe_additions(pairs, sites), *_describe_methods(evaluation, settings, names)),
@@ -164,10 +170,10 @@ def _describe_clipping(evaluation: Evaluation) -> Iterator[str]:
         )
     clipping = evaluation.clipping
     if clipping is not None:
-        low, high = (100 * end for end in clipping.share_beyond.ends)
+        low, high = clipping.share_beyond.ends
         yield (
             f"Errors and deviations from the centre were clipped at {format_significant(clipping.limit)}, which "
-            f"{low:.1f} to {high:.1f}{SPACE}% of the held-out rows exceeded."
+            f"{100 * low:.1f} to {100 * high:.1f}{SPACE}% of the held-out rows exceeded."
         )
 
 
@@ -175,36 +181,44 @@ def _plot_curves(evaluation: Evaluation, table: Table, names: Names, is_exact: b
     plots = []
     if evaluation.roc:
         curve = Series("ROC curve", tuple(Point(x, y) for x, y in evaluation.roc))
-        axes = (Axis(rate, limits=(0, 1)) for rate in ("False positive rate", "True positive rate"))
-        plots.append(LinePlot("ROC curve", next(axes), next(axes), (curve,), has_diagonal=True))
+        x_axis = Axis("False positive rate", limits=(0, 1))
+        y_axis = Axis("True positive rate", limits=(0, 1))
+        plots.append(LinePlot("ROC curve", x_axis, y_axis, (curve,), has_diagonal=True))
     if evaluation.calibration:
         plots.append(plot_calibration(_list_points(evaluation.calibration)))
     if not plots:
         return []
-    is_binary = len(table.classes) == 2
-    notes = [
-        f"The positive class is {describe_outcome(table, names)}." if is_binary else "Each class against the rest.",
-        f"The dashed lines are guessing and perfect calibration. Vertical bars are 95{SPACE}% intervals, "
-        "and horizontal "
-        "ones span each group's predictions. Groups with too few rows are left out.",
-    ]
+
+    notes = [_EXACT_PLOTS] if is_exact else []
+    if len(table.classes) == 2:
+        notes.append(f"The positive class is {describe_outcome(table, names)}.")
+    else:
+        notes.append("Each class against the rest.")
+    notes.append(
+        f"The dashed lines are guessing and perfect calibration. Vertical bars are 95{SPACE}% intervals, and "
+        "horizontal ones span each group's predictions. Groups with too few rows are left out."
+    )
     caption = f"Discrimination and calibration on held-out {names.nouns}"
-    return [Figure("roc-and-calibration", caption, tuple(plots), (_EXACT_PLOTS, *notes) if is_exact else tuple(notes))]
+    return [Figure("roc-and-calibration", caption, tuple(plots), tuple(notes))]
 
 
 def _list_points(bins: Sequence[CalibrationBin]) -> list[Point]:
-    return [
-        Point(each.predicted, each.observed, *each.observed_share.ends, each.predicted_from, each.predicted_below)
-        for each in bins
-    ]
+    points = []
+    for group in bins:
+        low, high = group.observed_share.ends
+        points.append(Point(group.predicted, group.observed, low, high, group.predicted_from, group.predicted_below))
+    return points
 
 
 def plot_calibration(points: Sequence[Point]) -> LinePlot:
     """Return the observed by the predicted risk, on two equal axes."""
     largest = max(max(point.x, point.y) for point in points)
-    limits = (0.0, next((end for end in (0.05, 0.1, 0.2, 0.5) if 1.1 * largest <= end), 1.0))
-    x, y = (Axis(name, "percent", limits) for name in ("Predicted risk", "Observed risk"))
-    return LinePlot("Calibration", x, y, (Series("Calibration", tuple(points), is_scatter=True),), has_diagonal=True)
+    roomy_ends = [end for end in _CALIBRATION_AXIS_ENDS if 1.1 * largest <= end]
+    limits = (0.0, min(roomy_ends, default=1.0))
+    x_axis = Axis("Predicted risk", "percent", limits)
+    y_axis = Axis("Observed risk", "percent", limits)
+    series = Series("Calibration", tuple(points), is_scatter=True)
+    return LinePlot("Calibration", x_axis, y_axis, (series,), has_diagonal=True)
 
 
 def _includes_site(names: Names) -> bool:

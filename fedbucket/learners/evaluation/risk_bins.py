@@ -12,10 +12,11 @@ from fedbucket.tables.rows.encoding import Floats
 GRID = np.linspace(-10, 10, 21)  # log-odds: the edges of the first round
 LEAST_PROBABILITY = 1e-15  # as in the exact log loss
 
-_CELLS = 8  # per bin of the grid
-_OUTER_SD = 1.5  # log-odds: how little is known of the rows in an open-ended bin
+_CELLS_PER_BIN = 8
+_OUTER_SD = 1.5  # the assumed spread of the rows in an open-ended bin, in log-odds
 _FEWEST_BINS = 4
-_POINTS = (np.arange(16) + 0.5) / 16
+_BINS_FACTOR = 1.2  # bins per cube root of the rows over the noise
+_POINTS = (np.arange(16) + 0.5) / 16  # the quantiles that represent the rows of a bin
 
 
 @dataclass(frozen=True)
@@ -35,31 +36,33 @@ class RiskBins:
     @cached_property
     def risks(self) -> Floats:
         """A typical prediction in each bin."""
-        return np.asarray(expit(self._typical).mean(axis=1))
+        return np.asarray(expit(self._typical_logits).mean(axis=1))
 
     @cached_property
     def losses(self) -> Floats:
         """A typical log loss, by outcome. Within a bin, rows with the outcome tend to have the higher predictions."""
-        losses = _losses(self._typical)
+        losses = _losses(self._typical_logits)
         return np.asarray(np.average(losses, axis=2, weights=np.exp(-losses)))
 
     @cached_property
     def risk_sds(self) -> Floats:
         """How far the mean prediction of a bin may be from the typical one: as far as a single point in the bin."""
-        return np.asarray(np.sqrt(np.square(expit(self._possible) - self.risks[:, None]).mean(axis=1)))
+        return np.asarray(np.sqrt(np.square(expit(self._possible_logits) - self.risks[:, None]).mean(axis=1)))
 
     @cached_property
     def loss_sds(self) -> Floats:
-        """The same of the log loss, by outcome."""
-        return np.asarray(np.sqrt(np.square(_losses(self._possible) - self.losses[..., None]).mean(axis=2)))
+        """How far the mean log loss of a bin may be from the typical one, by outcome."""
+        return np.asarray(np.sqrt(np.square(_losses(self._possible_logits) - self.losses[..., None]).mean(axis=2)))
 
     @cached_property
-    def _typical(self) -> Floats:
+    def _typical_logits(self) -> Floats:
         gaps = self.widths[1:-1] if len(self.edges) > 1 else np.ones(1)
-        return self._spread(*np.clip(0.8 * gaps[[0, -1]], 0.05, _OUTER_SD))
+        # An open-ended bin is assumed to be a little narrower than its neighbour.
+        lower_tail, upper_tail = np.clip(0.8 * gaps[[0, -1]], 0.05, _OUTER_SD)
+        return self._spread(lower_tail, upper_tail)
 
     @cached_property
-    def _possible(self) -> Floats:
+    def _possible_logits(self) -> Floats:
         return self._spread(_OUTER_SD, _OUTER_SD)
 
     def _spread(self, lower_tail: float, upper_tail: float) -> Floats:
@@ -75,29 +78,39 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
 
     Args:
         counts: shape (outputs, 2, len(GRID) + 1), noised.
-        later_noise_sd: of a count in the new bins. Each further bin adds noise to the figures, and removes binning.
+        later_noise_sd: the noise in a count of the new bins. More bins mean more noise, and less binning error.
     """
-    limits = np.linspace(GRID[0] - 1, GRID[-1] + 1, _CELLS * (len(GRID) + 1) + 1)
+    limits = np.linspace(GRID[0] - 1, GRID[-1] + 1, _CELLS_PER_BIN * (len(GRID) + 1) + 1)
     middles = (limits[1:] + limits[:-1]) / 2
     pooled = counts.sum(axis=(0, 1))
     pooled_sd = noise_sd * math.sqrt(2 * len(counts))
-    smooth = _fit_normal(middles, pooled, pooled_sd).reshape(-1, _CELLS)
+
+    # Spread each bin's denoised count over its cells, in the shape of a fitted normal distribution.
+    smooth = _fit_normal(middles, pooled, pooled_sd).reshape(-1, _CELLS_PER_BIN)
     expected = smooth.sum(axis=1)
-    rows = (smooth * (denoise_counts(pooled, expected, pooled_sd) / expected)[:, None]).ravel() + 1e-9
+    factors = denoise_counts(pooled, expected, pooled_sd) / expected
+    rows = (smooth * factors[:, None]).ravel() + 1e-9
     positives = rows * expit(middles)  # as the model expects them: their own counts are too noisy
-    measure = np.cumsum(positives / positives.sum() + (rows - positives) / (rows - positives).sum()) / 2
-    balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())  # the rarer kind decides on the noise
+    negatives = rows - positives
+    balanced_cdf = np.cumsum(positives / positives.sum() + negatives / negatives.sum()) / 2
+
+    balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())  # the rarer outcome limits the precision
     rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, 1e-9)
-    bins = int(np.clip(round(1.2 * rows_per_noise ** (1 / 3)), _FEWEST_BINS, most + 1))
-    return expit(np.interp(np.arange(1, bins) / bins, np.append(0.0, measure), limits))
+    bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _FEWEST_BINS, most + 1))
+    edge_logits = np.interp(np.arange(1, bins) / bins, np.append(0.0, balanced_cdf), limits)
+    return expit(edge_logits)
 
 
 def _fit_normal(middles: Floats, counts: Floats, noise_sd: float) -> Floats:
     """Return the posterior mean of the rows per cell if log-odds were normal. It is broad where noise hides them."""
+    # The candidates are normal densities on a grid of means and standard deviations.
     means, sds = np.meshgrid(np.arange(-8, 8.1, 0.5), np.geomspace(0.4, 6, 8))
-    shapes = np.exp(-np.square((middles - means.reshape(-1, 1)) / sds.reshape(-1, 1)) / 2) + 1e-4
+    z_scores = (middles - means.reshape(-1, 1)) / sds.reshape(-1, 1)
+    shapes = np.exp(-np.square(z_scores) / 2) + 1e-4
     shapes /= shapes.sum(axis=1, keepdims=True)
-    binned = shapes.reshape(len(shapes), -1, _CELLS).sum(axis=2)
+
+    # Scale each candidate to the counts by least squares, and weight it by its likelihood.
+    binned = shapes.reshape(len(shapes), -1, _CELLS_PER_BIN).sum(axis=2)
     sizes = np.maximum(binned @ counts / np.square(binned).sum(axis=1), noise_sd + 1)
     variance = noise_sd**2 + 1 + (0.1 * counts.max()) ** 2  # the last term allows for other shapes
     misfit = np.square(counts - sizes[:, None] * binned).sum(axis=1) / (2 * variance)

@@ -24,10 +24,10 @@ from fedbucket.learners.results.intervals import Estimate, Z, around, between, e
 from fedbucket.tables.rows.encoding import Floats
 
 _SIGNIFICANT = 3.0  # standard deviations of noise by which the rows of each kind must be known to exist
-_WIDEST_LOSS = 0.9  # interval of a log loss up to 1, and relative to a larger one
-_LARGEST_RATIO_ERROR = 0.35  # relative
-_USUAL_BINNING = 0.35  # of the binning error that an interval allows for
-_WIDEST_SHARE = 0.8  # of the interval of an observed share
+_WIDEST_LOSS = 0.9  # the widest reported interval of a log loss; relative to the loss if that exceeds 1
+_LARGEST_RATIO_ERROR = 0.35  # the largest reported relative error of predicted over observed
+_USUAL_BINNING = 0.35  # the typical binning error, relative to the one that an interval allows for
+_WIDEST_SHARE = 0.8  # the widest reported interval of an observed share
 _CALIBRATION_GROUPS = 10
 _ROC_POINTS = 100
 _POSITIVES = np.array([[0.0], [1.0]])
@@ -41,18 +41,21 @@ def evaluate_risks(total: RiskCounts, largest_error: float = LARGEST_ERROR) -> E
     """
     is_binary = len(total.counts) == 1
     pooled = total.counts.sum(axis=0)
-    noise = len(total.counts) * total.noise_sd**2
-    is_row = np.array([[is_binary], [True]]) * np.ones(pooled.shape)  # with more classes, a row is positive once
-    rows = around(float((is_row * pooled).sum()), math.sqrt(is_row.sum() * noise))
-    area = _mean_area(total, largest_error)
-    metrics = {"auc": area, "log_loss": _log_loss(total, is_row, pooled, noise)}
+    noise_variance = len(total.counts) * total.noise_sd**2
+    is_row = np.ones(pooled.shape)  # 1 for the cells that together count each row once
+    if not is_binary:
+        is_row[0] = 0.0  # a row is negative for several classes, but positive for only one
+    rows = around(float((is_row * pooled).sum()), math.sqrt(is_row.sum() * noise_variance))
+
+    auc = _mean_auc(total, largest_error)
+    metrics = {"auc": auc, "log_loss": _log_loss(total, is_row, pooled, noise_variance)}
     if is_binary:
-        metrics["predicted_over_observed"] = _predicted_over_observed(total, pooled, noise)
+        metrics["predicted_over_observed"] = _predicted_over_observed(total, pooled, noise_variance)
     evaluation = gather_metrics(metrics, rows)
     if evaluation.withheld:
         return evaluation
-    roc = _roc(pooled) if isinstance(area, Estimate) else ()
-    return evaluation.model_copy(update={"roc": roc, "calibration": tuple(_calibration(total, pooled, noise))})
+    roc = _roc(pooled) if isinstance(auc, Estimate) else ()
+    return evaluation.model_copy(update={"roc": roc, "calibration": tuple(_calibration(total, pooled, noise_variance))})
 
 
 def count_expected(total: RiskCounts) -> Estimate:
@@ -61,34 +64,40 @@ def count_expected(total: RiskCounts) -> Estimate:
     The open last bin makes the sum uncertain mainly upwards: no prediction lies below its bin's lower edge.
     """
     rows = total.counts[0].sum(axis=0)
-    offset = _weigh_offset(total.risk_offset, float(np.linalg.norm(total.bins.risk_sds * np.maximum(rows, 0))))
+    binning_sd = float(np.linalg.norm(total.bins.risk_sds * np.maximum(rows, 0)))
+    offset = _shrink_offset(total.risk_offset, binning_sd)
     noise_sd = math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.risks))
     low, high = around(float(total.bins.risks @ rows) + offset.value, math.hypot(noise_sd, offset.error)).ends
+
     at_edges = float(total.bins.edges @ rows[1:])
     least = at_edges - _SIGNIFICANT * math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.edges))
     value = max((low + high) / 2, at_edges)
-    return between(value, max(low, least), max(high, value + (value - max(low, least))))
+    low = max(low, least)
+    return between(value, low, max(high, value + (value - low)))
 
 
-def _mean_area(total: RiskCounts, largest_error: float) -> Estimate | str:
-    """Return the mean AUC over the outputs. That of a class which noise hides may be anything from 0 to 1."""
-    counts = total.counts
-    least = _SIGNIFICANT * total.noise_sd * math.sqrt(total.counts.shape[2])
-    known = (counts.sum(axis=2) > max(least, 1e-3)).all(axis=1)
-    if 2 * known.sum() <= len(known):
+def _mean_auc(total: RiskCounts, largest_error: float) -> Estimate | str:
+    """Return the mean AUC over the outputs. A class that noise hides may have any AUC from 0 to 1."""
+    min_rows = _SIGNIFICANT * total.noise_sd * math.sqrt(total.counts.shape[2])
+    is_visible = (total.counts.sum(axis=2) > max(min_rows, 1e-3)).all(axis=1)
+    if is_visible.sum() <= len(is_visible) / 2:
         return TOO_FEW
-    areas, variances, binning = np.array([_area(own, total) for own in counts[known]]).T
-    mean = around(float(areas.mean()), math.hypot(math.sqrt(variances.sum()), binning.sum()) / len(areas)).within(0, 1)
-    hidden = 1 - known.mean() if total.noise_sd else 0.0  # without noise, such a class has no rows and no AUC
+    aucs, variances, binning_sds = np.array([_estimate_auc(counts, total) for counts in total.counts[is_visible]]).T
+    mean_error = math.hypot(math.sqrt(variances.sum()), binning_sds.sum()) / len(aucs)
+    mean = around(float(aucs.mean()), mean_error).within(0, 1)
+
+    hidden_share = 0.0  # without noise, an invisible class has no rows and no AUC
+    if total.noise_sd:
+        hidden_share = 1 - is_visible.mean()
     low, high = mean.ends
-    widened = between(mean.value, (1 - hidden) * low, (1 - hidden) * high + hidden)
+    widened = between(mean.value, (1 - hidden_share) * low, (1 - hidden_share) * high + hidden_share)
     error = max(mean.error, widened.error)
     if error <= largest_error:
         return widened.model_copy(update={"error": error})
     return TOO_WIDE
 
 
-def _area(counts: Floats, total: RiskCounts) -> tuple[float, float, float]:
+def _estimate_auc(counts: Floats, total: RiskCounts) -> tuple[float, float, float]:
     """Return the AUC of counts of shape (2, bins), its variance by the delta method, and its error from binning.
 
     Pairs within a bin are ordered better than by chance. Their Somers' D is about that of the other pairs times the
@@ -96,36 +105,47 @@ def _area(counts: Floats, total: RiskCounts) -> tuple[float, float, float]:
     """
     sizes = counts.sum(axis=1, keepdims=True)
     negatives, positives = counts / sizes
-    wins = np.array([1 - np.cumsum(positives) + positives / 2, np.cumsum(negatives) - negatives / 2])
-    binned = float(positives @ wins[1])
-    variance = float((np.square((wins - binned) / sizes) * (total.noise_sd**2 + np.maximum(counts, 0))).sum())
-    tied = np.clip(positives * negatives, 0, 1)
-    shares = np.clip((positives + negatives) / 2, 0, 1)
-    gamma = float(np.clip((2 * binned - 1) / max(1 - tied.sum(), 1e-9), -1, 1))
-    within = np.sign(gamma) * np.minimum(abs(gamma) * shares, np.tanh(total.bins.widths / 6))
-    doubt = np.minimum(np.maximum(shares, 0.1), np.tanh(total.bins.widths / 2))
+    positives_above = 1 - np.cumsum(positives) + positives / 2
+    negatives_below = np.cumsum(negatives) - negatives / 2
+    binned_auc = float(positives @ negatives_below)
+
+    slopes = (np.array([positives_above, negatives_below]) - binned_auc) / sizes  # ∂AUC / ∂count
+    count_variances = total.noise_sd**2 + np.maximum(counts, 0)
+    variance = float((np.square(slopes) * count_variances).sum())
     # With the outcomes separated, the delta method finds no sampling error, though one more row may be misplaced.
-    variance += (0.5 / float(sizes.min())) ** 2
-    variance *= guard_selection(float(sizes.min()) / max(total.noise_sd * math.sqrt(counts.shape[1]), 1e-9)) ** 2
-    return binned + float(tied @ within) / 2, variance, float(tied @ doubt) / 2 / Z
+    rarer_rows = float(sizes.min())
+    variance += (0.5 / rarer_rows) ** 2
+    rows_sd = max(total.noise_sd * math.sqrt(counts.shape[1]), 1e-9)
+    variance *= guard_selection(rarer_rows / rows_sd) ** 2
+
+    tied_pairs = np.clip(positives * negatives, 0, 1)
+    row_shares = np.clip((positives + negatives) / 2, 0, 1)
+    d_between = float(np.clip((2 * binned_auc - 1) / max(1 - tied_pairs.sum(), 1e-9), -1, 1))
+    d_within = np.sign(d_between) * np.minimum(abs(d_between) * row_shares, np.tanh(total.bins.widths / 6))
+    d_margins = np.minimum(np.maximum(row_shares, 0.1), np.tanh(total.bins.widths / 2))
+    auc = binned_auc + float(tied_pairs @ d_within) / 2
+    binning_sd = float(tied_pairs @ d_margins) / 2 / Z
+    return auc, variance, binning_sd
 
 
-def _log_loss(total: RiskCounts, is_row: Floats, counts: Floats, noise: float) -> Estimate | str:
+def _log_loss(total: RiskCounts, is_row: Floats, counts: Floats, noise_variance: float) -> Estimate | str:
     sds = is_row * total.bins.loss_sds * np.maximum(counts, 0)
-    offset = _weigh_offset(total.loss_offset, float(np.linalg.norm(sds)))
+    offset = _shrink_offset(total.loss_offset, float(np.linalg.norm(sds)))
     loss = estimate_ratio(
-        is_row * total.bins.losses, is_row, counts, np.full(counts.shape, noise), offset, sampled=True
+        is_row * total.bins.losses, is_row, counts, np.full(counts.shape, noise_variance), offset, sampled=True
     )
     if loss is None:
         return TOO_FEW
-    is_useful = loss.ends[1] - loss.ends[0] <= _WIDEST_LOSS * max(loss.value, 1) and loss.value > 0
+    is_useful = loss.width <= _WIDEST_LOSS * max(loss.value, 1) and loss.value > 0
     return loss.within(0) if is_useful else TOO_WIDE
 
 
-def _predicted_over_observed(total: RiskCounts, counts: Floats, noise: float) -> Estimate | str:
+def _predicted_over_observed(total: RiskCounts, counts: Floats, noise_variance: float) -> Estimate | str:
     sds = total.bins.risk_sds * np.maximum(counts.sum(axis=0), 0)
-    offset = _weigh_offset(total.risk_offset, float(np.linalg.norm(sds)))
-    ratio = estimate_ratio(total.bins.risks, _POSITIVES, counts, np.full(counts.shape, noise), offset, sampled=True)
+    offset = _shrink_offset(total.risk_offset, float(np.linalg.norm(sds)))
+    ratio = estimate_ratio(
+        total.bins.risks, _POSITIVES, counts, np.full(counts.shape, noise_variance), offset, sampled=True
+    )
     if ratio is None:
         return TOO_FEW
     if ratio.error <= _LARGEST_RATIO_ERROR * max(ratio.value, 1):
@@ -133,36 +153,39 @@ def _predicted_over_observed(total: RiskCounts, counts: Floats, noise: float) ->
     return TOO_WIDE
 
 
-def _weigh_offset(measured: Estimate | None, binning_sd: float) -> Estimate:
-    """Return what to add to a sum of typical values: the measured offset, shrunk to 0 as far as noise dominates it."""
+def _shrink_offset(measured: Estimate | None, binning_sd: float) -> Estimate:
+    """Return the correction to a sum of typical values: the measured offset, shrunk as far as noise dominates it."""
     if measured is None:
         return around(0.0, binning_sd)
     if abs(measured.value) > _SIGNIFICANT * measured.error:
         return measured
-    usual = (_USUAL_BINNING * binning_sd) ** 2
-    weight = usual / max(usual + measured.error**2, 1e-300)
+    prior_variance = (_USUAL_BINNING * binning_sd) ** 2
+    weight = prior_variance / max(prior_variance + measured.error**2, 1e-300)
     return around(weight * measured.value, math.hypot(weight * measured.error, (1 - weight) * binning_sd))
 
 
 def _roc(counts: Floats) -> tuple[tuple[float, float], ...]:
     above = np.cumsum(counts[:, ::-1], axis=1) / counts.sum(axis=1, keepdims=True).clip(1e-9)
-    rates = np.maximum.accumulate(np.clip(above, 0, 1), axis=1)[:, : -1 : math.ceil(counts.shape[1] / _ROC_POINTS)]
-    return ((0.0, 0.0), *zip(rates[0].tolist(), rates[1].tolist(), strict=True), (1.0, 1.0))
+    rates = np.maximum.accumulate(np.clip(above, 0, 1), axis=1)
+    stride = math.ceil(counts.shape[1] / _ROC_POINTS)
+    false_positive_rates, true_positive_rates = rates[:, :-1:stride].tolist()
+    return ((0.0, 0.0), *zip(false_positive_rates, true_positive_rates, strict=True), (1.0, 1.0))
 
 
-def _calibration(total: RiskCounts, counts: Floats, noise: float) -> Iterator[CalibrationBin]:
+def _calibration(total: RiskCounts, counts: Floats, noise_variance: float) -> Iterator[CalibrationBin]:
     """Yield up to ten groups of neighbouring bins, without those whose observed share could be almost anything."""
     ends = np.concatenate([[0.0], total.bins.edges, [1.0]])
     for group in np.array_split(np.arange(counts.shape[1]), min(counts.shape[1], _CALIBRATION_GROUPS)):
-        own = counts[:, group].sum(axis=1, keepdims=True)
-        others, events = (around(count, math.sqrt(len(group) * noise)) for count in own[:, 0].tolist())
-        share = estimate_share(events, others)
-        if share is not None and share.ends[1] - share.ends[0] <= _WIDEST_SHARE:
+        others, events = counts[:, group].sum(axis=1).tolist()
+        noise_sd = math.sqrt(len(group) * noise_variance)
+        share = estimate_share(around(events, noise_sd), around(others, noise_sd))
+        if share is not None and share.width <= _WIDEST_SHARE:
+            rows_by_bin = counts[:, group].sum(axis=0).clip(1e-9)
             yield CalibrationBin(
-                predicted=float(np.average(total.bins.risks[group], weights=counts[:, group].sum(axis=0).clip(1e-9))),
+                predicted=float(np.average(total.bins.risks[group], weights=rows_by_bin)),
                 observed=share.value,
                 error=share.error,
-                rows=float(own.sum()),
+                rows=others + events,
                 low=share.low,
                 high=share.high,
                 predicted_from=float(ends[group[0]]),

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.evaluation.risk_bins import GRID, LEAST_PROBABILITY, RiskBins, expit, place_edges
+from fedbucket.learners.evaluation.state import EvaluationState
 from fedbucket.learners.results.intervals import Estimate, around
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.ranges import pad
@@ -21,9 +22,12 @@ from fedbucket.tables.rows.encoding import Floats
 
 _NOISED_EDGES = 31
 _EXACT_EDGES = 511
-_HISTOGRAM, _LOSS, _RISK = np.sqrt([0.92, 0.06, 0.02])  # weights in a row's vector, whose squares add up to 1
+# The weights of the parts of a row's vector. Their squares add up to 1.
+_HISTOGRAM_WEIGHT = math.sqrt(0.92)
+_OFFSET_WEIGHTS = np.sqrt([0.06, 0.02])  # for the log loss and for the risk
+
 _LARGEST_LOSS = -math.log(LEAST_PROBABILITY)
-_LEAST_REACH = 2.5  # of a log loss from the typical one of its bin, beyond which it is clipped
+_LEAST_REACH = 2.5  # a log loss within this distance of its bin's typical one is never clipped
 
 
 @dataclass(frozen=True)
@@ -32,7 +36,7 @@ class RiskCounts:
 
     Attributes:
         counts: shape (outputs, 2, bins), noised: the rows of the other classes, and those of the output's class.
-        noise_sd: of each count.
+        noise_sd: the standard deviation of each count's noise.
         loss_offset, risk_offset: the sums of the rows' differences from their bin's typical value, if measured.
     """
 
@@ -82,51 +86,62 @@ class RiskSums:
             outcomes: shape (n,), the index of each row's class.
             weights: shape (n,). Those of one protected unit add up to at most 1.
         """
-        bins = _read_bins(state["evaluation.edges"])
+        bins = _read_bins(EvaluationState(state).edges)
         risks = np.clip(np.nan_to_num(risks), 0, 1)
-        places = np.searchsorted(bins.edges, risks, "right")
-        first = risks.shape[1] - self._outputs
-        histograms = [
-            np.bincount(places[:, own] + (self._edges + 1) * (outcomes == own), weights, 2 * (self._edges + 1))
-            for own in range(first, risks.shape[1])
-        ]
+        risk_bins = np.searchsorted(bins.edges, risks, "right")
+        is_binary = risks.shape[1] == 2
+        scored_classes = [1] if is_binary else range(self._outputs)
+
+        width = self._edges + 1
+        histograms = []
+        for scored_class in scored_classes:
+            cells = risk_bins[:, scored_class] + np.where(outcomes == scored_class, width, 0)
+            histograms.append(np.bincount(cells, weights, 2 * width))
+        counts = np.concatenate(histograms) * _HISTOGRAM_WEIGHT / math.sqrt(self._outputs)
+
         rows = np.arange(len(risks))
-        if first:
-            typical = bins.losses[outcomes, places[:, 1]]
+        losses = -np.log(np.maximum(risks[rows, outcomes], LEAST_PROBABILITY))
+        if is_binary:
+            loss_offsets = losses - bins.losses[outcomes, risk_bins[:, 1]]
+            risk_offsets = risks[:, 1] - bins.risks[risk_bins[:, 1]]
         else:
-            typical = bins.losses[1, places[rows, outcomes]]
-        losses = -np.log(np.maximum(risks[rows, outcomes], LEAST_PROBABILITY)) - typical
-        offsets = np.array([losses, (risks[:, 1] - bins.risks[places[:, 1]]) * first])
-        clipped = np.clip(offsets / _reaches(state, bins)[:, None], -1, 1) @ weights
-        return np.append(np.concatenate(histograms) * _HISTOGRAM / math.sqrt(self._outputs), clipped * [_LOSS, _RISK])
+            loss_offsets = losses - bins.losses[1, risk_bins[rows, outcomes]]
+            risk_offsets = np.zeros(len(risks))
+        offsets = np.array([loss_offsets, risk_offsets]) / _reaches(state, bins)[:, None]
+        offset_sums = np.clip(offsets, -1, 1) @ weights
+        return np.append(counts, offset_sums * _OFFSET_WEIGHTS)
 
     def step(self, index: int, state: State, total: Total) -> State:
-        """Return the result of round `index`, and after the first one what the second needs."""
-        scale = math.sqrt(self._outputs) / _HISTOGRAM
+        """Return the total of round `index` as tensors and, after the first round, the bins of the second."""
+        scale = math.sqrt(self._outputs) / _HISTOGRAM_WEIGHT
         counts = scale * total.values[:-2].reshape(self._shape)
         noise_sd = scale * total.noise_sd
-        units = _reaches(state, _read_bins(state["evaluation.edges"])) / [_LOSS, _RISK]
-        result = {
-            "evaluation.counted_at": state["evaluation.edges"],
+        counted_edges = EvaluationState(state).edges
+        units = _reaches(state, _read_bins(counted_edges)) / _OFFSET_WEIGHTS
+        updates = {
+            "evaluation.counted_at": counted_edges,
             "evaluation.counts": counts,
             "evaluation.offsets": np.column_stack([units * total.values[-2:], units * total.noise_sd]),
             "evaluation.noise_sd": np.array([noise_sd]),
             "evaluation.completed": np.ones(1),
         }
-        if index:
-            return result
+        if index > 0:
+            return updates
+
         on_grid = counts[..., : len(GRID) + 1]
-        edges = place_edges(on_grid, noise_sd, noise_sd * math.sqrt(SHARES[0] / SHARES[1]), self._edges)
+        second_noise_sd = noise_sd * math.sqrt(SHARES[0] / SHARES[1])
+        edges = place_edges(on_grid, noise_sd, second_noise_sd, self._edges)
         reach = max(self._least_reach, _find_reach(on_grid, noise_sd, RiskBins(edges)))
-        return result | {"evaluation.edges": pad(edges, self._edges), "evaluation.reach": np.array([reach])}
+        return updates | {"evaluation.edges": pad(edges, self._edges), "evaluation.reach": np.array([reach])}
 
 
 def read_risk_counts(state: State) -> RiskCounts:
     """Return the newest total in a state."""
-    bins = _read_bins(state["evaluation.counted_at"])
-    loss, risk = (around(*each) for each in state["evaluation.offsets"].tolist())
-    counts = state["evaluation.counts"][..., : len(bins.edges) + 1]
-    return RiskCounts(bins, counts, float(state["evaluation.noise_sd"][0]), loss, risk)
+    stored = EvaluationState(state)
+    bins = _read_bins(stored.counted_edges)
+    loss_offset, risk_offset = (around(value, noise_sd) for value, noise_sd in stored.offsets.tolist())
+    counts = stored.counts[..., : len(bins.edges) + 1]
+    return RiskCounts(bins, counts, stored.noise_sd, loss_offset, risk_offset)
 
 
 def _read_bins(edges: Floats) -> RiskBins:
@@ -134,15 +149,18 @@ def _read_bins(edges: Floats) -> RiskBins:
 
 
 def _reaches(state: State, bins: RiskBins) -> Floats:
-    """Return the bounds on the two offsets of a row. No prediction exceeds that of the second."""
+    """Return the bounds on a row's offsets in log loss and in risk. No prediction exceeds the bound on the risk."""
     ends = np.concatenate([[0.0], bins.edges, [1.0]])
-    risk = max((ends[1:] - bins.risks).max(), (bins.risks - ends[:-1]).max())
-    return np.array([np.clip(state["evaluation.reach"][0], _LEAST_REACH, _LARGEST_LOSS), risk])
+    risk_reach = max((ends[1:] - bins.risks).max(), (bins.risks - ends[:-1]).max())
+    loss_reach = np.clip(EvaluationState(state).loss_reach, _LEAST_REACH, _LARGEST_LOSS)
+    return np.array([loss_reach, risk_reach])
 
 
 def _find_reach(counts: Floats, noise_sd: float, bins: RiskBins) -> float:
     """Return how far the losses that the first round clearly saw exceed those typical of the new outer bins."""
     is_seen = counts.sum(axis=0) > 4 * noise_sd * math.sqrt(len(counts)) + 1e-3
-    worst = np.array([np.append(GRID, _LARGEST_LOSS), np.append(_LARGEST_LOSS, -GRID)])
-    excess = np.where(is_seen, worst - bins.losses.max(axis=1, keepdims=True), 0.0)
-    return float(excess[len(counts) > 1 :].max())  # with more classes, only a row's own class has a loss
+    worst_losses = np.array([np.append(GRID, _LARGEST_LOSS), np.append(_LARGEST_LOSS, -GRID)])
+    excess = np.where(is_seen, worst_losses - bins.losses.max(axis=1, keepdims=True), 0.0)
+    if len(counts) > 1:  # with more than two classes, only a row's own class has a loss
+        return float(excess[1].max())
+    return float(excess.max())

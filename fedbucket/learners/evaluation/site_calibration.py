@@ -1,4 +1,4 @@
-"""Whether a model's mean prediction is clearly wrong at one site. It reads exact rows, so it stays at that site."""
+"""Detect a biased mean prediction at one site. The check reads exact rows, so its result stays at that site."""
 
 import math
 from collections.abc import Iterable, Mapping
@@ -14,7 +14,8 @@ from fedbucket.tables.rows.encoding import Floats
 from fedbucket.wording import series
 
 _SIGNIFICANT = 4.0  # standard errors
-_RATIO, _DEVIATIONS = 1.4, 0.2  # the least that matters: of odds or amounts, and in standard deviations of the target
+_NOTABLE_RATIO = 1.4  # the smallest ratio of odds or amounts that matters
+_NOTABLE_DEVIATIONS = 0.2  # the smallest difference that matters, in standard deviations of the target
 _FEWEST_ROWS = 30
 
 
@@ -29,36 +30,41 @@ class Miscalibration(NamedTuple):
         """Return it as a phrase, such as "north (risk of 'yes' too high)"."""
         subject = "mean" if self.level is None else f"risk of {self.level!r}"
         if not with_figures:
-            return f"{site} ({subject} too {'high' if self.predicted > self.observed else 'low'})"
-        predicted, observed = (
-            format_significant(each) if self.level is None else format_percent(each)
-            for each in (self.predicted, self.observed)
-        )
-        return f"{site} ({subject}: {predicted} predicted, {observed} observed)"
+            direction = "high" if self.predicted > self.observed else "low"
+            return f"{site} ({subject} too {direction})"
+        write = format_significant if self.level is None else format_percent
+        return f"{site} ({subject}: {write(self.predicted)} predicted, {write(self.observed)} observed)"
 
 
 def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -> Miscalibration | None:
     """Return the clearest gap between predictions and outcomes that is both large and statistically significant.
 
     Args:
-        parts: a model's outputs with their rows. None is empty.
+        parts: a model's outputs with their rows. Every part has at least one row.
     """
     if not table.classes:
         return _check_mean((outputs[:, 0], rows.values[table.target], rows.weights) for outputs, rows in parts)
-    sums = np.zeros((2, len(table.classes)))
+
+    expected_counts = np.zeros(len(table.classes))
+    observed_counts = np.zeros(len(table.classes))
     for outputs, rows in parts:
-        sums[0] += rows.weights @ outputs
-        sums[1] += np.bincount(rows.values[table.target], rows.weights, len(table.classes))
-    units = float(sums[1].sum())
+        expected_counts += rows.weights @ outputs
+        observed_counts += np.bincount(rows.values[table.target], rows.weights, len(table.classes))
+    units = float(observed_counts.sum())
     if units < _FEWEST_ROWS:
         return None
-    predicted, observed = sums / units
+    predicted = expected_counts / units
+    observed = observed_counts / units
+
     # The arcsine of a share's root has the variance 1/4n, also for a rare class.
-    angles = np.arcsin(np.sqrt((units * np.array([predicted, observed]) + 3 / 8) / (units + 3 / 4)))
-    is_large = 2 * np.abs(np.log(np.tan(angles[0]) / np.tan(angles[1]))) > math.log(_RATIO)
-    scores = is_large * 2 * math.sqrt(units) * np.abs(angles[0] - angles[1])
-    index = 1 if len(table.classes) == 2 else int(scores.argmax())
-    if scores[index] <= _SIGNIFICANT:
+    smoothed_shares = (units * np.array([predicted, observed]) + 3 / 8) / (units + 3 / 4)
+    predicted_angles, observed_angles = np.arcsin(np.sqrt(smoothed_shares))
+    z_scores = 2 * math.sqrt(units) * np.abs(predicted_angles - observed_angles)
+    log_odds_ratios = 2 * np.log(np.tan(predicted_angles) / np.tan(observed_angles))
+    z_scores[np.abs(log_odds_ratios) <= math.log(_NOTABLE_RATIO)] = 0.0  # too small to matter
+
+    index = 1 if len(table.classes) == 2 else int(z_scores.argmax())
+    if z_scores[index] <= _SIGNIFICANT:
         return None
     return Miscalibration(table.classes[index], float(predicted[index]), float(observed[index]))
 
@@ -66,29 +72,33 @@ def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -
 def _pool_deviations(parts: list[tuple[int, float, float]]) -> float:
     """Return the standard deviation of all values, from each part's size, mean and variance."""
     sizes, means, variances = np.array(parts).T
-    return math.sqrt(np.average(variances + (means - np.average(means, weights=sizes)) ** 2, weights=sizes))
+    overall_mean = np.average(means, weights=sizes)
+    return math.sqrt(np.average(variances + (means - overall_mean) ** 2, weights=sizes))
 
 
 def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibration | None:
     units = 0.0
     sums = np.zeros(2)
     lowest = math.inf
-    of_errors = []
-    of_targets = []
+    error_moments = []
+    target_moments = []
     for values, targets, weights in parts:
         units = units + weights.sum()
         lowest = min(lowest, targets.min())
         errors = values - targets
         sums += [weights @ values, weights @ targets]
-        of_errors.append((len(errors), float(errors.mean()), float(errors.var())))
-        of_targets.append((len(targets), float(targets.mean()), float(targets.var())))
+        error_moments.append((len(errors), float(errors.mean()), float(errors.var())))
+        target_moments.append((len(targets), float(targets.mean()), float(targets.var())))
     if units < _FEWEST_ROWS:
         return None
+
     predicted, observed = (sums / units).tolist()
     gap = abs(predicted - observed)
-    error = _pool_deviations(of_errors) / math.sqrt(units)
-    is_far_amount = lowest >= 0 and not observed / _RATIO <= predicted <= observed * _RATIO  # such as costs
-    is_large = is_far_amount or gap > _DEVIATIONS * _pool_deviations(of_targets)
+    error = _pool_deviations(error_moments) / math.sqrt(units)
+    is_far_amount = (
+        lowest >= 0 and not observed / _NOTABLE_RATIO <= predicted <= observed * _NOTABLE_RATIO
+    )  # such as costs
+    is_large = is_far_amount or gap > _NOTABLE_DEVIATIONS * _pool_deviations(target_moments)
     if is_large and gap > _SIGNIFICANT * error:
         return Miscalibration(None, predicted, observed)
     return None
@@ -100,9 +110,9 @@ def warn_of_miscalibration(
     """Return one warning that names every miscalibrated site; none if there is none.
 
     Args:
-        with_figures: for the site's own people. A run's warnings are exported with its results, and so have none.
+        with_figures: whether to state the means, which only the site may see. A run's warnings are exported.
     """
-    sites = [found.describe(site, with_figures) for site, found in by_site.items() if found]
+    sites = [bias.describe(site, with_figures) for site, bias in by_site.items() if bias]
     detail = "" if with_figures else "This was checked without noise."
     if sites:
         return [Notice("miscalibrated", f"The model is miscalibrated at {series(sites)}.", detail, remedy)]

@@ -12,7 +12,8 @@ from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-_GROUPS = 20  # each left out once, for the confidence interval of a gain
+_GROUPS = 20  # jackknife groups, for the confidence interval of a gain
+_GOLDEN_RATIO = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the groups
 _CALIBRATION_BINS = 10
 
 
@@ -29,23 +30,39 @@ def measure(outputs: Floats, targets: NDArray[Any]) -> Metrics:
     if not len(targets):
         return {}
     if outputs.shape[1] == 1:
-        errors = targets - outputs[:, 0]
-        variance = float(targets.var())
-        if variance > 0:
-            r2 = {"r2": 1 - float(np.mean(errors**2)) / variance}
-        else:
-            r2 = {}
-        return r2 | {"mae": float(np.abs(errors).mean())}
-    is_binary = outputs.shape[1] == 2
-    predicted = outputs.argmax(axis=1)
-    classes = [1] if is_binary else range(outputs.shape[1])
-    areas = [area for each in classes if (area := auc(outputs[:, each], targets == each)) is not None]
-    stated, happened = (outputs[:, 1], targets == 1) if is_binary else (outputs.max(axis=1), predicted == targets)
-    return ({"auc": float(np.mean(areas))} if areas else {}) | {
-        "log_loss": float(-np.log(np.maximum(outputs[np.arange(len(targets)), targets], 1e-15)).mean()),
-        "calibration_error": _calibration_error(stated, happened),
-        "accuracy": float(np.mean(predicted == targets)),
-    }
+        return _measure_regression(outputs[:, 0], targets)
+    return _measure_classification(outputs, targets)
+
+
+def _measure_regression(predictions: Floats, targets: NDArray[Any]) -> Metrics:
+    errors = targets - predictions
+    variance = float(targets.var())
+    metrics = {}
+    if variance > 0:
+        metrics["r2"] = 1 - float(np.mean(errors**2)) / variance
+    metrics["mae"] = float(np.abs(errors).mean())
+    return metrics
+
+
+def _measure_classification(probabilities: Floats, targets: NDArray[Any]) -> Metrics:
+    is_correct = probabilities.argmax(axis=1) == targets
+    if probabilities.shape[1] == 2:
+        scored_classes = [1]
+        calibration_error = _calibration_error(probabilities[:, 1], targets == 1)
+    else:
+        scored_classes = list(range(probabilities.shape[1]))
+        calibration_error = _calibration_error(probabilities.max(axis=1), is_correct)
+
+    metrics = {}
+    areas = [auc(probabilities[:, index], targets == index) for index in scored_classes]
+    defined_areas = [area for area in areas if area is not None]
+    if defined_areas:
+        metrics["auc"] = float(np.mean(defined_areas))
+    likelihoods = probabilities[np.arange(len(targets)), targets]
+    metrics["log_loss"] = float(-np.log(np.maximum(likelihoods, 1e-15)).mean())
+    metrics["calibration_error"] = calibration_error
+    metrics["accuracy"] = float(np.mean(is_correct))
+    return metrics
 
 
 def auc(scores: Floats, positive: NDArray[np.bool_]) -> float | None:
@@ -61,7 +78,7 @@ def auc(scores: Floats, positive: NDArray[np.bool_]) -> float | None:
 def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
     """Return the metrics on all rows, and those that a jackknife needs."""
     rows = len(targets)
-    groups = (np.arange(rows) * 0.6180339887498949 % 1 * _GROUPS).astype(int)  # spreads sorted or periodic rows evenly
+    groups = (np.arange(rows) * _GOLDEN_RATIO % 1 * _GROUPS).astype(int)
     left_out = np.unique(groups) if rows > 1 else ()
     partial = tuple(measure(outputs[groups != group], targets[groups != group]) for group in left_out)
     return Scores(rows=rows, metrics=measure(outputs, targets), partial=partial)
@@ -69,17 +86,18 @@ def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
 
 def score_constant(table: Table, trained: Iterable[Columns], rows: Columns) -> ConstantScores:
     """Return the scores on `rows` of predicting the class frequencies or the mean of `trained` for every row."""
-    known = (part.values[table.target] for part in trained)
+    training_targets = (part.values[table.target] for part in trained)
     if table.classes:
-        counts = np.sum([np.bincount(part, minlength=len(table.classes)) for part in known], axis=0) + 0.5
+        counts = np.sum([np.bincount(part, minlength=len(table.classes)) for part in training_targets], axis=0) + 0.5
         constant = counts / counts.sum()
     else:
-        total, size = np.sum([(part.sum(), len(part)) for part in known], axis=0)
+        total, size = np.sum([(part.sum(), len(part)) for part in training_targets], axis=0)
         constant = np.array([total / max(size, 1)])
-    found = score_outputs(np.tile(constant, (len(rows), 1)), rows.values[table.target])
-    return ConstantScores(**dict(found), answer="majority class" if table.classes else "mean")
+    scores = score_outputs(np.tile(constant, (len(rows), 1)), rows.values[table.target])
+    return ConstantScores(**dict(scores), answer="majority class" if table.classes else "mean")
 
 
-def _calibration_error(stated: Floats, happened: NDArray[np.bool_]) -> float:
-    edges = np.quantile(stated, np.linspace(0, 1, _CALIBRATION_BINS + 1)[1:-1])
-    return float(np.abs(np.bincount(np.searchsorted(edges, stated), happened - stated)).sum() / len(stated))
+def _calibration_error(risks: Floats, outcomes: NDArray[np.bool_]) -> float:
+    edges = np.quantile(risks, np.linspace(0, 1, _CALIBRATION_BINS + 1)[1:-1])
+    residual_sums = np.bincount(np.searchsorted(edges, risks), outcomes - risks)
+    return float(np.abs(residual_sums).sum() / len(risks))

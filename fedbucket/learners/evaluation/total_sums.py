@@ -5,12 +5,12 @@ import math
 import numpy as np
 
 from fedbucket.learners.evaluation.figures import TOO_FEW, Capping, Evaluation, gather_metrics
-from fedbucket.learners.results.intervals import Estimate, around, between, estimate_ratio
+from fedbucket.learners.results.intervals import Estimate, around, between, divide_sums
 from fedbucket.tables.rows.encoding import Floats
 
 RATIO = "predicted_over_observed"
 SHARE_ABOVE_CAP = "share_above_cap"
-WEIGHTS = np.sqrt([0.05, 0.3, 0.35, 0.1, 0.1, 0.1])  # of the sums of `sum_totals`: the squares add up to 1
+WEIGHTS = np.sqrt([0.05, 0.3, 0.35, 0.1, 0.1, 0.1])  # one for each sum of `sum_totals`: the squares add up to 1
 _FEWEST_ROWS = 10
 _CLEARLY_ABOVE = 2.5  # standard deviations of noise from which rows are believed to exceed the cap
 _CUT = 0.02  # the expected share of the total above the cap, from which the ratio is only an upper bound
@@ -43,31 +43,29 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
         lost_share: the share of the observed total that the cap is expected to remove, by the training rows. The few
             held-out rows that hold it can vanish in the noise of their count.
     """
-    sums = total / WEIGHTS
-    noise_sds = noise_sd / WEIGHTS
-    above = _divide(sums[[4, 0]], noise_sds[[4, 0]])
-    if above is None or sums[0] < _FEWEST_ROWS:
+    sums = map(around, (total / WEIGHTS).tolist(), (noise_sd / WEIGHTS).tolist())
+    rows, predicted, observed, squares, large_amounts, large_predictions = sums
+    share_above = divide_sums(large_amounts, rows)
+    if share_above is None or rows.value < _FEWEST_ROWS:
         return errors
-    has_large_amounts, has_large_predictions = sums[4:] > _CLEARLY_ABOVE * noise_sds[4:] + 1e-3
-    is_cut = bool(has_large_amounts or lost_share > _CUT)
-    if has_large_predictions:
-        ratio = _LARGE_PREDICTIONS
-    else:
-        ratio = _estimate_ratio(sums, noise_sds, is_cut)
+
+    is_cut = _is_significant(large_amounts) or bool(lost_share > _CUT)
+    ratio: Estimate | str = _LARGE_PREDICTIONS
+    if not _is_significant(large_predictions):
+        ratio = _estimate_ratio(predicted, observed, squares, is_cut)
     metrics = {
         "r2": errors.metrics.get("r2") or _NO_R2,
         RATIO: ratio,
-        SHARE_ABOVE_CAP: above.within(0, 1),
+        SHARE_ABOVE_CAP: share_above.within(0, 1),
     }
-    evaluation = gather_metrics(metrics, around(float(sums[0]), float(noise_sds[0])))
+    evaluation = gather_metrics(metrics, rows)
     return evaluation.model_copy(update={"clipping": errors.clipping, "capping": Capping(cap=cap, is_cut=is_cut)})
 
 
-def _estimate_ratio(sums: Floats, noise_sds: Floats, is_cut: bool) -> Estimate | str:
-    _, predicted, observed, squares, _, _ = sums.tolist()
-    sampling_variance = max(squares, 0.0) + noise_sds[3]  # noise may hide some of it
-    observed_sd = math.sqrt(noise_sds[2] ** 2 + sampling_variance)
-    ratio = _divide(np.array([predicted, observed]), np.array([noise_sds[1], observed_sd]))
+def _estimate_ratio(predicted: Estimate, observed: Estimate, squares: Estimate, is_cut: bool) -> Estimate | str:
+    sampling_variance = max(squares.value, 0.0) + squares.error  # noise may hide some of it
+    observed_sd = math.sqrt(observed.error**2 + sampling_variance)
+    ratio = divide_sums(predicted, around(observed.value, observed_sd))
     if ratio is None:
         return TOO_FEW
     ratio = ratio.within(0)
@@ -76,6 +74,5 @@ def _estimate_ratio(sums: Floats, noise_sds: Floats, is_cut: bool) -> Estimate |
     return ratio
 
 
-def _divide(pair: Floats, deviations: Floats) -> Estimate | None:
-    """Return the first of two noised sums over the second; None if noise hides the second."""
-    return estimate_ratio(np.array([1.0, 0.0]), np.array([0.0, 1.0]), pair, deviations**2)
+def _is_significant(count: Estimate) -> bool:
+    return count.value > _CLEARLY_ABOVE * count.error + 1e-3

@@ -18,7 +18,7 @@ WEIGHTED_ROWS = Notice(
     "miss these.",
     "Run a new study with version = 3 and rounds = 25.",
 )
-_NAMED = 8  # terms or columns in a sentence
+_MAX_NAMES = 8  # terms or columns in a sentence
 
 
 class Coefficient(Document):
@@ -102,4 +102,7 @@ class Estimates(Document):
 
 def list_some(names: list[str]) -> str:
     """Return the first few names, and how many more there are."""
-    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
+    text = ", ".join(names[:_MAX_NAMES])
+    if len(names) > _MAX_NAMES:
+        text += f" and {len(names) - _MAX_NAMES} more"
+    return text

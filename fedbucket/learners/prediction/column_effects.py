@@ -43,7 +43,9 @@ class PairEffect(Document):
 
     @model_validator(mode="after")
     def _check_shape(self) -> Self:
-        if not all(self.at) or [len(row) for row in self.values] != [len(self.at[1])] * len(self.at[0]):
+        rows, columns = map(len, self.at)
+        is_full_grid = len(self.values) == rows and all(len(row) == columns for row in self.values)
+        if not rows or not columns or not is_full_grid:
             raise ValueError("expected one value for each combination of points")
         return self
 

@@ -19,7 +19,7 @@ from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.formats.sources import RawBlock, tidy_names
 from fedbucket.tables.rows.parsing import parse_raw
 
-_ROWS = 50_000  # of a block
+_BLOCK_ROWS = 50_000
 
 
 def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
@@ -32,12 +32,16 @@ def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
     lengths = {len(values) for values in columns.values()}
     if len(lengths) > 1:
         raise TaskError(f"expected columns of one length, got lengths from {min(lengths)} to {max(lengths)}")
-    for start in range(0, lengths.pop(), _ROWS):
+    for start in range(0, lengths.pop(), _BLOCK_ROWS):
         block = {
-            name: _cells(table.columns.get(name), values[start : start + _ROWS]) for name, values in columns.items()
+            name: _format_cells(table.columns.get(name), values[start : start + _BLOCK_ROWS])
+            for name, values in columns.items()
         }
-        raw = RawBlock({name: RawColumn(cells) for name, cells in block.items()}, "")
-        yield block if table.version == 1 else parse_raw(table.columns, raw, FileFormat())
+        if table.version == 1:
+            yield block
+        else:
+            raw = RawBlock({name: RawColumn(cells) for name, cells in block.items()}, "")
+            yield parse_raw(table.columns, raw, FileFormat())
 
 
 @contextmanager
@@ -61,24 +65,26 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
     if not hasattr(frame, "keys") and hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema"):
         import pyarrow
 
-        whole = pyarrow.table(frame)
-        frame = dict(zip(whole.column_names, whole.columns, strict=True))
+        arrow_table = pyarrow.table(frame)
+        frame = dict(zip(arrow_table.column_names, arrow_table.columns, strict=True))
     elif hasattr(frame, "reset_index") and hasattr(frame, "columns"):  # a named index counts as a column
         frame = frame.reset_index([name for name in frame.index.names if name is not None and name not in frame])
     if not hasattr(frame, "keys"):
         raise TaskError(f"expected a data frame or a dict of columns, got {type(frame).__name__}")
+
     labels = list(frame.keys())
     names = _name_columns(table, labels)
     missing = [name for name in table.inputs if name not in names]
     if missing:
         raise TaskError(f"the data frame lacks columns that the model needs: {', '.join(map(repr, missing))}")
-    twice = [name for name in table.inputs if names.count(name) > 1]
-    if twice:
-        raise TaskError(f"expected each column once in the data frame, got {twice[0]!r} more than once")
+    duplicates = [name for name in table.inputs if names.count(name) > 1]
+    if duplicates:
+        raise TaskError(f"expected each column once in the data frame, got {duplicates[0]!r} more than once")
+
     columns = {name: frame[labels[names.index(name)]] for name in table.inputs}
-    single = [name for name, values in columns.items() if isinstance(values, str) or not hasattr(values, "__len__")]
-    if single:
-        raise TaskError(f"expected a sequence of values for {single[0]!r}, got a single value: put it in a list")
+    scalars = [name for name, values in columns.items() if isinstance(values, str) or not hasattr(values, "__len__")]
+    if scalars:
+        raise TaskError(f"expected a sequence of values for {scalars[0]!r}, got a single value: put it in a list")
     return {name: _list_values(values) for name, values in columns.items()}
 
 
@@ -107,32 +113,47 @@ def _list_values(values: Any) -> Any:
     return column.to_pylist()
 
 
-def _cells(column: Numeric | Category | Date | None, values: Any) -> list[str]:
+def _format_cells(column: Numeric | Category | Date | None, values: Any) -> list[str]:
     if isinstance(column, Numeric) and column.duration:
-        return [typed_text(count_days(value)) or _text(value, None) for value in values]
+        return [typed_text(count_days(value)) or _format_cell(value) for value in values]
+    if isinstance(column, Date):
+        return [_format_cell(value, column.format) for value in values]
     if not isinstance(column, Category):
-        return [_text(value, column.format if isinstance(column, Date) else None) for value in values]
+        return [_format_cell(value) for value in values]
+
     # pandas reads the level "007" as 7, and "1.50" as 1.5.
     numbers = [number(level) for level in column.levels]
     levels = {value: level for value, level in zip(numbers, column.levels, strict=True) if numbers.count(value) == 1}
-    return [(_is_number(value) and levels.get(float(value))) or _text(value, None) for value in values]
+    cells = []
+    for value in values:
+        level = levels.get(float(value)) if _is_number(value) else None
+        cells.append(level or _format_cell(value))
+    return cells
 
 
 def _is_number(value: Any) -> bool:
     return isinstance(value, Real) and not isinstance(value, bool)
 
 
-def _text(value: Any, date_format: str | None) -> str:
+def _format_cell(value: Any, date_format: str | None = None) -> str:
     if isinstance(value, bytes):
         return value.decode(errors="replace")
     if isinstance(value, np.datetime64):
         value = value.astype("datetime64[us]").item()
-    if not isinstance(value, date):
-        if value is None:
-            return ""
-        return str(value).removesuffix(".0" if _is_number(value) else "")
+    if value is None:
+        return ""
+    if isinstance(value, date):
+        return _format_date(value, date_format)
+    if _is_number(value):
+        return str(value).removesuffix(".0")
+    return str(value)
+
+
+def _format_date(value: date, date_format: str | None) -> str:
     if value != value:  # pandas' NaT
         return ""
     if date_format:
         return value.strftime(date_format)
-    return str(value.date() if isinstance(value, datetime) and value.time() == time() else value)
+    if isinstance(value, datetime) and value.time() == time():  # midnight
+        return str(value.date())
+    return str(value)

@@ -18,7 +18,7 @@ from fedbucket.tables.rows.parsing import ParsedCells
 from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
 
 FEWEST_ROWS = 20  # in fewer rows, unusual values may be chance
-_MARGIN = 0.02  # of a learned range, at each end: the ends are noised, and a common value may lie just beyond one
+_MARGIN = 0.02  # widens a learned range at each end: the ends are noised, and a common value may lie just beyond one
 _NO_WIDTH = 1e-9  # under much noise, a learned range can shrink to the most common value, which reveals no unit
 
 
@@ -46,7 +46,6 @@ class InputCheck:
         self._excluded += rows - int(meets_criteria(self._table, parsed, rows).sum())
         for name, column in self._table.features.items():
             cells = block[name]
-            is_category = isinstance(column, Category)
             if isinstance(column, Category):
                 unused = np.flatnonzero(parsed[name] == len(column.levels))
             else:
@@ -54,11 +53,16 @@ class InputCheck:
                 is_later = self._find_later(name, parsed[name])
                 self._counts[name, "later"] += self._count_later(name, parsed[name][is_later])
                 self._counts[name, "outside"] += self._count_outside(name, parsed[name][~is_later])
+
+            # A cell that the model cannot use is either missing, or has an unknown text.
             if isinstance(cells, ParsedCells):
                 unknown = list(cells.raw.take(unused[~cells.missing[unused]]).texts())
             else:
                 texts = (cells[row] for row in unused.tolist())
-                unknown = [text for text in texts if (word(text) if is_category else not is_absent(text))]
+                if isinstance(column, Category):
+                    unknown = [text for text in texts if word(text)]
+                else:
+                    unknown = [text for text in texts if not is_absent(text)]
             self._counts[name, "missing"] += len(unused) - len(unknown)
             self._counts[name, "unknown"] += len(unknown)
             if unknown:
@@ -97,11 +101,12 @@ class InputCheck:
         problems = []
         for name, (low, high) in self._ranges.items():
             if self._is_learned and high - low < _NO_WIDTH:
-                kinds = ("unknown",)
+                kinds = ["unknown"]
             else:
-                kinds = ("outside", "unknown")
+                kinds = ["outside", "unknown"]
             counts = {kind: self._counts[name, kind] for kind in kinds}
-            if 2 * sum(counts.values()) > max(self.rows - self._counts[name, "missing"], FEWEST_ROWS):
+            present_values = self.rows - self._counts[name, "missing"]
+            if sum(counts.values()) > max(present_values, FEWEST_ROWS) / 2:
                 problems += [f"  {self._describe(name, kind)}" for kind, count in counts.items() if count]
         if problems:
             heading = f"{source}: most values of a column do not fit the model, probably another unit or format:"
@@ -128,9 +133,9 @@ class InputCheck:
 
     def _describe(self, name: str, kind: str) -> str:
         column = self._table.columns[name]
-        counted = f"{name!r}: {self._counts[name, kind]} of {self.rows} values"
+        subject = f"{name!r}: {self._counts[name, kind]} of {self.rows} values"
         if self.rows == 1:
-            counted = f"{name!r} is"
+            subject = f"{name!r} is"
         if kind == "later":
             last = format_value(column, self._ranges[name][1])
             is_extrapolated = self._table.is_regression and getattr(column, "range", None) is None
@@ -138,26 +143,28 @@ class InputCheck:
                 effect = "its trend is extrapolated"
             else:
                 effect = "changes since then are not predicted"
-            return f"{counted} later than the model's range (up to {last}): {effect}"
+            return f"{subject} later than the model's range (up to {last}): {effect}"
         if kind == "missing" and name == self._table.exposure_column:
-            return f"{counted} missing: without an exposure there is no prediction"
+            return f"{subject} missing: without an exposure there is no prediction"
         if kind == "missing":
-            return f"{counted} missing"
+            return f"{subject} missing"
         if kind == "outside":
             low, high = (format_value(column, end) for end in self._ranges[name])
-            return f"{counted} outside the {'learned' if self._is_learned else 'agreed'} range ({low} to {high})"
+            origin = "learned" if self._is_learned else "agreed"
+            return f"{subject} outside the {origin} range ({low} to {high})"
         example = f"(such as {self._examples[name]!r})"
         if isinstance(column, Category):
-            return f"{counted} in an unknown category {example}"
+            return f"{subject} in an unknown category {example}"
         if isinstance(column, Date):
             expected = f"a date ({column.format or '%Y-%m-%d'})"
         else:
             expected = "a number"
-        return f"{counted} not readable as {expected} and treated as missing {example}"
+        return f"{subject} not readable as {expected} and treated as missing {example}"
 
 
 def format_value(column: Numeric | Category | Date, value: float) -> str:
     """Return a parsed value as people write it: six significant digits, or a date."""
     if isinstance(column, Date):
         return date.fromordinal(round(min(max(value, 1), date.max.toordinal()))).isoformat()
-    return f"{float(f'{value:.6g}'):.12g}"
+    rounded = float(f"{value:.6g}")
+    return f"{rounded:.12g}"

@@ -1,7 +1,8 @@
-"""Parsing dates inside an ONNX graph, as `tables.cells.day` does."""
+"""Parse dates inside an ONNX graph, as `tables.formats.cells.day` does."""
 
 import calendar
 import re
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
 import numpy as np
@@ -9,12 +10,16 @@ from onnx import TensorProto
 
 from fedbucket.learners.prediction.onnx_graph import Graph
 
-_MONTHS = {
-    directive: {
-        spell(name): month for month, name in enumerate(names) if name for spell in (str.title, str.lower, str.upper)
-    }
-    for directive, names in (("%b", calendar.month_abbr), ("%B", calendar.month_name))
-}
+
+def _spell_months(names: Sequence[str]) -> dict[str, int]:
+    """Return each month's number by its name in title, lower and upper case."""
+    numbers = {}
+    for month, name in enumerate(names, start=1):
+        numbers |= dict.fromkeys([name.title(), name.lower(), name.upper()], month)
+    return numbers
+
+
+_MONTHS = {"%b": _spell_months(calendar.month_abbr[1:]), "%B": _spell_months(calendar.month_name[1:])}
 _SIXTY = "[0-5]?[0-9]"
 _PATTERNS = {
     "%Y": "[0-9]{4}",
@@ -42,11 +47,13 @@ def can_parse(date_format: str | None) -> bool:
         return True
     if "%" not in date_format:  # "excel"
         return False
-    fields = [re.findall("%.", field) for field in _FIELDS.findall(date_format)]
-    joined = [field for field in fields if len(field) > 1 and _DATE_PART.search("".join(field))]
-    return all(directive in _PATTERNS for field in fields for directive in field) and all(
-        directive in _WIDTHS for field in joined for directive in field
-    )
+    for field in _FIELDS.findall(date_format):
+        directives = re.findall("%.", field)
+        needs_fixed_widths = len(directives) > 1 and _DATE_PART.search(field)
+        supported = _WIDTHS if needs_fixed_widths else _PATTERNS
+        if not all(directive in supported for directive in directives):
+            return False
+    return True
 
 
 def parse_dates(graph: Graph, texts: str, date_format: str | None) -> str:
@@ -55,7 +62,9 @@ def parse_dates(graph: Graph, texts: str, date_format: str | None) -> str:
     if date_format is not None:
         return _parse(graph, texts, date_format)
     extended = parse_iso_dates(graph, texts)
-    return graph.op("Where", graph.op("IsNaN", extended), _parse(graph, _drop_time(graph, texts), "%Y%m%d"), extended)
+    is_unparsed = graph.op("IsNaN", extended)
+    compact = _parse(graph, _drop_time(graph, texts), "%Y%m%d")
+    return graph.op("Where", is_unparsed, compact, extended)
 
 
 def parse_iso_dates(graph: Graph, texts: str) -> str:
@@ -64,7 +73,9 @@ def parse_iso_dates(graph: Graph, texts: str) -> str:
 
 
 def _drop_time(graph: Graph, texts: str) -> str:
-    return graph.partition(graph.partition(texts, "T")[0], " ")[0]
+    for separator in ("T", " "):
+        texts, _ = graph.partition(texts, separator)
+    return texts
 
 
 def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) -> str:
@@ -72,17 +83,23 @@ def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) 
     matches = graph.op("RegexFullMatch", texts, pattern="".join(_pattern(piece, is_padded) for piece in pieces))
     rest = graph.op("Where", matches, texts, [_EXAMPLE.strftime(date_format)])  # so that every cast below succeeds
     if pieces[0]:
-        rest = graph.partition(rest, pieces[0])[1]
+        _, rest = graph.partition(rest, pieces[0])
+
     numbers: dict[str, str] = {}
     for field, separator in zip(pieces[1::2], pieces[2::2], strict=True):
-        text, rest = graph.partition(rest, separator) if separator else (rest, rest)
+        text = rest
+        if separator:
+            text, rest = graph.partition(rest, separator)
         if _DATE_PART.search(field):
             numbers |= _read_field(graph, text, field)
+
     months = _count_months(graph, numbers)
     day = numbers.get("%d", 1)
     ordinal = graph.op("Add", _days_before(graph, months), day)
-    exists = graph.op("LessOrEqual", ordinal, _days_before(graph, graph.op("Add", months, 1)))
-    return graph.op("Where", graph.op("And", matches, exists), graph.op("Cast", ordinal, to=TensorProto.DOUBLE), np.nan)
+    month_end = _days_before(graph, graph.op("Add", months, 1))
+    is_in_month = graph.op("LessOrEqual", ordinal, month_end)
+    is_valid = graph.op("And", matches, is_in_month)
+    return graph.op("Where", is_valid, graph.op("Cast", ordinal, to=TensorProto.DOUBLE), np.nan)
 
 
 def _pattern(piece: str, is_padded: bool) -> str:
@@ -91,7 +108,7 @@ def _pattern(piece: str, is_padded: bool) -> str:
         return " +".join(map(re.escape, piece.split(" ")))
     is_padded = is_padded or (len(directives) > 1 and bool(_DATE_PART.search(piece)))
     patterns = "".join(f"(?:{_PATTERNS[directive]})" for directive in directives)
-    if is_padded:
+    if is_padded:  # the leading digit is no longer optional
         return patterns.replace("0?", "0").replace("]?", "]")
     return patterns
 
@@ -111,15 +128,19 @@ def _count_months(graph: Graph, numbers: dict[str, str]) -> str:
     """Return the months since March of year 0. Counting from March puts the leap day at the end of a year."""
     year = numbers.get("%Y", 1900)
     if "%y" in numbers:  # 69 is 1969, and 68 is 2068
-        year = graph.op("Add", graph.op("Mod", graph.op("Add", numbers["%y"], 31), 100), 1969)
-    return graph.op("Sub", graph.op("Add", graph.op("Mul", year, 12), numbers.get("%m", 1)), 3)
+        since_1969 = graph.op("Mod", graph.op("Add", numbers["%y"], 31), 100)
+        year = graph.op("Add", since_1969, 1969)
+    months = graph.op("Add", graph.op("Mul", year, 12), numbers.get("%m", 1))
+    return graph.op("Sub", months, 3)
 
 
 def _days_before(graph: Graph, months: str) -> str:
     """Return the ordinal of the day before each month begins."""
     year = graph.op("Div", months, 12)
     starts = np.cumsum([0, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31, 31]) - 306  # 1 January of year 1 is day 1
-    days = graph.op("Add", graph.op("Mul", year, 365), graph.op("Gather", starts, graph.op("Mod", months, 12)))
-    for sign, period in (("Add", 4), ("Sub", 100), ("Add", 400)):
+    year_start = graph.op("Mul", year, 365)
+    month_start = graph.op("Gather", starts, graph.op("Mod", months, 12))
+    days = graph.op("Add", year_start, month_start)
+    for sign, period in (("Add", 4), ("Sub", 100), ("Add", 400)):  # Gregorian leap days
         days = graph.op(sign, days, graph.op("Div", year, period))
     return days

@@ -25,7 +25,7 @@ from fedbucket.tables.formats.sources import RawBlock
 from fedbucket.tables.rows.encoding import ends, parse_level_indices
 from fedbucket.tables.rows.parsing import index_levels, parse_raw
 
-_OPSET = 20  # brought StringSplit and RegexFullMatch
+_OPSET = 20  # the first version with StringSplit and RegexFullMatch
 _IR_VERSIONS = {2: 9, 5: 10}  # by the opset of ai.onnx.ml
 _OLDEST_RUNTIMES = {2: "1.17", 5: "1.21"}  # of onnxruntime, by the same opset
 _CASELESS = ("true", "false", "", "na", "n/a", "nan", "null", "<na>", "#n/a", "?")  # as `cells.word` reads them
@@ -39,14 +39,15 @@ def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
     """
     graph = Graph()
     table = model.table
-    declared = _effective(model, declared)
+    declared = _effective_declaration(model, declared)
     parsed = {name: _parse(graph, name, column, table.version, declared) for name, column in table.features.items()}
     scores = model.add_onnx_scores(graph, parsed)
-    inputs = [
-        helper.make_tensor_value_info(name, TensorProto.DOUBLE if kind == "numeric" else TensorProto.STRING, ["rows"])
-        for name, kind in ((name, column.kind) for name, column in table.features.items())
-    ]
+    inputs = []
+    for name, column in table.features.items():
+        dtype = TensorProto.DOUBLE if column.kind == "numeric" else TensorProto.STRING
+        inputs.append(helper.make_tensor_value_info(name, dtype, ["rows"]))
     outputs = _outputs(graph, model, scores)
+
     exported = helper.make_model(
         helper.make_graph(graph.nodes, f"{table.model} model", inputs, outputs, graph.constants),
         opset_imports=[helper.make_opsetid("", _OPSET), helper.make_opsetid("ai.onnx.ml", graph.ml_opset)],
@@ -54,10 +55,10 @@ def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
         producer_name="fedbucket",
         producer_version=__version__,
     )
-    described = {"table": table.to_bytes().decode(), "privacy": model.privacy}
-    described["inputs"] = "\n".join(describe_inputs(model, declared))
-    described["notices"] = "\n".join(notice.line for notice in model.notices)
-    helper.set_model_props(exported, {"classes": json.dumps(model.classes), **described})
+    properties = {"table": table.to_bytes().decode(), "privacy": model.privacy}
+    properties["inputs"] = "\n".join(describe_inputs(model, declared))
+    properties["notices"] = "\n".join(notice.line for notice in model.notices)
+    helper.set_model_props(exported, {"classes": json.dumps(model.classes), **properties})
     checker.check_model(exported)
     return bytes(exported.SerializeToString())
 
@@ -70,29 +71,33 @@ def oldest_runtime(content: bytes) -> str:
 
 def describe_inputs(model: TableModel, declared: FileFormat | None = None) -> Iterator[str]:
     """Yield one line per input of the graph: what it accepts, and what becomes of anything else."""
-    declared = _effective(model, declared)
+    declared = _effective_declaration(model, declared)
     version = model.table.version
     for name, column in model.table.features.items():
-        own = declared.column(name)
+        in_file = declared.column(name)
         codes = _list_codes(declared, name)
         if isinstance(column, Numeric):
             unit = f" in {column.unit}" if column.unit else ""
-            if (own.factor, own.offset) != (1, 0):
-                unit = f" in the site's unit (the graph computes value × {own.factor:g} + {own.offset:g})"
+            if (in_file.factor, in_file.offset) != (1, 0):
+                unit = f" in the site's unit (the graph computes value × {in_file.factor:g} + {in_file.offset:g})"
             accepted = f"float64{unit}; NaN is missing"
         elif isinstance(column, Category):
-            levels = ", ".join(map(repr, dict.fromkeys([*(own.levels or ()), *column.levels])))
+            levels = ", ".join(map(repr, dict.fromkeys([*(in_file.levels or ()), *column.levels])))
             cases = " (also in lower, upper or title case)" if version > 1 else ""
             accepted = f"string, one of {levels}{cases}; other spellings may count as an unknown category"
         else:
-            form = _date_format(declared, name, column)
-            forms = dict.fromkeys([form or "%Y-%m-%d", *(["%Y-%m-%d"] if version > 1 else [])])
-            accepted = f"string, a date as {' or '.join(forms)}; other spellings may count as missing"
-        source = f" (the file's {own.name!r})" if own.name else ""
-        yield f"{name!r}{source}: {accepted}" + (f"; missing-value codes: {', '.join(codes)}" if codes else "")
+            formats = _date_format(declared, name, column) or "%Y-%m-%d"
+            if version > 1 and formats != "%Y-%m-%d":
+                formats += " or %Y-%m-%d"
+            accepted = f"string, a date as {formats}; other spellings may count as missing"
+
+        if codes:
+            accepted += f"; missing-value codes: {', '.join(codes)}"
+        source = f" (the file's {in_file.name!r})" if in_file.name else ""
+        yield f"{name!r}{source}: {accepted}"
 
 
-def _effective(model: TableModel, declared: FileFormat | None) -> FileFormat:
+def _effective_declaration(model: TableModel, declared: FileFormat | None) -> FileFormat:
     """Return the declaration that `predict` applies: version 1 has none."""
     if declared is not None and model.table.version > 1:
         return declared
@@ -108,26 +113,28 @@ def _date_format(declared: FileFormat, name: str, column: Date) -> str | None:
 
 
 def _parse(graph: Graph, name: str, column: Numeric | Category | Date, version: int, declared: FileFormat) -> str:
-    """Return a column as `tables.columns.Parsed` has it."""
+    """Return a column in the form of `Parsed`: level indices, numbers or ordinal days."""
     if isinstance(column, Category):
         return graph.look_up(graph.strip(name), _list_spellings(name, column, version, declared), len(column.levels))
-    own = declared.column(name)
+    in_file = declared.column(name)
     codes = _list_codes(declared, name)
     if isinstance(column, Numeric):
         values = _drop_codes(graph, name, [parse_number(level_key(code), "") for code in codes])
-        if (own.factor, own.offset) != (1, 0):
-            values = graph.op("Add", graph.op("Mul", values, float(own.factor)), float(own.offset))
+        if (in_file.factor, in_file.offset) != (1, 0):
+            values = graph.op("Add", graph.op("Mul", values, float(in_file.factor)), float(in_file.offset))
         return graph.op("Where", graph.op("IsInf", values), np.nan, values)
-    if not can_parse(form := _date_format(declared, name, column)):
+
+    date_format = _date_format(declared, name, column)
+    if not can_parse(date_format):
         raise TaskError(
-            f"ONNX cannot parse the dates of {name!r}, whose format is {form!r}: expected years, months, days "
+            f"ONNX cannot parse the dates of {name!r}, whose format is {date_format!r}: expected years, months, days "
             "and times, with a separator beside any month name. Use `fedbucket predict` or `fedbucket.load`"
         )
-    days = parse_dates(graph, name, form)
-    if version > 1 and form:
+    days = parse_dates(graph, name, date_format)
+    if version > 1 and date_format:
         iso = parse_iso_dates(graph, name)
         days = graph.op("Where", graph.op("IsNaN", iso), days, iso)
-    return _drop_codes(graph, days, [parse_day(code, form) for code in codes])
+    return _drop_codes(graph, days, [parse_day(code, date_format) for code in codes])
 
 
 def _drop_codes(graph: Graph, values: str, codes: Sequence[float]) -> str:
@@ -139,23 +146,29 @@ def _drop_codes(graph: Graph, values: str, codes: Sequence[float]) -> str:
 
 
 def _list_spellings(name: str, column: Category, version: int, declared: FileFormat) -> dict[str, int]:
-    """Return the index of each level, under every spelling that `places` accepts (up to six zeros after a point).
+    """Return each level's index under every spelling that parsing accepts, with up to six zeros after a point.
 
     Of the spellings that version 2 adds, these are listed: lower, upper and title case, in Unicode forms NFC and NFD.
     """
     levels = [*column.levels, *(declared.column(name).levels or ()), *_list_codes(declared, name)]
     spellings = {level.strip() for level in levels}
-    spellings |= {word(level) + ("." + "0" * zeros) * (zeros > 0) for level in levels for zeros in range(7)}
-    for text in _CASELESS:
-        spellings |= set(map("".join, product(*zip(text, text.upper(), strict=True))))
+    for level in levels:
+        spellings.add(word(level))
+        spellings.update(word(level) + "." + "0" * zeros for zeros in range(1, 7))
+    for text in _CASELESS:  # in every mixture of lower and upper case
+        letter_choices = zip(text, text.upper(), strict=True)
+        spellings.update("".join(letters) for letters in product(*letter_choices))
+
     cells: Sequence[str] = sorted(spellings)
     if version > 1:
         spellings |= index_levels(column.levels)[1].keys()
-        cased = {case(text) for text in spellings for case in (str, str.lower, str.upper, str.title, str.capitalize)}
-        texts = sorted({normalize(form, text) for text in cased for form in ("NFC", "NFD")} | spellings)
+        for text in list(spellings):
+            for variant in (text, text.lower(), text.upper(), text.title(), text.capitalize()):
+                spellings |= {normalize("NFC", variant), normalize("NFD", variant)}
+        texts = sorted(spellings)
         cells = parse_raw({name: column}, RawBlock({name: RawColumn(texts)}, ""), declared)[name]
-    found = zip(cells, parse_level_indices(column, cells).tolist(), strict=True)
-    return {text: index for text, index in found if index < len(column.levels)}
+    indices = zip(cells, parse_level_indices(column, cells).tolist(), strict=True)
+    return {text: index for text, index in indices if index < len(column.levels)}
 
 
 def within_agreed_range(graph: Graph, column: Numeric | Date, values: str, fill: float) -> tuple[str, str]:
@@ -164,7 +177,10 @@ def within_agreed_range(graph: Graph, column: Numeric | Date, values: str, fill:
         values = graph.op("Where", graph.op("IsNaN", values), column.missing, values)
     missing = graph.op("IsNaN", values)
     values = graph.op("Where", missing, fill, values)
-    return values if column.range is None else graph.op("Clip", values, *map(float, ends(column))), missing
+    if column.range is not None:
+        low, high = ends(column)
+        values = graph.op("Clip", values, float(low), float(high))
+    return values, missing
 
 
 def _outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfoProto]:

@@ -17,7 +17,7 @@ class Graph:
 
     def op(self, kind: str, *inputs: Any, **attributes: Any) -> str:
         """Add a node and return its output. An input that is not a `str` becomes a constant."""
-        names = [each if isinstance(each, str) else self.constant(each) for each in inputs]
+        names = [value if isinstance(value, str) else self.constant(value) for value in inputs]
         output = f"fedbucket/node{len(self.nodes)}"
         if kind == "StringSplit":
             outputs = [output, f"{output}/counts"]
@@ -30,7 +30,9 @@ class Graph:
         """Add a constant of float64, int64 or strings, and return its name."""
         array = np.asarray(value)
         name = f"fedbucket/constant{len(self.constants)}"
-        self.constants.append(numpy_helper.from_array(array.astype(object) if array.dtype.kind == "U" else array, name))
+        if array.dtype.kind == "U":
+            array = array.astype(object)
+        self.constants.append(numpy_helper.from_array(array, name))
         return name
 
     def as_column(self, values: str) -> str:
@@ -47,17 +49,19 @@ class Graph:
 
     def strip(self, texts: str) -> str:
         """Return texts of shape (n,) without spaces at either end."""
-        return self._part(self._split(texts, "x", maxsplit=0), 0)
+        parts = self._split(texts, widest="x", maxsplit=0)  # splitting at whitespace also strips it
+        return self._part(parts, 0)
 
     def partition(self, texts: str, separator: str) -> tuple[str, str]:
         """Return what precedes and what follows the first `separator` in each text. Runs of spaces count as one."""
         delimiter = {} if separator == " " else {"delimiter": separator}
-        parts = self._split(texts, separator.join("\x01\x01"), maxsplit=1, **delimiter)
+        parts = self._split(texts, widest=f"\x01{separator}\x01", maxsplit=1, **delimiter)
         return self._part(parts, 0), self._part(parts, 1)
 
     def _split(self, texts: str, widest: str, **attributes: Any) -> str:
-        """The result is as wide as its widest row, so an extra last row fixes its width for any input."""
+        """Split each text. The output is as wide as its widest row, so the extra row `widest` fixes its width."""
         return self.op("StringSplit", self.op("Concat", texts, [widest], axis=0), **attributes)
 
     def _part(self, parts: str, index: int) -> str:
+        """Return one column of the output of `_split`, without the extra row."""
         return self.op("Slice", self.op("Gather", parts, index, axis=1), [0], [-1])

@@ -39,15 +39,19 @@ def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], 
     clashing = [name for name in keep if name in names]
     if clashing:
         raise TaskError(f"cannot keep {clashing[0]!r}: the output has a column of that name. Rename it in {path}")
+
     writer = csv.writer(_LineFeeds(out))
     check = InputCheck(model.table, model.ranges)
     writer.writerow(escape_formulas([*keep, *names]))
-    for block, kept in read_blocks_to_score(path, model.table, keep):
+    for block, copied in read_blocks_to_score(path, model.table, keep):
         outputs = model.score_block(block, check)
-        labels = [escape_formulas(model.decide(outputs))] if model.classes else []
+        columns = [escape_formulas(cells) for cells in copied.values()]
+        if model.classes:
+            columns.append(escape_formulas(model.decide(outputs)))
         if model.table.encoder:
             figures = np.where(np.isnan(outputs), "", outputs.astype(object))
         else:
             figures = outputs
-        writer.writerows(zip(*map(escape_formulas, kept.values()), *labels, *figures.T.tolist(), strict=True))
+        columns += figures.T.tolist()
+        writer.writerows(zip(*columns, strict=True))
     return check

@@ -1,4 +1,4 @@
-"""Which `[file]` section applies when a model is used."""
+"""Choose the `[file]` section that applies when a model is used."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from fedbucket.tables.formats.sources import Source
 
 
 def find_client_file(model: str, client: Path | None) -> Path | None:
-    """Return the client.toml that `--client` names, or else the place of the model if it is one."""
+    """Return the client.toml that `--client` names, or else `model` if that is the path of a client.toml."""
     is_client = client is None and model.endswith(".toml") and "id" in read_toml(Path(model))
     return Path(model) if is_client else client
 
@@ -22,18 +22,18 @@ def list_unapplied(model: str, client: Path | None, table: Table) -> list[str]:
         model: where the model is, which may be a client.toml.
         client: the value of `--client`.
     """
-    named = client or Path(model)
-    if (client and table.version > 1) or named.suffix != ".toml":
+    path = client or Path(model)
+    if (client and table.version > 1) or path.suffix != ".toml":
         return []
     try:
-        declared = read_client(named).file
+        declared = read_client(path).file
     except SettingsError:
         return []
     if declared is None or not format_declaration(declared):
         return []
     if table.version == 1:
-        return [f"[file] of {named} is not applied: it needs `version = 2` in [table]"]
-    return [f"[file] of {named} is not applied: pass it as --client if the rows are written as it declares"]
+        return [f"[file] of {path} is not applied: it needs `version = 2` in [table]"]
+    return [f"[file] of {path} is not applied: pass it as --client if the rows are written as it declares"]
 
 
 def complete_declaration(source: Source, table: Table) -> tuple[Source, str | None]:
@@ -44,14 +44,14 @@ def complete_declaration(source: Source, table: Table) -> tuple[Source, str | No
     """
     if table.version == 1:
         return source, None
-    found = detect(source, table)
-    for name, (reason, setting, guess) in found.ambiguous.items():
+    detection = detect(source, table)
+    for name, (reason, setting, guess) in detection.ambiguous.items():
         if name != table.target:
             raise FedbucketError(
                 f"{source}: {name!r} {reason}: pass --client with a client.toml that declares "
                 f"`{setting} = {toml_value(guess)}`, or the other reading, in {column_heading(name)}"
             )
     note = None
-    if found.is_needed:
-        note = f"detected how the table is written:\n{format_declaration(found.declared)}"
-    return found.source, note
+    if detection.is_needed:
+        note = f"detected how the table is written:\n{format_declaration(detection.declared)}"
+    return detection.source, note

@@ -44,7 +44,7 @@ class TableModel:
         predictor: computes the outputs of parsed rows.
         privacy: the privacy statement.
         is_fitted: whether any fitting round was completed. Otherwise the model refuses to predict.
-        notices, warnings: what to know before relying on it, typed and as text. Each is completed from the other.
+        notices, warnings: the model's caveats, typed and as text. Each is completed from the other.
         evaluation: its noised metrics on the clients' held-out rows; None for a model without them.
         federation: the federation or study that its file names, if any.
         is_row_independent: whether no bit of a row's outputs depends on the rows that are scored with it.
@@ -62,7 +62,7 @@ class TableModel:
     federation: str | None = field(default=None, kw_only=True)
     notices: tuple[Notice, ...] = field(default=(), kw_only=True)
     is_row_independent: ClassVar[bool] = False
-    _warned_codes: ClassVar[tuple[str, ...]] = ()  # of further notices that `predict` issues
+    _warned_codes: ClassVar[tuple[str, ...]] = ()  # the notices that `predict` repeats as warnings
 
     def __post_init__(self) -> None:
         notices = without_repeats([*self.notices, *(Notice("recorded", text) for text in self.warnings)])
@@ -102,7 +102,7 @@ class TableModel:
 
     @property
     def prediction_name(self) -> str:
-        """What the predictions are, as the head of their column."""
+        """The heading of the column of predictions."""
         return "prediction"
 
     @property
@@ -117,15 +117,20 @@ class TableModel:
 
     @property
     def results(self) -> dict[str, Any]:
-        """What the model's file records about it, as fields of summary.json."""
-        evaluation = {} if self.evaluation is None else {"evaluation": self.evaluation.model_dump(mode="json")}
-        return evaluation | store_notices(self.notices)
+        """The results that the model's file records, as fields of summary.json."""
+        fields = {}
+        if self.evaluation is not None:
+            fields["evaluation"] = self.evaluation.model_dump(mode="json")
+        return fields | store_notices(self.notices)
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
         """The learned or agreed range of each numeric and date input; unbounded if none. Dates are ordinal days."""
-        numbers = {name: column for name, column in self.table.features.items() if not isinstance(column, Category)}
-        return {name: ends(column) if column.range else (-np.inf, np.inf) for name, column in numbers.items()}
+        ranges = {}
+        for name, column in self.table.features.items():
+            if not isinstance(column, Category):
+                ranges[name] = ends(column) if column.range else (-np.inf, np.inf)
+        return ranges
 
     @property
     def required_inputs(self) -> tuple[str, ...]:
@@ -152,7 +157,7 @@ class TableModel:
         raise TaskError(f'a horizon needs table.model = "survival", got "{self.table.model}"')
 
     def with_baseline(self, horizon: float, rows: Columns | None) -> "TableModel":
-        """Return what `at_horizon` does, from a site's parsed rows."""
+        """Return the model that predicts risks up to `horizon`, given a site's parsed rows for the baseline hazard."""
         return self.at_horizon(horizon)
 
     @property
@@ -199,10 +204,10 @@ class TableModel:
         return self, path, keep
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
-        """Add to an ONNX graph what computes logits, shape (n, classes), or values, shape (n, 1), and return its name.
+        """Add the nodes for logits, shape (n, classes), or values, shape (n, 1), and return their output's name.
 
         Args:
-            parsed: the graph's value of each input column, as `tables.columns.Parsed` has it.
+            parsed: the graph's value of each input column, in the form of `Parsed`.
         """
         raise TaskError(f'a "{self.table.model}" model has no ONNX form: use `fedbucket predict` or `fedbucket.load`')
 
@@ -289,20 +294,27 @@ def reword_commands(text: str) -> str:
 
 
 def list_site_warnings(model: TableModel, how: str) -> list[str]:
-    """Return the warnings that it predicts for the average site, for a caller who chooses a site with `how`."""
-    notices = [notice for notice in model.notices if notice.code == "mean-intercept"]
-    remedy = f"Choose a site with {how}."
-    return [str(replace(each, remedy=remedy) if "--client" in each.remedy else each) for each in notices]
+    """Return the warnings that the model predicts for the average site. `how` is the caller's way to choose one."""
+    texts = []
+    for notice in model.notices:
+        if notice.code != "mean-intercept":
+            continue
+        if "--client" in notice.remedy:
+            notice = replace(notice, remedy=f"Choose a site with {how}.")
+        texts.append(str(notice))
+    return texts
 
 
 def check_tensors(file: TableModelFile, shapes: Mapping[str, tuple[int, ...] | None], source: str) -> None:
     """Raise InvalidTensorFile unless the file has finite tensors of these shapes. None stands for no such tensor."""
     for name, shape in shapes.items():
-        found = file.state[name].shape if name in file.state else None
-        if found != shape:
+        actual_shape = file.state[name].shape if name in file.state else None
+        if actual_shape != shape:
+            expected = shape or "no tensor"
+            actual = "none" if actual_shape is None else actual_shape
             raise InvalidTensorFile(
                 f'{source} is not the built-in "{file.table.model}" model of this [table]: '
-                f"expected {shape or 'no tensor'} for {name!r}, got {'none' if found is None else found}"
+                f"expected {expected} for {name!r}, got {actual}"
             )
         if not np.isfinite(file.state[name]).all():
             raise InvalidTensorFile(

@@ -10,7 +10,7 @@ DELTA = 1e-5
 LARGEST_EPSILON = 100
 CLIP_NORM = 1.0
 DEADLINE = "2h"
-FEWEST_MASKED = 3  # clients: of two, each could subtract its own update from the sum
+FEWEST_MASKED = 3  # with only two clients, each could subtract its own update from the sum
 ADDITIONS: Mapping[str, Any] = {"pairs": "auto", "site_effects": True}
 """The settings of `[table]` that only the default model reads, with their values in a new study."""
 TARGET_SETTINGS = ("link", "exposure_column", "never_negative", "solver")
@@ -36,7 +36,7 @@ def choose_epsilon(model: str, source_model: str | None = None, inherited: float
 
 
 def choose_unit(has_person: bool, model: str) -> str:
-    """Return what ε protects: a person, wherever the table names one and the model can."""
+    """Return the unit of privacy: a person if the table identifies persons and the model supports that."""
     if has_person and MODELS[model].uses_sums:
         return "person"
     return "example"

@@ -1,6 +1,7 @@
-"""Give a proposed table what a request's scope names: its event, and the labels, units and noun of its results."""
+"""Apply the event, labels, units and noun of a request's scope to a proposed table."""
 
 from collections.abc import Collection
+from typing import Any
 
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.learners.proposals.schema import build_table, with_event
@@ -9,7 +10,7 @@ from fedbucket.protocol.settings import Numeric, Table
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.wording import some
 
-_SHOWN = 10  # columns in an error
+_MAX_LISTED_COLUMNS = 10  # columns in an error
 
 
 def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
@@ -25,21 +26,27 @@ def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
     for field, setting, texts in (("labels", "label", scope.labels), ("units", "unit", scope.units)):
         for name, text in texts.items():
             column = content["columns"].get(match_name(name, table.columns))
-            if column is None and name not in available:
-                raise RequestError(field, f"expected one of the columns ({some([*available], _SHOWN)}), got {name!r}")
-            if column is not None and setting == "unit" and column["kind"] != "numeric":
-                raise RequestError(field, f"{name!r} is a {column['kind']}, which has no unit: put it into the label")
-            if column is not None and setting == "unit" and column.get("duration") not in (None, text):
-                raise RequestError(field, f"{name!r} is a duration, which is read in days: export numbers for {text!r}")
             if column is not None:
+                if setting == "unit":
+                    _check_unit(name, column, text)
                 column[setting] = text
+            elif name not in available:
+                examples = some([*available], _MAX_LISTED_COLUMNS)
+                raise RequestError(field, f"expected one of the columns ({examples}), got {name!r}")
     if scope.noun is not None:
         content["noun"] = scope.noun
     return build_table(content, {"label": "labels", "unit": "units"})
 
 
+def _check_unit(name: str, column: dict[str, Any], unit: str) -> None:
+    if column["kind"] != "numeric":
+        raise RequestError("units", f"{name!r} is a {column['kind']}, which has no unit: put it into the label")
+    if column.get("duration") not in (None, unit):
+        raise RequestError("units", f"{name!r} is a duration, which is read in days: export numbers for {unit!r}")
+
+
 def describe_changed_units(before: Table, after: Table) -> dict[str, str]:
-    """Return a remark on each column that had a unit and now has another, as that of a model to validate may."""
+    """Return a remark on each column whose unit was replaced, which can happen with a model to validate."""
     remarks = {}
     for name, column in before.columns.items():
         changed = after.columns[name]

@@ -93,27 +93,29 @@ class PredictionRequest(ModelRequest):
     def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
         self._check_privacy(scope)
         categories = [_find_name(sites, "categories", name) for name in self.categories]
-        requested = {*categories, *(match_name(name, sites.names) for name in self.inputs or scope.columns or ())}
+        inputs = self.inputs or scope.columns or ()
+        requested = set(categories) | {match_name(name, sites.names) for name in inputs}
         task = scope.task
         if task is None and (self.link or self.exposure_column):
             task = "regression"
 
         def propose_for(model: str | None) -> Proposal:
-            return _limit_codes(
-                propose(
-                    sites, scope.target, model, scope.person, categories, task, requested=requested, is_prediction=True
-                )
+            with_all_codes = propose(
+                sites, scope.target, model, scope.person, categories, task, requested=requested, is_prediction=True
             )
+            return _limit_codes(with_all_codes)
 
         proposal = propose_for(self.model or DEFAULT_MODEL)
         if self.model is None and _is_too_wide(proposal.table):
             proposal = propose_for(None)
+
         content = proposal.table.model_dump(mode="json")
         if self.exposure_column is not None:
-            proposal = _keep_exposure(
-                proposal, content, sites, _find_name(sites, "exposure_column", self.exposure_column)
-            )
-        link_notes = [] if proposal.table.classes else self._propose_link(content, sites)
+            exposure = _find_name(sites, "exposure_column", self.exposure_column)
+            proposal = _keep_exposure(proposal, content, sites, exposure)
+        link_notes = []
+        if not proposal.table.classes:
+            link_notes = self._propose_link(content, sites)
         proposal = replace(proposal, table=self._complete(content, proposal.table, scope))
         link_notes += warn_of_outliers(proposal.table, sites, scope)
         notices = (*explain_target(proposal, scope), *link_notes, *warn_of_inputs(proposal, sites, requested))
@@ -136,13 +138,14 @@ class PredictionRequest(ModelRequest):
             _choose_solver(content["table"], is_private=content["privacy"]["mechanism"] != "none")
 
     def _propose_link(self, content: dict[str, Any], sites: Sites) -> list[Notice]:
-        """Add what the values of a numeric target suggest to a table's content, and return a note on a chosen link."""
+        """Set `never_negative` and the link from a numeric target's values, and return a note on a chosen link."""
         target = content["target"]
         by_site = count_numbers(sites, target)
         may_choose = not self.link and not self.exposure_column and content["model"] == DEFAULT_MODEL
         if may_choose and is_amount_with_refunds(by_site):
             return [warn_of_refunds(target)]
-        if min((min(values) for values in by_site if values), default=-1) < 0:
+        minima = [min(values) for values in by_site if values]
+        if not minima or min(minima) < 0:
             return []
         content["never_negative"] = True
         reason = explain_log_link(by_site)
@@ -236,8 +239,9 @@ def _limit_codes(proposal: Proposal) -> Proposal:
         return proposal.table.model_copy(update={"columns": columns})
 
     counts = range(max(map(len, proposal.codes.values())))
-    too_many = bisect_left(counts, True, lo=2, key=lambda count: _is_too_wide(keep(count)))
-    return replace(proposal, table=keep(too_many - 1))
+    # Bisect for the smallest number of codes that makes the table too wide.
+    too_many = bisect_left(counts, x=True, lo=2, key=lambda count: _is_too_wide(with_top_codes(count)))
+    return replace(proposal, table=with_top_codes(too_many - 1))
 
 
 def _is_too_wide(table: Table) -> bool:

@@ -1,7 +1,8 @@
-"""What `new` tells the author of a prediction about its target and its inputs."""
+"""The notices that `new` prints about the target and the inputs of a prediction."""
 
 import shlex
 from collections.abc import Collection, Iterator
+from itertools import chain
 
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol.notices import Notice
@@ -27,8 +28,10 @@ def explain_target(proposal: Proposal, scope: Scope) -> Iterator[Notice]:
         sentence = f"The integers in {target!r} are predicted as {len(classes)} classes."
         yield Notice("proposed-target", sentence, remedy="For a number, pass --task regression.")
     if proposal.has_rare_event and scope.event_level is None:
-        remedy = f"For the other, pass --target {shlex.quote(f'{target}={classes[0]}')}."
-        yield Notice("proposed-target", f"The event is {classes[1]!r}, the rarer class of {target!r}.", remedy=remedy)
+        other, event = classes
+        argument = shlex.quote(f"{target}={other}")
+        remedy = f"For the other, pass --target {argument}."
+        yield Notice("proposed-target", f"The event is {event!r}, the rarer class of {target!r}.", remedy=remedy)
 
 
 def warn_of_refunds(target: str) -> Notice:
@@ -64,17 +67,20 @@ def warn_of_inputs(proposal: Proposal, sites: Sites, requested: Collection[str])
     for name in proposal.surplus_levels:
         remedy = f"To use and publish them, pass --category {shlex.quote(name)}."
         yield Notice("unused-codes", f"Some frequent codes of {name!r} are pooled.", remedy=remedy)
+
+    unit = "persons" if table.person else "rows"
     for name, column in table.features.items():
         if name in proposal.codes and isinstance(column, Category):
             yield Notice(
                 "published-levels",
                 f"{len(column.levels):,} levels of {name!r} are published to every party, outside ε.",
-                f"At least {FEWEST_PERSONS} {'persons' if table.person else 'rows'} have each. Others are pooled.",
+                f"At least {FEWEST_PERSONS} {unit} have each. Others are pooled.",
                 "Check that none identifies a person.",
             )
     for name in find_numeric_codes(sites, table):
         remedy = f"If so, pass --category {shlex.quote(name)}."
         yield Notice("doubtful-column", f"{name!r} is read as a quantity, but may hold codes.", remedy=remedy)
+
     dates = [repr(name) for name in table.features if _is_calendar_time(name, table, sites)]
     if dates:
         yield Notice(
@@ -91,4 +97,5 @@ def _is_calendar_time(name: str, table: Table, sites: Sites) -> bool:
         return True
     if not isinstance(column, Numeric) or not YEAR_NAME.search(name):
         return False
-    return all(FIRST_YEAR < value < LAST_YEAR for site in count_numbers(sites, name) for value in site)
+    values = chain.from_iterable(count_numbers(sites, name))
+    return all(FIRST_YEAR < value < LAST_YEAR for value in values)

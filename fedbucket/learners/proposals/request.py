@@ -20,7 +20,7 @@ from fedbucket.tables.schema.sites import Sites
 
 @dataclass(frozen=True)
 class Scope:
-    """What a study of any kind is asked: its outcome, its rows, whether it is private, and the words of its results.
+    """The part of a request that all kinds share: the outcome, the rows, the privacy, and the labels of the results.
 
     Attributes:
         target: the outcome's column; None takes the schema's, or guesses one from the files. COLUMN=LEVEL also
@@ -28,7 +28,7 @@ class Scope:
         person: the column that identifies a person; None looks for one, and "" takes none. A schema keeps its own.
         include: inclusion criteria, such as `age >= 18`; None keeps those of a schema.
         is_private: whether the study has differential privacy.
-        labels, units: what results call some columns, and the units of numeric ones. Others keep what they have.
+        labels, units: display names and units, by column. Other columns keep theirs.
         noun: what results call one row, such as "patient" or "child/children".
         event_level: the one of the target's two levels that is the event. `matched_with` takes it from `target`.
         columns: the only inputs to take from files, for a kind whose request does not list them; None for all.
@@ -48,13 +48,18 @@ class Scope:
 
     def matched_with(self, names: Collection[str]) -> "Scope":
         """Return the scope with its columns spelled as in `names`."""
-        target, level = split_level(match_leading_name(self.target, names), names) if self.target else (None, None)
+        target = level = None
+        if self.target:
+            target, level = split_level(match_leading_name(self.target, names), names)
+        include = self.include
+        if include:
+            include = [match_leading_name(condition.strip(), names) for condition in include]
         return replace(
             self,
             target=target,
             event_level=self.event_level if level is None else level,
-            person=self.person and match_name(self.person, names),
-            include=self.include and [match_leading_name(condition.strip(), names) for condition in self.include],
+            person=match_name(self.person, names) if self.person else self.person,
+            include=include,
             labels={match_name(name, names): label for name, label in self.labels.items()},
             units={match_name(name, names): unit for name, unit in self.units.items()},
         )
@@ -65,9 +70,9 @@ class ModelRequest:
 
     Attributes:
         title: the heading of its options in a command's help.
-        options: those of `fedbucket new`.
-        study_options: those of `fedbucket start`.
-        examples: for the help of `new`, what each does and the options that follow the tables.
+        options: the options that it adds to `fedbucket new`.
+        study_options: the options that it adds to `fedbucket start`.
+        examples: example options for the help of `new`, by their description.
         reads_images: whether a site's data may be a folder of images.
     """
 
@@ -83,7 +88,7 @@ class ModelRequest:
 
         Args:
             model: the value of `--model`.
-            values: those of the given options, by their `field`.
+            values: the value of each given option, by the option's `field`.
         """
         return cls(**values)
 
@@ -122,7 +127,7 @@ class ModelRequest:
         raise RequestError("model", "this kind of study is proposed from data files, not from a schema")
 
     def adapt_to_roster(self, table: Table, examples: Mapping[str, int], is_private: bool) -> Table:
-        """Return the table for the clients of the files, which declare so many examples."""
+        """Return the table adapted to the clients. `examples` has each client's declared rows."""
         return table
 
     def count_rounds(self, table: Table, is_private: bool) -> int:
@@ -131,7 +136,7 @@ class ModelRequest:
 
     @property
     def files(self) -> dict[str, bytes]:
-        """What belongs beside the federation.toml, by name."""
+        """The contents of the files to write beside federation.toml, by name."""
         return {}
 
     def expect_event_rate(self, proposal: Proposal) -> float | None:
@@ -152,7 +157,7 @@ class ModelRequest:
         """Give the unvalidated settings of a consortium's study this kind's defaults, in place.
 
         Args:
-            examples: what each client declares.
+            examples: the number of rows that each client declares.
             changed: the paths of the settings that the user has set.
         """
 

@@ -21,8 +21,8 @@ def build_table(content: Mapping[str, Any], fields: Mapping[str, str] | None = N
         fields: the request's field that each setting of a column or of the model's section comes from.
 
     Raises:
-        RequestError: such a setting is invalid.
-        SettingsError: another one is.
+        RequestError: a setting that comes from the request is invalid.
+        SettingsError: any other setting is invalid.
     """
     try:
         table = validate(Table, content, _SOURCE)
@@ -32,25 +32,30 @@ def build_table(content: Mapping[str, Any], fields: Mapping[str, str] | None = N
     if not problems:
         return table
     for problem in problems:
-        field, text = _attribute(problem, fields or {})
+        field, text = _find_responsible_field(problem, fields or {})
         if field is not None:
             raise RequestError(field, text)
     raise SettingsError(_SOURCE, problems)
 
 
-def _attribute(problem: str, fields: Mapping[str, str]) -> tuple[str | None, str]:
+def _find_responsible_field(problem: str, fields: Mapping[str, str]) -> tuple[str | None, str]:
     """Return the field that causes a problem such as "table.glm.family: …", if any, and the text for that field."""
     path, _, text = problem.partition(": ")
     section, _, rest = path.removeprefix("table.").partition(".")
-    if section == "columns":
-        column, _, setting = rest.rpartition(".")
-        return fields.get(setting.partition("[")[0]), f"{column!r}: {text}"
     if section == "include":
         return "include", f"{rest}: {text}"
-    if not rest:
-        return section if section in _SCOPE_FIELDS else None, text
-    setting, _, part = rest.partition(".")
-    return fields.get(setting.partition("[")[0]), f"{part}: {text}" if part else text
+    if section == "columns":
+        column, _, setting = rest.rpartition(".")
+        text = f"{column!r}: {text}"
+    elif rest:
+        setting, _, part = rest.partition(".")
+        if part:
+            text = f"{part}: {text}"
+    else:
+        field = section if section in _SCOPE_FIELDS else None
+        return field, text
+    without_index, _, _ = setting.partition("[")
+    return fields.get(without_index), text
 
 
 def change_model(table: Mapping[str, Any], model: str) -> dict[str, Any]:
@@ -85,7 +90,7 @@ def retarget(schema: Table, model: str, target: str, kept: set[str]) -> dict[str
     content = change_model(schema.model_dump(mode="json", exclude={"baseline"}), model)
     outcomes = {schema.target, *schema.non_negative}
     if schema.validation is not None:
-        outcomes |= {*filter(None, [schema.validation.time, schema.validation.column])}
+        outcomes |= {name for name in (schema.validation.time, schema.validation.column) if name}
     dropped = sorted(outcomes - {target, *kept, *schema.include})
     for name in dropped:
         del content["columns"][name]
@@ -94,9 +99,10 @@ def retarget(schema: Table, model: str, target: str, kept: set[str]) -> dict[str
     if target != schema.target:
         for name in ("outcome_required", "event_first", *TARGET_SETTINGS):
             content.pop(name, None)
+    has_classes = isinstance(schema.columns[target], Category)
     return content | {
         "target": target,
-        "task": "classification" if isinstance(schema.columns[target], Category) else "regression",
+        "task": "classification" if has_classes else "regression",
         "ignore": [*schema.ignore, *dropped],
         "learned": [name for name in schema.learned if name not in dropped],
     }
@@ -115,9 +121,10 @@ def with_event(table: Table, level: str | None) -> Table:
         return table
     if len(table.classes) != 2:
         raise RequestError("target", f"only a target with two classes has an event, so give {table.target!r} alone")
-    event = next((each for each in table.classes if level_key(each) == level_key(level)), None)
-    if event is None:
-        raise RequestError("target", "expected {!r} or {!r} as the event, got {!r}".format(*table.classes, level))
-    changes = {"levels": tuple(put_last(table.classes, event)), "reference": None}
+    matches = [name for name in table.classes if level_key(name) == level_key(level)]
+    if not matches:
+        first, second = table.classes
+        raise RequestError("target", f"expected {first!r} or {second!r} as the event, got {level!r}")
+    changes = {"levels": tuple(put_last(table.classes, matches[0])), "reference": None}
     target = table.columns[table.target].model_copy(update=changes)
     return table.model_copy(update={"columns": table.columns | {table.target: target}, "event_first": False})

@@ -55,41 +55,48 @@ class ClientResult:
 
 def metric_order(names: Iterable[str]) -> list[str]:
     """Return the names with the leading metrics first, then the others by name."""
-    return sorted(names, key=lambda name: (_LEADING.index(name) if name in _LEADING else len(_LEADING), name))
+    ranks = {name: rank for rank, name in enumerate(_LEADING)}
+    return sorted(names, key=lambda name: (ranks.get(name, len(ranks)), name))
 
 
 def results_of(models: Mapping[str, Any], gains: Mapping[str, Any]) -> dict[str, Result]:
     """Turn metrics and gains by model into results by metric; metrics that the federated model lacks are dropped."""
-    found = {model: numbers(metrics) for model, metrics in models.items()}
-    return {
-        name: Result(
-            name,
-            {model: metrics[name] for model, metrics in found.items() if name in metrics},
-            {model: gain for model, by_name in gains.items() if (gain := _gain(mapping(by_name).get(name)))},
-        )
-        for name in metric_order(found.get("federated", {}))
-    }
+    metrics_by_model = {model: numbers(metrics) for model, metrics in models.items()}
+    results = {}
+    for name in metric_order(metrics_by_model.get("federated", {})):
+        values = {model: metrics[name] for model, metrics in metrics_by_model.items() if name in metrics}
+        stored_gains = {model: mapping(by_name).get(name) for model, by_name in gains.items()}
+        results[name] = Result(name, values, _parse_gains(stored_gains))
+    return results
 
 
 def client_result(client: str, found: Mapping[str, Any]) -> ClientResult:
+    """Parse `found`, a client's entry in the per-client evaluation of a summary."""
     gains = {"alone": found.get("gains"), BEST_ALONE: found.get("gains_over_best_alone")}
     results = results_of(mapping(found.get("metrics")), gains)
-    stated = mapping(found.get("personalized_gains_over_best_alone", found.get("personalized_gains")))
-    personalized = {name: gain for name in results if (gain := _gain(stated.get(name)))}
-    rows = int(number(found.get("rows")) or 0)
-    chosen = text(found.get("best_alone_model"))
-    return ClientResult(client, rows, bool(found.get("own")), results, personalized, chosen)
+    personalized = mapping(found.get("personalized_gains_over_best_alone", found.get("personalized_gains")))
+    return ClientResult(
+        client=client,
+        rows=int(number(found.get("rows")) or 0),
+        own=bool(found.get("own")),
+        results=results,
+        personalized_gains=_parse_gains({name: personalized.get(name) for name in results}),
+        best_alone_model=text(found.get("best_alone_model")),
+    )
 
 
-def _gain(found: object) -> Gain | None:
-    known = numbers(found)
-    if "gain" in known:
-        return Gain(gain=known["gain"], low=known.get("low"), high=known.get("high"))
-    return None
+def _parse_gains(stored: Mapping[str, object]) -> dict[str, Gain]:
+    """Return the entries that hold a finite gain."""
+    gains = {}
+    for key, content in stored.items():
+        fields = numbers(content)
+        if "gain" in fields:
+            gains[key] = Gain(gain=fields["gain"], low=fields.get("low"), high=fields.get("high"))
+    return gains
 
 
 def mean_of(by_client: Mapping[str, Any]) -> dict[str, float]:
     """Return the means of those metrics that all clients have."""
-    found = [numbers(metrics) for metrics in by_client.values()]
-    common = set.intersection(*map(set, found)) if found else set()
-    return {name: fmean(metrics[name] for metrics in found) for name in common}
+    all_metrics = [numbers(metrics) for metrics in by_client.values()]
+    common = set.intersection(*map(set, all_metrics)) if all_metrics else set()
+    return {name: fmean(metrics[name] for metrics in all_metrics) for name in common}

@@ -6,12 +6,13 @@ import numpy as np
 
 from fedbucket.learners.results.intervals import LEAST_CLARITY, Estimate, Z, around, between, guard_selection
 
-FEW_EVENTS = 100  # below which a count without noise gets Poisson's exact limits
-_FEW_PAIRED = 50  # rows of the rarer outcome, below which an AUC gets a score interval too
-_NEAR_BOUNDARY = 3.5  # rows, up to which Wilson's limit is too close to the estimate
+FEW_EVENTS = 100  # a smaller count without noise gets Poisson's exact limits
+_FEW_PAIRED = 50  # with fewer rows of the rarer outcome, an AUC also gets a score interval
+_NEAR_BOUNDARY = 3.5  # for a smaller count, Wilson's limit is too close to the estimate
 _LEAST_DISPERSION = 0.1
 _LEAST_DIVISOR = 0.1  # the lower limit of the expected events, over their estimate
-_SERIES_TERMS = 400  # of the incomplete gamma function, enough for `FEW_EVENTS`
+_SERIES_TERMS = 400  # terms of the incomplete gamma function's series, enough for `FEW_EVENTS`
+_BISECTIONS = 36
 
 
 def find_poisson_limits(events: float) -> tuple[float, float]:
@@ -20,7 +21,9 @@ def find_poisson_limits(events: float) -> tuple[float, float]:
     Example:
         find_poisson_limits(4) is about (1.09, 10.24)
     """
-    return _find_gamma_quantile(events, 0.025) if events > 1e-6 else 0.0, _find_gamma_quantile(events + 1, 0.975)
+    low = _find_gamma_quantile(events, 0.025) if events > 1e-6 else 0.0
+    high = _find_gamma_quantile(events + 1, 0.975)
+    return low, high
 
 
 def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
@@ -34,19 +37,24 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     if rows < 0.5 or rows <= LEAST_CLARITY * noise_sd:
         return None
     guard = guard_selection(rows / noise_sd) if noise_sd else 1.0
-    own = (guard * counted.error) ** 2
-    both = (guard * noise_sd) ** 2
+    hits_variance = (guard * counted.error) ** 2
+    rows_variance = (guard * noise_sd) ** 2
     hits = min(max(counted.value, 0.0), rows)
-    # The roots of (hits − p·rows)² = Z² (p(1 − p)·rows + (1 − p)²·own + p²·(both − own))
-    leading = rows**2 + Z**2 * (rows - both)
-    centre = (hits * rows + Z**2 * (rows / 2 - own)) / leading
-    reach = math.sqrt(max(centre**2 - (hits**2 - Z**2 * own) / leading, 0.0))
-    low = centre - reach
-    high = centre + reach
+
+    # The limits are the roots in p of
+    # (hits − p·rows)² = Z² (p(1 − p)·rows + (1 − p)²·hits_variance + p²·(rows_variance − hits_variance)).
+    leading = rows**2 + Z**2 * (rows - rows_variance)
+    centre = (hits * rows + Z**2 * (rows / 2 - hits_variance)) / leading
+    half_width = math.sqrt(max(centre**2 - (hits**2 - Z**2 * hits_variance) / leading, 0.0))
+    low = centre - half_width
+    high = centre + half_width
+
     if hits < _NEAR_BOUNDARY:
-        low = min(low, find_poisson_limits(hits)[0] / rows)
+        fewest_hits, _ = find_poisson_limits(hits)
+        low = min(low, fewest_hits / rows)
     if rows - hits < _NEAR_BOUNDARY:
-        high = max(high, 1 - find_poisson_limits(rows - hits)[0] / rows)
+        fewest_misses, _ = find_poisson_limits(rows - hits)
+        high = max(high, 1 - fewest_misses / rows)
     return between(hits / rows, max(low, 0.0), min(high, 1.0))
 
 
@@ -58,23 +66,25 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
     Args:
         observed: its error is that of the noise alone.
     """
-    value = expected.value
-    (least, most) = expected.ends
-    if least <= max(_LEAST_DIVISOR * value, 1e-100):
+    divisor = expected.value
+    divisor_low, divisor_high = expected.ends
+    if divisor_low <= max(_LEAST_DIVISOR * divisor, 1e-100):
         return None
     events = max(observed.value, 0.0)
-    fewest, most_events = _find_count_limits(events, observed.error, rows)
-    # The roots of (events − ratio·value)² = (the count's margin)² + ratio²·(the divisor's margin)²
-    lower = fewest * (2 * events - fewest)
-    upper = most_events * (2 * events - most_events)
-    shrunk = least / value * (2 - least / value)
-    grown = most / value * (2 - most / value)
-    if fewest > 0:
-        low = lower / (events + math.sqrt(max(events**2 - grown * lower, 0.0)))
+    events_low, events_high = _find_count_limits(events, observed.error, rows)
+
+    # The limits are the roots of (events − ratio·divisor)² = (the count's margin)² + ratio²·(the divisor's margin)².
+    # Each term is estimate² − margin², for the divisor relative to its square.
+    events_low_term = events_low * (2 * events - events_low)
+    events_high_term = events_high * (2 * events - events_high)
+    divisor_low_term = divisor_low / divisor * (2 - divisor_low / divisor)
+    divisor_high_term = divisor_high / divisor * (2 - divisor_high / divisor)
+    if events_low > 0:
+        low = events_low_term / (events + math.sqrt(max(events**2 - divisor_high_term * events_low_term, 0.0)))
     else:
         low = 0.0
-    high = (events + math.sqrt(max(events**2 - shrunk * upper, 0.0))) / shrunk
-    return between(events / value, low / value, high / value)
+    high = (events + math.sqrt(max(events**2 - divisor_low_term * events_high_term, 0.0))) / divisor_low_term
+    return between(events / divisor, low / divisor, high / divisor)
 
 
 def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float) -> Estimate:
@@ -84,12 +94,13 @@ def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float)
     the error is read off the upper limit: the delta method would give a site without visible events no weight.
     """
     events = max(observed.value, observed.error / 2, 0.5)
-    relative = math.sqrt(_find_dispersion(events, rows) / events)
+    log_error = math.sqrt(_find_dispersion(events, rows) / events)
     if observed.error:
-        relative = max(relative, math.log(_find_count_limits(events, observed.error, rows)[1] / events) / Z)
+        _, events_high = _find_count_limits(events, observed.error, rows)
+        log_error = max(log_error, math.log(events_high / events) / Z)
     ratio = events / expected.value
     least, most = expected.ends
-    return around(ratio, ratio * math.hypot(relative, math.log(most / least) / (2 * Z)))
+    return around(ratio, ratio * math.hypot(log_error, math.log(most / least) / (2 * Z)))
 
 
 def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
@@ -99,9 +110,10 @@ def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
     if min(events, others) >= _FEW_PAIRED:
         return auc
     areas = np.linspace(0, 1, 2001)
-    shared = ((events + others) / 2 - 1) * ((1 - areas) / (2 - areas) + areas / (1 + areas))
-    variances = areas * (1 - areas) * (1 + shared) / (events * others)
-    ends = [*areas[np.square(areas - auc.value) <= Z**2 * variances].tolist(), *auc.ends]
+    covariance_terms = ((events + others) / 2 - 1) * ((1 - areas) / (2 - areas) + areas / (1 + areas))
+    variances = areas * (1 - areas) * (1 + covariance_terms) / (events * others)
+    is_compatible = np.square(areas - auc.value) <= Z**2 * variances
+    ends = [*areas[is_compatible].tolist(), *auc.ends]
     return between(auc.value, min(ends), max(ends))
 
 
@@ -127,10 +139,11 @@ def _find_gamma_quantile(shape: float, share: float) -> float:
     low = 0.0
     high = shape + 4 * math.sqrt(shape) + 4
     divisors = shape + np.arange(1, _SERIES_TERMS)
-    for _ in range(36):
+    for _ in range(_BISECTIONS):
         middle = (low + high) / 2
-        first = math.exp(shape * math.log(middle) - middle - math.lgamma(shape + 1))
-        if first * (1 + np.cumprod(middle / divisors).sum()) < share:
+        first_term = math.exp(shape * math.log(middle) - middle - math.lgamma(shape + 1))
+        cdf = first_term * (1 + np.cumprod(middle / divisors).sum())
+        if cdf < share:
             low = middle
         else:
             high = middle

@@ -31,7 +31,7 @@ CHANGED_ROWS = Notice(
     "The counts and the estimates may describe different rows, and the change alone can make a fit fail.",
     "Repeat the study, and refresh tables only between studies.",
 )
-_CLEAR = 4.0  # standard deviations of noise
+_SIGNIFICANT_SDS = 4.0  # standard deviations of noise
 _MOST_COLUMNS = 5  # in a reason
 _MARGINS = (
     f"± is the 95{SPACE}% margin of the privacy noise. Every study draws new noise, so counts differ between studies."
@@ -43,8 +43,8 @@ class Stage:
     """One box of the diagram, and the counts that leave the flow between it and the next box.
 
     Attributes:
-        count: as text; empty if the study cannot tell.
-        leaving: the reason and the count of each.
+        count: the formatted count; empty if the study does not know it.
+        leaving: pairs of a reason and its formatted count.
     """
 
     label: str
@@ -72,7 +72,7 @@ class Flow:
 
     @property
     def table(self) -> Table:
-        """The same as a table."""
+        """The diagram as a table."""
         rows = []
         for stage in self.stages:
             rows.append(Row(stage.label, (stage.count,)))
@@ -85,7 +85,7 @@ def read_counts(summary: Mapping[str, Any]) -> dict[str, Estimate] | None:
     counts = (summary.get("row_flow") or {}).get("counts")
     if counts is None:
         return None
-    return {fate: parse_field(Estimate, each, "row_flow") for fate, each in counts.items()}
+    return {fate: parse_field(Estimate, count, "row_flow") for fate, count in counts.items()}
 
 
 def list_columns(settings: FederationSettings, required: Sequence[str] = ()) -> dict[str, list[str]]:
@@ -128,19 +128,25 @@ def add_counts(counts: Iterable[Estimate]) -> Estimate:
     centred on the sum without it, which is unbiased.
     """
     counts = list(counts)
-    unraised = [each.value if each.value > 0 else min(each.ends[1] - Z * each.error, 0.0) for each in counts]
-    low, high = around(sum(unraised), math.hypot(*(each.error for each in counts))).within(0).ends
-    value = sum(each.value for each in counts)
+    unbiased_total = sum(_undo_clipping(count) for count in counts)
+    noise_sd = math.hypot(*(count.error for count in counts))
+    low, high = around(unbiased_total, noise_sd).within(0).ends
+    value = sum(count.value for count in counts)
     return between(value, min(low, value), max(high, value))
+
+
+def _undo_clipping(count: Estimate) -> float:
+    """Recover a count that was raised to 0 from the upper end of its interval."""
+    if count.value > 0:
+        return count.value
+    _, high = count.ends
+    return min(high - Z * count.error, 0.0)
 
 
 def measure_loss(settings: FederationSettings, counts: Mapping[str, Estimate]) -> Estimate | None:
     """Return the share of the included rows that was left out; None unless it clearly exceeds the noise."""
-    lost = [
-        count
-        for fate, count in counts.items()
-        if fate in AFTER_INCLUSION and can_occur(settings, fate, count) and count.value > _CLEAR * count.error
-    ]
+    possible = [count for fate, count in counts.items() if fate in AFTER_INCLUSION and can_occur(settings, fate, count)]
+    lost = [count for count in possible if count.value > _SIGNIFICANT_SDS * count.error]
     if not lost:
         return None
     total = add_counts(lost)
@@ -154,13 +160,15 @@ def warn_of_loss(settings: FederationSettings, summary: Mapping[str, Any]) -> It
     share = measure_loss(settings, counts)
     if share is None or share.ends[0] <= MANY:
         return
-    fate = max(counts.keys() & AFTER_INCLUSION.keys(), key=lambda each: (counts[each].value, each))
+    main_fate = max(counts.keys() & AFTER_INCLUSION.keys(), key=lambda name: (counts[name].value, name))
     columns = summary["row_flow"].get("columns") or list_columns(settings)
-    amount = f"{'About ' if share.error else ''}{format_percent(share.value)}"
+    amount = format_percent(share.value)
+    if share.error:
+        amount = f"About {amount}"
     yield Notice(
         "rows-left-out",
         f"{amount} of the included {Names(settings).nouns} were left out, which can bias the result.",
-        f"The main reason: {name_reason(AFTER_INCLUSION[fate].lower(), columns.get(fate, ()))}.",
+        f"The main reason: {name_reason(AFTER_INCLUSION[main_fate].lower(), columns.get(main_fate, ()))}.",
     )
 
 
@@ -176,11 +184,11 @@ def build_flow(
     Args:
         counts: by fate, as in `row_flow` of a summary; None if the study does not count them.
         last_stage: what happened to the used rows, such as "Analysed".
-        columns: those behind each reason, as in `row_flow`. None takes what the settings tell.
+        columns: the columns behind each reason, as in `row_flow`. None derives them from the settings.
     """
     assert settings.table is not None, "only a table has rows"
     names = Names(settings)
-    behind = columns or list_columns(settings)
+    columns_by_fate = columns or list_columns(settings)
     nouns = names.nouns
     if counts is None:
         declared = sum(entry.examples for entry in settings.client)
@@ -189,26 +197,26 @@ def build_flow(
     lacks_held_out = settings.table.holds_out_rows and "held_out" not in counts
 
     def describe_stage(label: str, remaining: Iterable[Estimate], reasons: Mapping[str, str]) -> Stage:
-        leaving = [
-            (name_reason(reason, [names.label(name) for name in behind.get(fate, ())]), counts[fate])
-            for fate, reason in reasons.items()
-            if fate in counts
-        ]
+        leaving = []
+        for fate, reason in reasons.items():
+            if fate in counts:
+                labels = [names.label(name) for name in columns_by_fate.get(fate, ())]
+                leaving.append((name_reason(reason, labels), format_count(counts[fate], with_margin=True)))
         if lacks_held_out:
             total = ""
         else:
             total = format_count(add_counts(remaining), with_margin=True)
-        return Stage(label, total, tuple((reason, format_count(count, with_margin=True)) for reason, count in leaving))
+        return Stage(label, total, tuple(leaving))
 
-    later = AFTER_INCLUSION | {"held_out": "Held out for evaluation"}
+    later_reasons = AFTER_INCLUSION | {"held_out": "Held out for evaluation"}
     if settings.table.include:
         included = [count for fate, count in counts.items() if fate not in BEFORE_INCLUSION]
         stages = [
             describe_stage("In the sites' tables", counts.values(), BEFORE_INCLUSION),
-            describe_stage("Met the inclusion criteria", included, later),
+            describe_stage("Met the inclusion criteria", included, later_reasons),
         ]
     else:
-        stages = [describe_stage("In the sites' tables", counts.values(), BEFORE_INCLUSION | later)]
+        stages = [describe_stage("In the sites' tables", counts.values(), BEFORE_INCLUSION | later_reasons)]
     stages.append(Stage(last_stage, format_count(counts["used"], with_margin=True)))
     if any(count.error for count in counts.values()):
         margins = [_MARGINS]

@@ -18,32 +18,38 @@ PERSONALIZED_NOTE = (
 def worst_first(clients: Sequence[ClientResult], metric: str) -> list[ClientResult]:
     """Sort the clients by their gain over their local-only models, smallest first."""
     gains = gains_of(clients, metric)
-    return sorted(clients, key=lambda each: (each.client not in gains, _least(gains, each.client), each.client))
+    by_name = sorted(clients, key=lambda entry: entry.client)
+    measured = [entry for entry in by_name if entry.client in gains]
+    unmeasured = [entry for entry in by_name if entry.client not in gains]
+    return sorted(measured, key=lambda entry: gains[entry.client].gain) + unmeasured
 
 
 def gains_of(clients: Sequence[ClientResult], metric: str) -> dict[str, Gain]:
-    """Return each client's gain of the federated model over its better local model, where both were measured."""
-    measured = {each.client: each.results[metric].gains for each in clients if metric in each.results}
+    """Return entry client's gain of the federated model over its better local model, where both were measured."""
+    measured = {entry.client: entry.results[metric].gains for entry in clients if metric in entry.results}
     by_client = {client: gains.get(BEST_ALONE, gains.get("alone")) for client, gains in measured.items()}
     return {client: gain for client, gain in by_client.items() if gain is not None}
 
 
-def _least(gains: Mapping[str, Gain], client: str) -> float:
-    return gains[client].gain if client in gains else 0.0
+def _count_significant_losses(losses: Sequence[Gain]) -> int:
+    return sum(1 for gain in losses if gain.high is not None and gain.high < 0)
 
 
 def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
-    """Return who does better local-only, without and with personalisation; empty without local-only models."""
+    """Describe which clients do better local-only, without and with personalisation; empty without local models."""
     federated = _describe_losers(gains_of(clients, metric), metric)
-    gains = [each.personalized_gains[metric] for each in clients if metric in each.personalized_gains]
+    gains = [entry.personalized_gains[metric] for entry in clients if metric in entry.personalized_gains]
     if not federated or not gains:
         return federated
+
     losers = [gain for gain in gains if gain.gain < 0]
     is_tested = any(gain.high is not None for gain in losers)
-    significant = sum(1 for gain in losers if gain.high is not None and gain.high < 0)
-    chance = ""
-    if is_tested:
-        chance = f" ({count(significant, 'of them', 'of them') if significant else 'not'} significantly)"
+    significant = _count_significant_losses(losers)
+    significance = ""
+    if significant:
+        significance = f" ({count(significant, 'of them', 'of them')} significantly)"
+    elif is_tested:
+        significance = " (not significantly)"
     if losers:
         who = count(len(losers), "client does", "clients do")
     else:
@@ -53,13 +59,13 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
     else:
         among = f" (of {count(len(gains), 'client')})"
     mean = gained(metric, Gain(gain=fmean(gain.gain for gain in gains)))
-    if any(each.best_alone_model for each in clients):
+    if any(entry.best_alone_model for entry in clients):
         local = "the better local model"
     else:
         local = "local-only"
     return (
         f"Without personalisation, {federated[0].lower()}{federated[1:]} "
-        f"With personalisation{among}, {who} better local-only{chance}, "
+        f"With personalisation{among}, {who} better local-only{significance}, "
         f"and the unweighted mean gain over {local} is {mean}."
     )
 
@@ -67,20 +73,31 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
 def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     if not gains:
         return ""
-    winners = sum(1 for gain in gains.values() if gain.low is not None and gain.low > 0)
-    won = f"{sentence(count(winners, 'client gains', 'clients gain'))} significantly from federation."
     has_intervals = any(gain.low is not None for gain in gains.values())
-    won = won if has_intervals else "Significance was not tested."
-    losers = [client for _, client in sorted((gain.gain, client) for client, gain in gains.items() if gain.gain < 0)]
-    if not losers:
-        return f"No client does better with its local-only model. {won}"
-    significant = sum(1 for client in losers if (high := gains[client].high) is not None and high < 0)
-    if significant:
-        chance = f"{count(significant, 'of them', 'of them')} significantly"
+    if has_intervals:
+        winners = sum(1 for gain in gains.values() if gain.low is not None and gain.low > 0)
+        conclusion = f"{sentence(count(winners, 'client gains', 'clients gain'))} significantly from federation."
     else:
-        chance = "not significantly"
-    chance = "significantly" if significant == len(losers) else chance
-    named = some([f"{client} ({gained(metric, gains[client]).partition(' (')[0]})" for client in losers])
+        conclusion = "Significance was not tested."
+
+    losers = [client for client, gain in gains.items() if gain.gain < 0]
+    losers.sort(key=lambda client: (gains[client].gain, client))
+    if not losers:
+        return f"No client does better with its local-only model. {conclusion}"
+
+    significant = _count_significant_losses([gains[client] for client in losers])
+    if not has_intervals:
+        significance = ""
+    elif significant == len(losers):
+        significance = " (significantly)"
+    elif significant:
+        significance = f" ({count(significant, 'of them', 'of them')} significantly)"
+    else:
+        significance = " (not significantly)"
+
+    labels = []
+    for client in losers:
+        without_interval, _, _ = gained(metric, gains[client]).partition(" (")
+        labels.append(f"{client} ({without_interval})")
     who = sentence(count(len(losers), "client does", "clients do"))
-    significance = f" ({chance})" if has_intervals else ""
-    return f"{who} better with a local-only model{significance}: {named}. {won}"
+    return f"{who} better with a local-only model{significance}: {some(labels)}. {conclusion}"

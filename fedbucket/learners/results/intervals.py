@@ -31,15 +31,25 @@ class Estimate(Document):
             return self.value - Z * self.error, self.value + Z * self.error
         return self.low, self.high
 
+    @property
+    def width(self) -> float:
+        """The length of the interval."""
+        low, high = self.ends
+        return high - low
+
     def within(self, least: float = -math.inf, most: float = math.inf) -> "Estimate":
         """Return the estimate limited to the values that the figure can have. Its error stays.
 
         An interval that noise has pushed beyond a limit keeps the width of one error, so that it does not look exact.
         """
-        low = min(self.ends[0], most - self.error)
-        high = max(self.ends[1], least + self.error)
-        value, low, high = (min(max(each, least), most) for each in (self.value, low, high))
-        return Estimate(value=value, error=self.error, low=low, high=high)
+
+        def clip(number: float) -> float:
+            return min(max(number, least), most)
+
+        low, high = self.ends
+        low = min(low, most - self.error)
+        high = max(high, least + self.error)
+        return Estimate(value=clip(self.value), error=self.error, low=clip(low), high=clip(high))
 
 
 def around(value: float, error: float) -> Estimate:
@@ -53,7 +63,7 @@ def between(value: float, low: float, high: float) -> Estimate:
 
 
 def guard_selection(clarity: float) -> float:
-    """Return the factor that widens an interval whose divisor is so many standard deviations from 0.
+    """Return the factor that widens an interval whose divisor is `clarity` standard deviations from 0.
 
     A figure with a barely visible divisor is given mainly in runs whose noise raised it. Without the factor, the
     intervals of just these runs would miss too often.
@@ -72,22 +82,37 @@ def estimate_ratio(
     """Return Σ above·counts / Σ below·counts, with the interval of Fieller (1954); None if noise hides the divisor.
 
     Args:
-        counts, variances: of independent normal variables, of any shape that `above` and `below` broadcast to.
+        above, below: the weights of the counts in the dividend and in the divisor. They broadcast to `counts`.
+        counts, variances: the values and variances of independent normal variables.
         added: an independent term of the dividend.
         sampled: also allow for the sampling of the counted rows.
     """
-    dividend = float((above * counts).sum()) + (added.value if added else 0.0)
+    dividend = float((above * counts).sum())
+    dividend += added.value if added else 0.0
     divisor = float((below * counts).sum())
-    variance_below = float((below**2 * variances).sum())
-    clarity = divisor / max(math.sqrt(variance_below), 1e-9)
+    divisor_variance = float((below**2 * variances).sum())
+    clarity = divisor / max(math.sqrt(divisor_variance), 1e-9)
     if divisor <= 1e-6 or clarity <= LEAST_CLARITY:
         return None
+
     # The interval has the shifts s for which Σ (above − (value + s)·below)·counts is within Z deviations of 0.
     value = dividend / divisor
     centred = above - value * below
-    variance = float((centred**2 * variances).sum()) + (added.error**2 if added else 0.0)
-    variance += sampled * float((centred**2 * np.maximum(counts, 0)).sum())
+    variance = float((centred**2 * variances).sum())
+    if added:
+        variance += added.error**2
+    if sampled:
+        variance += float((centred**2 * np.maximum(counts, 0)).sum())
     covariance = float(np.sum(centred * below * variances))
-    leading = (divisor / (Z * guard_selection(clarity))) ** 2 - variance_below
+
+    # Solve leading·s² + 2·covariance·s − variance = 0.
+    leading = (divisor / (Z * guard_selection(clarity))) ** 2 - divisor_variance
     reach = math.sqrt(covariance**2 + leading * variance)
     return between(value, value - (covariance + reach) / leading, value - (covariance - reach) / leading)
+
+
+def divide_sums(numerator: Estimate, denominator: Estimate, offset: Estimate | None = None) -> Estimate | None:
+    """Apply `estimate_ratio` to two independent sums. `offset` is added to the numerator."""
+    sums = np.array([numerator.value, denominator.value])
+    variances = np.square([numerator.error, denominator.error])
+    return estimate_ratio(np.array([1.0, 0.0]), np.array([0.0, 1.0]), sums, variances, offset)

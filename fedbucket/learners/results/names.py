@@ -11,13 +11,13 @@ _PERSON_NOUNS = {
     *("man", "member", "mother", "participant", "patient", "person", "resident", "respondent", "student", "subject"),
     "woman",
 }
-_MOST_INPUTS = 20  # that a sentence names
+_MOST_INPUTS = 20  # a sentence names at most this many
 _IRREGULAR = {"child": "children", "man": "men", "woman": "women"}
 
 
 @dataclass(frozen=True)
 class Names:
-    """The words of one study.
+    """The display names of one study's columns and rows.
 
     Example:
         names = Names(settings)
@@ -29,16 +29,18 @@ class Names:
     @property
     def noun(self) -> str:
         """What the study counts, in the singular."""
-        return self._forms[0]
+        singular, _ = self._forms
+        return singular
 
     @property
     def nouns(self) -> str:
         """What the study counts, in the plural."""
-        return self._forms[1]
+        _, plural = self._forms
+        return plural
 
     @property
     def _forms(self) -> tuple[str, str]:
-        """The study's noun, unless it would call several rows of one person persons, or a person a row."""
+        """The singular and plural of the study's noun. A noun that would confuse rows with persons is replaced."""
         table = self.settings.table
         if table is None:
             return "example", "examples"

@@ -13,22 +13,24 @@ _OTHERS = {"federated": "the federated model", BEST_ALONE: "your better local mo
 def judge_personalization(scores: Mapping[str, Scores]) -> Iterator[str]:
     """Yield one sentence for each model that the personalised one is compared with, on the leading metric."""
     for model, phrase in _OTHERS.items():
-        if model in scores:
-            by_metric = gains(scores["personalized"], scores[model])
-        else:
-            by_metric = {}
-        for name in metric_order(by_metric)[:1]:
-            gain = by_metric[name]
-            figure = f"the gain in {label(name)} is {gained(name, gain)}"
-            yield f"The personalised model is {_judge(gain)} {phrase}: {figure}."
+        if model not in scores:
+            continue
+        by_metric = gains(scores["personalized"], scores[model])
+        if not by_metric:
+            continue
+        leading = metric_order(by_metric)[0]
+        gain = by_metric[leading]
+        figure = f"the gain in {label(leading)} is {gained(leading, gain)}"
+        yield f"The personalised model is {_judge(gain)} {phrase}: {figure}."
 
 
 def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
     """Return each model's metrics on the held-out rows."""
     models = [model for model in (BEST_ALONE, "federated", "personalized") if model in scores]
     gain = gains(scores["personalized"], scores["federated"])
+    common_metrics = set(gain).intersection(*(scores[model].metrics for model in models))
     rows = []
-    for name in metric_order(set(gain).intersection(*(scores[model].metrics for model in models))):
+    for name in metric_order(common_metrics):
         values = (metric(name, scores[model].metrics[name]) for model in models)
         rows.append(Row(label(name), (*values, gained(name, gain[name]))))
     head = ("Measure", *(sentence(model_label(model)) for model in models), f"Gain over federated ({CI})")

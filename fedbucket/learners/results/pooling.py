@@ -38,20 +38,24 @@ def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     """
     if len(figures) < 2:
         return None
-    values = np.clip([each.value for each in figures], *_LIMITS[scale])
+    values = np.clip([figure.value for figure in figures], *_LIMITS[scale])
     effects, slopes = _transform(values, scale)
-    variances = np.maximum(np.square([each.error for each in figures] / slopes), 1e-200)
+    errors = np.array([figure.error for figure in figures]) / slopes  # on `scale`, by the delta method
+    variances = np.maximum(np.square(errors), 1e-200)
+
     weights = 1 / variances
     freedom = len(figures) - 1
-    spread = float(weights @ np.square(effects - np.average(effects, weights=weights)))  # Cochran's Q
+    fixed_effect = np.average(effects, weights=weights)
+    cochran_q = float(weights @ np.square(effects - fixed_effect))
     effective_weight = float(weights.sum() - weights @ (weights / weights.sum()))
-    tau_squared = max(0.0, (spread - freedom) / max(effective_weight, 1e-200))
+    tau_squared = max(0.0, (cochran_q - freedom) / max(effective_weight, 1e-200))
+
     weights = 1 / (variances + tau_squared)
     mean = float(np.average(effects, weights=weights))
-    factor = max(1.0, float(weights @ np.square(effects - mean)) / freedom)
-    half = students_t(freedom) * math.sqrt(factor / weights.sum())
-    estimate = between(*(_invert(each, scale) for each in (mean, mean - half, mean + half)))
-    i_squared = max(0.0, 1 - freedom / spread) if spread else 0.0
+    hartung_knapp = max(1.0, float(weights @ np.square(effects - mean)) / freedom)
+    half_width = students_t(freedom) * math.sqrt(hartung_knapp / weights.sum())
+    estimate = between(_invert(mean, scale), _invert(mean - half_width, scale), _invert(mean + half_width, scale))
+    i_squared = max(0.0, 1 - freedom / cochran_q) if cochran_q else 0.0
     return Pooled(mean=estimate, scale=scale, tau_squared=tau_squared, i_squared=i_squared, sites=len(figures))
 
 

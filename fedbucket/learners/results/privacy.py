@@ -41,39 +41,42 @@ class Privacy:
 
 
 def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true_bound: float | None = None) -> Privacy:
-    """Return what the field `privacy` of a summary states.
+    """Return the guarantee in the field `privacy` of a summary.
 
     Args:
         unit_names: what to call a unit of privacy, such as "patient" for "person".
         true_bound: the ε that a row can cost under an outdated hold-out rule; None under any other.
     """
     if privacy.get("mechanism") is None:
-        return Privacy(False, _NOT_RECORDED, f"Differential privacy is {_NOT_RECORDED}.")
+        return Privacy(is_private=False, brief=_NOT_RECORDED, sentence=f"Differential privacy is {_NOT_RECORDED}.")
     if privacy["mechanism"] == "none":
         brief = WITHOUT_NOISE[bool(privacy.get("secure_aggregation"))]
-        return Privacy(False, brief, "No differential privacy was applied.")
+        return Privacy(is_private=False, brief=brief, sentence="No differential privacy was applied.")
     epsilon = number(privacy.get("epsilon"))
     delta = number(privacy.get("delta"))
     if epsilon is None or delta is None or not privacy.get("unit"):
-        return Privacy(True, INCOMPLETE, INCOMPLETE, (Notice("unstated-privacy", INCOMPLETE),))
+        notice = Notice("unstated-privacy", INCOMPLETE)
+        return Privacy(is_private=True, brief=INCOMPLETE, sentence=INCOMPLETE, notices=(notice,))
+
     unit = unit_names.get(privacy["unit"], str(privacy["unit"]))
     if privacy.get("adjacency") == "replace-one":
         change = "replacing"
     else:
         change = "adding or removing"
     if privacy["unit"] == "client":
-        whose = "all data of one site"
+        protected_data = "all data of one site"
     else:
-        whose = f"one {unit} at one site"
+        protected_data = f"one {unit} at one site"
     brief = f"ε = {short(epsilon)} per {unit}, δ = {short(delta)}"
     sentence = (
         f"The analysis was differentially private, with ε = {short(epsilon)} and δ = {short(delta)} for "
-        f"{change} {whose}"
+        f"{change} {protected_data}"
     )
-    unmasked = number(privacy.get("epsilon_if_masks_fail"))
-    if unmasked is not None:
-        brief += f" (ε = {format_spent(unmasked)} if secure aggregation fails)"
-        sentence += f" (ε = {format_spent(unmasked)} if secure aggregation failed)"
+
+    unmasked_epsilon = number(privacy.get("epsilon_if_masks_fail"))
+    if unmasked_epsilon is not None:
+        brief += f" (ε = {format_spent(unmasked_epsilon)} if secure aggregation fails)"
+        sentence += f" (ε = {format_spent(unmasked_epsilon)} if secure aggregation failed)"
     notices = _list_notices(privacy, epsilon)
     if true_bound is not None:
         limit = (
@@ -82,13 +85,12 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
         )
         sentence = f"{sentence}; {limit}"
         notices += (Notice("outdated-holdout", f"This study's ε is understated: {limit}."),)
-    return Privacy(True, brief, f"{sentence}.", notices)
+    return Privacy(is_private=True, brief=brief, sentence=f"{sentence}.", notices=notices)
 
 
 def _list_notices(privacy: Mapping[str, Any], epsilon: float) -> tuple[Notice, ...]:
-    spent = [
-        number(mapping(ledger).get("epsilon_spent")) or 0.0 for ledger in mapping(privacy.get("by_client")).values()
-    ]
+    ledgers = map(mapping, mapping(privacy.get("by_client")).values())
+    spent = [number(ledger.get("epsilon_spent")) or 0.0 for ledger in ledgers]
     notices = []
     if max([epsilon, *spent]) > WEAK_EPSILON:
         notices.append(Notice("weak-epsilon", "A privacy budget above 10 is a weak guarantee in the worst case."))

@@ -25,15 +25,15 @@ def format_number(value: float, decimals: int) -> str:
         digits = min(max(_exponent(value) + decimals + 1, 2), 12)
         text = f"{value:.{digits}g}"
     else:
-        shown = min(max(decimals, 0), _MOST_DECIMALS)
-        text = f"{round(value, decimals) + 0.0:,.{shown}f}"  # adding 0.0 turns −0.0 into 0.0
+        shown_decimals = min(max(decimals, 0), _MOST_DECIMALS)
+        text = f"{round(value, decimals) + 0.0:,.{shown_decimals}f}"  # adding 0.0 turns −0.0 into 0.0
     if text.startswith("-"):
         return text.replace("-", "\N{MINUS SIGN}", 1)
     return text
 
 
 def format_significant(value: float, digits: int = 3) -> str:
-    """Return a number with so many significant digits, but with all digits before the point."""
+    """Return a number with `digits` significant digits, but with all digits before the point."""
     if value:
         return format_number(value, max(0, decimals_for(value, digits)))
     return "0"
@@ -86,13 +86,15 @@ def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
         decimals = decimals_for(high, 2)
     if high > low:
         decimals = max(decimals, decimals_for((high - low) / 2))
-    texts = [format_number(each, decimals) for each in (estimate.value, low, high)]
-    for place, number in enumerate((estimate.value, low, high)):
-        if low > 0 and number < 10.0**-decimals:  # a ratio is never 0
-            texts[place] = format_number(number, decimals_for(number))
-        elif number >= 100 and high > 2 * low:
-            texts[place] = format_number(number, 0) if number < 1e6 else f"{number:.1e}"
-    return _bracket(texts[0], texts[1], texts[2], interval_name)
+
+    def write(number: float) -> str:
+        if low > 0 and number < 10.0**-decimals:  # a positive ratio must not print as 0
+            return format_number(number, decimals_for(number))
+        if number >= 100 and high > 2 * low:  # decimals mean nothing in such a wide interval
+            return format_number(number, 0) if number < 1e6 else f"{number:.1e}"
+        return format_number(number, decimals)
+
+    return _bracket(write(estimate.value), write(low), write(high), interval_name)
 
 
 def format_percent(share: float, decimals: int = 0, sign: bool = True) -> str:
@@ -115,8 +117,9 @@ def format_share(estimate: Estimate, interval_name: str = "", sign: bool = True)
         decimals = min(max(decimals_for(100 * (high - low)), 0), 3)
     else:
         decimals = 0
-    ends = (format_percent(end, decimals, sign=False) for end in (low, high))
-    return _bracket(format_percent(estimate.value, decimals, sign), next(ends), next(ends), interval_name)
+    low_text = format_percent(low, decimals, sign=False)
+    high_text = format_percent(high, decimals, sign=False)
+    return _bracket(format_percent(estimate.value, decimals, sign), low_text, high_text, interval_name)
 
 
 def format_count(count: Estimate, with_margin: bool = False, most: float = math.inf) -> str:
@@ -144,7 +147,8 @@ def format_count(count: Estimate, with_margin: bool = False, most: float = math.
 def round_count(count: Estimate) -> float:
     """Return a count rounded to its margin's digit, but with at least two significant digits."""
     margin = max(round_margin(margin_of(count)), 1.0)
-    return round(count.value, min(max(decimals_for(margin), decimals_for(count.value, 2)), 0))
+    decimals = max(decimals_for(margin), decimals_for(count.value, 2))
+    return round(count.value, min(decimals, 0))
 
 
 def format_by_margin(estimate: Estimate) -> str:
@@ -155,9 +159,12 @@ def format_by_margin(estimate: Estimate) -> str:
     """
     value = estimate.value
     margin = margin_of(estimate)
-    if not margin or abs(value) < margin / 1000:
-        return format_significant(0.0 if margin else value, 4)
-    by_margin = min(decimals_for(round_margin(margin)), max(decimals_for(value, 4), 0))
+    if not margin:
+        return format_significant(value, 4)
+    if abs(value) < margin / 1000:
+        return "0"
+    most_decimals = max(decimals_for(value, 4), 0)
+    by_margin = min(decimals_for(round_margin(margin)), most_decimals)
     decimals = max(by_margin, decimals_for(value, 2))
     while abs(round(value, decimals) - value) > margin / 4 and decimals < decimals_for(value, 12):
         decimals += 1
@@ -198,7 +205,7 @@ def format_spent(epsilon: float) -> str:
 
 
 def _join(estimate: Estimate, decimals: int, interval_name: str) -> str:
-    value, low, high = (format_number(each, decimals) for each in (estimate.value, *estimate.ends))
+    value, low, high = (format_number(number, decimals) for number in (estimate.value, *estimate.ends))
     return _bracket(value, low, high, interval_name)
 
 

@@ -83,7 +83,9 @@ class Gain(Document):
 def is_error(metric: str) -> bool:
     """Return whether lower is better, by a metric's name: "mae", "log_loss" or "MSELoss", but not "neg_log_loss"."""
     words = {word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", metric)}
-    return bool(words & _ERRORS or _ERRORS_INSIDE.search(metric.lower())) and not words & {"neg", "negative"}
+    if words & {"neg", "negative"}:
+        return False
+    return bool(words & _ERRORS or _ERRORS_INSIDE.search(metric.lower()))
 
 
 def gains(model: Scores, over: Scores) -> dict[str, Gain]:
@@ -99,18 +101,22 @@ def _gain(model: Scores, over: Scores, metric: str) -> Gain:
     (Agresti and Min, 2005). Another metric has no interval if no group changes the difference.
     """
     sign = -1 if is_error(metric) else 1
-    whole = sign * (model.metrics[metric] - over.metrics[metric])
+    gain = sign * (model.metrics[metric] - over.metrics[metric])
     groups = len(model.partial)
     if groups < 2 or any(metric not in part for part in (*model.partial, *over.partial)):
-        return Gain(gain=whole)
-    parts = [sign * (one[metric] - other[metric]) for one, other in zip(model.partial, over.partial, strict=True)]
-    variance = stdev([groups * whole - (groups - 1) * part for part in parts]) ** 2 / groups
+        return Gain(gain=gain)
+
+    pseudo_values = []
+    for model_metrics, baseline_metrics in zip(model.partial, over.partial, strict=True):
+        partial_gain = sign * (model_metrics[metric] - baseline_metrics[metric])
+        pseudo_values.append(groups * gain - (groups - 1) * partial_gain)
+    variance = stdev(pseudo_values) ** 2 / groups
     if metric == "accuracy":
         variance += 1 / (model.rows + 2) ** 2
-    half = students_t(groups - 1) * sqrt(variance)
-    if half <= _ROUNDING * max(abs(model.metrics[metric]), abs(over.metrics[metric])):
-        return Gain(gain=whole)
-    return Gain(gain=whole, low=whole - half, high=whole + half)
+    half_width = students_t(groups - 1) * sqrt(variance)
+    if half_width <= _ROUNDING * max(abs(model.metrics[metric]), abs(over.metrics[metric])):
+        return Gain(gain=gain)
+    return Gain(gain=gain, low=gain - half_width, high=gain + half_width)
 
 
 def students_t(degrees: int) -> float:
@@ -125,31 +131,31 @@ def students_t(degrees: int) -> float:
 
 def average(scores: Sequence[Scores]) -> Scores:
     """Return the mean of several models' metrics on the same rows; raises ValueError if there are none."""
-    partial = zip(*(each.partial for each in scores), strict=False)
+    partial = zip(*(model.partial for model in scores), strict=False)
     return Scores(
         rows=scores[0].rows,
-        metrics=_mean([each.metrics for each in scores]),
+        metrics=_mean([model.metrics for model in scores]),
         partial=tuple(_mean(part) for part in partial),
     )
 
 
 def together(places: Sequence[Scores]) -> Scores:
-    """Return one model's scores on the rows of several places, by the mean over places, weighted by their rows.
+    """Combine one model's scores on several sets of rows, `places`, into their mean, weighted by their rows.
 
     For accuracy this equals the pooled value. The jackknife leaves out each group of each place once.
     """
-    weights = [each.rows for each in places]
-    metrics = [each.metrics for each in places]
-    partial = [
-        _mean([*metrics[:at], part, *metrics[at + 1 :]], weights)
-        for at, each in enumerate(places)
-        for part in each.partial
-    ]
-    whole = all(each.partial for each in places)
-    return Scores(rows=sum(weights), metrics=_mean(metrics, weights), partial=tuple(partial) if whole else ())
+    weights = [place.rows for place in places]
+    metrics = [place.metrics for place in places]
+    partial = []
+    if all(place.partial for place in places):
+        for index, place in enumerate(places):
+            for part in place.partial:
+                without_group = [*metrics[:index], part, *metrics[index + 1 :]]
+                partial.append(_mean(without_group, weights))
+    return Scores(rows=sum(weights), metrics=_mean(metrics, weights), partial=tuple(partial))
 
 
 def _mean(metrics: Sequence[Metrics], weights: Sequence[int] | None = None) -> Metrics:
     """Return the means of those metrics that all have."""
-    common = [name for name in metrics[0] if all(name in each for each in metrics)]
-    return {name: fmean([each[name] for each in metrics], weights) for name in common}
+    common = [name for name in metrics[0] if all(name in values for values in metrics)]
+    return {name: fmean([values[name] for values in metrics], weights) for name in common}

@@ -8,7 +8,7 @@ from fedbucket.protocol.notices import SEVERITIES, Code, Notice, list_warning_te
 
 
 def store_notices(notices: Sequence[Notice]) -> dict[str, Any]:
-    """Return both fields."""
+    """Return the fields `notices` and `model_warnings`."""
     return {"notices": [notice.to_json() for notice in notices], "model_warnings": list_warning_texts(notices)}
 
 
@@ -21,5 +21,5 @@ def read_notices(fields: Mapping[str, Any]) -> tuple[Notice, ...]:
 
 def _read_notice(entry: Mapping[str, Any]) -> Notice:
     code, sentence, detail, remedy = (str(entry.get(name) or "") for name in ("code", "sentence", "detail", "remedy"))
-    known = cast(Code, code if code in SEVERITIES else "recorded")
-    return Notice(known, sentence, detail, remedy, tuple(names(entry.get("snippet"))))
+    known_code = cast(Code, code if code in SEVERITIES else "recorded")
+    return Notice(known_code, sentence, detail, remedy, tuple(names(entry.get("snippet"))))

@@ -72,7 +72,7 @@ class ResultTable(Document):
     chart: Literal["bars", "lines", "forest", "calibration"] | None = Field(
         None, exclude_if=lambda chart: chart is None
     )
-    is_detail: bool = Field(False, exclude_if=lambda is_detail: not is_detail)
+    is_detail: bool = Field(default=False, exclude_if=lambda is_detail: not is_detail)
 
     @property
     def data(self) -> DataTable:
@@ -81,7 +81,7 @@ class ResultTable(Document):
 
     def present(self) -> list[Exhibit]:
         """Return its chart of bars or lines, if it has one, and the table with rounded numbers."""
-        rows = tuple(Row(_format_cell(row[0]), tuple(map(_format_cell, row[1:]))) for row in self.rows)
+        rows = tuple(Row(_format_cell(label), tuple(map(_format_cell, cells))) for label, *cells in self.rows)
         table = Table(self.name, self.title, self.columns, rows, self.notes)
         has_numbers = any(isinstance(cell, float) for row in self.rows for cell in row[1:])
         if self.chart not in ("bars", "lines") or not has_numbers:
@@ -90,7 +90,7 @@ class ResultTable(Document):
         return [Figure(f"{self.name}-chart", self.title, (plot,), self.notes), table]
 
     def _plot_bars(self) -> DotPlot:
-        bars = [(str(row[0]), (Mark(row[1]),)) for row in self.rows if isinstance(row[1], float)]
+        bars = [(str(label), (Mark(value),)) for label, value, *_ in self.rows if isinstance(value, float)]
         axis = Axis(self.columns[1], reference=0.0)
         return DotPlot(self.title, axis, (self.columns[1],), tuple(bars[:_MOST_BARS]), has_bars=True)
 
@@ -111,7 +111,7 @@ def parse_field(document: type[_Parsed], content: object, field: str) -> _Parsed
 
 def tables_in(summary: Mapping[str, Any]) -> list[ResultTable]:
     """Return the tables in a run's summary; raises InvalidDocument."""
-    return [parse_field(ResultTable, each, "tables") for each in summary.get("tables", ())]
+    return [parse_field(ResultTable, content, "tables") for content in summary.get("tables", ())]
 
 
 def _format_cell(cell: Cell) -> str:
@@ -124,5 +124,10 @@ def _format_cell(cell: Cell) -> str:
 
 def tabulate_estimates(estimates: Mapping[str, Estimate | None]) -> DataTable:
     """Return figures without p-values, by their terms. None is a figure that is withheld."""
-    rows = [(term, each.value, *each.ends, None) if each else (term, *[None] * 4) for term, each in estimates.items()]
+    rows: list[tuple[Cell, ...]] = []
+    for term, estimate in estimates.items():
+        if estimate is None:
+            rows.append((term, None, None, None, None))
+        else:
+            rows.append((term, estimate.value, *estimate.ends, None))
     return DataTable("estimates", ESTIMATE_COLUMNS, rows)

@@ -25,7 +25,7 @@ class Answer(NamedTuple):
 
 @dataclass(frozen=True)
 class StudyResult:
-    """What a study found. A kind of model fills in its own part, and `report.reader.read_result` adds the rest.
+    """A study's findings. A kind of model fills in its own part, and the reports' `read_result` adds the rest.
 
     Attributes:
         title: what kind of result it is, such as "Odds ratios".
@@ -37,8 +37,8 @@ class StudyResult:
         methods: the sentences of the methods paragraph.
         estimates: the model's metrics on held-out rows, by which runs are compared.
         data: the same numbers with every digit, one table per CSV file.
-        main_figures: those behind the answer, unless they are `estimates`. Its columns start as `ESTIMATE_COLUMNS`.
-        last_stage: what the flow of rows calls those that were used.
+        main_figures: the figures behind the answer, unless they are `estimates`. It starts with `ESTIMATE_COLUMNS`.
+        last_stage: the label of the used rows in the flow diagram.
         released_answer: the study's own answer, where `answer` has a local run's exact figures instead.
     """
 
@@ -55,6 +55,7 @@ class StudyResult:
     flow: Flow | None = None
     privacy: Privacy | None = None
     released_answer: Answer | None = None
+    main_figures: DataTable | None = None
 
     def as_released(self) -> "StudyResult":
         """Return the result that leads with what the study has released, as a publication must."""
@@ -63,11 +64,9 @@ class StudyResult:
         context = (str(self.answer), *self.context)
         return replace(self, answer=self.released_answer, context=context, released_answer=None)
 
-    main_figures: DataTable | None = None
-
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The texts of the notices that are more than notes."""
+        """The texts of the notices, without those that are only informational."""
         return tuple(list_warning_texts(self.notices))
 
     def list_tables(self, with_details: bool = False) -> Iterator[Table]:

@@ -1,1 +1,1 @@
-"""What a site can fit on its own table, and the stack of that with a federated model. Nothing here leaves the site."""
+"""A site's local-only models, and their stack with a federated model. Nothing here leaves the site."""

@@ -20,8 +20,8 @@ from fedbucket.tables.rows.columns import Columns, Parsed, join_columns
 from fedbucket.tables.rows.encoding import Floats
 
 _FOLDS = 3
-_ENOUGH_ROWS = 2000  # validated ones, beyond which a further fold is not worth its time
-_SEED = 0  # of the rows and columns that a tree sees. It protects nothing, and equal rows give equal models
+_ENOUGH_ROWS = 2000  # once this many rows are validated, a further fold is not worth its time
+_SEED = 0  # draws the rows and columns that a tree sees. It protects nothing, and equal rows give equal models
 _SITE = "\0site"  # the pooled trees' further input; no file has a column of this name
 
 
@@ -31,10 +31,10 @@ class OwnModels:
 
     Attributes:
         additive: None if the table is too wide for it.
-        rows: how many they were fitted on.
-        fitted: those rows, which only the log link needs.
-        validated: the rows of the folds.
-        scores: of those rows, shape (n, outputs), from each model when it was fitted without them.
+        rows: the number of training rows.
+        fitted: the training rows themselves, which only the log link needs.
+        validated: the validation rows of all folds.
+        scores: each model's out-of-fold scores for `validated`, shape (n, outputs).
     """
 
     additive: AdditiveModel | None
@@ -46,20 +46,21 @@ class OwnModels:
 
     @property
     def better_name(self) -> LocalModel:
-        """The model with the lower cross-validated loss. No held-out row has a say."""
+        """The name of the model with the lower cross-validated loss. Held-out rows do not affect the choice."""
         return min(self.scores, key=self._measure_loss)
 
     def _measure_loss(self, name: LocalModel) -> float:
         table = self.boosting.table
         targets = self.validated.values[table.target]
         if not table.has_log_link:
-            return measure_loss(self.scores[name], targets)[0]
+            loss, _ = measure_loss(self.scores[name], targets)
+            return loss
         losses, _, _ = measure_tweedie_loss(self.scores[name] + read_offsets(table, self.validated), targets[:, None])
         return float(losses.sum())
 
     @property
     def better(self) -> AdditiveModel | BoostedTrees:
-        """That model."""
+        """The model that `better_name` names."""
         if self.additive and self.better_name == "additive":
             return self.additive
         return self.boosting
@@ -75,7 +76,8 @@ class PooledAtSite:
 
     def outputs(self, rows: Parsed) -> Floats:
         """Return class probabilities or values, as any `Predictor` does."""
-        return self.trees.outputs({**rows, _SITE: np.full(len(next(iter(rows.values()))), self.site)})
+        any_column = next(iter(rows.values()))
+        return self.trees.outputs({**rows, _SITE: np.full(len(any_column), self.site)})
 
 
 def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool = False) -> OwnModels:
@@ -87,15 +89,20 @@ def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool
     """
     rows = without_negative_amounts(table, rows)
     folds = _choose_folds(persons)
-    validated = [held for _, held in folds]
-    boosting, boosted = fit_boosting(table, rows, validated, _SEED, THOROUGH if is_final else QUICK)
-    scores: dict[LocalModel, Floats] = {"boosting": boosted}
+    validated = [validation for _, validation in folds]
+    effort = THOROUGH if is_final else QUICK
+    boosting, boosting_scores = fit_boosting(table, rows, validated, _SEED, effort)
+    scores: dict[LocalModel, Floats] = {"boosting": boosting_scores}
+
     additive = None
     schema = table.model_copy(update={"model": "additive"})
     if _fits_additive(schema):
         additive = fit_without_noise(schema, rows)
-        parts = [fit_without_noise(schema, rows.take(fitted)).scores(rows.take(held).values) for fitted, held in folds]
-        scores["additive"] = np.concatenate(parts)
+        fold_scores = []
+        for training, validation in folds:
+            fold_model = fit_without_noise(schema, rows.take(training))
+            fold_scores.append(fold_model.scores(rows.take(validation).values))
+        scores["additive"] = np.concatenate(fold_scores)
     return OwnModels(additive, boosting, len(rows), rows.take(np.concatenate(validated)), scores, fitted=rows)
 
 
@@ -103,24 +110,27 @@ def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], 
     """Return for each site the trees of all sites' rows and persons; raises TooFewRows.
 
     Args:
-        knows_site: whether the site is an input, as it would be for whoever had pooled the rows.
+        knows_site: whether the site is an input, as it would be for an analyst with the pooled rows.
     """
-    rows = join_columns([own for own, _ in sites])
-    schema = table
+    rows = join_columns([site_rows for site_rows, _ in sites])
     rows = without_negative_amounts(table, rows)
-    site_of_row = np.repeat(np.arange(len(sites)), [len(own) for own, _ in sites])
-    persons = np.concatenate([own for _, own in sites])
-    persons = persons + site_of_row * (persons.max(initial=0) + 1)
+    site_of_row = np.repeat(np.arange(len(sites)), [len(site_rows) for site_rows, _ in sites])
+    persons = np.concatenate([site_persons for _, site_persons in sites])
+    persons = persons + site_of_row * (persons.max(initial=0) + 1)  # distinct across sites
+
+    schema = table
     if knows_site and len(sites) > 1:
         column = Category.model_construct(kind="category", levels=tuple(map(str, range(len(sites)))))
         schema = table.model_copy(update={"columns": {**table.columns, _SITE: column}})
         rows = Columns({**rows.values, _SITE: site_of_row}, rows.weights)
-    trees, _ = fit_boosting(schema, rows, [held for _, held in _choose_folds(persons)], _SEED)
+    trees, _ = fit_boosting(schema, rows, [validation for _, validation in _choose_folds(persons)], _SEED)
     return [PooledAtSite(table, trees, site) for site in range(len(sites))]
 
 
 def _choose_folds(persons: Indices) -> list[tuple[Indices, Indices]]:
-    return split_folds(persons, _FOLDS)[: math.ceil(_ENOUGH_ROWS * _FOLDS / len(persons))]
+    folds = split_folds(persons, _FOLDS)
+    needed_folds = math.ceil(_ENOUGH_ROWS * _FOLDS / len(persons))
+    return folds[:needed_folds]
 
 
 def _fits_additive(table: Table) -> bool:

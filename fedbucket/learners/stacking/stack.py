@@ -64,7 +64,9 @@ class Stack:
             "additive": self.additive.to_tensors(),
             "boosting": dump_trees(self.boosting),
         }
-        tensors = {f"{part}.{name}": tensor for part, own in parts.items() for name, tensor in own.items()}
+        tensors = {}
+        for part, part_tensors in parts.items():
+            tensors |= {f"{part}.{name}": tensor for name, tensor in part_tensors.items()}
         return tensors | {WEIGHTS: self.weights, _INTERCEPT: self.intercept}
 
 
@@ -85,12 +87,14 @@ class StackedTableModel(TableModel):
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
-        shared, own = (self._as_model(part).ranges for part in (self.predictor.federated, self.predictor.additive))
-        has_values = own.keys() & self._list_seen_inputs()
-        widened = {
-            name: (min(shared[name][0], own[name][0]), max(shared[name][1], own[name][1])) for name in has_values
-        }
-        return shared | widened
+        """The federated model's ranges, widened to include the site's own values."""
+        ranges = self._as_model(self.predictor.federated).ranges
+        local_ranges = self._as_model(self.predictor.additive).ranges
+        for name in local_ranges.keys() & self._list_seen_inputs():
+            low, high = ranges[name]
+            local_low, local_high = local_ranges[name]
+            ranges[name] = (min(low, local_low), max(high, local_high))
+        return ranges
 
     @property
     def averages(self) -> tuple[float, ...] | None:
@@ -103,15 +107,18 @@ class StackedTableModel(TableModel):
         stack = self.predictor
         parts = [additive_scores(graph, part, parsed) for part in (stack.federated, stack.additive)]
         parts.append(tree_scores(graph, stack.boosting, parsed))
-        scores = graph.constant(np.append(0.0, stack.intercept) if len(self.classes) == 2 else stack.intercept)
+        intercept = stack.intercept
+        if len(self.classes) == 2:
+            intercept = np.append(0.0, intercept)  # the first class has the logit 0
+        scores = graph.constant(intercept)
         for weight, part in zip(stack.weights.tolist(), parts, strict=True):
             scores = graph.op("Add", scores, graph.op("Mul", part, weight))
         return apply_log_link(graph, self.table, scores, parsed)
 
     def _list_seen_inputs(self) -> set[str]:
         """Return the inputs of which the site has values. A term's last node counts the missing ones."""
-        own = self.predictor.additive
-        return {term.name for term in own.terms if own.mass[term.nodes][:-1].sum() >= 1}
+        local_model = self.predictor.additive
+        return {term.name for term in local_model.terms if local_model.mass[term.nodes][:-1].sum() >= 1}
 
     def _as_model(self, part: AdditiveModel) -> AdditiveTableModel:
         return AdditiveTableModel(part, self.privacy, is_fitted=True)
@@ -119,7 +126,8 @@ class StackedTableModel(TableModel):
 
 def load_stack(file: TableModelFile, source: str) -> StackedTableModel:
     """Return the stack in a file; raises InvalidTensorFile if it is damaged."""
-    federated, additive = (load_additive(_select(file, part), source).predictor for part in ("federated.", "additive."))
+    federated = load_additive(_select(file, "federated."), source).predictor
+    additive = load_additive(_select(file, "additive."), source).predictor
     check_tensors(file, {WEIGHTS: (3,), _INTERCEPT: federated.intercept.shape}, source)
     boosting = read_trees(_select(file, "boosting."), source)
     stack = Stack(federated, additive, boosting, file.state[WEIGHTS], file.state[_INTERCEPT])
@@ -127,5 +135,5 @@ def load_stack(file: TableModelFile, source: str) -> StackedTableModel:
 
 
 def _select(file: TableModelFile, prefix: str) -> TableModelFile:
-    own = {name.removeprefix(prefix): tensor for name, tensor in file.state.items() if name.startswith(prefix)}
-    return replace(file, state=own)
+    tensors = {name.removeprefix(prefix): tensor for name, tensor in file.state.items() if name.startswith(prefix)}
+    return replace(file, state=tensors)

@@ -30,11 +30,12 @@ from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.settings import Category, Date
 
 _QUARTILES = {"lower quartile": 0.25, "median": 0.5, "upper quartile": 0.75}
+_MISSING_BIN = -1  # the last bin of a numeric column
 
 
 @dataclass(frozen=True)
 class _Group:
-    """What was released of a set of rows. `noise` is the standard deviation in each count."""
+    """The released sums of a set of rows. `noise` is the standard deviation of the noise in each count."""
 
     histograms: Histograms
     numbers: dict[str, NumberSummary]
@@ -52,83 +53,118 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
     noise contains the interval. A withheld cell is empty, and the line's `withheld` has the reason in its place.
 
     Args:
-        sites: their states, for a table whose groups are those of each site. The total decides which levels are named.
+        sites: each site's state, for a table that has the groups of every site. `state` decides which levels are named.
     """
-    table = study.table
-    everybody = study.learner.histograms(state)
-    parts = [_read_groups(study, each, everybody) for each in ([state] if sites is None else sites.values())]
+    overall = study.learner.histograms(state)
+    states = [state] if sites is None else sites.values()
+    parts = [_read_groups(study, part_state, overall) for part_state in states]
     names = list(parts[0])
     if sites is not None:
-        names = [site if name == "all" else f"{site}, {name}" for site in sites for name in names]
-    own = study.learner.study.table
-    by = own.baseline.by if own.baseline else None
-    levels = {
-        name: _level_bins(study, name, everybody) if isinstance(column, Category) else {"": [-1]}
-        for name, column in table.columns.items()
-    }
-    threshold = find_threshold(len(names) * sum(map(len, levels.values())))
-    residual = _find_residual(study, by, levels[by]) if by else None
-    sets = [list(part.values()) for part in parts]
-    sizes = [reconcile_sizes([group.size for group in groups], residual, threshold) for groups in sets]
-    lines = [_line("", "count", list(chain(*sizes)))]
-    for name, column in table.columns.items():
-        if not isinstance(column, Category):
-            lines += _describe_numbers(name, isinstance(column, Date), list(chain(*sets)))
-        if name != by:
-            counts = [
-                _count_levels(study, name, levels[name], *each, threshold) for each in zip(sets, sizes, strict=True)
-            ]
-            for place, level in enumerate(levels[name]):
-                lines.append(_describe_count(name, level, [count for part in counts for count in part[place]]))
+        names = _name_site_groups(list(sites), names)
+
+    counted_table = study.learner.study.table
+    by = counted_table.baseline.by if counted_table.baseline else None
+    lines = _list_lines(study, [list(part.values()) for part in parts], overall, by)
     return {
         "by": by,
         "unit": "persons" if study.settings.protects_persons else "rows",
         "counting": describe_counting(study.settings),
-        "measured_means": own.baseline is not None or study.is_exact,
+        "measured_means": counted_table.baseline is not None or study.is_exact,
         "exact": study.is_exact,
-        "all_rows": not own.holds_out_rows,
+        "all_rows": not counted_table.holds_out_rows,
         "consistent": True,
         "groups": names,
         "lines": lines,
     }
 
 
-def _read_groups(study: Counting, state: State, everybody: Histograms) -> dict[str, _Group]:
+def _name_site_groups(sites: Sequence[str], groups: Sequence[str]) -> list[str]:
+    names = []
+    for site in sites:
+        for group in groups:
+            names.append(site if group == "all" else f"{site}, {group}")
+    return names
+
+
+def _list_lines(
+    study: Counting, parts: list[list[_Group]], overall: Histograms, by: str | None
+) -> list[dict[str, Any]]:
+    """Return the table's lines. Each of `parts` is a total followed by its groups, and is made consistent by itself."""
+    all_groups = list(chain(*parts))
+    levels = {}
+    for name, column in study.table.columns.items():
+        if isinstance(column, Category):
+            levels[name] = _level_bins(study, name, overall)
+        else:
+            levels[name] = {"": [_MISSING_BIN]}
+    threshold = find_threshold(cells=len(all_groups) * sum(map(len, levels.values())))
+
+    residual = _find_residual(study, by, levels[by]) if by else None
+    sizes = []
+    for groups in parts:
+        sizes.append(reconcile_sizes([group.size for group in groups], residual, threshold))
+    lines = [_line("", "count", list(chain(*sizes)))]
+
+    for name, column in study.table.columns.items():
+        if not isinstance(column, Category):
+            lines += _describe_numbers(name, isinstance(column, Date), all_groups)
+        if name == by:
+            continue
+        counts = []
+        for groups, group_sizes in zip(parts, sizes, strict=True):
+            counts.append(_count_levels(study, name, levels[name], groups, group_sizes, threshold))
+        for index, level in enumerate(levels[name]):
+            level_counts = [count for part in counts for count in part[index]]
+            lines.append(_describe_count(name, level, level_counts))
+    return lines
+
+
+def _read_groups(study: Counting, state: State, overall: Histograms) -> dict[str, _Group]:
     learner = study.learner
     baseline = study.learner.study.table.baseline
     members = {"all": list(range(len(learner.groups)))}
     if baseline is not None and baseline.by is not None:
-        for level, bins in _level_bins(study, baseline.by, everybody).items():
-            members[f"{baseline.by}: {level}"] = [index for index, each in enumerate(learner.groups) if each in bins]
-    return {
-        name: _Group(learner.histograms(state, own), learner.summarise(state, own), learner.noise_sd(state, own))
-        for name, own in members.items()
-        if own
-    }
+        for level, bins in _level_bins(study, baseline.by, overall).items():
+            members[f"{baseline.by}: {level}"] = [index for index, group in enumerate(learner.groups) if group in bins]
+
+    groups = {}
+    for name, indices in members.items():
+        if indices:
+            groups[name] = _Group(
+                histograms=learner.histograms(state, indices),
+                numbers=learner.summarise(state, indices),
+                noise=learner.noise_sd(state, indices),
+            )
+    return groups
 
 
-def _level_bins(study: Counting, name: str, everybody: Histograms) -> dict[str, list[int]]:
+def _level_bins(study: Counting, name: str, overall: Histograms) -> dict[str, list[int]]:
     """Return the bins of each line of a category. A learned level below the threshold is not named."""
     table = study.table
-    counts = everybody[name][1]
+    counts = overall[name].counts
     threshold = study.threshold_of(name)
     column = table.columns[name]
     assert isinstance(column, Category), "only a category has levels"
     possible = study.learner.study.table.possible_levels(name)
-    named = [index for index in table.included_levels(name) if threshold is None or counts[index] > threshold]
-    bins = {column.levels[index] or "(missing)": [index] for index in named}
-    rest = "(other)" if "(missing)" in bins else "(other or missing)"
-    while rest in bins:
-        rest = f"({rest})"
-    others = [index for index in possible if index not in named]
-    return bins | ({rest: others} if others else {})
+    named_levels = [index for index in table.included_levels(name) if threshold is None or counts[index] > threshold]
+    bins = {column.levels[index] or "(missing)": [index] for index in named_levels}
+    other_label = "(other)" if "(missing)" in bins else "(other or missing)"
+    while other_label in bins:  # a level may have this name, too
+        other_label = f"({other_label})"
+    others = [index for index in possible if index not in named_levels]
+    if others:
+        bins[other_label] = others
+    return bins
 
 
 def _find_residual(study: Counting, name: str, levels: Mapping[str, list[int]]) -> int | None:
     """Return the place of the line for unlisted texts, unless it also holds levels that are too rare to be named."""
     column = study.table.columns[name]
     assert isinstance(column, Category), "only a category has levels"
-    return next((place for place, bins in enumerate(levels.values()) if bins == [len(column.levels)]), None)
+    for index, bins in enumerate(levels.values()):
+        if bins == [len(column.levels)]:
+            return index
+    return None
 
 
 def _count_levels(
@@ -145,37 +181,47 @@ def _count_levels(
         residual = _find_residual(study, name, levels)
     else:
         residual = 0
-        bins.append(list(range(len(groups[0].histograms[name][1]) - 1)))
-    counts = [[estimate_count(each.histograms[name][1], own, each.noise, each.size) for each in groups] for own in bins]
+        value_bins = len(groups[0].histograms[name].counts) - 1
+        bins.append(list(range(value_bins)))
+
+    counts = []
+    for level_bins in bins:
+        by_group = [
+            estimate_count(group.histograms[name].counts, level_bins, group.noise, group.size) for group in groups
+        ]
+        counts.append(by_group)
     return reconcile_counts(counts, sizes, residual, threshold)
 
 
 def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str, Any]:
-    line = _line(name, "count" if level else "missing", [count.rows for count in counts], level=level)
+    statistic = "count" if level else "missing"
+    line = _line(name, statistic, [count.rows for count in counts], level=level)
     for cell, count in zip(line["cells"], counts, strict=True):
         if count.share is not None:
-            cell |= _share_fields("share", count.share if count.share.error else count.share.within(0, 1))
+            share = count.share if count.share.error else count.share.within(0, 1)
+            cell |= _share_fields("share", share)
     return line
 
 
 def _describe_numbers(name: str, is_date: bool, groups: list[_Group]) -> Iterator[dict[str, Any]]:
-    summaries = [each.numbers[name] for each in groups]
-    line = _line(name, "mean", [each.mean for each in summaries], is_date)
+    summaries = [group.numbers[name] for group in groups]
+    line = _line(name, "mean", [summary.mean for summary in summaries], is_date)
     for cell, summary in zip(line["cells"], summaries, strict=True):
         clipped = summary.clipped
         if clipped is not None:
-            low, high = (_format_day(end) if is_date else end for end in (clipped.low, clipped.high))
-            cell |= {"clipped_low": low, "clipped_high": high} | _share_fields("outside", clipped.outside)
+            cell["clipped_low"] = _to_json_value(clipped.low, is_date)
+            cell["clipped_high"] = _to_json_value(clipped.high, is_date)
+            cell |= _share_fields("outside", clipped.outside)
     yield line
-    sds = [each.sd for each in summaries if each.sd is not None]
-    if sds:
+
+    sds = [summary.sd for summary in summaries if summary.sd is not None]
+    if sds:  # only an exact study has them, and its quartiles need no bins
         yield _line(name, "standard deviation", sds)
-    if sds:
         width = None
     else:
-        width = float(np.diff(groups[0].histograms[name][0]).max(initial=0.0))
+        width = float(np.diff(groups[0].histograms[name].edges).max(initial=0.0))
     for statistic, share in _QUARTILES.items():
-        yield _line(name, statistic, [each.quantiles[share] for each in summaries], is_date, bin_width=width)
+        yield _line(name, statistic, [summary.quantiles[share] for summary in summaries], is_date, bin_width=width)
 
 
 def _share_fields(name: str, share: Estimate) -> dict[str, float | None]:
@@ -196,16 +242,26 @@ def _line(
         "statistic": statistic,
         "level": level,
         "bin_width": bin_width,
-        "cells": [_cell(each, is_date) if isinstance(each, Estimate) else {} for each in figures],
-        "withheld": [None if isinstance(each, Estimate) else each for each in figures],
+        "cells": [_cell(figure, is_date) for figure in figures],
+        "withheld": [figure if isinstance(figure, str) else None for figure in figures],
     }
 
 
-def _cell(estimate: Estimate, is_date: bool) -> dict[str, Any]:
-    value, low, high = (_format_day(each) if is_date else each for each in (estimate.value, *estimate.ends))
-    return {"value": value, "noise": estimate.error, "low": low, "high": high}
+def _cell(figure: Figure, is_date: bool) -> dict[str, Any]:
+    if isinstance(figure, str):  # withheld
+        return {}
+    low, high = figure.ends
+    return {
+        "value": _to_json_value(figure.value, is_date),
+        "noise": figure.error,
+        "low": _to_json_value(low, is_date),
+        "high": _to_json_value(high, is_date),
+    }
 
 
-def _format_day(day: float) -> str:
-    """Return the date on which a time in ordinal days falls."""
-    return date.fromordinal(math.floor(min(max(day + 1e-3, 1), date.max.toordinal()))).isoformat()
+def _to_json_value(value: float, is_date: bool) -> float | str:
+    """Return a number unchanged, or the ISO date on which a time in ordinal days falls."""
+    if not is_date:
+        return value
+    day = min(max(value + 1e-3, 1), date.max.toordinal())  # the margin allows for rounding just below midnight
+    return date.fromordinal(math.floor(day)).isoformat()

@@ -24,8 +24,8 @@ DIVIDED_PERSONS = (
     "Only the total is a number of persons; to count those who ever have a value, make it an inclusion criterion"
 )
 _REPEATED_PERSONS = "The table counts rows, not persons: a person with several rows is counted several times"
-_FIRST = ("value", "noise", "share", "share_noise")
-_LAST = (
+_VALUE_FIELDS = ("value", "noise", "share", "share_noise")
+_INTERVAL_FIELDS = (
     "low",
     "high",
     "share_low",
@@ -61,7 +61,8 @@ class Cell(Document):
         """The figure with its interval, a date in ordinal days; None if it is withheld."""
         if self.value is None:
             return None
-        low, high = (None if end is None else _to_number(end) for end in (self.low, self.high))
+        low = None if self.low is None else _to_number(self.low)
+        high = None if self.high is None else _to_number(self.high)
         return Estimate(value=_to_number(self.value), error=self.noise or 0.0, low=low, high=high)
 
     @property
@@ -109,26 +110,42 @@ class Baseline(Document):
         """
         rows = []
         for line in self.lines:
-            notes = [None if line.column or self.all_rows else FOUR_FIFTHS, counting]
-            note = ". ".join(filter(None, notes)) or None
+            notes = []
+            if not line.column and not self.all_rows:
+                notes.append(FOUR_FIFTHS)
+            if counting:
+                notes.append(counting)
+            note = ". ".join(notes) or None
+
             reasons = line.withheld or [None] * len(line.cells)
             for group, cell, reason in zip(self.groups, line.cells, reasons, strict=True):
-                figures = [*(getattr(cell, each) for each in _FIRST), line.bin_width]
-                figures += [getattr(cell, each) for each in _LAST]
-                rounded = [float(f"{each:.12g}") if isinstance(each, float) else each for each in figures]
+                figures = [getattr(cell, field) for field in _VALUE_FIELDS]
+                figures.append(line.bin_width)
+                figures += [getattr(cell, field) for field in _INTERVAL_FIELDS]
                 remark = f"withheld: {reason}" if reason else note
-                rows.append([line.column, line.statistic, line.level, group, *rounded, remark])
-        return DataTable(name, ["column", "statistic", "level", "group", *_FIRST, "bin_width", *_LAST, "note"], rows)
+                rows.append([line.column, line.statistic, line.level, group, *map(_round_float, figures), remark])
+        return DataTable(
+            name,
+            ["column", "statistic", "level", "group", *_VALUE_FIELDS, "bin_width", *_INTERVAL_FIELDS, "note"],
+            rows,
+        )
 
     def has_rows(self, count: Estimate | None) -> bool:
         """Return whether a line or a group of missing or unlisted values is shown for this count."""
-        return count is not None and (count.value if self.consistent else count.ends[0]) >= 0.5
+        if count is None:
+            return False
+        if self.consistent:
+            return count.value >= 0.5
+        low, _ = count.ends
+        return low >= 0.5
 
     def to_estimates(self) -> DataTable:
-        """Return one row per line and group, without those of dates, which are no numbers."""
+        """Return one row per line and group. Dates are left out, because they are not numbers."""
         rows = []
         for line in self.lines:
-            term = ": ".join(filter(None, [line.column, line.level or line.statistic]))
+            term = line.level or line.statistic
+            if line.column:
+                term = f"{line.column}: {term}"
             for group, cell in zip(self.groups, line.cells, strict=True):
                 if not isinstance(cell.value, str):
                     rows.append((term, cell.value, cell.low, cell.high, None, group, cell.share))
@@ -136,15 +153,15 @@ class Baseline(Document):
 
     def without_empty_groups(self) -> "Baseline":
         """Return the table without the groups that have no rows, and without a residual group that may have none."""
-        sizes = [cell.estimate for cell in self.lines[0].cells]
-        kept = [
-            place
-            for place, (group, size) in enumerate(zip(self.groups, sizes, strict=True))
-            if not place or size is None or (self.has_rows(size) if group.endswith(UNNAMED) else size.ends[1] >= 0.5)
-        ]
+        indices = []
+        for index, (group, cell) in enumerate(zip(self.groups, self.lines[0].cells, strict=True)):
+            if index == 0 or self._shows_group(group, cell.estimate):
+                indices.append(index)
 
-        def select(items: tuple[Any, ...]) -> tuple[Any, ...]:
-            return tuple(items[place] for place in kept if items)
+        def select(by_group: tuple[Any, ...]) -> tuple[Any, ...]:
+            if not by_group:  # `withheld` is optional
+                return ()
+            return tuple(by_group[index] for index in indices)
 
         lines = (
             line.model_copy(update={"cells": select(line.cells), "withheld": select(line.withheld)})
@@ -152,13 +169,22 @@ class Baseline(Document):
         )
         return self.model_copy(update={"groups": select(self.groups), "lines": tuple(lines)})
 
+    def _shows_group(self, group: str, size: Estimate | None) -> bool:
+        if size is None:
+            return True
+        if group.endswith(UNNAMED):
+            return self.has_rows(size)
+        _, high = size.ends
+        return high >= 0.5
+
     def list_withheld(self) -> Iterator[tuple[str, list[str]]]:
         """Yield each reason why figures are withheld, with the columns that it concerns."""
-        columns: dict[str, dict[str, None]] = {}
+        columns: dict[str, list[str]] = {}
         for line in self.lines:
-            for reason in filter(None, line.withheld):
-                columns.setdefault(reason, {})[line.column] = None
-        yield from ((reason, list(names)) for reason, names in columns.items())
+            for reason in line.withheld:
+                if reason and line.column not in columns.get(reason, ()):
+                    columns.setdefault(reason, []).append(line.column)
+        yield from columns.items()
 
     def tabulate_intervals(self, name: str, caption: str, notes: tuple[str, ...] = ()) -> Table:
         """Return every cell with its interval, and with the clipping of a mean."""
@@ -171,9 +197,9 @@ class Baseline(Document):
             cells = tuple("\n".join(_describe_cell(line, cell)) for cell in line.cells)
             rows.append(Row(line.level or line.statistic, cells, is_indented=bool(column)))
         note = f"Below each figure is the 95{SPACE}% interval of its exact value, for privacy noise and binning."
-        return Table(
-            name, caption, ("Characteristic", *self.groups), tuple(rows), notes if self.exact else (note, *notes)
-        )
+        if not self.exact:
+            notes = (note, *notes)
+        return Table(name, caption, ("Characteristic", *self.groups), tuple(rows), notes)
 
 
 def describe_counting(settings: FederationSettings) -> str | None:
@@ -210,26 +236,39 @@ def _describe_cell(line: Line, cell: Cell) -> Iterator[str]:
         yield _format_outwards(*estimate.ends, decimals)
     if cell.is_clipped:
         yield f"clipped to {format_end(cell.clipped_low)} … {format_end(cell.clipped_high)}"
-        yield f"outside: {_format_outwards(100 * (cell.outside_low or 0), 100 * (cell.outside_high or 0), 1)}{SPACE}%"
+        yield f"outside: {_format_percent_range(cell.outside_low or 0, cell.outside_high or 0)}"
 
 
 def _describe_count(count: Estimate, share: Estimate | None) -> Iterator[str]:
     if count.error:
-        shown = f"{max(round(count.value), 0):,}"
+        text = f"{max(round(count.value), 0):,}"
     else:
-        shown = format_count(count)
-    yield f"{shown} ({100 * share.value:.1f}{SPACE}%)" if share else shown
+        text = format_count(count)
+    if share:
+        text += f" ({100 * share.value:.1f}{SPACE}%)"
+    yield text
+
     if count.error:
-        shares = ""
+        interval = _format_outwards(*count.ends, decimals=0)
         if share:
-            shares = f" ({_format_outwards(100 * share.ends[0], 100 * share.ends[1], 1)}{SPACE}%)"
-        yield _format_outwards(*count.ends, 0) + shares
+            interval += f" ({_format_percent_range(*share.ends)})"
+        yield interval
+
+
+def _format_percent_range(low: float, high: float) -> str:
+    return _format_outwards(100 * low, 100 * high, decimals=1) + f"{SPACE}%"
 
 
 def _format_outwards(low: float, high: float, decimals: int) -> str:
+    """Format an interval with its ends rounded outwards."""
     unit = 10.0 ** min(decimals, 100)
-    ends = math.floor(low * unit + 1e-6) / unit, math.ceil(high * unit - 1e-6) / unit
-    return " to ".join(format_number(end, decimals) for end in ends)
+    low = math.floor(low * unit + 1e-6) / unit
+    high = math.ceil(high * unit - 1e-6) / unit
+    return f"{format_number(low, decimals)} to {format_number(high, decimals)}"
+
+
+def _round_float(value: float | str | None) -> float | str | None:
+    return float(f"{value:.12g}") if isinstance(value, float) else value
 
 
 def _to_number(value: float | str) -> float:

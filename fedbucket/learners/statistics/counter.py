@@ -1,10 +1,12 @@
-"""What the private and the exact statistics learner share: a histogram of every column, for each group of rows."""
+"""The base class of the statistics learners, which count a histogram of every column for each group of rows."""
 
 import math
 from abc import abstractmethod
+from typing import NamedTuple
 
 import numpy as np
 
+from fedbucket.learners.statistics.state import StatisticsState
 from fedbucket.learners.statistics.summaries import NumberSummary
 from fedbucket.learners.sums.learner import State, Study, SumLearner
 from fedbucket.learners.sums.ranges import pad
@@ -12,9 +14,19 @@ from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-Histograms = dict[str, tuple[Floats, Floats]]
-"""By column, its edges and counts. A numeric column has k edges and k + 2 counts: below the first edge, between the
-edges, from the last edge on, and missing. A category has no edges, and a count per level and one for other texts."""
+
+class ColumnCounts(NamedTuple):
+    """One column's histogram.
+
+    A numeric column has k edges and k + 2 counts: below the first edge, between the edges, from the last edge on, and
+    missing. A category has no edges, and a count per level and one for other texts.
+    """
+
+    edges: Floats
+    counts: Floats
+
+
+Histograms = dict[str, ColumnCounts]
 
 
 class HistogramLearner(SumLearner):
@@ -29,11 +41,14 @@ class HistogramLearner(SumLearner):
     def __init__(self, study: Study, most_edges: int) -> None:
         super().__init__(study)
         self._columns = {name: study.table.columns[name] for name in sorted(study.table.columns)}
-        self._numeric = {name: each for name, each in self._columns.items() if not isinstance(each, Category)}
+        self._numeric = {name: column for name, column in self._columns.items() if not isinstance(column, Category)}
         self._most_edges = most_edges
-        self._sizes = [
-            len(each.levels) + 1 if isinstance(each, Category) else most_edges + 2 for each in self._columns.values()
-        ]
+        self._sizes = []  # the number of counts of each column
+        for column in self._columns.values():
+            if isinstance(column, Category):
+                self._sizes.append(len(column.levels) + 1)
+            else:
+                self._sizes.append(most_edges + 2)
         self._by = study.table.baseline.by if study.table.baseline else None
         self.groups = [0] if self._by is None else study.table.possible_levels(self._by)
 
@@ -48,24 +63,30 @@ class HistogramLearner(SumLearner):
 
     def histograms(self, state: State, members: list[int] | None = None) -> Histograms:
         """Return each column's edges and counts, over the groups with these indices or over all."""
-        whole = state["statistics.counts"]
+        stored = StatisticsState(state)
+        all_counts = stored.counts
         if members is not None and len(members) < len(self.groups):
-            whole = state["statistics.groups"][members].sum(axis=0)[: len(whole)]
-        edges = dict(zip(self._numeric, state["statistics.edges"], strict=True))
-        found = {}
-        for name, counts in zip(self._columns, np.split(whole, np.cumsum(self._sizes)[:-1]), strict=True):
-            own = np.unique(edges.get(name, np.empty(0)))
-            found[name] = own, np.append(counts[: len(own)], counts[-2:]) if name in edges else counts
-        return found
+            all_counts = stored.group_sums[members].sum(axis=0)[: len(all_counts)]
+        column_counts = np.split(all_counts, np.cumsum(self._sizes)[:-1])
+        padded_edges = dict(zip(self._numeric, stored.edges, strict=True))
+
+        histograms = {}
+        for name, counts in zip(self._columns, column_counts, strict=True):
+            edges = np.empty(0)
+            if name in padded_edges:  # drop the padding, and its empty bins
+                edges = np.unique(padded_edges[name])
+                counts = np.append(counts[: len(edges)], counts[-2:])
+            histograms[name] = ColumnCounts(edges, counts)
+        return histograms
 
     def shown_edges(self, state: State) -> dict[str, Floats]:
         """Return the edges of equal bins, in which a histogram is shown. They are among those that were counted."""
-        edges = state.get("statistics.shown_edges", state["statistics.edges"])
-        return {name: np.unique(each) for name, each in zip(self._numeric, edges, strict=True)}
+        edges = state.get("statistics.shown_edges", StatisticsState(state).edges)
+        return {name: np.unique(padded) for name, padded in zip(self._numeric, edges, strict=True)}
 
     def noise_sd(self, state: State, members: list[int]) -> float:
         """Return the noise in a count over the groups with these indices."""
-        return float(state["statistics.noise_sd"][0]) * math.sqrt(len(members) / len(self.groups))
+        return StatisticsState(state).noise_sd * math.sqrt(len(members) / len(self.groups))
 
     def _divide(self, rows: Columns) -> list[Columns]:
         if self._by is None:
@@ -73,14 +94,18 @@ class HistogramLearner(SumLearner):
         return [rows.take(rows.values[self._by] == level) for level in self.groups]
 
     def _count(self, state: State, rows: Columns) -> Floats:
-        edges = dict(zip(self._numeric, state["statistics.edges"], strict=True))
+        edges = dict(zip(self._numeric, StatisticsState(state).edges, strict=True))
         counts = []
         for name, size in zip(self._columns, self._sizes, strict=True):
-            bins = values = rows.values[name]
+            values = rows.values[name]
             if name in edges:
-                bins = np.where(np.isnan(values), size - 1, np.searchsorted(np.sort(edges[name]), values, "right"))
+                bins = np.searchsorted(np.sort(edges[name]), values, "right")
+                bins[np.isnan(values)] = size - 1
+            else:
+                bins = values
             counts.append(np.bincount(bins, rows.weights, size))
         return np.concatenate(counts, dtype=np.float64)
 
     def _stack_edges(self, edges: list[Floats]) -> Floats:
-        return np.reshape([pad(each, self._most_edges) for each in edges], (len(edges), self._most_edges))
+        padded = [pad(column_edges, self._most_edges) for column_edges in edges]
+        return np.reshape(padded, (len(edges), self._most_edges))

@@ -7,14 +7,21 @@ from typing import Any
 import numpy as np
 
 from fedbucket.learners.results.intervals import Estimate, around
-from fedbucket.learners.results.stored_tables import ResultTable
+from fedbucket.learners.results.stored_tables import Cell, ResultTable
 from fedbucket.learners.sums.learner import SumLearner
+from fedbucket.learners.sums.state_view import Scalar, StateView
 from fedbucket.protocol.sums import FIT, State, SumRound, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 ALL_SITES = "all sites"
-_COUNTED = "counts.units"  # the rows, or the protected persons; the sd of its noise; the persons without privacy
+_COUNTED = "counts.units"
+
+
+class _CountsState(StateView):
+    units = Scalar(_COUNTED, 0)  # the rows, or the protected persons
+    noise_sd = Scalar(_COUNTED, 1)
+    persons = Scalar(_COUNTED, 2)  # counted only without privacy
 
 
 class CountsLearner(SumLearner):
@@ -24,7 +31,8 @@ class CountsLearner(SumLearner):
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        return (SumRound(FIT, 1 if self.study.noise_sd else 2, 1.0),)
+        size = 1 if self.study.noise_sd else 2
+        return (SumRound(FIT, size, share=1.0),)
 
     def initial_state(self) -> State:
         return {_COUNTED: np.zeros(3)}
@@ -35,24 +43,28 @@ class CountsLearner(SumLearner):
         return iter([rows])
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
+        if self.study.noise_sd:
+            return np.array([rows.weights.sum()])
         persons = 0 if rows.persons is None else len(np.unique(rows.persons))
-        return np.array([rows.weights.sum(), persons])[: self.plan[round_].size]
+        return np.array([rows.weights.sum(), persons])
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         if total is None:
             return {}
-        return {_COUNTED: np.array([total.values[0], total.noise_sd, 0.0 if total.noise_sd else total.values[-1]])}
+        persons = 0.0 if total.noise_sd else total.values[-1]
+        return {_COUNTED: np.array([total.values[0], total.noise_sd, persons])}
 
 
 def read_count(state: State) -> Estimate:
     """Return the number of eligible rows or protected persons."""
-    value, noise_sd, _ = state[_COUNTED].tolist()
-    return around(value if noise_sd else round(value), noise_sd).within(0)
+    stored = _CountsState(state)
+    units = stored.units if stored.noise_sd else round(stored.units)
+    return around(units, stored.noise_sd).within(0)
 
 
 def read_persons(state: State) -> int:
     """Return the number of persons in a study without privacy."""
-    return round(float(state[_COUNTED][2]))
+    return round(_CountsState(state).persons)
 
 
 def describe_counts(
@@ -65,31 +77,51 @@ def describe_counts(
     """Return the fields `eligible` and `tables` of a summary.
 
     Args:
-        sites: None stands for a site that did not answer.
+        sites: each site's count; None for a site that did not answer.
         unit: "rows" or "persons".
         outcome: the column in which an eligible row needs a value, if there is one.
         persons: the exact number of persons beside that of rows, by site and for `ALL_SITES`.
     """
     is_noised = total.error > 0
+    columns = ["site", unit]
+    if is_noised:
+        columns += ["95 % low", "95 % high"]
+    if persons:
+        columns.append("persons")
+
     rows = []
     for site, count in {**sites, ALL_SITES: total}.items():
-        if count is None:
-            numbers = [None] * 3
-        else:
-            numbers = [round(each) for each in (count.value, *count.ends)]
-        rows.append((site, *numbers[: 3 if is_noised else 1], *([persons.get(site)] if persons else [])))
+        value, *interval = _round_count(count)
+        row: list[Cell] = [site, value]
+        if is_noised:
+            row += interval
+        if persons:
+            row.append(persons.get(site))
+        rows.append(tuple(row))
+
     if outcome:
         needed = f" and have a value in {outcome!r}"
     else:
         needed = ", whatever else is missing"
     notes = [f"Eligible rows meet the inclusion criteria{needed}."]
-    notes += ["The 95 % intervals are those of the privacy noise."] * is_noised
-    notes += ["A site without a count did not answer."] * (None in sites.values())
-    notes += ["A person whom two sites have counts twice."] * (unit == "persons" or bool(persons))
-    columns = ("site", unit, *(("95 % low", "95 % high") * is_noised), *(("persons",) * bool(persons)))
+    if is_noised:
+        notes.append("The 95 % intervals are those of the privacy noise.")
+    if None in sites.values():
+        notes.append("A site without a count did not answer.")
+    if unit == "persons" or persons:
+        notes.append("A person whom two sites have counts twice.")
+
     table = ResultTable(
-        name="eligible", title=f"Eligible {unit}", columns=columns, rows=tuple(rows), notes=tuple(notes)
+        name="eligible", title=f"Eligible {unit}", columns=tuple(columns), rows=tuple(rows), notes=tuple(notes)
     )
-    by_site = {site: count and count.model_dump() for site, count in sites.items()}
+    by_site = {site: count.model_dump() if count else None for site, count in sites.items()}
     eligible = {"unit": unit, "overall": total.model_dump(), "sites": by_site, "persons": persons}
     return {"eligible": eligible, "tables": [table.model_dump(mode="json")]}
+
+
+def _round_count(count: Estimate | None) -> tuple[Cell, Cell, Cell]:
+    """Return a count and the ends of its interval as whole numbers."""
+    if count is None:
+        return None, None, None
+    low, high = count.ends
+    return round(count.value), round(low), round(high)

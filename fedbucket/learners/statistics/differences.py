@@ -10,29 +10,30 @@ Differences = dict[tuple[str, str, str], float | None]
 
 
 def find_compared_groups(baseline: Baseline) -> list[int]:
-    """Return the places of the two named groups; none unless the table is exact, and has exactly two."""
+    """Return the indices of the two named groups; none unless the table is exact, and has exactly two."""
     if not baseline.exact or baseline.by is None or baseline.groups[0] != "all":
         return []
-    places = [
-        place for place, name in enumerate(baseline.groups) if place and not name.endswith((*UNNAMED, "(missing)"))
-    ]
-    return places if len(places) == 2 else []
+    unnamed = (*UNNAMED, "(missing)")
+    indices = [index for index, name in enumerate(baseline.groups) if index > 0 and not name.endswith(unnamed)]
+    return indices if len(indices) == 2 else []
 
 
 def standardise_differences(baseline: Baseline) -> Differences:
     """Return the difference of each mean and share, over the root of the mean of the two groups' variances."""
-    places = find_compared_groups(baseline)
+    indices = find_compared_groups(baseline)
+    if not indices:
+        return {}
     deviations = {line.column: line for line in baseline.lines if line.statistic == "standard deviation"}
     differences: Differences = {}
-    for line in baseline.lines[1:] if places else ():
-        cells = [line.cells[place] for place in places]
+    for line in baseline.lines[1:]:
+        cells = [line.cells[index] for index in indices]
         if line.statistic == "mean":
             means = [cell.estimate.value for cell in cells if cell.estimate]
-            spreads = (deviations[line.column].cells[place].estimate for place in places)
+            spreads = (deviations[line.column].cells[index].estimate for index in indices)
             variances = [spread.value**2 for spread in spreads if spread]
         elif line.statistic in ("count", "missing"):
             means = [cell.share for cell in cells if cell.share is not None]
-            variances = [share * (1 - share) if 1e-12 < share < 1 - 1e-12 else 0.0 for share in means]
+            variances = [_bernoulli_variance(share) for share in means]
         else:
             continue
         is_defined = len(variances) == 2 and sum(variances) > 0
@@ -41,6 +42,11 @@ def standardise_differences(baseline: Baseline) -> Differences:
             difference = (means[1] - means[0]) / math.sqrt(sum(variances) / 2)
         differences[line.column, line.statistic, line.level] = difference
     return differences
+
+
+def _bernoulli_variance(share: float) -> float:
+    is_constant = not 1e-12 < share < 1 - 1e-12
+    return 0.0 if is_constant else share * (1 - share)
 
 
 def list_data(differences: Differences) -> list[DataTable]:

@@ -9,8 +9,8 @@ from fedbucket.protocol.settings import Date, Numeric
 from fedbucket.tables.rows.encoding import Floats, ends
 
 BINS = 10
-EQUAL_EDGES = 2 * BINS + 3  # the most that round numbers can need
-NARROW = 0.02  # of the widest bin: a bin is then taken to hold one repeated value
+EQUAL_EDGES = 2 * BINS + 3  # the most edges that equal bins at round numbers can need
+NARROW = 0.02  # a bin narrower than this share of the widest one is taken to hold one repeated value
 
 
 def agreed_edges(column: Numeric | Date, bins: int = BINS) -> Floats:
@@ -20,13 +20,13 @@ def agreed_edges(column: Numeric | Date, bins: int = BINS) -> Floats:
 
 
 def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BINS) -> Floats:
-    """Return the edges of about so many equal bins, at round numbers, that cover `low` to `high`."""
+    """Return the edges of about `bins` equal bins, at round numbers, that cover `low` to `high`."""
     width = max(high - low, 1e-9 * max(abs(low), abs(high)), 1e-12) / bins
     step = round_between(0.6 * width, 1.5 * width)
-    step = max(1.0, float(round(step))) if isinstance(column, Date) else step
-    return np.array(
-        [float(f"{step * index:.15g}") for index in range(math.floor(low / step), math.floor(high / step) + 2)]
-    )
+    if isinstance(column, Date):
+        step = max(1.0, float(round(step)))
+    multiples = range(math.floor(low / step), math.floor(high / step) + 2)
+    return np.array([float(f"{step * multiple:.15g}") for multiple in multiples])
 
 
 def split_full_bins(edges: Floats, learned: Distribution, most: int) -> Floats:
@@ -35,18 +35,24 @@ def split_full_bins(edges: Floats, learned: Distribution, most: int) -> Floats:
     Equal bins alone would put every quartile of a skewed column into the first one.
     """
     least_width = NARROW * float(np.diff(edges).max())
+    least_rows = learned.mass.sum() / most
     for _ in range(most - len(edges)):
-        below = learned.rows_below(edges)
-        cuts = (
-            _find_cut(learned, edges[index], edges[index + 1], least_width)
-            for index in np.argsort(-np.diff(below), kind="stable")
-            if below[index + 1] - below[index] > learned.mass.sum() / most
-        )
-        cut = next((each for each in cuts if each is not None), None)
+        cut = _cut_fullest_bin(edges, learned, least_rows, least_width)
         if cut is None:
             break
         edges = np.union1d(edges, [cut])
     return edges
+
+
+def _cut_fullest_bin(edges: Floats, learned: Distribution, least_rows: float, least_width: float) -> float | None:
+    """Return a cut in the fullest bin that has enough rows and can be split; None if there is none."""
+    rows = np.diff(learned.rows_below(edges))
+    for index in np.argsort(-rows, kind="stable"):
+        if rows[index] > least_rows:
+            cut = _find_cut(learned, edges[index], edges[index + 1], least_width)
+            if cut is not None:
+                return cut
+    return None
 
 
 def _find_cut(learned: Distribution, low: float, high: float, least_width: float) -> float | None:

@@ -23,7 +23,7 @@ from fedbucket.learners.statistics.counter import HistogramLearner
 from fedbucket.learners.statistics.exact import ExactStatisticsLearner
 from fedbucket.learners.statistics.methods import choose_learner, split_fixed_bins
 from fedbucket.learners.statistics.missing_levels import add_missing_levels
-from fedbucket.learners.statistics.summaries import BinnedColumn, Figure, NumberSummary
+from fedbucket.learners.statistics.summaries import BinnedColumn, NumberSummary
 from fedbucket.learners.sums.learner import State, study_of
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import SettingsError
@@ -33,9 +33,10 @@ from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
 from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.schema.proposal import FEWEST_PERSONS
 
-_LONGEST = 40  # characters of a federation's name that are left of it in the name of its statistics
-_SURE = 4.0  # in sd of a run's noise: what its bins must hold together
-_EDGE = 2.0  # in sd: what a bin must hold to widen a range
+_MAX_NAME_PREFIX = 40  # characters of a federation's name that start the name of its statistics study
+_SIGNIFICANT_SDS = 4.0  # standard deviations of noise that a column's bins must hold together
+_EDGE_SDS = 2.0  # standard deviations of noise that an outer bin must hold to widen a range
+_EXACT_DIGITS = 12
 
 
 @dataclass(frozen=True)
@@ -43,7 +44,7 @@ class Histogram:
     """The noised counts of one column.
 
     Attributes:
-        counts: by bin, in words.
+        counts: the count of each bin, by its label.
         quantiles: by share of the rows, a number or a date. None if it is withheld, and empty if all are.
         count_intervals, quantile_intervals: the 95 % interval of each, including noise and binning.
         withheld: by share of the rows, why there is no quantile.
@@ -61,9 +62,9 @@ class Counting:
     """A statistics study.
 
     Attributes:
-        settings: its own.
-        table: that of the federation that it describes.
-        error: the sd of the noise in each count if all clients answer, from the settings: theory, not a measurement.
+        settings: the settings of the statistics study itself.
+        table: the schema of the federation that the study describes.
+        error: the standard deviation of the noise in each count if all clients answer, derived from the settings.
     """
 
     settings: FederationSettings
@@ -124,8 +125,9 @@ def counting(
     if table is None:
         raise SettingsError(settings.name, ["table: is missing: statistics are computed for the columns that it lists"])
     if guarantee is not None and not guarantee.noises_sums:
-        said = 'expected unit = "example", and a mechanism that adds noise once per round, not at every step'
-        raise SettingsError(settings.name, [f"privacy: {said}"])
+        problem = 'expected unit = "example", and a mechanism that adds noise once per round, not at every step'
+        raise SettingsError(settings.name, [f"privacy: {problem}"])
+
     content = json.loads(settings.to_bytes())
     for section in ("train", "strategy", "stop", "metrics"):
         del content[section]
@@ -133,9 +135,11 @@ def counting(
     content["round"] = {name: content["round"][name] for name in ("quorum", "deadline")}
     if guarantee is not None:
         content["privacy"] |= {"epsilon": epsilon, "clip_norm": 1.0, "debias": "exact"}
-    content["table"] |= {"model": "counts" if only_counts else "statistics", "method": method}
+
+    content["table"]["model"] = "counts" if only_counts else "statistics"
+    content["table"]["method"] = method
     dropped = ("validation", "per_site", "pairs", "site_effects")
-    content["table"] = {name: own for name, own in content["table"].items() if name not in dropped}
+    content["table"] = {name: value for name, value in content["table"].items() if name not in dropped}
     if per_site:
         content["table"]["per_site"] = True
         content["secure_aggregation"] = None
@@ -150,10 +154,12 @@ def counting(
         content["table"] = add_missing_levels(content["table"])
         table = _with_levels(table, content["table"]["columns"])
     _remove_labels(content["table"])
-    # Other counts are another federation, and take another name: clients hold each name to its settings.
-    own = sha256(json.dumps(content, sort_keys=True).encode())[:8]
-    found = validate(FederationSettings, content | {"name": f"{settings.name[:_LONGEST]}-counts-{own}"}, settings.name)
-    return Counting(found, table, found.guarantee, count_error(found))
+
+    # Different settings need a different name, because clients bind each name to its settings.
+    digest = sha256(json.dumps(content, sort_keys=True).encode())[:8]
+    content["name"] = f"{settings.name[:_MAX_NAME_PREFIX]}-counts-{digest}"
+    derived = validate(FederationSettings, content, settings.name)
+    return Counting(derived, table, derived.guarantee, count_error(derived))
 
 
 def _with_levels(table: Table, counted: Mapping[str, Any]) -> Table:
@@ -166,7 +172,7 @@ def _with_levels(table: Table, counted: Mapping[str, Any]) -> Table:
 
 
 def _remove_labels(table: dict[str, Any]) -> None:
-    """Remove what only names things, so that relabelling a table does not count it, and charge for it, again."""
+    """Remove the display settings, so that relabelling a table does not start, and charge for, a new study."""
     table.pop("noun", None)
     for section in (*table["columns"].values(), table.get("glm") or {}, table.get("survival") or {}):
         section.pop("label", None)
@@ -183,70 +189,88 @@ def count_error(settings: FederationSettings) -> float:
 
 
 def histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
-    """Return what the final model of a statistics study says of each column."""
-    counted = _by_column(of, counts)
-    found = {}
+    """Return each column's histogram in the study `of`, from its final model or from one vector of fixed bins."""
+    columns = _by_column(of, counts)
     if isinstance(counts, np.ndarray):
-        shown = {name: edges for name, (edges, _) in counted.items() if len(edges)}
-        summaries = {name: BinnedColumn(shown[name], counted[name][1][:-1], of.error).summarise() for name in shown}
+        shown_edges = {}
+        summaries = {}
+        for name, (edges, column_counts) in columns.items():
+            if len(edges):
+                shown_edges[name] = edges
+                summaries[name] = BinnedColumn(edges, column_counts[:-1], of.error).summarise()
     else:
-        shown = of.learner.shown_edges(counts)
-        summaries = of.learner.summarise(counts, list(range(len(of.learner.groups))))
-    for name, (edges, own) in counted.items():
+        shown_edges = of.learner.shown_edges(counts)
+        all_groups = list(range(len(of.learner.groups)))
+        summaries = of.learner.summarise(counts, all_groups)
+
+    by_name = {}
+    for name, (edges, column_counts) in columns.items():
         column = of.table.columns[name]
         if isinstance(column, Category):
-            by_label = _level_counts(column, own, of.threshold_of(name), of.error)
-            quantiles = Histogram({}, {})
+            by_label = _level_counts(column, column_counts, of.threshold_of(name), of.error)
+            quantiles = Histogram(counts={}, quantiles={})
         else:
-            by_label = _bin_counts(column, shown[name], *_merge_bins(edges, own, shown[name], of.error))
-            quantiles = _write_quantiles(column, summaries[name], 12 if of.is_exact else _digits(edges))
-        values = {label: each.value for label, each in by_label.items()}
-        intervals = {label: each.within(0).ends for label, each in by_label.items()}
-        found[name] = replace(quantiles, counts=values, count_intervals=intervals)
-    return found
+            merged_counts, sds = _merge_bins(edges, column_counts, shown_edges[name], of.error)
+            by_label = _bin_counts(column, shown_edges[name], merged_counts, sds)
+            digits = _EXACT_DIGITS if of.is_exact else _count_digits(edges)
+            quantiles = _write_quantiles(column, summaries[name], digits)
+        values = {label: count.value for label, count in by_label.items()}
+        intervals = {label: count.within(0).ends for label, count in by_label.items()}
+        by_name[name] = replace(quantiles, counts=values, count_intervals=intervals)
+    return by_name
 
 
-def _by_column(of: Counting, counts: State | Floats) -> Mapping[str, tuple[Floats, Floats]]:
+def _by_column(study: Counting, counts: State | Floats) -> Mapping[str, tuple[Floats, Floats]]:
     """Return each column's bin edges and counts, from a study's final model or from one vector of fixed bins."""
     if not isinstance(counts, np.ndarray):
-        return of.learner.histograms(counts)
-    return split_fixed_bins(of.table, counts)
+        return study.learner.histograms(counts)
+    return split_fixed_bins(study.table, counts)
 
 
-def _merge_bins(edges: Floats, counts: Floats, shown: Floats, sd: float) -> tuple[Floats, Floats]:
+def _merge_bins(edges: Floats, counts: Floats, shown_edges: Floats, sd: float) -> tuple[Floats, Floats]:
     """Return the counts of a numeric column between some of its edges, and the noise in each."""
-    places = np.concatenate([[0], np.searchsorted(shown, edges, "right"), [len(shown) + 1]])
-    return np.bincount(places, counts).astype(np.float64), sd * np.sqrt(np.bincount(places))
+    merged_bins = np.concatenate([[0], np.searchsorted(shown_edges, edges, "right"), [len(shown_edges) + 1]])
+    return np.bincount(merged_bins, counts).astype(np.float64), sd * np.sqrt(np.bincount(merged_bins))
 
 
 def _bin_counts(column: Numeric | Date, edges: Floats, counts: Floats, sds: Floats) -> dict[str, Estimate]:
-    low, *_, high = texts = [_written(column, _digits(edges), edge) for edge in edges]
-    between = [f"{one} to {following}" for one, following in pairwise(texts)]
-    labels = [f"below {low}", *between, f"{high} and above", "missing"]
+    digits = _count_digits(edges)
+    texts = [_format_value(column, digits, edge) for edge in edges]
+    inner_labels = [f"{low} to {high}" for low, high in pairwise(texts)]
+    labels = [f"below {texts[0]}", *inner_labels, f"{texts[-1]} and above", "missing"]
     return dict(zip(labels, map(around, counts.tolist(), sds.tolist()), strict=True))
 
 
 def _write_quantiles(column: Numeric | Date, summary: NumberSummary, digits: int) -> Histogram:
-    figures: dict[str, Figure] = {f"{share:g}": each for share, each in summary.quantiles.items()}
-    given = {share: each for share, each in figures.items() if isinstance(each, Estimate)}
-    written = partial(_written, column, digits)
-    return Histogram(
-        counts={},
-        quantiles={share: written(given[share].value) if share in given else None for share in figures if given},
-        quantile_intervals={share: (written(each.ends[0]), written(each.ends[1])) for share, each in given.items()},
-        withheld={share: each for share, each in figures.items() if isinstance(each, str)},
-    )
+    """Return a histogram that has only the quantiles."""
+    write = partial(_format_value, column, digits)
+    quantiles: dict[str, str | None] = {}
+    intervals = {}
+    withheld = {}
+    for share, figure in summary.quantiles.items():
+        label = f"{share:g}"
+        if isinstance(figure, str):
+            quantiles[label] = None
+            withheld[label] = figure
+        else:
+            low, high = figure.ends
+            quantiles[label] = write(figure.value)
+            intervals[label] = (write(low), write(high))
+    if not intervals:  # all are withheld
+        quantiles = {}
+    return Histogram(counts={}, quantiles=quantiles, quantile_intervals=intervals, withheld=withheld)
 
 
 def _level_counts(column: Category, counts: Floats, threshold: float | None, sd: float) -> dict[str, Estimate]:
     """Return the counts by level. Those that miss the threshold are added to the last one, of all other texts."""
-    counted = zip(column.levels, counts.tolist(), strict=False)
-    shown = {level: count for level, count in counted if threshold is None or count > threshold}
-    rest = "other"
-    while rest in shown:  # a level may have this name, too
-        rest = f"({rest})"
-    others = around(float(counts.sum()) - sum(shown.values()), sd * math.sqrt(len(counts) - len(shown)))
-    return {level: around(count, sd) for level, count in shown.items()} | {rest: others}
+    by_level = zip(column.levels, counts.tolist(), strict=False)
+    named_counts = {level: count for level, count in by_level if threshold is None or count > threshold}
+    other_label = "other"
+    while other_label in named_counts:  # a level may have this name, too
+        other_label = f"({other_label})"
+    other_rows = float(counts.sum()) - sum(named_counts.values())
+    others = around(other_rows, sd * math.sqrt(len(counts) - len(named_counts)))
+    return {level: around(count, sd) for level, count in named_counts.items()} | {other_label: others}
 
 
 def agreed(of: Counting, counts: State | Floats) -> Table:
@@ -257,59 +281,70 @@ def agreed(of: Counting, counts: State | Floats) -> Table:
     if of.guarantee is None:
         return of.table
     columns = dict(of.table.columns)
-    counted = _by_column(of, counts)
+    by_column = _by_column(of, counts)
     for name in of.table.learned:
-        if name in of.table.include and (levels := of.table.include[name].one_of):  # they are agreed, and must stay
-            kept = tuple(dict.fromkeys(levels))
-            columns[name] = columns[name].model_copy(update={"levels": kept})
-        elif change := _change(columns[name], *counted[name], of.error, of.threshold):
-            columns[name] = columns[name].model_copy(update=change)
-    left = tuple(name for name in of.table.learned if columns[name] is of.table.columns[name])
-    return of.table.model_copy(update={"columns": columns, "learned": left})
+        criterion = of.table.include.get(name)
+        if criterion is not None and criterion.one_of:  # these levels are agreed, and must stay
+            update = {"levels": tuple(dict.fromkeys(criterion.one_of))}
+        else:
+            update = _derive_column_settings(columns[name], *by_column[name], of.error, of.threshold)
+        if update:
+            columns[name] = columns[name].model_copy(update=update)
+    still_learned = tuple(name for name in of.table.learned if columns[name] is of.table.columns[name])
+    return of.table.model_copy(update={"columns": columns, "learned": still_learned})
 
 
-def _change(
-    column: Numeric | Category | Date, edges: Floats, counts: Floats, sd: float, fewest: float
+def _derive_column_settings(
+    column: Numeric | Category | Date, edges: Floats, counts: Floats, sd: float, threshold: float
 ) -> dict[str, Any]:
-    """Return what the counts of a column say in the place of what was learned; nothing if noise hides its rows."""
+    """Return the levels or the range that a column's counts support; nothing if noise hides its rows."""
     if isinstance(column, Category):
-        levels = tuple(level for level, count in zip(column.levels, counts, strict=False) if count > fewest)
+        levels = tuple(level for level, count in zip(column.levels, counts, strict=False) if count > threshold)
         return {"levels": levels} if levels else {}
-    run = _occupied(counts, sd)
-    if run is None:
+    span = _find_occupied_edges(counts, sd)
+    if span is None:
         return {}
-    low, high = edges[[run.start, run.stop]].tolist()
+    low, high = edges[[span.start, span.stop]].tolist()
+    ends: tuple[date, date] | tuple[float, float]
     if isinstance(column, Date):
         ends = (date.fromordinal(int(low)), date.fromordinal(int(high)))
     else:
         ends = (low, high)
     if column.missing not in (None, "column"):  # a value that people agreed on
         return {"range": ends}
-    return {"range": ends, "missing": "column" if counts[-1] > fewest else None}
+    has_missing_values = counts[-1] > threshold
+    return {"range": ends, "missing": "column" if has_missing_values else None}
 
 
-def _occupied(counts: Floats, sd: float) -> range | None:
+def _find_occupied_edges(counts: Floats, sd: float) -> range | None:
     """Return the edges around the bins that hold rows; None if all bins together hold no more than noise explains.
 
     The range rounds have placed the bins where the rows are. Only outer bins that clearly hold none are left out.
     """
     inner = counts[1:-2]
-    if inner.sum() < _SURE * sd * math.sqrt(len(inner)) and inner.max() < _SURE * sd:
+    if inner.sum() < _SIGNIFICANT_SDS * sd * math.sqrt(len(inner)) and inner.max() < _SIGNIFICANT_SDS * sd:
         return None
-    negligible = min(_EDGE * sd, inner.sum() / 50)
-    first = int(np.argmax(np.cumsum(inner) + counts[0] > negligible))
-    last = len(inner) - int(np.argmax(np.cumsum(inner[::-1]) + counts[-2] > negligible))
+    negligible = min(_EDGE_SDS * sd, inner.sum() / 50)
+    rows_up_to = np.cumsum(inner) + counts[0]
+    rows_from_end = np.cumsum(inner[::-1]) + counts[-2]
+    first = int(np.argmax(rows_up_to > negligible))
+    last = len(inner) - int(np.argmax(rows_from_end > negligible))
     if first < last:
         return range(first, last)
     return range(len(inner))
 
 
-def _digits(edges: Floats) -> int:
+def _count_digits(edges: Floats) -> int:
     """Return how many significant digits tell all edges apart, at least four."""
-    return next((digits for digits in range(4, 17) if len({f"{edge:.{digits}g}" for edge in edges}) == len(edges)), 17)
+    for digits in range(4, 17):
+        texts = {f"{edge:.{digits}g}" for edge in edges}
+        if len(texts) == len(edges):
+            return digits
+    return 17  # enough for any two floats
 
 
-def _written(column: Numeric | Date, digits: int, value: float) -> str:
+def _format_value(column: Numeric | Date, digits: int, value: float) -> str:
     if isinstance(column, Date):
         return date.fromordinal(int(np.clip(value, 1, date.max.toordinal()))).isoformat()
-    return f"{float(f'{value:.{digits}g}'):.15g}"
+    rounded = float(f"{value:.{digits}g}")
+    return f"{rounded:.15g}"

@@ -1,4 +1,4 @@
-"""How wide the margins of a private baseline table will be, from its settings alone."""
+"""Forecast the margins of a private baseline table from its settings."""
 
 import math
 from collections.abc import Iterator
@@ -22,21 +22,26 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
         return Forecast()
     table = study.table
     learner = choose_learner(study)
-    margin = Z * learner.count_scale * study.noise_at(learner.plan[-1].share)  # of a count over all groups
-    points = {"overall": 100 * margin / study.rows}
+    count_margin = Z * learner.count_scale * study.noise_at(learner.plan[-1].share)  # of a count over all groups
+
+    points = {"overall": 100 * count_margin / study.rows}
     by = table.baseline.by if table.baseline else None
-    per_group = 1.0
+    group_factor = 1.0
     if by is not None:
-        per_group = len(table.included_levels(by)) / math.sqrt(len(learner.groups))
-        points["in groups of equal size"] = points["overall"] * per_group
+        group_factor = len(table.included_levels(by)) / math.sqrt(len(learner.groups))
+        points["in groups of equal size"] = points["overall"] * group_factor
     if table.per_site:
-        smallest = min(entry.examples for entry in settings.client)
-        points["at the smallest site"] = 100 * per_group * margin / math.sqrt(len(settings.client)) / smallest
+        fewest_rows = min(entry.examples for entry in settings.client)
+        points["at the smallest site"] = (
+            100 * group_factor * count_margin / math.sqrt(len(settings.client)) / fewest_rows
+        )
+
     is_wide = max(points.values()) > _WIDE
     if by is not None:
-        small = points["overall"] / math.sqrt(len(learner.groups)) / _SMALL_GROUP
-        points["in a group with a tenth of the rows"] = small
-        is_wide |= small > 2 * _WIDE
+        small_group_margin = points["overall"] / math.sqrt(len(learner.groups)) / _SMALL_GROUP
+        points["in a group with a tenth of the rows"] = small_group_margin
+        is_wide |= small_group_margin > 2 * _WIDE
+
     margins = ", ".join(f"±{format_margin(min(value, 100))} {where}" for where, value in points.items())
     criteria = ""
     if table.include:

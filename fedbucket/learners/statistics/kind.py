@@ -35,8 +35,8 @@ class StatisticsKind(ReportKind):
             model = f"Exact descriptive statistics (histograms, means, standard deviations and quantiles{groups})"
             revealed = "The search for exact quantiles reveals single values of each column."
             return Description(model, (revealed,), self.per_site_notices)
-        model = f"Descriptive statistics (histograms{' and means' if baseline else ''}{groups})"
-        return Description(model, (), self.per_site_notices)
+        means = " and means" if baseline else ""
+        return Description(f"Descriptive statistics (histograms{means}{groups})", notices=self.per_site_notices)
 
     def forecast(self, event_rate: float | None = None) -> Forecast:
         return forecast_margins(self.settings)
@@ -53,12 +53,11 @@ class StatisticsKind(ReportKind):
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         from fedbucket.learners.statistics.published import read_statistics  # a client's package has no aggregator
 
-        found = read_statistics(store, self, round_)
-        if found is None:
+        statistics = read_statistics(store, self, round_)
+        if statistics is None:
             return {}
-        return {"statistics": found} | {
-            name: found[name] for name in ("eligible", "row_flow", "tables") if name in found
-        }
+        common_fields = {name: statistics[name] for name in ("eligible", "row_flow", "tables") if name in statistics}
+        return {"statistics": statistics, **common_fields}
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         return present_statistics(self.settings, fields)
@@ -80,9 +79,8 @@ class CountsKind(ReportKind):
         return CountsLearner(study)
 
     def describe(self) -> Description:
-        return Description(
-            f"A count of the eligible {self.unit}, and of those that are left out", (), self.per_site_notices
-        )
+        model = f"A count of the eligible {self.unit}, and of those that are left out"
+        return Description(model, notices=self.per_site_notices)
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         if not self.is_fitted(store, round_):
@@ -90,13 +88,15 @@ class CountsKind(ReportKind):
         state = self.read_state(store, round_)
         sites = read_sites(state, self.settings.roster)
         total = read_count(state)
+        answered = {site: site_state for site, site_state in sites.items() if site_state is not None}
+        counts = dict.fromkeys(sites) | {site: read_count(site_state) for site, site_state in answered.items()}
         persons = None
         if self.table.person and self.settings.guarantee is None:
-            persons = {site: read_persons(own) for site, own in {**sites, ALL_SITES: state}.items() if own is not None}
-        counts = {site: None if own is None else read_count(own) for site, own in sites.items()}
-        fields = describe_counts(counts, total, self.unit, self.table.outcome, persons) | {
-            "reading": f"{self.describe().model}."
-        }
+            persons = {site: read_persons(site_state) for site, site_state in answered.items()}
+            persons[ALL_SITES] = read_persons(state)
+
+        fields = describe_counts(counts, total, self.unit, self.table.outcome, persons)
+        fields["reading"] = f"{self.describe().model}."
         flow = self.describe_rows(store, round_, state, {"used": total}, counts)
         return fields | flow | {"tables": [*fields["tables"], *flow["tables"]]}
 

@@ -7,6 +7,7 @@ import numpy as np
 
 from fedbucket.learners.statistics.counter import HistogramLearner, Histograms
 from fedbucket.learners.statistics.edges import BINS, EQUAL_EDGES, agreed_edges, round_edges, split_full_bins
+from fedbucket.learners.statistics.state import StatisticsState
 from fedbucket.learners.statistics.summaries import BinnedColumn, MeasuredSum, NumberSummary, count_rows
 from fedbucket.learners.sums.distribution import Distribution
 from fedbucket.learners.sums.learner import State, Study, Total
@@ -20,21 +21,23 @@ _FEWEST_BINS = 4
 _RANGE_SHARE = 0.5
 _EXACT_REACH = 1000  # without noise, a mean takes in values this many times as far out as the learned bins
 _LEAST_RADIUS = 1e-100
+_BINS_FACTOR = 1.2  # bins per square root of the rows over the noise
+_TAIL_LIMITS = (0.002, 0.1)  # the share of the rows beyond each end of the equal bins
 
 
 class StatisticsLearner(HistogramLearner):
-    """Counts rows in about ten equal bins of every numeric column. With `table.method = 2`, noise decides on the
-    number of bins, and full ones are split.
+    """Counts rows in about ten equal bins of every numeric column.
 
-    With `table.baseline`, a row also adds each number, scaled to −1…1.
+    With `table.method = 2`, the number of bins depends on the noise, and full bins are split. With `table.baseline`, a
+    row also adds each number, scaled to −1…1.
     """
 
     adds_up = True
 
     def __init__(self, study: Study) -> None:
         super().__init__(study, EQUAL_EDGES if study.table.method == 1 else _MOST_EDGES)
-        unknown = {name: column for name, column in self._numeric.items() if column.range is None}
-        self._ranges = RangeFinder(study, unknown, _RANGE_SHARE)
+        without_range = {name: column for name, column in self._numeric.items() if column.range is None}
+        self._ranges = RangeFinder(study, without_range, _RANGE_SHARE)
         self._averaged = list(self._numeric) if study.table.baseline else []
         self._group_size = sum(self._sizes) + len(self._averaged)
         self._scale = math.sqrt(len(self._columns) + len(self._averaged))
@@ -71,8 +74,8 @@ class StatisticsLearner(HistogramLearner):
         if total is None:
             return {}
         if self.plan[round_].kind == "ranges":
-            changed = self._ranges.step(state, total)
-            return {**changed, **self._choose_edges(changed)}
+            updates = self._ranges.step(state, total)
+            return {**updates, **self._choose_edges(updates)}
         noise_sd = np.array([self.count_scale * total.noise_sd])
         if self.study.table.baseline is None:
             return {"statistics.counts": self._scale * total.values, "statistics.noise_sd": noise_sd}
@@ -83,14 +86,15 @@ class StatisticsLearner(HistogramLearner):
     def mean_limits(self, state: State) -> dict[str, tuple[float, float]]:
         """Return by numeric column the centre and radius of the interval to which a mean limits its values."""
         limits = {}
-        for (name, column), edges in zip(self._numeric.items(), state["statistics.edges"], strict=True):
+        for (name, column), edges in zip(self._numeric.items(), StatisticsState(state).edges, strict=True):
             low = float(edges.min())
             high = float(edges.max())
             if column.range is None and not self.study.noise_sd:
                 reach = _EXACT_REACH
             else:
                 reach = 1
-            limits[name] = (low + high) / 2, max(reach * (high - low) / 2, _LEAST_RADIUS)
+            radius = max(reach * (high - low) / 2, _LEAST_RADIUS)
+            limits[name] = ((low + high) / 2, radius)
         return limits
 
     def summarise(self, state: State, members: list[int]) -> dict[str, NumberSummary]:
@@ -100,52 +104,66 @@ class StatisticsLearner(HistogramLearner):
             measured = self._measured_sums(state, members, histograms)
         else:
             measured = {}
-        return {
-            name: BinnedColumn(histograms[name][0], histograms[name][1][:-1], noise_sd).summarise(
-                measured.get(name), is_agreed=column.range is not None
-            )
-            for name, column in self._numeric.items()
-        }
+        summaries = {}
+        for name, column in self._numeric.items():
+            edges, counts = histograms[name]
+            without_missing = BinnedColumn(edges, counts[:-1], noise_sd)
+            summaries[name] = without_missing.summarise(measured.get(name), is_agreed=column.range is not None)
+        return summaries
 
     def _measured_sums(self, state: State, members: list[int], histograms: Histograms) -> dict[str, MeasuredSum]:
-        sums = state["statistics.groups"][members].sum(axis=0)[sum(self._sizes) :]
+        sums = StatisticsState(state).group_sums[members].sum(axis=0)[sum(self._sizes) :]
         limits = self.mean_limits(state)
         rows = count_rows([counts for _, counts in histograms.values()], self.noise_sd(state, members))
-        return {
-            name: MeasuredSum(total, *limits[name], rows, float(histograms[name][1][-1]))
-            for name, total in zip(self._averaged, sums.tolist(), strict=True)
-        }
+        measured = {}
+        for name, total in zip(self._averaged, sums.tolist(), strict=True):
+            centre, radius = limits[name]
+            measured[name] = MeasuredSum(total, centre, radius, rows, missing=float(histograms[name].counts[-1]))
+        return measured
 
     def distributions(self, state: State) -> dict[str, Distribution]:
-        """Return what the range rounds learned of the columns without an agreed range."""
+        """Return the learned distributions of the columns without an agreed range."""
         return self._ranges.distributions(state)
 
     def _choose_edges(self, state: State) -> State:
         learned = self._ranges.distributions(state)
         if self.study.table.method == 1:
-            return {"statistics.edges": self._stack_edges([self._equal_bins(each, learned) for each in self._numeric])}
-        # Noise in a quantile grows with the root of the number of bins, and binning falls with that number.
-        rows = float(np.median([each.mass.sum() for each in learned.values()] or [self.study.rows]))
-        noise_sd = self.count_scale * self.study.noise_at(self.plan[-1].share)
-        bins = int(np.clip(1.2 * math.sqrt(rows / max(noise_sd, 1e-9)), _FEWEST_BINS, _MOST_EDGES - 1))
-        shown = []
-        counted = []
+            return {"statistics.edges": self._stack_edges([self._equal_bins(name, learned) for name in self._numeric])}
+
+        bins = self._choose_bin_count(learned)
+        shown_edges = []
+        counted_edges = []
         for name in self._numeric:
             if name in learned:
                 equal_bins = int(np.clip(bins // 2, _FEWEST_BINS - 1, BINS))
+                edges = self._equal_bins(name, learned, equal_bins)
+                expected = learned[name]
+                min_splits = 2
             else:
-                equal_bins = BINS
-            shown.append(edges := self._equal_bins(name, learned, equal_bins))
-            expected = learned.get(name) or Distribution(edges, np.ones(BINS))
-            counted.append(split_full_bins(edges, expected, max(bins + 1, len(edges) + 2 * (name in learned))))
-        return {"statistics.edges": self._stack_edges(counted), "statistics.shown_edges": self._stack_edges(shown)}
+                edges = self._equal_bins(name, learned)
+                expected = Distribution(edges, np.ones(BINS))
+                min_splits = 0
+            shown_edges.append(edges)
+            counted_edges.append(split_full_bins(edges, expected, most=max(bins + 1, len(edges) + min_splits)))
+        return {
+            "statistics.edges": self._stack_edges(counted_edges),
+            "statistics.shown_edges": self._stack_edges(shown_edges),
+        }
+
+    def _choose_bin_count(self, learned: dict[str, Distribution]) -> int:
+        """Balance a quantile's noise, which grows with the root of the number of bins, against its binning error."""
+        rows = float(self.study.rows)
+        if learned:
+            rows = float(np.median([distribution.mass.sum() for distribution in learned.values()]))
+        noise_sd = self.count_scale * self.study.noise_at(self.plan[-1].share)
+        return int(np.clip(_BINS_FACTOR * math.sqrt(rows / max(noise_sd, 1e-9)), _FEWEST_BINS, _MOST_EDGES - 1))
 
     def _equal_bins(self, name: str, learned: dict[str, Distribution], bins: int = BINS) -> Floats:
         """Return the edges of equal bins over the agreed range, or at round numbers over the learned one."""
         if name not in learned:
             return agreed_edges(self._numeric[name])
         noise_sd = math.sqrt(len(self._columns)) * self.study.noise_at(self._ranges.shares[-1])
-        tail = float(np.clip(noise_sd / learned[name].mass.sum(), 0.002, 0.1))
+        tail = float(np.clip(noise_sd / learned[name].mass.sum(), *_TAIL_LIMITS))
         low, high = learned[name].quantiles(np.array([tail, 1 - tail])).tolist()
         return round_edges(self._numeric[name], low, high, bins)
 

@@ -1,4 +1,4 @@
-"""Which learner a statistics study has."""
+"""Select the learner of a statistics study."""
 
 from fedbucket.learners.statistics.counter import HistogramLearner
 from fedbucket.learners.statistics.exact import ExactStatisticsLearner
@@ -19,4 +19,6 @@ def choose_learner(study: Study) -> HistogramLearner:
 
 def split_fixed_bins(table: Table, counts: Floats) -> dict[str, tuple[Floats, Floats]]:
     """Return each column's bin edges and counts, from the one vector that `task = "statistics"` releases."""
-    return {name: (each.edges, counts[each.start : each.start + each.size]) for name, each in bins(table).items()}
+    return {
+        name: (layout.edges, counts[layout.start : layout.start + layout.size]) for name, layout in bins(table).items()
+    }

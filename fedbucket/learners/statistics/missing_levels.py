@@ -15,14 +15,16 @@ def add_missing_levels(table: Mapping[str, Any]) -> dict[str, Any]:
     columns = table.get("columns")
     if not isinstance(columns, dict):
         return dict(table)
-    kept = set(table.get("include") or ())
-    if table.get("outcome_required", True) or table.keys() & SECTIONS.keys():
-        kept.add(table.get("target"))
+    fixed_columns = set(table.get("include") or ())
+    has_model_section = bool(table.keys() & SECTIONS.keys())
+    if table.get("outcome_required", True) or has_model_section:
+        fixed_columns.add(table.get("target"))
+
     by = (table.get("baseline") or {}).get("by")
     completed = dict(columns)
     for name, column in columns.items():
         levels = column.get("levels") if isinstance(column, dict) else None
-        if name in kept or not isinstance(levels, list) or "" in levels:
+        if name in fixed_columns or not isinstance(levels, list) or "" in levels:
             continue
         if name != by or len(levels) < MAX_GROUPS:
             completed[name] = column | {"levels": [*levels, ""]}

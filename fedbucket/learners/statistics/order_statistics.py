@@ -10,7 +10,7 @@ from fedbucket.learners.results.intervals import Estimate, between
 from fedbucket.learners.sums.distribution import round_between
 from fedbucket.tables.rows.encoding import Floats
 
-WIDEST = 1e100  # the first bracket reaches from its negative to it
+WIDEST = 1e100  # the first bracket is from −WIDEST to WIDEST
 
 
 def cut_bracket(low: float, high: float, parts: int) -> Floats:
@@ -38,6 +38,6 @@ def read_bracket(low: float, high: float) -> Estimate:
 
 
 def _position(value: float) -> int:
-    """Return the place of a float among all floats, with 0 at 0."""
+    """Return the rank of a float among all floats, counted from 0.0. Positive floats are ordered like their bits."""
     magnitude = int(np.float64(abs(value)).view(np.int64))
     return -magnitude if value < 0 else magnitude

@@ -28,7 +28,8 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import SPACE, count, sentence, series, some
 
-_MOST_BINS = 20  # of a histogram that also lists the bins which hold little but noise
+_MOST_BINS = 20  # a histogram with this many bins leaves out those that hold little but noise
+_NOTABLE_CLIPPING = 0.01  # the share of clipped values from which a mean gets a warning
 
 
 class Eligible(Document):
@@ -72,13 +73,13 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
     if not statistics:
         return StudyResult("Baseline table")
     names = Names(settings)
-    baselines = {
-        name: parse_field(Baseline, statistics[field], field)
-        for name, field in (("baseline", "baseline"), ("baseline-by-site", "baseline_by_site"))
-        if statistics.get(field)
-    }
-    shown = {name: baseline.without_empty_groups() for name, baseline in baselines.items()}
-    overall = TableOne(shown["baseline"], names)
+    baselines = {}
+    for name, field in (("baseline", "baseline"), ("baseline-by-site", "baseline_by_site")):
+        if statistics.get(field):
+            baselines[name] = parse_field(Baseline, statistics[field], field)
+    trimmed = {name: baseline.without_empty_groups() for name, baseline in baselines.items()}
+    overall = TableOne(trimmed["baseline"], names)
+
     by = ""
     if overall.baseline.by:
         by = f", by {names.phrase(overall.baseline.by)}"
@@ -87,43 +88,54 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
     if figure:
         exhibits.append(figure)
     if "baseline-by-site" in baselines:
-        exhibits.append(_tabulate_eligible(parse_field(Eligible, statistics["eligible"], "eligible"), summary, names))
-        exhibits.append(
-            TableOne(shown["baseline-by-site"], names).tabulate("baseline-by-site", "Characteristics by site")
-        )
+        eligible = parse_field(Eligible, statistics["eligible"], "eligible")
+        exhibits.append(_tabulate_eligible(eligible, summary, names))
+        by_site = TableOne(trimmed["baseline-by-site"], names)
+        exhibits.append(by_site.tabulate("baseline-by-site", "Characteristics by site"))
+
     counting = overall.counting_notes
-    cells = [
-        each.tabulate_intervals(f"{name}-cells", f"Every cell of {name}.csv", counting)
-        for name, each in baselines.items()
-    ]
+    notices = list(_list_warnings(statistics, trimmed, names))
+    notices += [Notice("counting", note) for note in counting]
+    cells = []
+    data = []
+    for name, baseline in baselines.items():
+        cells.append(baseline.tabulate_intervals(f"{name}-cells", f"Every cell of {name}.csv", counting))
+        data.append(baseline.to_data(name, describe_counting(settings)))
     return StudyResult(
         title="Baseline table",
         answer=_answer(overall),
-        notices=(*_list_warnings(statistics, shown, names), *(Notice("counting", note) for note in counting)),
+        notices=tuple(notices),
         exhibits=tuple(exhibits),
         details=(*cells, *_list_histograms(statistics, baselines["baseline"], names, counting)),
         methods=tuple(_describe_methods(overall)),
-        data=(
-            *(baseline.to_data(name, describe_counting(settings)) for name, baseline in baselines.items()),
-            *list_data(overall.differences),
-        ),
-        main_figures=shown["baseline"].to_estimates(),
+        data=(*data, *list_data(overall.differences)),
+        main_figures=trimmed["baseline"].to_estimates(),
         last_stage="Described",
     )
+
+
+def _read_sizes(baseline: Baseline) -> tuple[Estimate, dict[str, Estimate]]:
+    """Return the number of all rows, and each group's size by its level."""
+    total, *sizes = (cell.estimate or around(0.0, 0.0) for cell in baseline.lines[0].cells)
+    levels = [group.removeprefix(f"{baseline.by}: ") for group in baseline.groups[1:]]
+    return total, dict(zip(levels, sizes, strict=True))
 
 
 def _answer(table: TableOne) -> Answer:
     baseline = table.baseline
     names = table.names
-    total, *sizes = (cell.estimate or around(0.0, 0.0) for cell in baseline.lines[0].cells)
+    total, sizes = _read_sizes(baseline)
     rows = describe_count(total, names.nouns)
-    groups = [(group, size) for group, size in zip(baseline.groups[1:], sizes, strict=True) if size.ends[0] >= 0.5]
-    is_divided = names.settings.protects_persons  # a group's size is then no number of persons
-    if baseline.by and len(groups) == 2 and margin_of(total) < total.value / 4 and not is_divided:
-        group, size = min(groups, key=lambda each: each[1].value)
-        share = format_percent(min(size.value / total.value, 1.0))
-        condition = names.condition(baseline.by, group.removeprefix(f"{baseline.by}: "))
-        return Answer(f"Of {rows}, ", f"{'about ' if total.error else ''}{share} had {condition}", ".")
+    groups = [level for level, size in sizes.items() if size.ends[0] >= 0.5]
+    is_divided = names.settings.protects_persons  # a group's size is then not a number of persons
+    is_precise = margin_of(total) < total.value / 4
+    if baseline.by and len(groups) == 2 and is_precise and not is_divided:
+        smaller = min(groups, key=lambda level: sizes[level].value)
+        share = format_percent(min(sizes[smaller].value / total.value, 1.0))
+        if total.error:
+            share = f"about {share}"
+        return Answer(f"Of {rows}, ", f"{share} had {names.condition(baseline.by, smaller)}", ".")
+
     by = ""
     if baseline.by and groups:
         by = f", in {count(len(groups), 'group')} by {names.phrase(baseline.by)}"
@@ -139,25 +151,19 @@ def _list_warnings(statistics: Mapping[str, Any], baselines: Mapping[str, Baseli
     for name, baseline in baselines.items():
         where = " by site" if name.endswith("site") else ""
         for reason, columns in baseline.list_withheld():
-            yield (
-                Notice(
-                    "withheld",
-                    f"Figures of {some([names.label(each) for each in columns])}{where} are withheld ({NOT_GIVEN}): "
-                    f"{reason}.",
-                )
-            )
-    skewed = {
-        names.label(line.column): None
-        for line in baselines["baseline"].lines
-        if (line.cells[0].outside_low or 0.0) > 0.01
-    }
-    if skewed:
-        yield (
-            Notice(
-                "clipped-values",
-                f"The mean of {some(list(skewed))} is that of clipped values: over 1{SPACE}% lie outside the range "
-                "in the methods.",
-            )
+            labels = some([names.label(column) for column in columns])
+            yield Notice("withheld", f"Figures of {labels}{where} are withheld ({NOT_GIVEN}): {reason}.")
+
+    clipped = []
+    for line in baselines["baseline"].lines:
+        outside_share = line.cells[0].outside_low or 0.0
+        if outside_share > _NOTABLE_CLIPPING and names.label(line.column) not in clipped:
+            clipped.append(names.label(line.column))
+    if clipped:
+        yield Notice(
+            "clipped-values",
+            f"The mean of {some(clipped)} is that of clipped values: over 1{SPACE}% lie outside the range "
+            "in the methods.",
         )
 
 
@@ -170,16 +176,18 @@ def _describe_methods(table: TableOne) -> Iterator[str]:
     spread = " and standard deviations" if baseline.exact else ""
     yield f"We described categories by counts and percentages, and numbers by means{spread}, medians and quartiles{by}."
     yield from table.counting_notes
-    ranges = {
-        line.column: f"{format_end(cell.clipped_low)} to {format_end(cell.clipped_high)} ({names.phrase(line.column)})"
-        for line in baseline.lines
-        for cell in line.cells
-        if cell.is_clipped
-    }
+
+    ranges = {}
+    for line in baseline.lines:
+        for cell in line.cells:
+            if cell.is_clipped:
+                span = f"{format_end(cell.clipped_low)} to {format_end(cell.clipped_high)}"
+                ranges[line.column] = f"{span} ({names.phrase(line.column)})"
     if ranges:
         yield f"Means are of values clipped to {series(list(ranges.values()))}."
     if not baseline.exact and any(line.statistic == "mean" for line in baseline.lines):
-        yield f"{'Quartiles' if baseline.measured_means else 'Means and quartiles'} were estimated from histograms."
+        subject = "Quartiles" if baseline.measured_means else "Means and quartiles"
+        yield f"{subject} were estimated from histograms."
     yield from _describe_margins(names.settings, "All figures")
     if names.settings.guarantee is not None and baseline.consistent:
         yield "Counts were adjusted by least squares, so that they add up and none is negative."
@@ -195,15 +203,19 @@ def _describe_margins(settings: FederationSettings, subject: str) -> Iterator[st
 
 def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Names) -> Table:
     rows = []
-    for site, own in (*eligible.sites.items(), (ALL_SITES, eligible.overall)):
-        cells = [NOT_GIVEN if own is None else format_count(own, with_margin=True)]
+    for site, size in (*eligible.sites.items(), (ALL_SITES, eligible.overall)):
+        cells = [NOT_GIVEN if size is None else format_count(size, with_margin=True)]
         if eligible.persons:
             persons = eligible.persons.get(site)
             cells.append(NOT_GIVEN if persons is None else format_count(around(persons, 0.0)))
-        mark = None if own is None else Mark(own.value, *own.ends)
+        mark = None if size is None else Mark(size.value, *size.ends)
         rows.append(Row(site, tuple(cells), mark, is_strong=site == ALL_SITES))
-    head = ("Site", sentence(names.nouns), "Persons")[: len(rows[0].cells) + 1]
-    notes = next((table.notes for table in tables_in(summary) if table.name == "eligible"), ())
+
+    head: tuple[str, ...] = ("Site", sentence(names.nouns))
+    if eligible.persons:
+        head += ("Persons",)
+    notes_by_table = {table.name: table.notes for table in tables_in(summary)}
+    notes = notes_by_table.get("eligible", ())
     axis = None
     if eligible.sites:
         axis = Axis(sentence(names.nouns), reference=0.0)
@@ -212,17 +224,19 @@ def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Na
 
 def _list_bins(name: str, column: Mapping[str, Any], baseline: Baseline, error: float) -> dict[str, Estimate]:
     """Return a column's counts by bin, consistent with the baseline table."""
-    total, *groups = (cell.estimate or around(0.0, 0.0) for cell in baseline.lines[0].cells)
+    total, sizes = _read_sizes(baseline)
     if error and name == baseline.by:
-        return {group.removeprefix(f"{name}: "): size for group, size in zip(baseline.groups[1:], groups, strict=True)}
+        return sizes
     if error and column["kind"] == "category":
         return {line.level: line.cells[0].estimate or total for line in baseline.lines if line.column == name}
-    raw = np.array(list(column["counts"].values()))
+
+    values = np.array(list(column["counts"].values()))
+    if error:
+        values = project_counts(values, total.value)
+    stored_intervals = column.get("count_intervals", {})
     bins = {}
-    for label, value in zip(
-        column["counts"], (project_counts(raw, total.value) if error else raw).tolist(), strict=True
-    ):
-        low, high = column.get("count_intervals", {}).get(label) or around(value, error).within(0).ends
+    for label, value in zip(column["counts"], values.tolist(), strict=True):
+        low, high = stored_intervals.get(label) or around(value, error).within(0).ends
         bins[label] = between(value, min(low, value), max(high, value))
     return bins
 
@@ -231,39 +245,43 @@ def _list_histograms(
     statistics: Mapping[str, Any], baseline: Baseline, names: Names, counting: tuple[str, ...]
 ) -> Iterator[Table]:
     error = statistics["error"]
-    for place, (name, column) in enumerate(statistics["columns"].items(), start=1):
+    head: tuple[str, ...] = ("Value", sentence(names.nouns))
+    if error:
+        head += (f"95{SPACE}% interval",)
+    axis = Axis(names.nouns, reference=0.0)
+
+    for number, (name, column) in enumerate(statistics["columns"].items(), start=1):
         rows = []
         counts = _list_bins(name, column, baseline, error)
-        for label, counted in counts.items():
-            value = counted.value
-            (low, high) = counted.ends
-            if len(counts) < _MOST_BINS or value > 2 * error:
-                interval = (f"{low:,.0f} to {high:,.0f}",) if error else ()
-                if error:
-                    shown = f"{max(round(value), 0):,}"
-                else:
-                    shown = format_count(around(value, 0.0))
-                rows.append(Row(name_level(label), (shown, *interval), Mark(max(value, 0.0), low, high)))
+        for label, size in counts.items():
+            if len(counts) < _MOST_BINS or size.value > 2 * error:
+                rows.append(_make_bin_row(label, size, is_exact=not error))
+        notes = []
         if column["quantiles"]:
-            notes = [_describe_quantiles(column, is_exact=not error)]
-        else:
-            notes = []
+            notes.append(_describe_quantiles(column, is_exact=not error))
         if len(rows) < len(counts):
             notes.append(f"Of {len(counts)} bins, those that hold no more than twice the noise are left out.")
-        head = ("Value", sentence(names.nouns), f"95{SPACE}% interval")[: 3 if error else 2]
         caption = f"Distribution of {names.with_unit(name)}"
-        yield Table(
-            f"histogram-{place}", caption, head, tuple(rows), (*notes, *counting), Axis(names.nouns, reference=0.0)
-        )
+        yield Table(f"histogram-{number}", caption, head, tuple(rows), (*notes, *counting), axis)
+
+
+def _make_bin_row(label: str, size: Estimate, is_exact: bool) -> Row:
+    low, high = size.ends
+    if is_exact:
+        cells = [format_count(around(size.value, 0.0))]
+    else:
+        cells = [f"{max(round(size.value), 0):,}", f"{low:,.0f} to {high:,.0f}"]
+    return Row(name_level(label), tuple(cells), Mark(max(size.value, 0.0), low, high))
 
 
 def _describe_quantiles(column: Mapping[str, Any], is_exact: bool) -> str:
     parts = []
     for share, value in column["quantiles"].items():
-        if is_exact:
-            ends = None
-        else:
-            ends = column.get("quantile_intervals", {}).get(share)
         where = "withheld" if value is None else f"at {value}"
-        parts.append(f"{100 * float(share):g}{SPACE}% {where}" + (f" ({ends[0]} to {ends[1]})" if ends else ""))
+        text = f"{100 * float(share):g}{SPACE}% {where}"
+        interval = column.get("quantile_intervals", {}).get(share)
+        if interval and not is_exact:
+            low, high = interval
+            text += f" ({low} to {high})"
+        parts.append(text)
     return f"Quantiles: {'; '.join(parts)}."

@@ -78,7 +78,8 @@ class StatisticsRequest(ModelRequest):
         return replace(proposal, table=table)
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
-        content = change_model(schema.model_dump(mode="json"), "counts" if self.only_counts else "statistics")
+        model = "counts" if self.only_counts else "statistics"
+        content = change_model(schema.model_dump(mode="json"), model)
         content |= {"method": NEWEST_METHOD, "per_site": self.per_site}
         if self.by is not None:
             content["baseline"] = {"by": match_name(self.by, schema.columns)}
@@ -100,9 +101,14 @@ def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> Propo
         persons = None
     else:
         persons = find_persons(sites, sites.names, scope.person)
-    others = [name for name in sites.names if persons is None or name != persons.column]
-    for target in sorted(others, key=lambda name: len(sum(sites.values(name), Counter[str]()))):
-        with suppress(RequestError):  # the column with the fewest values is the least likely to be an identifier
+    candidates = [name for name in sites.names if persons is None or name != persons.column]
+
+    def count_distinct_values(name: str) -> int:
+        return len(sum(sites.values(name), Counter[str]()))
+
+    # The column with the fewest values is the least likely to be an identifier.
+    for target in sorted(candidates, key=count_distinct_values):
+        with suppress(RequestError):
             task = "classification" if target in groups else None
             return propose(sites, target, DEFAULT_MODEL, scope.person, groups, task)
     raise RequestError("columns", "expected at least one category or number to describe")

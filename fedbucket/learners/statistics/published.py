@@ -7,6 +7,7 @@ from fedbucket.learners.results.intervals import Estimate, around
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.counts import describe_counts
 from fedbucket.learners.statistics.estimates import Counting, Histogram, histograms
+from fedbucket.learners.statistics.state import StatisticsState
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.protocol import keys
@@ -33,17 +34,23 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     model = store.read(str(keys.Model(settings.name, round_)), limit=ANY_SIZE)
     if SUM_DIGEST not in layout.layout_of(model).metadata:  # the last round was void
         return None
+
     state = layout.load(model)
-    counting = Counting(settings, table, settings.guarantee, float(state["statistics.noise_sd"][0]))
+    counting = Counting(settings, table, settings.guarantee, error=StatisticsState(state).noise_sd)
     baseline = baseline_table(counting, state)
     absences = read_absences(store, settings, kind.plan, round_)
     if absences is None:
         clients = starting_clients(store, settings)
     else:
         clients = [client for client in settings.roster if "fitting" not in absences.missed.get(client, {})]
-    by_site, sizes = _read_sites(counting, state) if kind.table.per_site else (None, {})
-    flow = kind.describe_rows(store, round_, state, {"used": _read_size(baseline, "all")}, sizes)
-    return {
+
+    by_site = None
+    sizes: dict[str, Estimate | None] = {}
+    if kind.table.per_site:
+        by_site, sizes = _read_sites(counting, state)
+    total = _read_size(baseline, "all")
+    flow = kind.describe_rows(store, round_, state, {"used": total}, sizes)
+    results = {
         "federation": settings.name,
         "clients": clients,
         "may_lack_clients": absences is None,
@@ -52,28 +59,30 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
         "error": counting.error,
         "inclusion_criteria": describe_criteria(table.include) or None,
         "baseline": baseline,
-        "columns": {name: _describe(table, name, each) for name, each in histograms(counting, state).items()},
+        "columns": {name: _describe(table, name, histogram) for name, histogram in histograms(counting, state).items()},
         **flow,
-        **(_describe_sites(kind.table, by_site, sizes, baseline, flow["tables"]) if by_site else {}),
     }
+    if by_site:
+        results |= describe_counts(sizes, total, baseline["unit"], kind.table.outcome)
+        results["tables"] += flow["tables"]
+        results["baseline_by_site"] = by_site
+    return results
 
 
 def _read_sites(counting: Counting, state: State) -> tuple[dict[str, Any], dict[str, Estimate | None]]:
     """Return the baseline table by site, and each site's size."""
     sites = read_sites(state, counting.settings.roster)
-    baseline = baseline_table(counting, state, {site: own for site, own in sites.items() if own is not None})
-    return baseline, {site: None if own is None else _read_size(baseline, site) for site, own in sites.items()}
-
-
-def _describe_sites(
-    table: Table, by_site: dict[str, Any], sizes: dict[str, Estimate | None], overall: dict[str, Any], tables: list[Any]
-) -> dict[str, Any]:
-    fields = describe_counts(sizes, _read_size(overall, "all"), overall["unit"], table.outcome)
-    return fields | {"baseline_by_site": by_site, "tables": [*fields["tables"], *tables]}
+    answered = {site: site_state for site, site_state in sites.items() if site_state is not None}
+    baseline = baseline_table(counting, state, answered)
+    sizes: dict[str, Estimate | None] = dict.fromkeys(sites)
+    for site in answered:
+        sizes[site] = _read_size(baseline, site)
+    return baseline, sizes
 
 
 def _read_size(baseline: dict[str, Any], group: str) -> Estimate:
-    rows = baseline["lines"][0]["cells"][baseline["groups"].index(group)]
+    sizes = baseline["lines"][0]["cells"]
+    rows = sizes[baseline["groups"].index(group)]
     return around(rows["value"], rows["noise"]).within(0)
 
 

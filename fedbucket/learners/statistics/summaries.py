@@ -26,11 +26,11 @@ NO_ROWS = "no rows"
 _UNBOUNDED = "the bins do not enclose it under this noise: agree on a range, or spend a larger ε"
 _UNRESOLVED = "the learned bins are too wide for the values: agree on a range"
 _OUTSIDE = "too many rows may lie outside the learned range: agree on a range"
-_SURE = 4.0  # standard deviations of noise that the number of rows must exceed
-_VAST = 20  # ratio of the edges of a bin that does not tell the magnitude of its values
-_SEEN = 3.0  # standard deviations of noise from which bins hold rows
+_TOTAL_SDS = 4.0  # standard deviations of noise that the number of rows must exceed
+_VAST_RATIO = 20  # a bin whose edges differ by this factor does not show the magnitude of its values
+_BIN_SDS = 3.0  # standard deviations of noise from which bins hold rows
 _REPEATED = 0.2  # share of the rows in a narrow bin from which they are taken to equal its round lower edge
-_MOST_OUTSIDE = 0.25  # estimated share of the rows; twice as much for the end of its interval
+_MOST_OUTSIDE = 0.25  # the largest share of clipped rows for a mean; its interval may reach twice that
 
 
 class Clipped(NamedTuple):
@@ -70,12 +70,13 @@ class MeasuredSum(NamedTuple):
 def count_rows(histograms: Sequence[Floats], noise_sd: float) -> Estimate:
     """Return the number of rows: the totals of all columns' histograms, weighted by their inverse variances."""
     precision = sum(1 / len(counts) for counts in histograms)
-    return around(sum(float(counts.mean()) for counts in histograms) / precision, noise_sd / math.sqrt(precision))
+    rows = sum(float(counts.mean()) for counts in histograms) / precision
+    return around(rows, noise_sd / math.sqrt(precision))
 
 
 def is_clear(count: Estimate) -> bool:
     """Return whether a noised count shows that there are rows."""
-    return count.value > max(_SURE * count.error, 0.5)
+    return count.value > max(_TOTAL_SDS * count.error, 0.5)
 
 
 @dataclass(frozen=True)
@@ -85,7 +86,7 @@ class BinnedColumn:
     Attributes:
         edges: shape (k,), increasing.
         counts: shape (k + 1,): below the first edge, between the edges, and from the last one on.
-        noise_sd: of each count.
+        noise_sd: the standard deviation of each count's noise.
     """
 
     edges: Floats
@@ -100,18 +101,28 @@ class BinnedColumn:
         """
         is_outer = np.isin(np.arange(len(self.counts)), [0, len(self.edges)])
         outside = self._average(is_outer.astype(np.float64))
-        if outside is None or not is_clear(around(float(self.counts.sum()), self.noise_sd * len(self.counts) ** 0.5)):
+        rows = around(float(self.counts.sum()), self.noise_sd * len(self.counts) ** 0.5)
+        if outside is None or not is_clear(rows):
             reason = TOO_FEW if self.noise_sd else NO_ROWS
             return NumberSummary(reason, dict.fromkeys(QUANTILES, reason))
+
         quantiles = {share: self._quantile(share) for share in QUANTILES}
-        if not is_agreed and (vast := list(self._list_vast_bins())):
-            return NumberSummary(_UNRESOLVED, {share: _unless_in(vast, each) for share, each in quantiles.items()})
+        vast_bins = [] if is_agreed else list(self._list_vast_bins())
+        if vast_bins:
+            quantiles = {share: _withhold_within(vast_bins, figure) for share, figure in quantiles.items()}
+            return NumberSummary(_UNRESOLVED, quantiles)
+
         clipped = Clipped(float(self.edges[0]), float(self.edges[-1]), outside.within(0, 1))
         if measured and measured.radius > clipped.high - clipped.low:  # it reaches beyond the bins
-            limits = measured.centre - measured.radius, measured.centre + measured.radius
-            clipped = Clipped(*limits, between(0.0, 0.0, clipped.outside.ends[1]))
+            _, most_outside = clipped.outside.ends
+            clipped = Clipped(
+                low=measured.centre - measured.radius,
+                high=measured.centre + measured.radius,
+                outside=between(0.0, 0.0, most_outside),
+            )
         elif not is_agreed and (outside.value > _MOST_OUTSIDE or outside.ends[1] > 2 * _MOST_OUTSIDE):
             return NumberSummary(_OUTSIDE, quantiles)
+
         mean = self._measured_mean(measured) if measured else self._binned_mean()
         if mean is None:
             return NumberSummary(TOO_FEW, quantiles)
@@ -125,11 +136,16 @@ class BinnedColumn:
         for index, (low, high) in enumerate(pairwise(self.edges.tolist()), start=1):
             near, far = sorted([abs(low), abs(high)])
             beyond = self.counts[index + 1 :] if high > 0 else self.counts[:index]
-            if far > max(_VAST * near, 1e-9) and self._has_rows(self.counts[[index]]) and not self._has_rows(beyond):
+            if (
+                far > max(_VAST_RATIO * near, 1e-9)
+                and self._has_rows(self.counts[[index]])
+                and not self._has_rows(beyond)
+            ):
                 yield low, high
 
     def _has_rows(self, counts: Floats) -> bool:
-        least = _SEEN * self.noise_sd + 1e-3
+        """Return whether the bins' total is significant, or any one bin is by a stricter threshold."""
+        least = _BIN_SDS * self.noise_sd + 1e-3
         return bool(counts.sum() > least * math.sqrt(len(counts)) or counts.max() > 1.15 * least)
 
     def _average(self, by_bin: Floats) -> Estimate | None:
@@ -149,10 +165,11 @@ class BinnedColumn:
     def _measured_mean(self, measured: MeasuredSum) -> Estimate | None:
         sums = np.array([measured.total, measured.rows.value, measured.missing])
         variances = np.square([self.noise_sd, measured.rows.error, self.noise_sd])
+        # total / (rows − missing)
         scaled = estimate_ratio(np.array([1.0, 0, 0]), np.array([0.0, 1, -1]), sums, variances)
         if scaled is None:
             return None
-        return between(*(measured.centre + measured.radius * each for each in (scaled.value, *scaled.ends)))
+        return between(*(measured.centre + measured.radius * value for value in (scaled.value, *scaled.ends)))
 
     def _quantile(self, share: float) -> Figure:
         """Return a quantile, between the nearest edges that have significantly fewer and more rows below them."""
@@ -160,21 +177,30 @@ class BinnedColumn:
         total = float(self.counts.sum())
         bins_below = np.arange(1, len(self.counts))
         sds = self.noise_sd * np.sqrt((1 - share) ** 2 * bins_below + share**2 * (len(self.counts) - bins_below))
-        excess, margin = below - share * total, Z * sds + 1  # definitions of a quantile differ by up to one row
-        rising = (np.maximum.accumulate(excess) + np.minimum.accumulate(excess[::-1])[::-1]) / 2
+        excess = below - share * total
+        margin = Z * sds + 1  # definitions of a quantile differ by up to one row
+
+        # Noise can make the excess fall, so find the zero of the mean of its two monotone envelopes.
+        upper_envelope = np.maximum.accumulate(excess)
+        lower_envelope = np.minimum.accumulate(excess[::-1])[::-1]
+        rising = (upper_envelope + lower_envelope) / 2
         value = float(np.interp(0.0, rising, self.edges))
+
         lows = self.edges[(excess < -margin) & (self.edges <= value)]
         highs = self.edges[(excess > margin) & (self.edges >= value)]
         if not len(lows) or not len(highs):
             return _UNBOUNDED
         low = float(lows[-1])
         high = float(highs[0])
-        own = int(np.clip(np.searchsorted(self.edges, value, "right"), 1, len(self.edges) - 1))
+
+        bin_index = int(np.clip(np.searchsorted(self.edges, value, "right"), 1, len(self.edges) - 1))
         widths = np.diff(self.edges)
-        is_repeated = widths[own - 1] <= NARROW * widths.max() and self.counts[own] > _REPEATED * total
-        return between(max(low, float(self.edges[own - 1])) if is_repeated else value, low, high)
+        is_narrow = widths[bin_index - 1] <= NARROW * widths.max()
+        if is_narrow and self.counts[bin_index] > _REPEATED * total:  # many rows repeat the bin's lower edge
+            value = max(low, float(self.edges[bin_index - 1]))
+        return between(value, low, high)
 
 
-def _unless_in(bins: list[tuple[float, float]], figure: Figure) -> Figure:
+def _withhold_within(bins: list[tuple[float, float]], figure: Figure) -> Figure:
     is_inside = isinstance(figure, Estimate) and any(low < figure.value < high for low, high in bins)
     return _UNRESOLVED if is_inside else figure

@@ -42,14 +42,14 @@ class TableOne:
 
     @property
     def share_of(self) -> str:
-        """What a percentage is."""
+        """A phrase that defines the table's percentages."""
         if self.names.settings.protects_persons:
             return f"Mean share of each {self.names.noun}'s rows"
         return f"Share of the {self.names.nouns}"
 
     @property
     def counting_notes(self) -> tuple[str, ...]:
-        """What a count means, if persons can have several rows."""
+        """The note that defines a count, if persons can have several rows."""
         counting = describe_counting(self.names.settings)
         return (f"{counting}.",) if counting else ()
 
@@ -82,31 +82,35 @@ class TableOne:
         sign = "≈" if self.names.settings.guarantee else "="
         head = ["Characteristic"]
         for group, size in zip(self.baseline.groups, self.baseline.lines[0].cells, strict=True):
-            head.append(
-                f"{self.name_group(group)}\nn {sign} {format_count(size.estimate) if size.estimate else NOT_GIVEN}"
-            )
+            size_text = format_count(size.estimate) if size.estimate else NOT_GIVEN
+            head.append(f"{self.name_group(group)}\nn {sign} {size_text}")
         if self.differences:
             head.append("SMD")
-        rows = [row for column, lines in self.columns.items() for row in self._list_rows(column, lines)]
+        if self.is_noised:
+            head.append("Noise*")
+
+        rows: list[Row] = []
+        for column, lines in self.columns.items():
+            rows += self._list_rows(column, lines)
         notes = (*self.counting_notes, *self._list_notes())
-        return Table(name, caption, (*head, "Noise*") if self.is_noised else tuple(head), tuple(rows), notes)
+        return Table(name, caption, tuple(head), tuple(rows), notes)
 
     def figure(self) -> Figure | None:
         """Return the share of each level by group or, without categories, each number's quartiles."""
-        if self.baseline.by:
-            places = range(1, len(self.baseline.groups))
-        else:
-            places = range(1)
-        places = places if 0 < len(places) <= _MOST_SERIES else range(1)
-        series = tuple(self.name_group(self.baseline.groups[place]) for place in places)
-        rows = [
-            (f"{self.names.label(column)}: {line.level}", tuple(_mark_share(line.cells[place]) for place in places))
-            for column, lines in self.columns.items()
-            for line in lines
-            if line.level and any(cell.share is not None for cell in line.cells)
-        ]
+        indices = range(1, len(self.baseline.groups))
+        if not self.baseline.by or not 0 < len(indices) <= _MOST_SERIES:
+            indices = range(1)  # plot only the group of all rows
+        series = tuple(self.name_group(self.baseline.groups[index]) for index in indices)
+
+        rows = []
+        for column, lines in self.columns.items():
+            for line in lines:
+                if line.level and any(cell.share is not None for cell in line.cells):
+                    marks = tuple(_mark_share(line.cells[index]) for index in indices)
+                    rows.append((f"{self.names.label(column)}: {line.level}", marks))
         if not rows:
-            return self._plot_quartiles(places, series)
+            return self._plot_quartiles(indices, series)
+
         if self.is_noised:
             notes = [f"Lines are 95{SPACE}% margins of the noise."]
         else:
@@ -117,15 +121,18 @@ class TableOne:
         plot = DotPlot("Shares", Axis("Share", "percent", reference=0.0), series, tuple(rows[:_MOST_PLOTTED]))
         return Figure("shares", f"{self.share_of} with each characteristic", (plot,), tuple(notes))
 
-    def _plot_quartiles(self, places: range, series: tuple[str, ...]) -> Figure | None:
+    def _plot_quartiles(self, indices: range, series: tuple[str, ...]) -> Figure | None:
         plots = []
         for column, lines in self.columns.items():
-            quartiles = [line for name in _QUARTILES for line in lines if line.statistic == name]
+            by_statistic = {line.statistic: line for line in lines}
+            if "median" not in by_statistic:
+                continue
+            quartiles = [by_statistic[name] for name in _QUARTILES]
             rows = []
-            for place, group in zip(places, series, strict=True):
-                figures = [line.cells[place].estimate for line in quartiles]
-                if figures and all(figures):
-                    rows.append((group, (Mark(*(each.value for each in figures if each)),)))  # type: ignore[arg-type]
+            for index, group in zip(indices, series, strict=True):
+                median, lower, upper = (line.cells[index].estimate for line in quartiles)
+                if median and lower and upper:
+                    rows.append((group, (Mark(median.value, lower.value, upper.value),)))
             if rows:
                 is_date = any(isinstance(cell.value, str) for cell in quartiles[0].cells)
                 axis = Axis(self.names.with_unit(column), "date" if is_date else "linear")
@@ -142,10 +149,9 @@ class TableOne:
             yield from (self._count_row(line.level, f"{label}: {line.level}, n (%)", line) for line in lines)
             return
         yield Row(self.names.with_unit(column))
-        yield self._mean_row(column, by_statistic["mean"], by_statistic.get("standard deviation"))
-        yield self._median_row(
-            column, [by_statistic[name] for name in _QUARTILES], by_statistic.get("standard deviation")
-        )
+        deviations = by_statistic.get("standard deviation")
+        yield self._mean_row(column, by_statistic["mean"], deviations)
+        yield self._median_row(column, [by_statistic[name] for name in _QUARTILES], deviations)
         if "missing" in by_statistic:
             yield self._count_row("Missing, n (%)", f"{label}: missing, n (%)", by_statistic["missing"])
 
@@ -166,32 +172,41 @@ class TableOne:
             days = ""
             if any(isinstance(cell.value, str) for cell in means.cells):
                 days = " days"
-            cells = [
-                mean if sd.value is None else f"{mean} ({_format_cell(sd, decimals)}{days})"
-                for mean, sd in zip(cells, deviations.cells, strict=True)
-            ]
-        return self._number_row(column, "Mean" if deviations is None else "Mean (SD)", cells, [means])
+            for index, sd in enumerate(deviations.cells):
+                if sd.value is not None:
+                    cells[index] += f" ({_format_cell(sd, decimals)}{days})"
+        label = "Mean" if deviations is None else "Mean (SD)"
+        return self._number_row(column, label, cells, [means])
 
     def _median_row(self, column: str, quartiles: Sequence[Line], deviations: Line | None) -> Row:
         decimals = self._choose_decimals(quartiles, deviations)
-        values = [cell.value for line in quartiles for cell in line.cells if isinstance(cell.value, float)]
+        values = [cell.value for cell in _list_cells(quartiles) if isinstance(cell.value, float)]
         if decimals is not None and all(round(value, decimals) == round(value) for value in values):
             decimals = min(decimals, 0)
         cells = []
         for group in zip(*(line.cells for line in quartiles), strict=True):
             median, lower, upper = (_format_cell(cell, decimals) for cell in group)
-            cells.append(median if lower == upper == NOT_GIVEN else f"{median} ({lower} to {upper})")
+            if lower == upper == NOT_GIVEN:
+                cells.append(median)
+            else:
+                cells.append(f"{median} ({lower} to {upper})")
         return self._number_row(column, "Median (IQR)", cells, quartiles)
 
     def _number_row(self, column: str, label: str, cells: list[str], lines: Sequence[Line]) -> Row:
         if self.is_noised:
-            is_date = any(isinstance(cell.value, str) for line in lines for cell in line.cells)
-            unit = "days" if is_date else self.names.unit(column) or ""
-            has_figures = any(cell.value is not None for line in lines for cell in line.cells)
-            cells = [*cells, f"±{format_margin(_widest_margin(lines))} {unit}".strip() if has_figures else NOT_GIVEN]
+            cells = [*cells, self._format_widest_margin(column, _list_cells(lines))]
         cells = [*cells, *self._format_difference(lines[0])]
         full_label = f"{self.names.with_unit(column)}: {label[0].lower()}{label[1:]}"
         return Row(label, tuple(cells), is_indented=True, full_label=full_label)
+
+    def _format_widest_margin(self, column: str, cells: Sequence[Cell]) -> str:
+        margins = [margin_of(cell.estimate) for cell in cells if cell.estimate]
+        if not margins:
+            return NOT_GIVEN
+        unit = self.names.unit(column) or ""
+        if any(isinstance(cell.value, str) for cell in cells):
+            unit = "days"
+        return f"±{format_margin(max(margins))} {unit}".strip()
 
     def _format_difference(self, line: Line) -> list[str]:
         if not self.differences:
@@ -202,17 +217,16 @@ class TableOne:
         return [NOT_GIVEN if difference is None else format_number(difference, 2)]
 
     def _choose_decimals(self, lines: Sequence[Line], deviations: Line | None) -> int | None:
-        """Return the second digit of the standard deviation; None if each figure has a margin of its own."""
-        largest = max((abs(cell.estimate.value) for line in lines for cell in line.cells if cell.estimate), default=1.0)
+        """Return the decimals that show two digits of the standard deviation; None if margins decide the rounding."""
         if self.is_noised:
             return None
+        spreads = []
         if deviations:
-            spreads = [cell.value for cell in deviations.cells if isinstance(cell.value, float)]
-        else:
-            spreads = []
-        spread = min(filter(None, spreads), default=0.0)
-        if not spread:
+            spreads = [cell.value for cell in deviations.cells if isinstance(cell.value, float) and cell.value]
+        if not spreads:
+            largest = max((abs(cell.estimate.value) for cell in _list_cells(lines) if cell.estimate), default=1.0)
             return max(decimals_for(largest, 3), 0)
+        spread = min(spreads)
         if 10 <= spread < 100:
             return 1
         return max(decimals_for(spread, 2), 0)
@@ -222,7 +236,7 @@ class TableOne:
             notes = ["The figures are exact. IQR, interquartile range; SD, standard deviation."]
             if self.differences:
                 first, second = (
-                    self.name_group(self.baseline.groups[place]) for place in find_compared_groups(self.baseline)
+                    self.name_group(self.baseline.groups[index]) for index in find_compared_groups(self.baseline)
                 )
                 notes.append(f"SMD, standardised mean difference: “{second}” less “{first}”.")
             return tuple(notes)
@@ -241,8 +255,8 @@ class TableOne:
         return tuple(notes)
 
 
-def _widest_margin(lines: Sequence[Line]) -> float:
-    return max((margin_of(cell.estimate) for line in lines for cell in line.cells if cell.estimate), default=0.0)
+def _list_cells(lines: Sequence[Line]) -> list[Cell]:
+    return [cell for line in lines for cell in line.cells]
 
 
 def _format_level(cell: Cell, size: Estimate | None) -> str:
@@ -252,7 +266,8 @@ def _format_level(cell: Cell, size: Estimate | None) -> str:
         return NOT_GIVEN
     most = math.inf
     if size is not None:
-        most = round_count(size) if size.ends[0] >= 0.5 else size.ends[1]
+        size_low, size_high = size.ends
+        most = round_count(size) if size_low >= 0.5 else size_high
     text = format_count(count, most=most)
     if share is None:
         return text

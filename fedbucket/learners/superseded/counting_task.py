@@ -1,4 +1,4 @@
-"""The task `task = "statistics"`: one round of it counts in which bins all rows are.
+"""The task `task = "statistics"`, whose single round counts the rows in every bin.
 
 The model is the vector of all counts. A row's gradient is 1 in each of its bins and 0 elsewhere, so that one step over
 all rows, with the number of all declared rows as its rate, adds the rows up. Clipping and noise are those of any round.
@@ -10,7 +10,7 @@ from torch.utils.data import Dataset, TensorDataset
 from fedbucket.learners.superseded.fixed_histograms import row_bins, total
 from fedbucket.protocol.settings import Table
 
-TABLE: Table  # the agreed [table], which is there before this file is run
+TABLE: Table  # the agreed [table], which the loader sets before it runs this file
 
 
 class Counts(torch.nn.Module):

@@ -18,18 +18,19 @@ from fedbucket.learners.evaluation.figures import SHARES, Evaluation
 from fedbucket.learners.evaluation.risk_bins import RiskBins
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import RiskCounts
+from fedbucket.learners.evaluation.state import EvaluationState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.ranges import pad
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-MOMENTS = 4  # of a regression: rows, deviations from the centre, their squares, and squared errors
+MOMENTS = 4  # a regression sums rows, deviations from the centre, their squares, and squared errors
 
 _EDGES = 31
 _FEWEST_BINS = 4
 _LOGITS = np.linspace(-10, 10, 21)
-_SIZES = 2.0 ** (np.arange(_EDGES) / 2 - 4)  # of an error, in standard deviations of the target
+_SIZES = 2.0 ** (np.arange(_EDGES) / 2 - 4)  # the edges for errors, in standard deviations of the target
 
 
 class FirstEvaluationSums:
@@ -56,7 +57,7 @@ class FirstEvaluationSums:
     def sum_rows(self, index: int, state: State, rows: Columns) -> Floats:
         """Return the sum of evaluation round `index`, 0 or 1."""
         scores = AdditiveModel.from_state(self._table, state).scores(rows.values)
-        edges = np.sort(state["evaluation.edges"])
+        edges = np.sort(EvaluationState(state).edges)
         targets = rows.values[self._table.target]
         if self._table.classes:
             return self._histograms(class_probabilities(scores), targets, edges, rows.weights)
@@ -65,7 +66,7 @@ class FirstEvaluationSums:
         if index == 0:
             bins = np.searchsorted(edges, np.maximum(np.abs(errors), np.abs(deviations)))
             return np.bincount(bins, rows.weights, self.size).astype(np.float64)
-        threshold = max(float(state["evaluation.threshold"][0]), 1e-6)
+        threshold = max(EvaluationState(state).threshold, 1e-6)
         deviations = np.clip(deviations / threshold, -1, 1)
         errors = np.clip(errors / threshold, -1, 1)
         moments = np.array([np.ones(len(rows)), deviations, deviations**2, errors**2]) @ rows.weights
@@ -75,22 +76,27 @@ class FirstEvaluationSums:
         """Return the result of evaluation round `index`, and after the first one what the second needs."""
         if not self._table.classes and index == 0:
             return {"evaluation.threshold": np.array([_threshold(total.values, total.noise_sd)])}
-        scale = math.sqrt(self._outputs if self._table.classes else MOMENTS)
-        counts = scale * (total.values.reshape(self._shape) if self._table.classes else total.values[:MOMENTS])
-        result = {
-            "evaluation.counted_at": state["evaluation.edges"],
+        if self._table.classes:
+            scale = math.sqrt(self._outputs)
+            counts = scale * total.values.reshape(self._shape)
+        else:
+            scale = math.sqrt(MOMENTS)
+            counts = scale * total.values[:MOMENTS]
+        updates = {
+            "evaluation.counted_at": EvaluationState(state).edges,
             "evaluation.counts": counts,
             "evaluation.noise_sd": np.array([scale * total.noise_sd]),
             "evaluation.completed": np.ones(1),
         }
         if index:
-            return result
-        return result | {"evaluation.edges": _next_edges(counts, scale * total.noise_sd)}
+            return updates
+        return updates | {"evaluation.edges": _next_edges(counts, scale * total.noise_sd)}
 
     def _histograms(self, probabilities: Floats, classes: np.ndarray, edges: Floats, weights: Floats) -> Floats:
         parts = []
-        for own in range(probabilities.shape[1] - self._outputs, probabilities.shape[1]):
-            bins = np.searchsorted(edges, probabilities[:, own], "right") + (_EDGES + 1) * (classes == own)
+        for scored_class in range(probabilities.shape[1] - self._outputs, probabilities.shape[1]):
+            bins = np.searchsorted(edges, probabilities[:, scored_class], "right")
+            bins[classes == scored_class] += _EDGES + 1  # the second histogram
             parts.append(np.bincount(bins, weights, 2 * (_EDGES + 1)))
         return np.concatenate(parts) / math.sqrt(self._outputs)
 
@@ -107,12 +113,17 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     limits = np.concatenate([[_LOGITS[0] - 1], _LOGITS, [_LOGITS[-1] + 1]])
     rows = counts.sum(axis=(0, 1))
     noise = noise_sd * math.sqrt(2 * len(counts))
-    rows = np.where((rows > 2.5 * noise) | (rows == rows.max()), np.abs(rows), 0.0) + 1e-9
+    is_occupied = (rows > 2.5 * noise) | (rows == rows.max())
+    rows = np.where(is_occupied, np.abs(rows), 0.0) + 1e-9
     positives = rows * _expit((limits[1:] + limits[:-1]) / 2)  # as the model expects them: their counts are too noisy
-    measure = np.append(0.0, np.cumsum(positives / positives.sum() + (rows - positives) / (rows - positives).sum())) / 2
+    negatives = rows - positives
+    balanced_cdf = np.append(0.0, np.cumsum(positives / positives.sum() + negatives / negatives.sum())) / 2
+
     later_noise = noise_sd * math.sqrt(SHARES[0] / SHARES[1])
-    bins = int(np.clip(math.sqrt(rows.sum() / len(counts) / (3 * later_noise + 1)), _FEWEST_BINS, _EDGES + 1))
-    return pad(_expit(np.interp(np.arange(1, bins) / bins, measure, limits)), _EDGES)
+    rows_per_noise = rows.sum() / len(counts) / (3 * later_noise + 1)
+    bins = int(np.clip(math.sqrt(rows_per_noise), _FEWEST_BINS, _EDGES + 1))
+    edge_logits = np.interp(np.arange(1, bins) / bins, balanced_cdf, limits)
+    return pad(_expit(edge_logits), _EDGES)
 
 
 def _threshold(counts: Floats, noise_sd: float) -> float:
@@ -129,10 +140,10 @@ def _expit(logits: Floats) -> Floats:
 
 def read_first_evaluation(table: Table, state: State) -> Evaluation:
     """Return the evaluation of sums that measured neither the positions within bins nor the clipped rows."""
-    counts = state["evaluation.counts"]
-    noise_sd = float(state["evaluation.noise_sd"][0])
+    stored = EvaluationState(state)
     if table.classes:
-        edges, counts = used_bins(state["evaluation.counted_at"], counts)
-        return evaluate_risks(RiskCounts(RiskBins(edges), counts, noise_sd))
-    moments = ErrorMoments(np.append(counts, 0.0), np.append(np.full(len(counts), noise_sd), 0.0), limit=0.0)
-    return evaluate_errors(moments)
+        edges, counts = used_bins(stored.counted_edges, stored.counts)
+        return evaluate_risks(RiskCounts(RiskBins(edges), counts, stored.noise_sd))
+    sums = np.append(stored.counts, 0.0)  # as if no row had been clipped
+    noise_sds = np.append(np.full(len(stored.counts), stored.noise_sd), 0.0)
+    return evaluate_errors(ErrorMoments(sums, noise_sds, limit=0.0))

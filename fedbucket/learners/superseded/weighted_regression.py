@@ -14,10 +14,19 @@ import numpy as np
 from fedbucket.learners.regression import families
 from fedbucket.learners.regression.design import Design, packed_size, unpack_symmetric
 from fedbucket.learners.regression.life_table import LifeTable
+from fedbucket.learners.regression.state import FitCounts
 from fedbucket.learners.regression.status import Status, model_tensors
 from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
 from fedbucket.learners.sums.ranges import RangeFinder
-from fedbucket.learners.superseded.weighted_sums import CAPS, GRAM_SHARE, PIECE_SCALE, TOTAL_SHARE, Parts, PrivateSums
+from fedbucket.learners.superseded.weighted_sums import (
+    CAPS,
+    GRAM_SHARE,
+    PIECE_SCALE,
+    TOTAL_SHARE,
+    Parts,
+    PrivateSums,
+    WeightedState,
+)
 from fedbucket.protocol.sums import FIT, SumRound
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
@@ -32,10 +41,10 @@ _INFORMATION = 0.17
 _SCORES = 0.57
 _MEAT = 0.05
 _DISPERSION = 0.02  # out of the scores' share, for the Gaussian family
-_LARGEST_TRACE = 1.1  # of a usual row's information. The cap is the geometric mean of this and the expected trace
+_LARGEST_TRACE = 1.1  # bounds a usual row's information. The cap is the geometric mean of this and the expected trace
 _RIDGE = 3.0  # per standard deviation of the study's noise: the shrinkage of a fit that has no intervals
-_PIECE_RIDGE = 1.0  # likewise, of the intervals' deviations from their common hazard
-_LEAST_GAIN = 0.15  # of an early step
+_PIECE_RIDGE = 1.0  # the same penalty for the intervals' deviations from their common hazard
+_LEAST_GAIN = 0.15  # an early step keeps at least this share of its length
 _LONGEST_STEP = 1.5  # root mean square of an early step's change to the linear predictors
 # The root mean square noise in the linear predictors, up to which a log link is linear enough for the intervals.
 _LARGEST_BLUR = {"poisson": 0.15, None: 0.15}
@@ -48,45 +57,46 @@ class PrivateLearner(SumLearner):
         super().__init__(study)
         self._table = study.table
         self._design = Design(study.table)
-        self._sums, self._terms = PrivateSums(self._design), len(self._design.terms)
+        self._sums = PrivateSums(self._design)
+        self._terms = len(self._design.terms)
         unscaled = {name: self._design.numbers[name] for name in study.table.unscaled}
         self._ranges = RangeFinder(study, unscaled, _RANGES)
         self._first_fit = study.table.range_rounds + 1
-        self._early = study.rounds // 2
+        self._early_rounds = study.rounds // 2
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        ranges = [SumRound("ranges", self._ranges.size, each) for each in self._ranges.shares[: self._first_fit - 1]]
+        ranges = [SumRound("ranges", self._ranges.size, share) for share in self._ranges.shares[: self._first_fit - 1]]
         if self._table.survival:
             curves = [SumRound("curves", LifeTable(self._table).size, _CURVES)]
         else:
             curves = []
-        rest = 1 - sum(each.share for each in (*ranges, *curves))
-        fits = [SumRound(FIT, sum(each.sizes(self._sums.parameters)), rest * sum(each)) for each in self._budgets]
+        rest = 1 - sum(planned.share for planned in (*ranges, *curves))
+        fits = [SumRound(FIT, sum(parts.sizes(self._sums.parameters)), rest * sum(parts)) for parts in self._budgets]
         return (*ranges, SumRound("gram", packed_size(self._terms) + 3, rest * _GRAM), *fits, *curves)
 
     @cached_property
     def _budgets(self) -> list[Parts]:
         """Each fitting round's parts, as shares of the budget that ranges and curves leave."""
-        measured = range(0, self._early, 2)
-        late = self.study.rounds - self._early
-        budgets = [
-            Parts(_EARLY_SCORES / self._early, _EARLY_INFORMATION / len(measured) * (index in measured))
-            for index in range(self._early)
-        ]
-        dispersion = _DISPERSION * (self._table.family == "gaussian")
-        score = (_SCORES - dispersion) / late
-        return [
-            *budgets,
-            Parts(score, _INFORMATION),
-            *[Parts(score)] * (late - 2),
-            Parts(score, 0.0, _MEAT, dispersion),
-        ]
+        information_rounds = range(0, self._early_rounds, 2)
+        budgets = []
+        for index in range(self._early_rounds):
+            information = 0.0
+            if index in information_rounds:
+                information = _EARLY_INFORMATION / len(information_rounds)
+            budgets.append(Parts(_EARLY_SCORES / self._early_rounds, information))
+
+        late_rounds = self.study.rounds - self._early_rounds
+        dispersion = _DISPERSION if self._table.family == "gaussian" else 0.0
+        score = (_SCORES - dispersion) / late_rounds
+        budgets.append(Parts(score, information=_INFORMATION))
+        budgets += [Parts(score)] * (late_rounds - 2)
+        budgets.append(Parts(score, meat=_MEAT, dispersion=dispersion))
+        return budgets
 
     def initial_state(self) -> State:
-        """`fit.late` counts the averaged aims, and has their summed noise variance and their least coverage."""
         size = self._sums.parameters
-        own = {
+        fit_tensors = {
             "fit.whitening": np.eye(self._terms) / self._sums.typical_norm,
             "fit.weights": np.zeros(size),
             "fit.cap": np.ones(1),
@@ -94,7 +104,7 @@ class PrivateLearner(SumLearner):
             "fit.verdict": np.array([float(Status.INCOMPLETE)]),
             "fit.late": np.array([0.0, 0.0, 1.0]),
         }
-        tensors = model_tensors(self._design, is_noised=True) | self._sums.target_state() | own
+        tensors = model_tensors(self._design, is_noised=True) | self._sums.target_state() | fit_tensors
         return tensors | dict(self._ranges.initial_state())
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
@@ -126,38 +136,45 @@ class PrivateLearner(SumLearner):
 
     def _standardise(self, state: State) -> State:
         """Return the state with each learned column's median as its centre, and a spread as its scale."""
-        centres = state["design.centres"].copy()
-        scales = state["design.scales"].copy()
+        centres = WeightedState(state).centres.copy()
+        scales = WeightedState(state).scales.copy()
         for name, distribution in self._ranges.distributions(state).items():
             least, low, median, high, most = distribution.quantiles(np.array([0.025, 0.16, 0.5, 0.84, 0.975]))
-            place = list(self._design.numbers).index(name)
-            centres[place], scales[place] = median, max((high - low) / 2, (most - least) / 6, abs(median) / 100)
+            index = list(self._design.numbers).index(name)
+            centres[index] = median
+            scales[index] = max((high - low) / 2, (most - least) / 6, abs(median) / 100)
         return {**state, "design.centres": centres, "design.scales": scales}
 
     def _start(self, state: State, total: Total) -> State:
         """Return the whitening that gives rows a norm of about 1, and the fit of the intercept alone."""
         gram = unpack_symmetric(total.values[:-3], self._terms) / np.sqrt(GRAM_SHARE)
-        counted, response, exposure = total.values[-3:] / np.sqrt(TOTAL_SHARE)
+        counted_rows, response, exposure = total.values[-3:] / np.sqrt(TOTAL_SHARE)
         noise_sd = total.noise_sd / np.sqrt(TOTAL_SHARE)
-        rows = max(counted, 3 * noise_sd, 1.0)
-        values, vectors = np.linalg.eigh(gram)
-        values = _denoise(values, _spectral_norm(total.noise_sd / np.sqrt(GRAM_SHARE), self._terms)) + 1e-9 * rows
-        variances = values * self._sums.typical_norm**2 / rows
-        whitening = vectors / np.sqrt(variances * self._terms) @ vectors.T
+        rows = max(counted_rows, 3 * noise_sd, 1.0)
+
+        eigenvalues, eigenvectors = np.linalg.eigh(gram)
+        noise_norm = _spectral_norm(total.noise_sd / np.sqrt(GRAM_SHARE), self._terms)
+        eigenvalues = _denoise(eigenvalues, noise_norm) + 1e-9 * rows
+        variances = eigenvalues * self._sums.typical_norm**2 / rows
+        whitening = eigenvectors / np.sqrt(variances * self._terms) @ eigenvectors.T
+
         intercept, mean = self._fit_intercept(state, response, max(exposure, noise_sd, 1e-9), rows, noise_sd)
         weights = np.zeros(self._sums.parameters)
         weights[: self._terms] = np.linalg.solve(whitening, intercept * np.eye(self._terms)[0])
+
         family = self._table.family
         if family is None:
             trace = float(np.exp(min(intercept, 0)))
         else:
             trace = float((families.variance_of(family, mean) / self._sums.largest_residual(mean))[0])
+        family_factor = 0.5 if family == "binomial" else 1
+        _, largest_response = self._sums.response_range
         return {
             "fit.whitening": whitening,
             "fit.weights": weights,
-            "fit.cap": np.clip(np.sqrt([trace * _LARGEST_TRACE * (0.5 if family == "binomial" else 1)]), *CAPS),
+            "fit.cap": np.clip(np.sqrt([trace * _LARGEST_TRACE * family_factor]), *CAPS),
             "fit.information": np.eye(self._sums.parameters) * rows * trace / self._terms,
-            "model.counts": np.array([counted, response * self._sums.response_range[1], 0.0, 0.0]),
+            "model.counts": np.array(FitCounts(counted_rows, responses=response * largest_response)),
         }
 
     def _fit_intercept(
@@ -175,31 +192,36 @@ class PrivateLearner(SumLearner):
 
     def _fit(self, round_: int, state: State, total: Total) -> State:
         parts = self._parts(round_)
-        whole = total.extrapolated
+        full_total = total.extrapolated
         size = self._sums.parameters
-        pieces = np.split(whole.values, np.cumsum(parts.sizes(size))[:-1])
+        pieces = np.split(full_total.values, np.cumsum(parts.sizes(size))[:-1])
         score, information, meat, dispersion = (
-            each / np.sqrt(share or 1) for each, share in zip(pieces, parts, strict=True)
+            piece / np.sqrt(share or 1) for piece, share in zip(pieces, parts, strict=True)
         )
-        is_late = round_ - self._first_fit >= self._early
+        is_late = round_ - self._first_fit >= self._early_rounds
         state = dict(state)
         if parts.information:
-            state |= self._measure(state, information, whole.noise_sd / np.sqrt(parts.information), is_late)
-        penalty = self._penalty(state)
-        weights = state["fit.weights"]
-        inverse = np.linalg.pinv(state["fit.information"] + penalty, hermitian=True)
-        step = inverse @ (score - penalty @ weights)
-        score_sd = whole.noise_sd / np.sqrt(parts.score)
+            state |= self._measure(state, information, full_total.noise_sd / np.sqrt(parts.information), is_late)
+
+        fit = WeightedState(state)
+        penalty = self._penalty(fit)
+        inverse = np.linalg.pinv(fit.information + penalty, hermitian=True)
+        penalized_score = score - penalty @ fit.weights
+        step = inverse @ penalized_score
+        score_sd = full_total.noise_sd / np.sqrt(parts.score)
         if not is_late:
-            return state | {"fit.weights": weights + self._damp(step, score - penalty @ weights, score_sd)}
-        aims, variance, coverage = state["fit.late"] + [1, score_sd**2, 0]
+            return state | {"fit.weights": fit.weights + self._damp(step, penalized_score, score_sd)}
+
+        # The weights become the running mean of the points that the late steps aim at.
+        late_rounds = fit.late_rounds + 1
+        noise_variance = fit.late_noise_variance + score_sd**2
         state |= {
-            "fit.weights": weights + step / aims,
-            "fit.late": np.array([aims, variance, min(coverage, total.coverage)]),
+            "fit.weights": fit.weights + step / late_rounds,
+            "fit.late": np.array([late_rounds, noise_variance, min(fit.late_coverage, total.coverage)]),
         }
         if parts.meat:
             if parts.dispersion:
-                scale = _estimate_dispersion(dispersion, whole.noise_sd / np.sqrt(parts.dispersion))
+                scale = _estimate_dispersion(dispersion, full_total.noise_sd / np.sqrt(parts.dispersion))
             else:
                 scale = 1.0
             state |= self._conclude(state, np.asarray(inverse), scale * unpack_symmetric(meat, size), step, score_sd)
@@ -207,34 +229,38 @@ class PrivateLearner(SumLearner):
 
     def _damp(self, step: Floats, score: Floats, score_sd: float) -> Floats:
         """Return an early step, shortened by the share of the score that is noise (James and Stein), and limited."""
-        step = step * max(_LEAST_GAIN, 1 - len(score) * score_sd**2 / max(float(score @ score), 1e-300))
-        return step / max(1.0, float(np.linalg.norm(step) / np.sqrt(self._terms)) / _LONGEST_STEP)
+        noise_share = len(score) * score_sd**2 / max(float(score @ score), 1e-300)
+        step = step * max(_LEAST_GAIN, 1 - noise_share)
+        length = float(np.linalg.norm(step) / np.sqrt(self._terms))
+        return step / max(1.0, length / _LONGEST_STEP)
 
     def _measure(self, state: State, packed: Floats, noise_sd: float, is_late: bool) -> dict[str, Floats]:
         """Return the information with its eigenvalues kept above the noise and, late, whether it supports intervals."""
-        cap = state["fit.cap"][0]
+        cap = WeightedState(state).cap
         size = self._sums.parameters
         measured = cap * unpack_symmetric(packed, size)
-        loudness = _spectral_norm(cap * noise_sd, size)
-        values, vectors = np.linalg.eigh(measured)
-        if is_late:
-            kept = np.maximum(values, loudness / 2)
-        else:
-            kept = np.maximum(values, 0) + loudness / 2
-        found = {"fit.information": vectors * kept @ vectors.T}
-        if is_late:
-            is_clear = np.linalg.eigvalsh(measured[: self._terms, : self._terms])[0] > _spectral_norm(
-                cap * noise_sd, self._terms
-            )
-            found["fit.verdict"] = np.array([float(Status.CONVERGED if is_clear else Status.TOO_NOISY)])
-        return found
+        noise_norm = _spectral_norm(cap * noise_sd, size)
+        eigenvalues, eigenvectors = np.linalg.eigh(measured)
+        if not is_late:
+            eigenvalues = np.maximum(eigenvalues, 0) + noise_norm / 2
+            return {"fit.information": eigenvectors * eigenvalues @ eigenvectors.T}
 
-    def _penalty(self, state: State) -> Floats:
+        eigenvalues = np.maximum(eigenvalues, noise_norm / 2)
+        smallest_eigenvalue = np.linalg.eigvalsh(measured[: self._terms, : self._terms])[0]
+        is_clear = smallest_eigenvalue > _spectral_norm(cap * noise_sd, self._terms)
+        verdict = Status.CONVERGED if is_clear else Status.TOO_NOISY
+        return {
+            "fit.information": eigenvectors * eigenvalues @ eigenvectors.T,
+            "fit.verdict": np.array([float(verdict)]),
+        }
+
+    def _penalty(self, fit: WeightedState) -> Floats:
         """Return the penalty on the weights. Beyond the agreed ridge, only fits without intervals are shrunk."""
-        is_clear = state["fit.verdict"][0] == Status.CONVERGED
-        ridge = self._table.regression.ridge + _RIDGE * self.study.noise_sd * (not is_clear)
+        ridge = self._table.regression.ridge
+        if fit.verdict != Status.CONVERGED:
+            ridge += _RIDGE * self.study.noise_sd
         penalty = np.eye(self._sums.parameters) * _PIECE_RIDGE * PIECE_SCALE**2 * (1 + self.study.noise_sd)
-        slopes = state["fit.whitening"][1:]
+        slopes = fit.whitening[1:]
         penalty[: self._terms, : self._terms] = ridge * slopes.T @ slopes
         return penalty
 
@@ -242,32 +268,42 @@ class PrivateLearner(SumLearner):
         self, state: State, inverse: Floats, meat: Floats, step: Floats, score_sd: float
     ) -> dict[str, Floats]:
         """Return the covariance and the status. A last step far beyond its noise shows that the fit has not settled."""
-        aims, variance, coverage = state["fit.late"]
-        values, vectors = np.linalg.eigh(meat * state["fit.cap"] / self._sums.least_bound / coverage)
-        spread = vectors * (np.maximum(values, 0) + variance / aims**2) @ vectors.T
-        standardise = state["fit.whitening"] @ inverse[: self._terms]
-        covariance = standardise @ spread @ standardise.T
-        last = np.abs(state["fit.whitening"] @ step[: self._terms])
-        status = state["fit.verdict"]
-        allowed = np.sqrt(np.diag(covariance)) + 6 * score_sd * np.linalg.norm(standardise, axis=1)
-        if status[0] == Status.CONVERGED and (last > allowed).any():
-            status = np.array([float(Status.UNSETTLED)])
-        blur = np.sqrt(variance / self._terms) / aims * np.linalg.norm(inverse[: self._terms, : self._terms])
+        fit = WeightedState(state)
+        eigenvalues, eigenvectors = np.linalg.eigh(meat * fit.cap / self._sums.least_bound / fit.late_coverage)
+        noise_variance = fit.late_noise_variance / fit.late_rounds**2
+        score_covariance = eigenvectors * (np.maximum(eigenvalues, 0) + noise_variance) @ eigenvectors.T
+        bread = fit.whitening @ inverse[: self._terms]
+        covariance = bread @ score_covariance @ bread.T
+
+        last_step = np.abs(fit.whitening @ step[: self._terms])
+        allowed_step = np.sqrt(np.diag(covariance)) + 6 * score_sd * np.linalg.norm(bread, axis=1)
+        status = fit.verdict
+        if status == Status.CONVERGED:
+            if (last_step > allowed_step).any():
+                status = Status.UNSETTLED
+            elif self._estimate_blur(fit, inverse) > _LARGEST_BLUR.get(self._table.family, np.inf):
+                status = Status.TOO_NOISY
+        return {"model.covariance": covariance, "model.status": np.array([float(status)])}
+
+    def _estimate_blur(self, fit: WeightedState, inverse: Floats) -> float:
+        """Return the root mean square of the noise in the linear predictors."""
+        inverse_norm = np.linalg.norm(inverse[: self._terms, : self._terms])
+        blur = np.sqrt(fit.late_noise_variance / self._terms) / fit.late_rounds * inverse_norm
         if self._table.family == "poisson":  # from the total count too, which lucky noise cannot flatter as much
-            signal = max(state["model.counts"][1] / self._sums.response_range[1], 1e-9)
-            blur = max(blur, np.sqrt(variance) / aims * self._terms / signal)
-        if status[0] == Status.CONVERGED and blur > _LARGEST_BLUR.get(self._table.family, np.inf):
-            status = np.array([float(Status.TOO_NOISY)])
-        return {"model.covariance": covariance, "model.status": status}
+            _, largest_response = self._sums.response_range
+            signal = max(fit.counts.responses / largest_response, 1e-9)
+            blur = max(blur, np.sqrt(fit.late_noise_variance) / fit.late_rounds * self._terms / signal)
+        return float(blur)
 
     def _publish(self, state: State) -> dict[str, Floats]:
-        weights = state["fit.weights"]
-        found = {"model.coefficients": state["fit.whitening"] @ weights[: self._terms]}
-        if state["model.status"][0] == Status.NOT_CONVERGED:
-            found["model.status"] = np.array([float(Status.INCOMPLETE)])
+        fit = WeightedState(state)
+        term_weights, piece_weights = np.split(fit.weights, [self._terms])
+        updates = {"model.coefficients": fit.whitening @ term_weights}
+        if fit.status == Status.NOT_CONVERGED:
+            updates["model.status"] = np.array([float(Status.INCOMPLETE)])
         if self._table.survival is not None:
-            found["model.log_hazards"] = PIECE_SCALE * weights[self._terms :] - np.log(self._table.survival.grid[-1])
-        return found
+            updates["model.log_hazards"] = PIECE_SCALE * piece_weights - np.log(self._table.survival.grid[-1])
+        return updates
 
 
 def _spectral_norm(noise_sd: float, size: int) -> float:
@@ -275,14 +311,16 @@ def _spectral_norm(noise_sd: float, size: int) -> float:
     return noise_sd * float(np.sqrt(2 * size))
 
 
-def _denoise(values: Floats, loudness: float) -> Floats:
+def _denoise(values: Floats, noise_norm: float) -> Floats:
     """Return a noised matrix's eigenvalues, with those inside the noise replaced by an equal part of the trace."""
-    is_clear = values > loudness
-    clear = (values + np.sqrt(np.maximum(values**2 - loudness**2, 0))) / 2 * is_clear
+    is_clear = values > noise_norm
+    debiased = (values + np.sqrt(np.maximum(values**2 - noise_norm**2, 0))) / 2
+    clear = np.where(is_clear, debiased, 0.0)
     rest = (values.sum() - clear.sum()) / max(np.count_nonzero(~is_clear), 1)
-    return np.where(is_clear, clear, np.clip(rest, loudness / 40, loudness / 2))
+    return np.where(is_clear, clear, np.clip(rest, noise_norm / 40, noise_norm / 2))
 
 
 def _estimate_dispersion(sums: Floats, noise_sd: float) -> float:
     """Return the residual variance, with one standard deviation of its noise added to stay on the safe side."""
-    return float((max(sums[0], 0) + noise_sd) / max(sums[1], noise_sd, 1e-9))
+    squared_scores, expected_squares = sums
+    return float((max(squared_scores, 0) + noise_sd) / max(expected_squares, noise_sd, 1e-9))

@@ -15,14 +15,30 @@ import numpy as np
 from fedbucket.learners.regression import families
 from fedbucket.learners.regression.design import pack_symmetric, packed_size
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
+from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.sums.learner import State
+from fedbucket.learners.sums.state_view import Scalar, Tensor
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-PIECE_SCALE = 0.5  # of an interval's indicator beside the whitened inputs, whose norm is about 1
-GRAM_SHARE, TOTAL_SHARE = 0.7, 0.1  # of the first round: for the Gram matrix, and for each of three totals
+PIECE_SCALE = 0.5  # the value of an interval's indicator beside the whitened inputs, whose norm is about 1
+GRAM_SHARE = 0.7  # the Gram matrix's share of the first round
+TOTAL_SHARE = 0.1  # the share of each of that round's three totals
 CAPS = (1e-4, 4.0)  # the least and the largest trace that the parent may allow a row's information
-_LARGEST = 1e12  # of the parent's whitening and coefficients
+_LARGEST = 1e12  # limits the parent's whitening and coefficients
+
+
+class WeightedState(RegressionState):
+    """The state of a private regression of version 1."""
+
+    whitening = Tensor("fit.whitening")  # (terms, terms)
+    weights = Tensor("fit.weights")  # (parameters,): the whitened coefficients, then those of the intervals
+    cap = Scalar("fit.cap")  # bounds the trace of one row's information
+    information = Tensor("fit.information")
+    verdict = Scalar("fit.verdict")  # the `Status` that the late measurement of the information supports
+    late_rounds = Scalar("fit.late", 0)
+    late_noise_variance = Scalar("fit.late", 1)  # summed over the late rounds
+    late_coverage = Scalar("fit.late", 2)  # the smallest among them
 
 
 class Parts(NamedTuple):
@@ -84,12 +100,12 @@ class PrivateSums(BoundedResponses):
         if table.survival is not None:
             times = rows.values[table.survival.time]
             end = table.survival.grid[-1]
-            response = response * (times <= end)
+            response = np.where(times <= end, response, 0.0)
             exposure = np.minimum(times, end) / end
         elif table.exposure is not None:
             with np.errstate(over="ignore"):
                 exposure = self.design.values_of(table.exposure, rows.values) / self.exposure_unit(state)
-        totals = [rows.weights @ each for each in (np.ones(len(rows)), response, np.minimum(exposure, 1))]
+        totals = [rows.weights @ values for values in (np.ones(len(rows)), response, np.minimum(exposure, 1))]
         gram = pack_symmetric(matrix.T @ (rows.weights[:, None] * matrix))
         return np.concatenate([np.sqrt(GRAM_SHARE) * gram, np.sqrt(TOTAL_SHARE) * np.array(totals)])
 
@@ -97,34 +113,48 @@ class PrivateSums(BoundedResponses):
         """Return the parts of a fitting round, each scaled by the root of its share."""
         rows = self.design.complete_rows(rows)
         terms = len(self.design.terms)
-        whitening, weights = (np.clip(state[name], -_LARGEST, _LARGEST) for name in ("fit.whitening", "fit.weights"))
+        fit = WeightedState(state)
+        whitening = np.clip(fit.whitening, -_LARGEST, _LARGEST)
+        weights = np.clip(fit.weights, -_LARGEST, _LARGEST)
         inputs = _multiply(self.design.matrix(state, rows.values), whitening)
         linear = _multiply(inputs, weights[:terms, None])[:, 0]
         norms = _norms(inputs)
-        evaluate = self._evaluate_hazards if self.pieces else self._evaluate_glm
-        residuals, variances, most, bounds = evaluate(rows, linear, weights[terms:], np.maximum(norms, 1))
-        squares = np.square(norms) + PIECE_SCALE**2 * bool(self.pieces)
-        cap = float(np.clip(state["fit.cap"][0], *CAPS))
-        bounds = np.maximum(bounds, most * squares / cap)  # so that the row's information is at most the cap, too
+        squares = np.square(norms)
+        floored_norms = np.maximum(norms, 1)
+        if self.pieces:
+            squares += PIECE_SCALE**2
+            evaluated = self._evaluate_hazards(rows, linear, weights[terms:], floored_norms)
+        else:
+            evaluated = self._evaluate_glm(rows, linear, floored_norms)
+        residuals, variances, max_variances, bounds = evaluated
+
+        cap = float(np.clip(fit.cap, *CAPS))
+        bounds = np.maximum(bounds, max_variances * squares / cap)  # so that a row's information is within the cap
         by_piece = PIECE_SCALE * residuals[:, : self.pieces]
         scores = np.column_stack([inputs * residuals.sum(axis=1, keepdims=True), by_piece]) / bounds[:, None]
         information = variances * (rows.weights / bounds / cap)[:, None]
-        sums = [rows.weights @ scores]
-        for share, scaled in (
-            (parts.information, information),
-            (parts.meat, information * (self.least_bound / bounds)[:, None]),
-        ):
-            sums.append(pack_symmetric(self._outer_sum(inputs, scaled)) if share else np.empty(0))
-        spreads = [np.square(_norms(scores)), np.minimum(variances.sum(axis=1) * squares / np.square(bounds), 1)]
-        sums.append(np.array([rows.weights @ each for each in spreads]) / np.sqrt(2))
-        return np.concatenate([np.sqrt(share) * each for share, each in zip(parts, sums, strict=True) if share])
+
+        sums = []
+        if parts.score:
+            sums.append(np.sqrt(parts.score) * (rows.weights @ scores))
+        if parts.information:
+            sums.append(np.sqrt(parts.information) * pack_symmetric(self._outer_sum(inputs, information)))
+        if parts.meat:
+            meat = information * (self.least_bound / bounds)[:, None]
+            sums.append(np.sqrt(parts.meat) * pack_symmetric(self._outer_sum(inputs, meat)))
+        if parts.dispersion:
+            squared_scores = np.square(_norms(scores))
+            expected_squares = np.minimum(variances.sum(axis=1) * squares / np.square(bounds), 1)
+            dispersion = np.array([rows.weights @ squared_scores, rows.weights @ expected_squares]) / np.sqrt(2)
+            sums.append(np.sqrt(parts.dispersion) * dispersion)
+        return np.concatenate(sums)
 
     def largest_residual(self, mean: Floats) -> Floats:
         """Return how far any response can lie from each mean."""
         low, high = self.response_range
         return np.maximum(mean - low, high - mean)
 
-    def _evaluate_glm(self, rows: Columns, linear: Floats, _: Floats, norms: Floats) -> tuple[Floats, ...]:
+    def _evaluate_glm(self, rows: Columns, linear: Floats, norms: Floats) -> tuple[Floats, ...]:
         """Return residuals and variances, shape (n, 1), and for any response a row's largest variance and score."""
         family = self.design.table.family
         assert family is not None
@@ -134,7 +164,7 @@ class PrivateSums(BoundedResponses):
         return residuals[:, None], variances[:, None], variances, norms * self.largest_residual(mean)
 
     def _evaluate_hazards(self, rows: Columns, linear: Floats, pieces: Floats, norms: Floats) -> tuple[Floats, ...]:
-        """Return the same with one column per interval. Time is in units of the whole grid."""
+        """Return the arrays of `_evaluate_glm`, with one column per interval. Time is in units of the whole grid."""
         survival = self.design.table.survival
         assert survival is not None
         ends = np.array([0.0, *survival.grid])
@@ -142,11 +172,12 @@ class PrivateSums(BoundedResponses):
         widths = np.diff(ends)
         rates = families.mean_of("poisson", linear[:, None] + PIECE_SCALE * pieces)
         expected = rates * (np.clip(times - ends[:-1], 0, widths) / ends[-1])
-        events = self.response(rows)[:, None] * (np.maximum(np.searchsorted(ends, times), 1) == np.arange(1, len(ends)))
-        longest = rates * (widths / ends[-1])  # of a row that survives the whole grid
-        most = longest.sum(axis=1)
-        bounds = np.hypot(np.maximum(most, 1) * norms, PIECE_SCALE * np.hypot(1, _norms(longest)))
-        return events - expected, expected, most, bounds
+        last_piece = np.maximum(np.searchsorted(ends, times) - 1, 0)
+        events = np.where(last_piece == np.arange(self.pieces), self.response(rows)[:, None], 0.0)
+        full_hazards = rates * (widths / ends[-1])  # of a row that survives the whole grid
+        max_variances = full_hazards.sum(axis=1)
+        bounds = np.hypot(np.maximum(max_variances, 1) * norms, PIECE_SCALE * np.hypot(1, _norms(full_hazards)))
+        return events - expected, expected, max_variances, bounds
 
     def _outer_sum(self, inputs: Floats, weights: Floats) -> Floats:
         """Return Σ over rows and intervals of weight·aaᵀ, where a is the row with its interval's indicator."""

@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.sums.ranges import within_agreed_range
 from fedbucket.learners.trees.schedule import LARGEST_UPLOAD, OTHER_NUMBERS
+from fedbucket.learners.trees.state import TreesState
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Parsed
@@ -17,9 +18,11 @@ from fedbucket.tables.rows.encoding import Floats
 LARGEST = float(np.finfo(np.float32).max)
 """Pads a column's cuts. No value reaches it."""
 
-_MOST_GRID_BITS, _FEWEST_GRID_BITS = 14, 9  # leading bits of a float32: nine are its sign and exponent
-_SPANS = 256  # into which the occupied cells of a column are joined
-_MOST_ZOOMED = 8192
+_MOST_GRID_BITS = 14  # the grid uses these leading bits of a float32
+_FEWEST_GRID_BITS = 9  # only the sign and the exponent
+_INFINITY_BITS = 0x7F800000  # as an integer, this exceeds every finite positive float32
+_SPANS = 256  # the occupied cells of a column are joined into this many spans
+_MOST_ZOOMED = 8192  # cells per column in the second round
 MOST_NUMBERS = (LARGEST_UPLOAD - OTHER_NUMBERS) >> _FEWEST_GRID_BITS
 """The most numeric and date columns."""
 
@@ -37,12 +40,12 @@ def bin_rows(table: Table, cuts: Floats, rows: Parsed) -> list[NDArray[np.intp]]
         cuts: shape (numeric inputs, bins − 2), each row increasing.
     """
     bins = []
-    own_cuts = iter(cuts)
+    cuts_by_column = iter(cuts)
     for name, column in table.features.items():
         if isinstance(column, Category):
             bins.append(rows[name].astype(np.intp))
         else:
-            bins.append(_count_cuts(next(own_cuts), as_float32(column, rows[name])))
+            bins.append(_count_cuts(next(cuts_by_column), as_float32(column, rows[name])))
     return bins
 
 
@@ -52,8 +55,10 @@ def _count_cuts(cuts: Floats, values: Floats) -> NDArray[np.intp]:
     padded = np.append(cuts, np.full(2**bits - len(cuts), np.inf))
     counts = np.zeros(len(values), np.min_scalar_type(2**bits - 1))
     for bit in reversed(range(bits)):
-        is_below = values < padded[2**bit - 1 :].take(counts)  # never for NaN
-        counts += (~is_below).view(np.uint8) * counts.dtype.type(2**bit)
+        stride = 2**bit
+        is_below = values < padded[stride - 1 :].take(counts)  # compares with padded[counts + stride − 1]
+        advances = (~is_below).view(np.uint8)  # always 1 for NaN
+        counts += advances * counts.dtype.type(stride)
     return np.asarray(np.minimum(counts, len(cuts) + 1), np.intp)
 
 
@@ -61,7 +66,7 @@ class BinFinder:
     """The two rounds, for the numeric inputs and a numeric target, which comes last.
 
     Attributes:
-        grid_size, zoom_size: the numbers in the sum of each round.
+        grid_size, zoom_size: the length of each round's sum.
     """
 
     def __init__(self, table: Table, bins: int) -> None:
@@ -90,7 +95,8 @@ class BinFinder:
 
     def count_in_spans(self, state: State, rows: Parsed) -> Floats:
         """Return the sum of the second round."""
-        return self._count(rows, [self._cells(spans)[0] for spans in state["bins.spans"]], self._zoomed)
+        lower_edges = [lows for lows, _ in map(self._cells, TreesState(state).spans)]
+        return self._count(rows, lower_edges, self._zoomed)
 
     def read_grid(self, total: Floats) -> State:
         """Return the spans of the second round, and coarse bins that serve if that round is void."""
@@ -102,26 +108,28 @@ class BinFinder:
 
     def read_spans(self, state: State, total: Floats) -> State:
         """Return the final bins."""
-        cells = map(self._cells, state["bins.spans"])
+        cells = map(self._cells, TreesState(state).spans)
         by_column = zip(cells, total.reshape(len(self._columns), self._zoomed), strict=True)
         return self._place_bins([(lows, highs, counts[: len(lows)]) for (lows, highs), counts in by_column])
 
     def _count(self, rows: Parsed, lower_edges: list[Floats], size: int) -> Floats:
         counts = np.zeros((len(self._columns), size))
-        for own, (name, column), edges in zip(counts, self._columns.items(), lower_edges, strict=True):
+        for histogram, (name, column), edges in zip(counts, self._columns.items(), lower_edges, strict=True):
             values = np.sort(as_float32(column, rows[name]))
             below = np.searchsorted(values, np.append(edges[1:], np.inf))
-            own[: len(below)] = np.diff(below, prepend=0)
+            histogram[: len(below)] = np.diff(below, prepend=0)
         return counts.ravel()
 
     def _cells(self, spans: Floats) -> tuple[Floats, Floats]:
         """Return the lower and upper edges of the second round's cells. Any spans give increasing lower edges."""
-        parts = np.clip(spans[:, 2], 0, self._zoomed).astype(np.intp)
-        span = np.repeat(np.arange(len(spans)), parts)[: self._zoomed]
-        place = np.arange(len(span)) - (np.cumsum(parts) - parts)[span]
-        width = (spans[span, 1] - spans[span, 0]) / parts[span]
-        lows = np.maximum.accumulate(spans[span, 0] + place * width)
-        return lows, lows + width
+        starts, ends, cell_counts = spans.T
+        parts = np.clip(cell_counts, 0, self._zoomed).astype(np.intp)
+        span_of_cell = np.repeat(np.arange(len(spans)), parts)[: self._zoomed]
+        first_cells = np.cumsum(parts) - parts
+        index_in_span = np.arange(len(span_of_cell)) - first_cells[span_of_cell]
+        widths = (ends[span_of_cell] - starts[span_of_cell]) / parts[span_of_cell]
+        lows = np.maximum.accumulate(starts[span_of_cell] + index_in_span * widths)
+        return lows, lows + widths
 
     def _join_cells(self, counts: Floats) -> Floats:
         """Return the spans of a column. They share the cells by the square root of their rows."""
@@ -131,7 +139,8 @@ class BinFinder:
             groups = np.array_split(occupied, min(_SPANS, len(occupied)))
             shares = np.sqrt([counts[group].sum() for group in groups])
             spans[: len(groups), :2] = [(self._grid[group[0]], self._grid[group[-1] + 1]) for group in groups]
-            spans[: len(groups), 2] = 1 + np.floor((self._zoomed - len(groups) - 1) * shares / shares.sum())
+            spare_cells = self._zoomed - len(groups) - 1
+            spans[: len(groups), 2] = 1 + np.floor(spare_cells * shares / shares.sum())
         return spans
 
     def _place_bins(self, histograms: list[tuple[Floats, Floats, Floats]]) -> State:
@@ -155,15 +164,19 @@ class BinFinder:
 def _make_grid(bits: int) -> Floats:
     """Return the finite float32 values that have only their leading `bits` set, in order."""
     shift = 32 - bits
-    positive = (np.arange(0x7F800000 >> shift, dtype=np.uint32) << shift).view(np.float32).astype(np.float64)
-    return np.concatenate([-positive[:0:-1], positive])
+    patterns = np.arange(_INFINITY_BITS >> shift, dtype=np.uint32) << shift
+    non_negative = patterns.view(np.float32).astype(np.float64)
+    return np.concatenate([-np.flip(non_negative[1:]), non_negative])
 
 
 def choose_cuts(gaps: Floats, counts: Floats, most: int) -> Floats:
     """Return those gaps between occupied cells that give bins of about equal mass. A frequent value takes one bin."""
     if len(gaps) > most:
-        mass = np.cumsum(np.minimum(counts, counts.sum() / (most + 1)))[:-1]
-        gaps = gaps[np.searchsorted(mass, mass[-1] * np.arange(1, most + 1) / (most + 1))]
+        bins = most + 1
+        capped_counts = np.minimum(counts, counts.sum() / bins)
+        mass_below = np.cumsum(capped_counts)[:-1]
+        quantiles = mass_below[-1] * np.arange(1, bins) / bins
+        gaps = gaps[np.searchsorted(mass_below, quantiles)]
     # Rounding must not turn a cut just above 0 into 0, which would join 0 with the values above it.
     rounded = gaps.astype(np.float32)
     rounded = np.where(rounded < gaps, np.nextafter(rounded, np.float32(np.inf)), rounded)

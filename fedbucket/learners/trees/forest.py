@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.learners.trees.schedule import SPLITS, Schedule
+from fedbucket.learners.trees.state import TreesState
 from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.encoding import Floats
 
@@ -20,7 +21,7 @@ LEAVES = SPLITS + 1
 UNUSED = -1  # the column of a split that was not made
 INCREMENT_STEP = 2.0**-24  # increments are multiples of it, so that their sums are exact in any order
 
-_WORD_BITS = 48  # of the side of each bin, per float64
+_WORD_BITS = 48  # one float64 stores the sides of this many bins, one bit each
 _LARGEST_INCREMENT = 2.0**14
 _BLOCK = 256  # rows whose candidate leaves stay in the processor's cache
 
@@ -42,7 +43,7 @@ def empty_forest(schedule: Schedule) -> dict[str, Floats]:
 
 
 def count_words(bins: tuple[int, ...]) -> int:
-    """Return the length of one split's row of `model.sides`, for inputs with so many bins."""
+    """Return the length of one split's row of `model.sides`, given each input's number of bins."""
     return math.ceil(max(bins) / _WORD_BITS)
 
 
@@ -58,7 +59,8 @@ class Forest:
     """Valid trees, with shapes that start with (trees, SPLITS).
 
     Attributes:
-        bins: of each input.
+        bins: the number of bins of each input.
+        columns, leaves: the input that each split tests, and the leaf that it divides.
         steps: the step in which each split was made.
         sides: the bits of the bins that go right, in words of 48.
         increments: shape (trees, SPLITS, 2, outputs).
@@ -83,20 +85,22 @@ class Forest:
         made_in = integers("steps", 0, schedule.rounds)
         columns = integers("columns", UNUSED, len(schedule.bins) - 1)
         is_made = np.logical_and.accumulate((columns != UNUSED) & (made_in < steps), axis=1)
+        stored = TreesState(state)
         return cls(
             bins=schedule.bins,
             columns=np.where(is_made, columns, UNUSED),
             leaves=integers("leaves", 0, np.arange(SPLITS)),
             steps=made_in,
             sides=integers("sides", 0, 2**_WORD_BITS - 1).astype(np.uint64),
-            increments=round_increments(state["model.increments"][trees]) * is_made[:, :, None, None],
-            intercept=round_increments(state["model.intercept"]),
+            increments=round_increments(stored.increments[trees]) * is_made[:, :, None, None],
+            intercept=round_increments(stored.intercept),
         )
 
     def goes_right(self, trees: Indices | int, split: int, bins: int) -> NDArray[np.bool_]:
         """Return the side of each of the first `bins` at one split of some trees, shape (trees, bins)."""
         word, bit = np.divmod(np.arange(bins), _WORD_BITS)
-        return np.asarray((self.sides[trees, split][..., word] >> bit.astype(np.uint64)) & np.uint64(1), bool)
+        words = self.sides[trees, split][..., word]
+        return np.asarray((words >> bit.astype(np.uint64)) & np.uint64(1), bool)
 
     def leaf_values(self, steps: int | None = None) -> Floats:
         """Return what each leaf adds to the scores, shape (trees, LEAVES, outputs), after `steps` or after all."""
@@ -107,9 +111,9 @@ class Forest:
         trees = np.arange(len(self.columns))
         values = np.zeros((len(self.columns), LEAVES, len(self.intercept)))
         for split in range(SPLITS):
-            before = values[trees, self.leaves[:, split]]
-            values[:, split + 1] = before + increments[:, split, 1]
-            values[trees, self.leaves[:, split]] = before + increments[:, split, 0]
+            parent_values = values[trees, self.leaves[:, split]]
+            values[:, split + 1] = parent_values + increments[:, split, 1]
+            values[trees, self.leaves[:, split]] = parent_values + increments[:, split, 0]
         return values
 
     def find_leaves(self, bins: list[Indices]) -> NDArray[np.uint8]:
@@ -118,46 +122,57 @@ class Forest:
         Each bin of each column admits a set of leaves, and one leaf is in all of a row's sets (Lucchese et al.,
         "QuickScorer", SIGIR 2015). That is fast enough for a client to keep nothing between rounds.
         """
-        everything, admitted = self._admitted_leaves
+        all_leaves, admitted = self._admitted_leaves
         rows = len(bins[0])
-        leaves = np.empty((rows, len(everything)), np.uint8)
+        leaves = np.empty((rows, len(all_leaves)), np.uint8)
         for start in range(0, rows, _BLOCK):
             block = slice(start, start + _BLOCK)
-            candidates = np.tile(everything, (len(leaves[block]), 1))
+            candidates = np.tile(all_leaves, (len(leaves[block]), 1))
             for column, sets in admitted.items():
                 candidates &= sets[bins[column][block]]
-            leaves[block] = (candidates.astype(np.float32).view(np.int32) >> 23) - 127  # the exponent of the one bit
+            leaves[block] = _find_set_bit(candidates)
         return leaves
 
     def add_up(self, leaves: NDArray[np.uint8], values: Floats) -> Floats:
         """Return the scores of rows with these leaves, shape (n, outputs), from the result of `leaf_values`."""
         offsets = np.arange(len(values)) * LEAVES
-        by_output = [np.ascontiguousarray(each).ravel() for each in np.moveaxis(values, 2, 0)]
+        by_output = [np.ascontiguousarray(output_values).ravel() for output_values in np.moveaxis(values, 2, 0)]
         scores = np.empty((len(leaves), len(by_output)))
         for start in range(0, len(leaves), _BLOCK):
-            places = leaves[start : start + _BLOCK] + offsets
+            flat_indices = leaves[start : start + _BLOCK] + offsets
             for output, flat in enumerate(by_output):
-                scores[start : start + _BLOCK, output] = flat.take(places).sum(axis=1)
+                scores[start : start + _BLOCK, output] = flat.take(flat_indices).sum(axis=1)
         return scores + self.intercept
 
     @cached_property
     def _admitted_leaves(self) -> tuple[NDArray[np.int64], dict[int, NDArray[np.int64]]]:
-        """The leaves of each tree as bits, and by column those that each bin admits, shape (bins, trees)."""
-        count = len(self.columns)
+        """The bit set of each tree's leaves, and by column the set that each bin admits, shape (bins, trees)."""
+        tree_count = len(self.columns)
         width = max(self.bins)
-        below = np.tile(np.int64(1) << np.arange(LEAVES, dtype=np.int64), (count, 1))
-        used = np.unique(self.columns[self.columns != UNUSED])
-        admitted = np.full((len(used), count, width), -1, np.int64)
+        used_columns = np.unique(self.columns[self.columns != UNUSED])
+        admitted = np.full((len(used_columns), tree_count, width), -1, np.int64)  # −1 has all bits set
+
+        # Undo the splits from the last to the first. `descendants` has the final leaves below each current leaf.
+        descendants = np.tile(np.int64(1) << np.arange(LEAVES, dtype=np.int64), (tree_count, 1))
         for split in reversed(range(SPLITS)):
             trees = np.flatnonzero(self.columns[:, split] != UNUSED)
             leaves = self.leaves[trees, split]
-            left = below[trees, leaves]
-            right = below[trees, split + 1]
+            left = descendants[trees, leaves]
+            right = descendants[trees, split + 1]
             excluded = np.where(self.goes_right(trees, split, width), left[:, None], right[:, None])
-            admitted[np.searchsorted(used, self.columns[trees, split]), trees] &= ~excluded
-            below[trees, leaves] = left | right
-        by_column = zip(used.tolist(), admitted, strict=True)
-        return below[:, 0], {column: np.ascontiguousarray(sets.T[: self.bins[column]]) for column, sets in by_column}
+            admitted[np.searchsorted(used_columns, self.columns[trees, split]), trees] &= ~excluded
+            descendants[trees, leaves] = left | right
+
+        by_column = {}
+        for column, sets in zip(used_columns.tolist(), admitted, strict=True):
+            by_column[column] = np.ascontiguousarray(sets.T[: self.bins[column]])
+        return descendants[:, 0], by_column
+
+
+def _find_set_bit(words: NDArray[np.int64]) -> NDArray[np.int32]:
+    """Return the position of the single set bit in each word, which is the word's exponent as a float32."""
+    biased_exponents = words.astype(np.float32).view(np.int32) >> 23
+    return np.asarray(biased_exponents - 127)
 
 
 def round_increments(values: Floats) -> Floats:

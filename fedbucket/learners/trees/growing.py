@@ -8,13 +8,15 @@ from fedbucket.learners.trees.forest import UNUSED, Forest, pack_sides, round_in
 from fedbucket.learners.trees.histograms import LOSSES, open_leaves, split_histograms
 from fedbucket.learners.trees.schedule import Schedule
 from fedbucket.learners.trees.splitting import Split, choose_splits
+from fedbucket.learners.trees.state import HELD_OUT, TRAINING, TreesState
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.encoding import Floats
 
 _SPLIT_TENSORS = ("columns", "leaves", "steps", "sides", "increments", "weights", "gains")
-_AIMED_SHARE = 0.55  # of the decrease that a step's slope promises; a perfect line search achieves a half
-_MOST_GROWTH = 1.5  # of the rate, per step
+_AIMED_SHARE = 0.55  # the intended share of the decrease that a step's slope predicts; a perfect line search gets ½
+_MOST_GROWTH = 1.5  # the rate grows by at most this factor per step
+_MOST_SLOWDOWN = 64  # the scheduled rate over the smallest one
 _FEWEST_HELD_OUT = 20  # rows whose loss may choose the steps to keep
 
 
@@ -27,11 +29,7 @@ class _Losses(NamedTuple):
 
 
 def initial_progress(schedule: Schedule) -> dict[str, Floats]:
-    """Return the tensors that follow the fit.
-
-    `model.losses` has the mean training and held-out loss after each number of steps, and `model.measured` how many
-    of those each column has.
-    """
+    """Return the tensors that track the fit. `TreesState` describes them."""
     return {
         "model.fitted_rounds": np.zeros(1),
         "model.kept_steps": np.zeros(1),
@@ -43,7 +41,7 @@ def initial_progress(schedule: Schedule) -> dict[str, Floats]:
 
 
 def count_steps(schedule: Schedule, state: State, name: str = "fitted_rounds") -> int:
-    """Return the completed steps or, by another name, the kept ones. The parent's number is not trusted."""
+    """Return the tensor "fitted_rounds" or "kept_steps" as a valid step count. The parent's number is not trusted."""
     return int(np.clip(state[f"model.{name}"][0], 0, schedule.rounds))
 
 
@@ -55,35 +53,43 @@ def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State
     histograms = total[2 * LOSSES :]
     if training.rows < 1:
         return {}
+
     rate = _adapt_rate(schedule, state, training, is_squared=not table.classes)
     forest = Forest.from_state(schedule, state, step)
     growths = schedule.growths(step)
     grown = {name: state[f"model.{name}"].copy() for name in _SPLIT_TENSORS}
     are_categories = [isinstance(column, Category) for column in table.features.values()]
-    promised = 0.0
+    predicted_decrease = 0.0
     for growth, by_column in zip(growths, split_histograms(schedule, growths, histograms), strict=True):
         leaves = open_leaves(forest, growth, step)
         if not len(leaves):
             continue
         open_nodes = [sums[:, : len(leaves)] for sums in by_column]
-        for split in choose_splits(open_nodes, [are_categories[each] for each in growth.columns], schedule.outputs):
-            is_root = growth.nodes == 1  # any other node has taken its own value in an earlier step
-            increments = round_increments(rate * (split.values if is_root else split.values - split.own_value))
-            _append(grown, growth.tree, split, growth.columns[split.place], leaves[split.node], step, increments)
-            promised += float((increments * split.residuals).sum())
+        is_root = growth.nodes == 1
+        asked_categories = [are_categories[column] for column in growth.columns]
+        for split in choose_splits(open_nodes, asked_categories, schedule.outputs):
+            # A node other than the root has taken its own value in an earlier step.
+            values = split.values if is_root else split.values - split.own_value
+            increments = round_increments(rate * values)
+            _append_split(grown, growth.tree, split, growth.columns[split.place], leaves[split.node], step, increments)
+            predicted_decrease += float((increments * split.residuals).sum())
+
     progress = _record_losses(state, step, training, held_out)
-    progress |= {"fit.rate": np.array([rate]), "fit.promised": np.array([promised / training.rows])}
+    progress |= {"fit.rate": np.array([rate]), "fit.promised": np.array([predicted_decrease / training.rows])}
     return {f"model.{name}": tensor for name, tensor in grown.items()} | progress
 
 
-def _append(
+def _append_split(
     tensors: dict[str, Floats], tree: int, split: Split, column: int, leaf: int, step: int, increments: Floats
 ) -> None:
-    place = tree, np.count_nonzero(tensors["columns"][tree] != UNUSED)
-    sides = pack_sides(split.goes_right, tensors["sides"].shape[2])
-    values: tuple[Floats | float, ...] = (column, leaf, step, sides, increments, split.weights, split.gain)
-    for name, value in zip(_SPLIT_TENSORS, values, strict=True):
-        tensors[name][place] = value
+    index = np.count_nonzero(tensors["columns"][tree] != UNUSED)
+    tensors["columns"][tree, index] = column
+    tensors["leaves"][tree, index] = leaf
+    tensors["steps"][tree, index] = step
+    tensors["sides"][tree, index] = pack_sides(split.goes_right, words=tensors["sides"].shape[2])
+    tensors["increments"][tree, index] = increments
+    tensors["weights"][tree, index] = split.weights
+    tensors["gains"][tree, index] = split.gain
 
 
 def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared: bool) -> float:
@@ -92,15 +98,16 @@ def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared:
     All growing trees correct the same residuals. With few columns or strong ones they make the same correction, and
     together overshoot. That shows as a smaller decrease of the loss than the slope promised.
     """
-    rate = float(state["fit.rate"][0])
-    promised = float(state["fit.promised"][0])
+    rate = TreesState(state).rate
+    predicted_decrease = TreesState(state).predicted_decrease
     if is_squared:
-        promised *= 2  # the slope of a squared error is twice its residual
-    if promised <= 0:
+        predicted_decrease *= 2  # the slope of a squared error is twice its residual
+    if predicted_decrease <= 0:
         return rate
-    lost_share = 1 - (training.earlier_loss - training.loss) / training.rows / promised  # proportional to the rate
+    actual_decrease = (training.earlier_loss - training.loss) / training.rows
+    lost_share = 1 - actual_decrease / predicted_decrease  # proportional to the rate
     factor = min(_MOST_GROWTH, (1 - _AIMED_SHARE) / max(lost_share, 1e-9))
-    return float(np.clip(rate * factor, schedule.rate / 64, schedule.rate))
+    return float(np.clip(rate * factor, schedule.rate / _MOST_SLOWDOWN, schedule.rate))
 
 
 def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses) -> dict[str, Floats]:
@@ -108,18 +115,23 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
 
     A curve continues by the change on the same rows, so an absent client does not move it.
     """
-    losses = state["model.losses"].copy()
-    measured = state["model.measured"].copy()
-    sets = ((training, 1), (held_out, _FEWEST_HELD_OUT))
-    for column, ((rows, loss, earlier_loss), fewest_rows) in enumerate(sets):
-        if rows >= fewest_rows:
-            if not measured[column]:
-                losses[:, column] = earlier_loss / rows
-            losses[step:, column] += (loss - earlier_loss) / rows
-            measured[column] = step + 1
+    losses = TreesState(state).losses.copy()
+    measured = TreesState(state).measured_steps.copy()
+
+    def extend_curve(column: int, sums: _Losses) -> None:
+        if not measured[column]:
+            losses[:, column] = sums.earlier_loss / sums.rows
+        losses[step:, column] += (sums.loss - sums.earlier_loss) / sums.rows
+        measured[column] = step + 1
+
+    if training.rows >= 1:
+        extend_curve(TRAINING, training)
+    if held_out.rows >= _FEWEST_HELD_OUT:
+        extend_curve(HELD_OUT, held_out)
+
     best = step
-    if step and measured[1]:
-        newest_first = losses[1 : step + 1, 1][::-1]
+    if step and measured[HELD_OUT]:
+        newest_first = losses[1 : step + 1, HELD_OUT][::-1]  # of equal losses, the latest wins
         best -= int(newest_first.argmin())
     kept_steps = step + 1 if best == step else best  # the newest step is not measured yet
     return {

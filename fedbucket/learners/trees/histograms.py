@@ -4,6 +4,7 @@ Every row's values are rounded to multiples of `STEP`, which the masks' step div
 not depend on the order of the rows, on how they are divided over sites, or on secure aggregation.
 """
 
+import math
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,7 @@ from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.binning import bin_rows
 from fedbucket.learners.trees.forest import LEAVES, UNUSED, Forest, Indices
 from fedbucket.learners.trees.schedule import Growth, Schedule
+from fedbucket.learners.trees.state import TreesState
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Columns
@@ -23,7 +25,10 @@ LOSSES = 3  # numbers per set of rows: their count, their loss, and their loss b
 
 _LARGEST_RESIDUAL = 256.0  # standard deviations of the target
 _CHUNK = 2**15
-_COUNT = 2.0**14  # a row's count rides on its first curvature: this exceeds a chunk's sum of those, and stays exact
+_SPARSE_SHARE = 0.6  # if a smaller share of the rows is in open leaves, only those rows are summed
+# Each row adds this to its first curvature, so that one histogram also counts the rows. It exceeds a chunk's summed
+# curvatures, and the sums stay exact.
+_COUNT_UNIT = 2.0**14
 
 
 def open_leaves(forest: Forest, growth: Growth, step: int) -> Indices:
@@ -31,7 +36,8 @@ def open_leaves(forest: Forest, growth: Growth, step: int) -> Indices:
     if growth.nodes == 1:
         return np.zeros(1, np.intp)
     splits = np.flatnonzero((forest.columns[growth.tree] != UNUSED) & (forest.steps[growth.tree] == step - 1))
-    return np.column_stack([forest.leaves[growth.tree, splits], splits + 1]).ravel()[: growth.nodes]
+    left_and_right = np.column_stack([forest.leaves[growth.tree, splits], splits + 1])
+    return left_and_right.ravel()[: growth.nodes]
 
 
 class StepSums:
@@ -41,9 +47,10 @@ class StepSums:
         self._table = table
         self._schedule = schedule
         self._step = step
-        self._cuts = np.sort(state["model.cuts"], axis=1)
-        self._centre, scale = state["model.target"]
-        self._scale = max(scale, 1e-30)
+        stored = TreesState(state)
+        self._cuts = np.sort(stored.cuts, axis=1)
+        self._centre = stored.target_centre
+        self._scale = max(stored.target_scale, 1e-30)
         self._forest = Forest.from_state(schedule, state, step)
         self._values_now = self._forest.leaf_values()
         self._values_before = self._forest.leaf_values(step - 1)
@@ -84,28 +91,33 @@ class StepSums:
             nodes = node_of_leaf[leaves[:, growth.tree]]
         else:
             nodes = np.zeros(len(leaves), np.intp)
+
         rows: slice | Indices = slice(None)
         is_open = nodes < growth.nodes
-        if np.count_nonzero(is_open) < 0.6 * len(nodes):
+        if np.count_nonzero(is_open) < _SPARSE_SHARE * len(nodes):
             rows = np.flatnonzero(is_open)
             nodes = nodes[rows]
             weights = weights.take(rows, axis=1)
         if not len(nodes):  # no row reaches an open leaf, and `bincount` would return integers
             return
+
         width = max(sums.shape[2] for sums in by_column)
         first_cells = nodes * width
         size = (growth.nodes + 1) * width
         for column, sums in zip(growth.columns, by_column, strict=True):
             cells = first_cells + bins[column][rows]
-            counted: list[NDArray[Any]] = [np.bincount(cells, each, size) for each in weights]
-            if self._table.classes:
-                first_curvature = self._schedule.outputs
-                counted.append(np.floor(counted[first_curvature] / _COUNT))
-                counted[first_curvature] -= _COUNT * counted[-1]
-            else:
-                counted.append(np.bincount(cells, minlength=size))
-            for channel, each in zip(sums, counted, strict=True):
-                channel += each.reshape(-1, width)[: growth.nodes, : sums.shape[2]]
+            for channel, histogram in zip(sums, self._sum_channels(cells, weights, size), strict=True):
+                channel += histogram.reshape(-1, width)[: growth.nodes, : sums.shape[2]]
+
+    def _sum_channels(self, cells: Indices, weights: Floats, size: int) -> list[NDArray[Any]]:
+        """Return the histogram of each row of `weights`, followed by the row counts."""
+        histograms: list[NDArray[Any]] = [np.bincount(cells, channel, size) for channel in weights]
+        if not self._table.classes:
+            return [*histograms, np.bincount(cells, minlength=size)]
+        first_curvature = self._schedule.outputs
+        row_counts = np.floor(histograms[first_curvature] / _COUNT_UNIT)
+        histograms[first_curvature] -= _COUNT_UNIT * row_counts
+        return [*histograms, row_counts]
 
     def _score(self, rows: Columns, leaves: NDArray[np.uint8]) -> tuple[Floats, Floats]:
         """Return the rows' scores, and their `LOSSES`."""
@@ -132,11 +144,11 @@ class StepSums:
             return _round(self._residuals(scores, targets))[None]
         classes = np.arange(len(self._table.classes))[-self._schedule.outputs :]
         risks = class_probabilities(scores).T[classes]
-        is_own_class = targets == classes[:, None]
-        residuals = is_own_class - risks
+        one_hot = targets == classes[:, None]
+        residuals = one_hot - risks
         curvatures = risks * (1 - risks)
         weights = _round(np.concatenate([residuals, curvatures]))
-        weights[len(classes)] += _COUNT
+        weights[len(classes)] += _COUNT_UNIT
         return weights
 
 
@@ -148,7 +160,7 @@ def split_histograms(schedule: Schedule, growths: list[Growth], flat: Floats) ->
         by_column = []
         for column in growth.columns:
             shape = (schedule.channels, growth.nodes, schedule.bins[column])
-            end = start + shape[0] * shape[1] * shape[2]
+            end = start + math.prod(shape)
             by_column.append(flat[start:end].reshape(shape))
             start = end
         by_tree.append(by_column)

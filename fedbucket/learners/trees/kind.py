@@ -26,7 +26,7 @@ RECONSTRUCTION = Notice(
     "From their exact sums the parent can reconstruct single rows, with inputs and label. Neither secure aggregation "
     "nor min_rows prevents that.",
 )
-_VALIDATED = 10  # one in so many of a baseline's rows chooses its number of steps, as in scikit-learn
+_VALIDATION_STRIDE = 10  # every tenth row of a baseline is used for early stopping, the same share as in scikit-learn
 
 
 class TreesKind(SumKind):
@@ -62,9 +62,8 @@ class TreesKind(SumKind):
 
     def describe_fit(self, names: Names) -> str:
         return (
-            f"We fitted gradient-boosted trees of {names.phrase(self.table.target)} on "
-            f"{names.list_inputs()}, from binned "
-            "values. The held-out loss chose the number of trees, which slightly flatters the evaluation."
+            f"We fitted gradient-boosted trees of {names.phrase(self.table.target)} on {names.list_inputs()}, from "
+            "binned values. The held-out loss chose the number of trees, which slightly flatters the evaluation."
         )
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
@@ -73,11 +72,12 @@ class TreesKind(SumKind):
 
     def fit_without_noise(self, rows: Columns) -> BoostedTrees:
         """Return the same trees on rows in one place, stopped early by a tenth of those rows."""
-        is_validated = np.arange(len(rows)) % _VALIDATED == _VALIDATED - 1
+        is_validated = np.arange(len(rows)) % _VALIDATION_STRIDE == _VALIDATION_STRIDE - 1
         split = Split(rows.take(~is_validated), rows.take(is_validated))
         learner = TreesLearner(Study(self.table, self.settings.rounds, len(rows), noise_sd=0.0))
         state = learner.initial_state()
         for round_, planned in enumerate(learner.plan):
             if not planned.held_out:
-                state = learner.advance(round_, state, Total(learner.row_sum(round_, state, split), 0.0))
+                total = Total(learner.row_sum(round_, state, split), noise_sd=0.0)
+                state = learner.advance(round_, state, total)
         return BoostedTrees.from_state(self.table, learner.schedule, state)

@@ -16,6 +16,7 @@ from fedbucket.learners.trees.growing import count_steps, grow, initial_progress
 from fedbucket.learners.trees.histograms import LOSSES, STEP, StepSums
 from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.learners.trees.schedule import Schedule
+from fedbucket.learners.trees.state import TreesState
 from fedbucket.protocol.errors import SettingsError, TaskError
 from fedbucket.protocol.settings import Category
 from fedbucket.protocol.settings.tables.model_entry import EVALUATION_ROUNDS
@@ -24,8 +25,9 @@ from fedbucket.protocol.sums import FIT, State, SumRound, Total
 from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
-_MOST_ROWS = 40_000_000  # declared: beyond it, the masks' step is coarser than `STEP`
-_LARGEST_SUM = 2.0**50 * STEP  # of one client: such sums of several clients are still exact in float64
+_MOST_ROWS = 40_000_000  # with more declared rows, the masks' step is coarser than `STEP`
+_LARGEST_SUM = 2.0**50 * STEP  # limits one client's sum, so that the total of several is still exact in float64
+_LARGEST_TOTAL = 1e15  # keeps the parent's arithmetic finite, whatever a client sends
 
 
 class TreesLearner(SumLearner):
@@ -76,11 +78,14 @@ class TreesLearner(SumLearner):
         planned = self.plan[round_]
         state = self.sanitize(state)
         if planned.kind != FIT:
-            return self.sum_rows(round_, state, split.held_out if planned.held_out else split.training)
+            rows = split.held_out if planned.held_out else split.training
+            return self.sum_rows(round_, state, rows)
+
         step = min(count_steps(self.schedule, state), round_ - BINNING_ROUNDS)
         sums = StepSums(self.study.table, self.schedule, state, step)
         total = np.zeros(planned.size)
-        total[:LOSSES] = sums.sum_histograms(split.training, total[2 * LOSSES :])
+        histograms = total[2 * LOSSES :]  # a view, which the next line fills
+        total[:LOSSES] = sums.sum_histograms(split.training, histograms)
         total[LOSSES : 2 * LOSSES] = sums.sum_losses(split.held_out)
         return self.finish_sum(round_, total)
 
@@ -100,19 +105,18 @@ class TreesLearner(SumLearner):
             return self._sum_evaluation(round_ - self._first_evaluation, state, rows)
         if kind == FIT:
             return self.row_sum(round_, state, Split(rows, rows.take(slice(0))))
+        class_counts = np.zeros(len(table.classes))
         if table.classes:
-            classes = np.bincount(targets, minlength=len(table.classes))
-        else:
-            classes = np.zeros(0)
+            class_counts = np.bincount(targets, minlength=len(table.classes)).astype(np.float64)
         if kind == "grid":
-            return np.append(classes, self._bins.count_on_grid(rows.values))
-        return np.append(classes, self._bins.count_in_spans(state, rows.values))
+            return np.append(class_counts, self._bins.count_on_grid(rows.values))
+        return np.append(class_counts, self._bins.count_in_spans(state, rows.values))
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
         """Return the next global model's tensors. Exact sums are not scaled, so that they stay exact."""
         state = self.sanitize(state)
         if total is not None:
-            total = Total(np.clip(total.values, -1e15, 1e15), 0.0, total.coverage)
+            total = Total(np.clip(total.values, -_LARGEST_TOTAL, _LARGEST_TOTAL), noise_sd=0.0, coverage=total.coverage)
         return self.sanitize({**state, **self.step(round_, state, total)})
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
@@ -123,22 +127,25 @@ class TreesLearner(SumLearner):
         if kind == "evaluation":
             return self._evaluation.step(round_ - self._first_evaluation, state, total)
         if kind == FIT:
-            has_bins = state["bins.spans"].any() or not state["bins.spans"].size
+            spans = TreesState(state).spans
+            has_bins = spans.any() or spans.size == 0  # a table of categories needs no spans
             if has_bins:
                 return grow(self.study.table, self.schedule, state, total.values)
             return {}
-        classes, counts = np.split(total.values, [len(self.study.table.classes)])
+        class_counts, counts = np.split(total.values, [len(self.study.table.classes)])
         if kind == "grid":
             bins = self._bins.read_grid(counts)
         else:
             bins = self._bins.read_spans(state, counts)
-        return {**bins, "model.intercept": self._choose_intercept(classes)}
+        return {**bins, "model.intercept": self._choose_intercept(class_counts)}
 
-    def _choose_intercept(self, classes: Floats) -> Floats:
-        if not len(classes):
+    def _choose_intercept(self, class_counts: Floats) -> Floats:
+        if not len(class_counts):
             return np.zeros(1)
-        logits = np.log(np.maximum(classes, 0) + 0.5)
-        return round_increments(logits[1:] - logits[0] if len(classes) == 2 else logits - logits.mean())
+        logits = np.log(np.maximum(class_counts, 0) + 0.5)
+        if len(class_counts) == 2:
+            return round_increments(logits[1:] - logits[0])
+        return round_increments(logits - logits.mean())
 
     def _sum_evaluation(self, index: int, state: State, rows: Columns) -> Floats:
         model = BoostedTrees.from_state(self.study.table, self.schedule, state)

@@ -25,12 +25,14 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 _MORE_TREES = 1.2  # all rows support more trees than those of a fold
-_PROGRESS = 0.002  # share of the validation loss
-_ROW_SHARE, _MOST_ROWS = 0.8, 20_000  # that choose the splits of one tree; all rows give its leaves' values
+_PROGRESS = 0.002  # the least relative decrease of the validation loss that counts as progress
+_ROW_SHARE = 0.8  # this share of the rows chooses the splits of one tree; all rows give its leaves' values
+_MOST_ROWS = 20_000  # the largest expected size of that sample
 _FEWEST_CUTS = 32
 _MOST_CUTS = 254
-_LEAST_ROWS, _LEAST_CURVATURE = 5.0, 0.3  # of a leaf, for a numeric target and for classes
-_SMALLEST_MEAN = 1e-12  # of amounts, which may all be 0 at a site
+_LEAST_ROWS = 5.0  # in a leaf, for a numeric target
+_LEAST_CURVATURE = 0.3  # in a leaf, for classes
+_SMALLEST_MEAN = 1e-12  # the floor of the mean amount, because all amounts may be 0 at a site
 _SKETCH = 4  # random projections that stand for the residuals of more classes (Iosipoi and Vakhrushev, 2022)
 
 
@@ -57,51 +59,62 @@ def fit_boosting(
             they are logarithms of the amount per unit of exposure.
     """
     cuts = _place_cuts(table, rows, effort.rows_per_cut)
-    fits = 1 + len(validated)
     random = default_rng(seed)
     binned = _bin_inputs(table, cuts, rows)
-    (observed, centre, scale) = _encode_targets(table, rows)
-    held = np.repeat(np.arange(1, fits), [len(fold) for fold in validated]), np.concatenate(validated)
+    observed, centre, scale = _encode_targets(table, rows)
+
+    # Fit 0 uses all rows, and fit k leaves out fold k. All fits grow side by side.
+    fits = 1 + len(validated)
+    validation_rows = np.concatenate(validated)
+    validation_fits = np.repeat(np.arange(1, fits), [len(fold) for fold in validated])
+    out_of_fold = (validation_fits, validation_rows)
     is_fitted = np.ones((fits, len(rows)), bool)
-    is_fitted[held] = False
-    intercepts = np.array([_choose_intercept(table, observed[own]) for own in is_fitted])
+    is_fitted[out_of_fold] = False
+
+    intercepts = np.array([_choose_intercept(table, observed[fit_rows]) for fit_rows in is_fitted])
     offsets = read_offsets(table, rows)
     log_exposure = float(np.log(np.exp(offsets).mean()))
     offsets -= log_exposure
     centre -= log_exposure
     scores = intercepts[:, None, :] + offsets
     if table.classes:
-        targets = rows.values[table.target][held[1]]
+        targets = rows.values[table.target][validation_rows]
     else:
-        targets = observed[held[1], 0]
+        targets = observed[validation_rows, 0]
+
     trees: list[tuple[list[Division], Floats]] = []
-    best_scores = scores[held]
-    losses = [_sum_losses(table, scores[held], targets)]
+    best_scores = scores[out_of_fold]
+    losses = [_sum_losses(table, scores[out_of_fold], targets)]
     while len(trees) < effort.most_trees and not _has_stalled(losses, effort.patience):
         residuals, curvatures = _differentiate(table, scores, observed)
         sample = _draw_sample(table, is_fitted, residuals, curvatures, random)
         leaves, divisions = grow_trees(binned, sample, fits, random)
-        leaves += LEAVES * np.arange(fits)[:, None]
-        steps = _sum_leaves(leaves, is_fitted, residuals) / (_sum_leaves(leaves, is_fitted, curvatures) + L2_PENALTY)
-        values = round_increments(effort.rate * steps)
+        leaves += LEAVES * np.arange(fits)[:, None]  # number the leaves of all fits consecutively
+        leaf_residuals = _sum_leaves(leaves, is_fitted, residuals)
+        leaf_curvatures = _sum_leaves(leaves, is_fitted, curvatures)
+        newton_steps = leaf_residuals / (leaf_curvatures + L2_PENALTY)
+        values = round_increments(effort.rate * newton_steps)
         scores += values.take(leaves, axis=0)
         trees.append((divisions, values[:LEAVES]))
-        losses.append(_sum_losses(table, scores[held], targets))
+        losses.append(_sum_losses(table, scores[out_of_fold], targets))
         if losses[-1] < min(losses[:-1]):
-            best_scores = scores[held]
-    kept = round(_MORE_TREES * int(np.argmin(losses)))
-    forest = _build_forest(count_bins(table, cuts), trees[:kept], intercepts[0])
+            best_scores = scores[out_of_fold]
+
+    tree_count = round(_MORE_TREES * int(np.argmin(losses)))
+    forest = _build_forest(count_bins(table, cuts), trees[:tree_count], intercepts[0])
     model = BoostedTrees(table, forest, cuts, centre, scale)
     if table.has_log_link:  # trees that stop early predict too small a total
         shift = find_balancing_shift(model.outputs(rows.values), rows.values[table.target])
         model = replace(model, centre=centre + shift)
-    return model, model.centre + scale * (best_scores - offsets[held[1]])
+    return model, model.centre + scale * (best_scores - offsets[validation_rows])
 
 
 def _sum_losses(table: Table, scores: Floats, targets: Floats) -> float:
     if table.has_log_link:
-        return float(measure_tweedie_loss(scores[:, 0], targets)[0].sum())
-    return measure_loss(scores, targets)[0]
+        losses, _, _ = measure_tweedie_loss(scores[:, 0], targets)
+        return float(losses.sum())
+    loss, _ = measure_loss(scores, targets)
+    return loss
 
 
 def _has_stalled(losses: Sequence[float], patience: int) -> bool:
@@ -110,15 +123,15 @@ def _has_stalled(losses: Sequence[float], patience: int) -> bool:
 
 def _place_cuts(table: Table, rows: Columns, rows_per_cut: int) -> Floats:
     numbers = {name: column for name, column in table.features.items() if not isinstance(column, Category)}
-    most = int(np.clip(len(rows) // rows_per_cut, _FEWEST_CUTS, _MOST_CUTS))
-    cuts = np.full((len(numbers), most), LARGEST)
-    for own, (name, column) in zip(cuts, numbers.items(), strict=True):
+    max_cuts = int(np.clip(len(rows) // rows_per_cut, _FEWEST_CUTS, _MOST_CUTS))
+    cuts = np.full((len(numbers), max_cuts), LARGEST)
+    for padded_cuts, (name, column) in zip(cuts, numbers.items(), strict=True):
         if name == table.exposure_column:
             continue
         values = as_float32(column, rows.values[name])
         distinct, counts = np.unique(values[~np.isnan(values)], return_counts=True)
-        chosen = choose_cuts((distinct[:-1] + distinct[1:]) / 2, counts.astype(np.float64), most)
-        own[: len(chosen)] = chosen
+        column_cuts = choose_cuts((distinct[:-1] + distinct[1:]) / 2, counts.astype(np.float64), max_cuts)
+        padded_cuts[: len(column_cuts)] = column_cuts
     return cuts
 
 
@@ -127,16 +140,19 @@ def _bin_inputs(table: Table, cuts: Floats, rows: Columns) -> BinnedRows:
     is_category = np.array([isinstance(column, Category) for column in table.features.values()])
     widths = np.array(count_bins(table, cuts))
     widths[~is_category] = (cuts < LARGEST).sum(axis=1) + 2
-    return BinnedRows(np.minimum(bin_rows(table, cuts, rows.values), widths[:, None] - 1), widths, is_category)
+    bins = np.minimum(bin_rows(table, cuts, rows.values), widths[:, None] - 1)
+    return BinnedRows(bins, widths, is_category)
 
 
 def _encode_targets(table: Table, rows: Columns) -> tuple[Floats, float, float]:
-    """Return what the outputs should be, shape (n, outputs), and the centre and scale of a numeric target."""
+    """Return the encoded targets, shape (n, outputs), and the centre and scale of a numeric target."""
     targets = rows.values[table.target]
     classes = len(table.classes)
     if classes:
         indicators = np.eye(classes)[targets]
-        return indicators[:, 1:] if classes == 2 else indicators, 0.0, 1.0
+        if classes == 2:
+            indicators = indicators[:, 1:]
+        return indicators, 0.0, 1.0
     if table.has_log_link:
         mean = max(float(targets.mean()), _SMALLEST_MEAN)
         return targets[:, None] / mean, float(np.log(mean)), 1.0
@@ -173,21 +189,26 @@ def _differentiate(table: Table, scores: Floats, observed: Floats) -> tuple[Floa
 def _draw_sample(
     table: Table, is_fitted: NDArray[np.bool_], residuals: Floats, curvatures: Floats, random: Generator
 ) -> Sample:
-    _, count, outputs = residuals.shape
-    fits, rows = np.nonzero(is_fitted & (random.random(count) < min(_ROW_SHARE, _MOST_ROWS / count)))
-    drawn = residuals[fits, rows]
+    _, row_count, outputs = residuals.shape
+    is_drawn = random.random(row_count) < min(_ROW_SHARE, _MOST_ROWS / row_count)
+    fits, rows = np.nonzero(is_fitted & is_drawn)
+    sampled_residuals = residuals[fits, rows]
     if outputs > _SKETCH:
-        drawn = drawn @ random.normal(size=(outputs, _SKETCH))
+        sampled_residuals = sampled_residuals @ random.normal(size=(outputs, _SKETCH))
     elif outputs > 1:
-        drawn = drawn[:, random.permutation(outputs)]  # the first one orders a category's levels
-    channels = np.ascontiguousarray(np.vstack([curvatures[fits, rows].sum(axis=1), drawn.T]))
+        # The first output orders a category's levels, so each class takes its turn.
+        sampled_residuals = sampled_residuals[:, random.permutation(outputs)]
+    channels = np.ascontiguousarray(np.vstack([curvatures[fits, rows].sum(axis=1), sampled_residuals.T]))
     return Sample(fits, rows, channels, _LEAST_CURVATURE if table.classes else _LEAST_ROWS)
 
 
 def _sum_leaves(leaves: Indices, is_fitted: NDArray[np.bool_], values: Floats) -> Floats:
     """Return the sums over the fitted rows of each leaf of each fit, shape (fits × LEAVES, outputs)."""
-    by_output = ((each * is_fitted).ravel() for each in np.moveaxis(values, 2, 0))
-    return np.column_stack([np.bincount(leaves.ravel(), each, len(leaves) * LEAVES) for each in by_output])
+    sums = []
+    for output_values in np.moveaxis(values, 2, 0):
+        fitted_values = (output_values * is_fitted).ravel()
+        sums.append(np.bincount(leaves.ravel(), fitted_values, len(leaves) * LEAVES))
+    return np.column_stack(sums)
 
 
 def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[Division], Floats]], intercept: Floats) -> Forest:
@@ -201,12 +222,22 @@ def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[Division], F
     for tree, (divisions, values) in enumerate(trees):
         last_splits: dict[int, tuple[int, int]] = {}
         for split, (leaf, column, goes_right) in enumerate(divisions):
-            padded = np.full(bins[column], goes_right[-2])
-            padded[: len(goes_right) - 1], padded[-1] = goes_right[:-1], goes_right[-1]
-            columns[tree, split], leaves[tree, split], sides[tree, split] = column, leaf, pack_sides(padded, words)
-            last_splits |= {leaf: (split, 0), split + 1: (split, 1)}
+            columns[tree, split] = column
+            leaves[tree, split] = leaf
+            sides[tree, split] = pack_sides(_pad_sides(goes_right, bins[column]), words)
+            last_splits[leaf] = (split, 0)
+            last_splits[split + 1] = (split, 1)
         for leaf, (split, side) in last_splits.items():
             increments[tree, split, side] = values[leaf]
         if not divisions:
             intercept = intercept + values[0]
-    return Forest(bins, columns, leaves, np.zeros(shape, np.intp), sides, increments, intercept)
+    steps = np.zeros(shape, np.intp)
+    return Forest(bins, columns, leaves, steps, sides, increments, intercept)
+
+
+def _pad_sides(goes_right: NDArray[np.bool_], bins: int) -> NDArray[np.bool_]:
+    """Restore the padding bins. They follow the largest values, and the bin of missing values stays last."""
+    padded = np.full(bins, goes_right[-2])
+    padded[: len(goes_right) - 1] = goes_right[:-1]
+    padded[-1] = goes_right[-1]
+    return padded

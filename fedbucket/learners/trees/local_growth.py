@@ -13,11 +13,15 @@ from numpy.typing import NDArray
 from fedbucket.learners.trees.forest import LEAVES, Indices
 from fedbucket.tables.rows.encoding import Floats
 
-L2_PENALTY = 3.0  # of a leaf's value, in units of curvature
+L2_PENALTY = 3.0  # the ridge penalty on a leaf's value, in units of curvature
 
 _SPLITS_BY_LEVEL = (1, 2, 4, 6, 6, 6, 6)
-_COLUMN_SHARE, _FEWEST_COLUMNS, _MOST_COLUMNS = 0.5, 3, 32  # that a level may split on
+_COLUMN_SHARE = 0.5  # each level of a tree may split on this random share of the inputs
+_FEWEST_COLUMNS = 3
+_MOST_COLUMNS = 32
 _LEVEL_PENALTY = 10.0  # keeps the rare levels of a category in the middle of their order
+_CURVATURE = 0  # indices into `Sample.channels`
+_FIRST_RESIDUAL = 1
 
 
 @dataclass(frozen=True)
@@ -40,7 +44,7 @@ class Sample(NamedTuple):
     Attributes:
         fits, rows: shape (m,).
         channels: shape (1 + residuals, m): the curvature, and then the residuals.
-        least_curvature: of each side of a split.
+        least_curvature: the smallest summed curvature on each side of a split.
     """
 
     fits: Indices
@@ -70,36 +74,45 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
     """Return every row's leaf in each fit's tree, shape (fits, n), and the splits of the first fit's tree."""
     inputs, rows = binned.bins.shape
     leaves = np.zeros((fits, rows), np.intp)
-    counts = np.ones(fits, np.intp)
+    leaf_counts = np.ones(fits, np.intp)
     divisions = []
-    asked = int(np.clip(round(_COLUMN_SHARE * inputs), _FEWEST_COLUMNS, _MOST_COLUMNS))
-    sampled = sample.fits * rows + sample.rows
+    column_count = int(np.clip(round(_COLUMN_SHARE * inputs), _FEWEST_COLUMNS, _MOST_COLUMNS))
+    sample_indices = sample.fits * rows + sample.rows
     sampled_bins = binned.bins.take(sample.rows, axis=1)
-    for most in _SPLITS_BY_LEVEL:
-        width = int(counts.max())
-        columns = random.permutation(inputs)[:asked]
+    for max_splits in _SPLITS_BY_LEVEL:
+        width = int(leaf_counts.max())
+        columns = random.permutation(inputs)[:column_count]
         nodes = leaves + width * np.arange(fits)[:, None]
-        own_nodes = nodes.take(sampled)
-        parts = [_sum_bins(sample, own_nodes, fits * width, sampled_bins[c], binned.widths[c]) for c in columns]
-        best = _find_splits(binned, columns, parts, sample.least_curvature, bool(random.integers(2)))
+        sampled_nodes = nodes.take(sample_indices)
+        histograms = [
+            _sum_bins(sample, sampled_nodes, fits * width, sampled_bins[column], binned.widths[column])
+            for column in columns
+        ]
+        is_missing_lowest = bool(random.integers(2))
+        best = _find_splits(binned, columns, histograms, sample.least_curvature, is_missing_lowest)
+
+        # Each fit splits its leaves with the largest gains. Right children get the next free leaf numbers.
         gains = best.gains.reshape(fits, width)
-        is_split = (gains > 0) & ((-gains).argsort(axis=1).argsort(axis=1) < most)
-        new_leaves = np.where(is_split, counts[:, None] + is_split.cumsum(axis=1) - 1, np.arange(width))
+        gain_ranks = (-gains).argsort(axis=1).argsort(axis=1)
+        is_split = (gains > 0) & (gain_ranks < max_splits)
+        free_numbers = leaf_counts[:, None] + is_split.cumsum(axis=1) - 1
+        new_leaves = np.where(is_split, free_numbers, np.arange(width))
+
         for leaf in np.flatnonzero(is_split[0]).tolist():
             column = int(best.columns[leaf])
             start = best.starts[leaf]
-            divisions.append(
-                Division(leaf, column, best.goes_right[leaf, start : start + binned.widths[column]].copy())
-            )
+            goes_right = best.goes_right[leaf, start : start + binned.widths[column]]
+            divisions.append(Division(leaf, column, goes_right.copy()))
         leaves = np.where(_route(binned, best, nodes), new_leaves.take(nodes), leaves)
-        counts += is_split.sum(axis=1)
-    assert counts.max() <= LEAVES, "a forest has room for them"
+        leaf_counts += is_split.sum(axis=1)
+    assert leaf_counts.max() <= LEAVES, "a forest has room for them"
     return leaves, divisions
 
 
 def _route(binned: BinnedRows, best: _Candidates, nodes: Indices) -> NDArray[np.bool_]:
     """Return whether each row would go right at the best split of its node, shape (fits, n)."""
     rows = binned.bins.shape[1]
+    # With flat indices, these are binned.bins[column, row] and best.goes_right[node, start + bin].
     bins = binned.bins.take((best.columns * rows).take(nodes) + np.arange(rows))
     first_bins = best.starts + best.goes_right.shape[1] * np.arange(len(best.starts))
     return np.asarray(best.goes_right.take(first_bins.take(nodes) + bins))
@@ -107,40 +120,57 @@ def _route(binned: BinnedRows, best: _Candidates, nodes: Indices) -> NDArray[np.
 
 def _sum_bins(sample: Sample, nodes: Indices, count: int, bins: Indices, width: int) -> Floats:
     """Return one column's histograms, shape (channels, nodes, bins)."""
-    places = nodes * width + bins
-    return np.array([np.bincount(places, each, count * width) for each in sample.channels]).reshape(-1, count, width)
+    cells = nodes * width + bins
+    sums = [np.bincount(cells, channel, count * width) for channel in sample.channels]
+    return np.array(sums).reshape(-1, count, width)
 
 
 def _find_splits(
-    binned: BinnedRows, columns: Indices, parts: list[Floats], least_curvature: float, is_missing_lowest: bool
+    binned: BinnedRows, columns: Indices, histograms: list[Floats], least_curvature: float, is_missing_lowest: bool
 ) -> _Candidates:
     """Return the splits with the largest second-order gain (Chen and Guestrin, "XGBoost", 2016, equation 7)."""
-    totals = parts[0].sum(axis=2, keepdims=True)
+    totals = histograms[0].sum(axis=2, keepdims=True)
     nodes = np.arange(totals.shape[1])
     widths = binned.widths[columns]
     starts = np.cumsum(widths) - widths
+
+    # Order each column's bins, and sum the channels to the left of every cut. All columns lie side by side.
     left = np.empty((*totals.shape[:2], widths.sum()))
     ranks = np.empty((len(nodes), widths.sum()), np.intp)
     is_unseen = np.zeros(ranks.shape, bool)
-    for column, start, part in zip(columns.tolist(), starts.tolist(), parts, strict=True):
-        own = slice(start, start + part.shape[2])
+    for column, start, histogram in zip(columns.tolist(), starts.tolist(), histograms, strict=True):
+        bins = histogram.shape[2]
+        span = slice(start, start + bins)
+        curvatures = histogram[_CURVATURE]
         if binned.is_category[column]:
-            centred = part[1] - part[0] * totals[1] / (totals[0] + L2_PENALTY)
-            order = (centred / (part[0] + _LEVEL_PENALTY)).argsort(axis=1)
-            is_unseen[:, own], ordered = part[0] == 0, part[:, nodes[:, None], order]
+            expected_residuals = curvatures * totals[_FIRST_RESIDUAL] / (totals[_CURVATURE] + L2_PENALTY)
+            level_effects = (histogram[_FIRST_RESIDUAL] - expected_residuals) / (curvatures + _LEVEL_PENALTY)
+            order = level_effects.argsort(axis=1)
+            ordered = histogram[:, nodes[:, None], order]
+            is_unseen[:, span] = curvatures == 0
         else:
-            order = (np.arange(part.shape[2]) - is_missing_lowest) % part.shape[2]
-            is_unseen[:, own.stop - 1], ordered = part[0, :, -1] == 0, part.take(order, axis=2)
-        ordered.cumsum(axis=2, out=left[:, :, own])
-        ranks[:, own] = start + order.argsort(axis=-1)
+            order = np.arange(bins)
+            if is_missing_lowest:
+                order = (order - 1) % bins
+            ordered = histogram.take(order, axis=2)
+            is_unseen[:, span.stop - 1] = curvatures[:, -1] == 0
+        ordered.cumsum(axis=2, out=left[:, :, span])
+        ranks[:, span] = start + order.argsort(axis=-1)
+
     right = totals - left
-    merits = (_measure_merit(left) + _measure_merit(right)) * (np.minimum(left[0], right[0]) >= least_curvature)
+    is_allowed = np.minimum(left[_CURVATURE], right[_CURVATURE]) >= least_curvature
+    merits = np.where(is_allowed, _measure_merit(left) + _measure_merit(right), 0.0)
     best = merits.argmax(axis=1)
-    is_right_heavier = right[0, nodes, best] > left[0, nodes, best]
+    gains = merits[nodes, best] - _measure_merit(totals)[:, 0]
+
+    # A level or a missing value that the node has not seen follows the heavier side.
+    is_right_heavier = right[_CURVATURE, nodes, best] > left[_CURVATURE, nodes, best]
     goes_right = np.where(is_unseen, is_right_heavier[:, None], ranks > best[:, None])
-    place = np.searchsorted(starts, best, "right") - 1
-    return _Candidates(merits[nodes, best] - _measure_merit(totals)[:, 0], columns[place], starts[place], goes_right)
+    column_index = np.searchsorted(starts, best, "right") - 1
+    return _Candidates(gains, columns[column_index], starts[column_index], goes_right)
 
 
 def _measure_merit(sums: Floats) -> Floats:
-    return np.asarray(np.einsum("cnb,cnb->nb", sums[1:], sums[1:]) / (sums[0] + L2_PENALTY))
+    """Return G² / (H + λ) for each node and bin, summed over the residuals' channels."""
+    residuals = sums[_FIRST_RESIDUAL:]
+    return np.asarray(np.einsum("cnb,cnb->nb", residuals, residuals) / (sums[_CURVATURE] + L2_PENALTY))

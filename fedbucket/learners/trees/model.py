@@ -10,9 +10,10 @@ from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.binning import bin_rows
 from fedbucket.learners.trees.forest import Forest
 from fedbucket.learners.trees.growing import count_steps
-from fedbucket.learners.trees.schedule import Schedule
+from fedbucket.learners.trees.schedule import Schedule, count_input_bins
+from fedbucket.learners.trees.state import TreesState
 from fedbucket.protocol.errors import InvalidTensorFile
-from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Parsed
 from fedbucket.tables.rows.encoding import Floats
@@ -20,15 +21,15 @@ from fedbucket.tables.rows.encoding import Floats
 
 def read_schedule(table: Table, state: State) -> Schedule:
     """Return the schedule of the study that made a model's tensors; raises InvalidTensorFile."""
-    if "model.losses" not in state or state["model.losses"].ndim != 2 or not len(state["model.losses"]):
+    losses = state.get("model.losses")
+    if losses is None or losses.ndim != 2 or not len(losses):
         raise InvalidTensorFile("expected boosted trees, with the tensor 'model.losses'")
-    return Schedule(table, len(state["model.losses"]))
+    return Schedule(table, rounds=len(losses))
 
 
 def count_bins(table: Table, cuts: Floats) -> tuple[int, ...]:
     """Return the bins of each input, given the cuts of the numeric ones."""
-    columns = table.features.values()
-    return tuple(len(column.levels) + 1 if isinstance(column, Category) else cuts.shape[1] + 2 for column in columns)
+    return count_input_bins(table, numeric_bins=cuts.shape[1] + 2)
 
 
 @dataclass(frozen=True)
@@ -50,8 +51,8 @@ class BoostedTrees:
     def from_state(cls, table: Table, schedule: Schedule, state: State) -> "BoostedTrees":
         """Return the model in the tensors of a global model."""
         forest = Forest.from_state(schedule, state, count_steps(schedule, state, "kept_steps"))
-        centre, scale = state["model.target"].tolist()
-        return cls(table, forest, np.sort(state["model.cuts"], axis=1), centre, max(scale, 1e-30))
+        stored = TreesState(state)
+        return cls(table, forest, np.sort(stored.cuts, axis=1), stored.target_centre, max(stored.target_scale, 1e-30))
 
     @cached_property
     def leaf_values(self) -> Floats:
@@ -60,7 +61,8 @@ class BoostedTrees:
 
     def scores(self, rows: Parsed) -> Floats:
         """Return log-odds, the logits of several classes, or standardised values, shape (n, outputs)."""
-        return self.forest.add_up(self.forest.find_leaves(bin_rows(self.table, self.cuts, rows)), self.leaf_values)
+        leaves = self.forest.find_leaves(bin_rows(self.table, self.cuts, rows))
+        return self.forest.add_up(leaves, self.leaf_values)
 
     def outputs(self, rows: Parsed) -> Floats:
         """Return class probabilities, shape (n, classes), or the predicted values of a regression, shape (n, 1)."""

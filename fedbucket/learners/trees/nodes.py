@@ -23,10 +23,10 @@ class Node(NamedTuple):
     """One split. A number goes left if it is below the threshold.
 
     Attributes:
-        column: its place among the inputs.
+        column: the index of the input.
         threshold: None for a category.
-        right_levels: of a category, the indices of the levels that go right. The last index stands for all others.
-        missing_goes_left: for a missing number, or any other level.
+        right_levels: the indices of a category's levels that go right. The last index stands for unlisted levels.
+        missing_goes_left: whether a missing number or an unlisted level goes left.
     """
 
     column: int
@@ -41,8 +41,8 @@ class Tree(NamedTuple):
     """A tree with at least one split. The first node is its root.
 
     Attributes:
-        number: in the forest.
-        values: of its leaves, shape (leaves, outputs).
+        number: the tree's index in the forest.
+        values: the leaves' values, shape (leaves, outputs).
     """
 
     number: int
@@ -53,14 +53,10 @@ class Tree(NamedTuple):
 def list_trees(model: BoostedTrees) -> Iterator[Tree]:
     """Yield the model's trees. Their leaves and the forest's intercept add up to `BoostedTrees.scores`."""
     forest = model.forest
-    inputs = model.table.features
-    are_categories = [isinstance(column, Category) for column in inputs.values()]
-    cuts = dict(zip(np.flatnonzero(np.logical_not(are_categories)).tolist(), model.cuts, strict=True))
-    absent = {
-        name: np.array([len(column.levels) if isinstance(column, Category) else np.nan])
-        for name, column in inputs.items()
-    }
-    missing_bins = [int(bins[0]) for bins in bin_rows(model.table, model.cuts, absent)]
+    inputs = model.table.features.values()
+    numeric_indices = [index for index, column in enumerate(inputs) if not isinstance(column, Category)]
+    cuts = dict(zip(numeric_indices, model.cuts, strict=True))
+    missing_bins = _find_missing_bins(model)
     for tree, columns in enumerate(forest.columns):
         leaves = forest.leaves[tree, : np.count_nonzero(columns != UNUSED)].tolist()
         nodes = []
@@ -72,10 +68,21 @@ def list_trees(model: BoostedTrees) -> Iterator[Tree]:
                 threshold = _find_threshold(cuts[column], goes_right[:-1])
             else:
                 levels = tuple(np.flatnonzero(goes_right).tolist())
-            children = (_follow(leaves, split, leaf) for leaf in (leaves[split], split + 1))
-            nodes.append(Node(column, threshold, levels, not goes_right[missing_bins[column]], *children))
+            missing_goes_left = not goes_right[missing_bins[column]]
+            left = _follow(leaves, split, leaf=leaves[split])
+            right = _follow(leaves, split, leaf=split + 1)
+            nodes.append(Node(column, threshold, levels, missing_goes_left, left, right))
         if nodes:
             yield Tree(tree, nodes, model.leaf_values[tree, : len(nodes) + 1])
+
+
+def _find_missing_bins(model: BoostedTrees) -> list[int]:
+    """Return the bin of a missing value in each input."""
+    empty_row = {}
+    for name, column in model.table.features.items():
+        value = len(column.levels) if isinstance(column, Category) else np.nan
+        empty_row[name] = np.array([value])
+    return [int(bins[0]) for bins in bin_rows(model.table, model.cuts, empty_row)]
 
 
 def _find_threshold(cuts: Floats, goes_right: np.ndarray) -> float:

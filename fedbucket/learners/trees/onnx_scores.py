@@ -15,36 +15,47 @@ from fedbucket.protocol.settings import Category, Date, Numeric
 
 _BRANCH_LT = 1
 _BRANCH_MEMBER = 6
-_ML_OPSET = 5  # brought TreeEnsemble
+_ML_OPSET = 5  # the first version with TreeEnsemble
 _TENSORS = {
     "nodes_splits": np.float64,
     "leaf_weights": np.float64,
     "membership_values": np.float64,
     "nodes_modes": np.uint8,
 }
-_NEVER = Node(0, -LARGEST, (), False, Link(0, True), Link(0, True))  # an ensemble needs a tree with a split
+_ONLY_LEAF = Link(0, is_leaf=True)
+_DUMMY_SPLIT = Node(
+    column=0, threshold=-LARGEST, right_levels=(), missing_goes_left=False, left=_ONLY_LEAF, right=_ONLY_LEAF
+)
 
 
 def tree_scores(graph: Graph, model: BoostedTrees, parsed: dict[str, str]) -> str:
     """Return the scores, as `TableModel.add_onnx_scores` specifies them."""
     outputs = len(model.forest.intercept)
+    trees = list(list_trees(model))
+    if not trees:  # an ensemble needs a tree with a split
+        trees = [Tree(0, [_DUMMY_SPLIT], np.zeros((1, outputs)))]
     attributes: defaultdict[str, list[Any]] = defaultdict(list)
-    for tree in [*list_trees(model)] or [Tree(0, [_NEVER], np.zeros((1, outputs)))]:
+    for tree in trees:
         for output in range(outputs):  # a leaf of ONNX has one target
             _add_tree(attributes, tree, output)
-    typed = {
-        name: numpy_helper.from_array(np.array(attributes[name], kind))
-        for name, kind in _TENSORS.items()
+    tensor_attributes = {
+        name: numpy_helper.from_array(np.array(attributes[name], dtype))
+        for name, dtype in _TENSORS.items()
         if name in attributes
     }
+
     inputs = [graph.as_column(_as_input(graph, column, parsed[name])) for name, column in model.table.features.items()]
     graph.ml_opset = _ML_OPSET
     rows = graph.op("Concat", *inputs, axis=1)
-    sums = graph.op("TreeEnsemble", rows, domain="ai.onnx.ml", n_targets=outputs, **(dict(attributes) | typed))
+    sums = graph.op(
+        "TreeEnsemble", rows, domain="ai.onnx.ml", n_targets=outputs, **(dict(attributes) | tensor_attributes)
+    )
     scores = graph.op("Add", sums, model.forest.intercept)
     if not model.table.classes:
         return graph.op("Add", graph.op("Mul", scores, model.scale), model.centre)
-    return graph.op("Mul", scores, [0.0, 1.0]) if outputs == 1 else scores  # of two classes, the first has the logit 0
+    if outputs == 1:
+        return graph.op("Mul", scores, [0.0, 1.0])  # the first of two classes has the logit 0
+    return scores
 
 
 def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) -> None:
@@ -61,7 +72,6 @@ def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) 
         attributes["nodes_missing_value_tracks_true"].append(int(node.missing_goes_left and not is_category))
         if is_category:
             attributes["membership_values"] += [*node.right_levels, np.nan]
-        if is_category:
             children = (node.right, node.left)
         else:
             children = (node.left, node.right)

@@ -21,11 +21,12 @@ SPLITS = sum(min(nodes, SPLITS_PER_LEVEL) for nodes in NODES)
 """The most splits of a tree. Its leaves, one more, fit the bits of a 64-bit word."""
 LARGEST_UPLOAD = 2_000_000  # numbers
 MOST_ROUNDS = 200
-OTHER_NUMBERS = 64  # of an upload, kept free for losses and counts of rows
+OTHER_NUMBERS = 64  # the part of an upload that is kept free for losses and counts of rows
 
 _COLUMN_SHARE = 0.4
-_FEWEST_ASKED = 3
-_MOST_BINS, _FEWEST_BINS = 256, 24  # of a numeric column, including one for missing values
+_FEWEST_COLUMNS = 3
+_MOST_BINS = 256  # per numeric column, including one for missing values
+_FEWEST_BINS = 24
 
 
 class Growth(NamedTuple):
@@ -41,6 +42,17 @@ class Growth(NamedTuple):
     columns: tuple[int, ...]
 
 
+def count_input_bins(table: Table, numeric_bins: int) -> tuple[int, ...]:
+    """Return the number of bins of each input. A category has one per level, and one for unlisted levels."""
+    bins = []
+    for column in table.features.values():
+        if isinstance(column, Category):
+            bins.append(len(column.levels) + 1)
+        else:
+            bins.append(numeric_bins)
+    return tuple(bins)
+
+
 def _choose_pace(rounds: int) -> tuple[int, float]:
     """Return the trees that each step starts, and the rate. Both are larger if there are few rounds."""
     if rounds < 40:
@@ -51,14 +63,14 @@ def _choose_pace(rounds: int) -> tuple[int, float]:
 
 
 class Schedule:
-    """The trees of a study with so many fitting rounds.
+    """The trees of a study with `rounds` fitting rounds.
 
     Attributes:
         outputs: the scores of a row: one per class if there are more than two, otherwise one.
         channels: the sums per node and bin: residuals, for a classification curvatures, and rows.
         started: the trees that each step starts.
         rate: the largest share of its Newton step that a split takes.
-        bins: of each input, in the order of their names.
+        bins: the number of bins of each input, in the order of their names.
 
     Raises:
         SettingsError: one column's histograms alone would exceed an upload, or there are too many rounds.
@@ -69,26 +81,28 @@ class Schedule:
             raise SettingsError("rounds", [f"expected at most {MOST_ROUNDS} for boosted trees, got {rounds}"])
         self.rounds = rounds
         self.outputs = len(table.classes) if len(table.classes) > 2 else 1
-        self.channels = self.outputs * (2 if table.classes else 1) + 1
+        channels_per_output = 2 if table.classes else 1
+        self.channels = self.outputs * channels_per_output + 1
         self.started, self.rate = _choose_pace(rounds)
         self.trees = self.started * rounds
+
         inputs = table.features
-        self._asked = min(len(inputs), max(_FEWEST_ASKED, round(_COLUMN_SHARE * len(inputs))))
-        self._room: int = (LARGEST_UPLOAD - OTHER_NUMBERS) // (self.channels * self.started * sum(NODES))
-        levels = [len(column.levels) + 1 if isinstance(column, Category) else 0 for column in inputs.values()]
-        numeric_bins = self._choose_numeric_bins(levels)
-        self.bins = tuple(count or numeric_bins for count in levels)
+        self._columns_per_draw = min(len(inputs), max(_FEWEST_COLUMNS, round(_COLUMN_SHARE * len(inputs))))
+        self._bins_per_node: int = (LARGEST_UPLOAD - OTHER_NUMBERS) // (self.channels * self.started * sum(NODES))
+        numeric_bins = self._choose_numeric_bins(table)
+        self.bins = count_input_bins(table, numeric_bins)
         self._refuse_too_wide(table)
         self._growths: dict[int, list[Growth]] = {}
 
     def growths(self, step: int) -> list[Growth]:
-        """Return what each unfinished tree does in a step."""
+        """Return each unfinished tree's part of a step."""
         if step not in self._growths:
-            trees = range(max(0, step - DEPTH + 1) * self.started, (step + 1) * self.started)
-            levels = ((tree, step - tree // self.started) for tree in trees)
-            self._growths[step] = [
-                Growth(tree, NODES[level], self._draw_columns(tree, level)) for tree, level in levels
-            ]
+            oldest_step = max(0, step - DEPTH + 1)
+            growths = []
+            for tree in range(oldest_step * self.started, (step + 1) * self.started):
+                level = step - tree // self.started
+                growths.append(Growth(tree, NODES[level], self._draw_columns(tree, level)))
+            self._growths[step] = growths
         return self._growths[step]
 
     def size_of(self, growth: Growth) -> int:
@@ -101,19 +115,24 @@ class Schedule:
         needed = [sum(map(self.size_of, self.growths(step))) for step in range(self.rounds)]
         return [int(size) for size in np.maximum.accumulate(needed)]
 
-    def _choose_numeric_bins(self, levels: list[int]) -> int:
-        """Return the most bins with which any draw of columns fits an upload; beyond the fewest, draws are cut."""
+    def _choose_numeric_bins(self, table: Table) -> int:
+        """Return the most bins with which any draw of columns fits an upload. If none fits, draws lose columns."""
+        all_bins = count_input_bins(table, numeric_bins=0)
         for bins in range(_MOST_BINS, _FEWEST_BINS, -1):
-            widest = sorted((count or bins for count in levels), reverse=True)[: self._asked]
-            if sum(widest) <= self._room:
+            widest = sorted((category_bins or bins for category_bins in all_bins), reverse=True)[
+                : self._columns_per_draw
+            ]
+            if sum(widest) <= self._bins_per_node:
                 return bins
-        return max(2, min(_FEWEST_BINS, int(self._room)))
+        return max(2, min(_FEWEST_BINS, int(self._bins_per_node)))
 
     def _draw_columns(self, tree: int, level: int) -> tuple[int, ...]:
+        """Draw a level's columns from a hash, so that all parties get the same ones."""
         words = hashlib.shake_128(f"{tree}/{level}".encode()).digest(4 * len(self.bins))
+        shuffled = np.argsort(np.frombuffer(words, "<u4"), kind="stable")
         columns = []
-        room = self._room
-        for column in np.argsort(np.frombuffer(words, "<u4"), kind="stable")[: self._asked].tolist():
+        room = self._bins_per_node
+        for column in shuffled[: self._columns_per_draw].tolist():
             if self.bins[column] <= room:
                 columns.append(column)
                 room -= self.bins[column]
@@ -121,9 +140,10 @@ class Schedule:
 
     def _refuse_too_wide(self, table: Table) -> None:
         for name, bins in zip(table.features, self.bins, strict=True):
-            if bins > self._room:
+            if bins > self._bins_per_node:
+                max_levels = self._bins_per_node - 1
                 problem = (
-                    f"with {len(table.classes)} classes, an upload of boosted trees has room for {self._room - 1} "
+                    f"with {len(table.classes)} classes, an upload of boosted trees has room for {max_levels} "
                     f"levels of a column, and this one needs {bins - 1}: merge levels or classes, or ignore the column"
                 )
                 raise SettingsError(f"table.columns.{name}", [problem])

@@ -11,16 +11,18 @@ from fedbucket.learners.trees.schedule import SPLITS_PER_LEVEL
 from fedbucket.tables.rows.encoding import Floats
 
 SMALLEST_LEAF = 10  # rows
-_RIDGE = 5.0  # on a leaf's value, in units of curvature
-_CATEGORY_RIDGE = 10.0  # on the mean residual by which levels are sorted
-_CLASS_ORDERS = 3  # a category's levels are sorted by so many classes, those with the largest residuals
+_RIDGE = 5.0  # the penalty on a leaf's value, in units of curvature
+_CATEGORY_RIDGE = 10.0  # the penalty on the mean residual by which levels are sorted
+_CLASS_ORDERS = 3  # a category's levels are sorted by each of this many classes, those with the largest residuals
+_MIN_GAIN = 1e-9
+_ROWS = -1  # the channel that counts rows
 
 
 class Split(NamedTuple):
     """The best split of an open node.
 
     Attributes:
-        place: of its column among those that were asked.
+        place: the index of the split's column in `Growth.columns`.
         values: shape (2, outputs): each side's Newton step.
         own_value: shape (outputs,): the node's Newton step.
         residuals: shape (2, outputs): each side's sum.
@@ -41,26 +43,33 @@ def choose_splits(histograms: Sequence[Floats], are_categories: Sequence[bool], 
     """Return the splits with the largest gains, at most one per node.
 
     Args:
-        histograms: by asked column, shape (channels, nodes, bins), with the rows in the last channel.
+        histograms: one for each of `Growth.columns`, shape (channels, nodes, bins), with the rows in the last channel.
     """
-    whole = histograms[0].sum(axis=2)
-    nodes = np.flatnonzero(whole[-1] >= 2 * SMALLEST_LEAF)
+    totals = histograms[0].sum(axis=2)
+    nodes = np.flatnonzero(totals[_ROWS] >= 2 * SMALLEST_LEAF)
     best: dict[int, Split] = {}
     for place, (all_nodes, is_category) in enumerate(zip(histograms, are_categories, strict=True)):
         sums = all_nodes[:, nodes]
         for order, left in _list_candidates(sums, is_category, outputs):
-            own = whole[:, nodes, None]
-            gains = _merit(left, outputs) + _merit(own - left, outputs) - _merit(own, outputs)
-            smaller_side = np.minimum(left[-1], own[-1] - left[-1])
-            gains = np.where(smaller_side >= SMALLEST_LEAF, gains, 0.0)
-            for index, (node, cut) in enumerate(zip(nodes.tolist(), gains.argmax(axis=1).tolist(), strict=True)):
+            gains = _measure_gains(totals[:, nodes, None], left, outputs)
+            best_cuts = gains.argmax(axis=1).tolist()
+            for index, (node, cut) in enumerate(zip(nodes.tolist(), best_cuts, strict=True)):
                 gain = float(gains[index, cut])
-                gain_to_beat = best[node].gain if node in best else 1e-9
+                gain_to_beat = best[node].gain if node in best else _MIN_GAIN
                 if gain > gain_to_beat:
-                    sides = np.column_stack([left[:, index, cut], whole[:, node] - left[:, index, cut]])
-                    goes_right = _assign_sides(order[index], cut, sums[-1, index], sides[-1], is_category)
+                    left_sums = left[:, index, cut]
+                    sides = np.column_stack([left_sums, totals[:, node] - left_sums])
+                    goes_right = _assign_sides(order[index], cut, sums[_ROWS, index], sides[_ROWS], is_category)
                     best[node] = _make_split(node, place, gain, goes_right, sides, outputs)
     return sorted(best.values(), key=lambda split: (-split.gain, split.node))[:SPLITS_PER_LEVEL]
+
+
+def _measure_gains(totals: Floats, left: Floats, outputs: int) -> Floats:
+    """Return the gain of every cut, shape (nodes, cuts); 0 if a side has too few rows."""
+    right = totals - left
+    gains = _merit(left, outputs) + _merit(right, outputs) - _merit(totals, outputs)
+    smaller_side = np.minimum(left[_ROWS], right[_ROWS])
+    return np.where(smaller_side >= SMALLEST_LEAF, gains, 0.0)
 
 
 def _list_candidates(sums: Floats, is_category: bool, outputs: int) -> Iterator[tuple[Indices, Floats]]:
@@ -70,16 +79,19 @@ def _list_candidates(sums: Floats, is_category: bool, outputs: int) -> Iterator[
     if is_category:
         residuals, curvatures = _separate(sums, outputs)
         means = residuals / (curvatures + _CATEGORY_RIDGE)
-        ranked = np.argsort(-(residuals * means).sum(axis=2), axis=0, kind="stable")[:_CLASS_ORDERS]
-        for chosen in ranked:
-            order = np.argsort(means[chosen, np.arange(len(chosen))], axis=1, kind="stable")
+        class_merits = (residuals * means).sum(axis=2)
+        ranked_classes = np.argsort(-class_merits, axis=0, kind="stable")[:_CLASS_ORDERS]
+        for class_of_node in ranked_classes:
+            level_means = means[class_of_node, np.arange(len(class_of_node))]
+            order = np.argsort(level_means, axis=1, kind="stable")
             yield order, np.take_along_axis(sums, order[None], 2).cumsum(axis=2)
         return
-    used = np.flatnonzero(sums[-1].any(axis=0))
-    order = np.broadcast_to(used, (sums.shape[1], len(used)))
-    yield order, sums[:, :, used].cumsum(axis=2)
-    if sums[-1, :, -1].any():  # missing values, in the last bin, may join either side
-        yield np.roll(order, 1, axis=1), sums[:, :, np.roll(used, 1)].cumsum(axis=2)
+
+    used_bins = np.flatnonzero(sums[_ROWS].any(axis=0))
+    order = np.broadcast_to(used_bins, (sums.shape[1], len(used_bins)))
+    yield order, sums[:, :, used_bins].cumsum(axis=2)
+    if sums[_ROWS, :, -1].any():  # missing values, in the last bin, may join either side
+        yield np.roll(order, 1, axis=1), sums[:, :, np.roll(used_bins, 1)].cumsum(axis=2)
 
 
 def _assign_sides(order: Indices, cut: int, rows: Floats, side_rows: Floats, is_category: bool) -> NDArray[np.bool_]:
@@ -91,7 +103,8 @@ def _assign_sides(order: Indices, cut: int, rows: Floats, side_rows: Floats, is_
     if is_category:
         return np.where(rows > 0, goes_right, larger_is_right)
     missing = len(rows) - 1
-    goes_right[: left[left < missing].max(initial=-1) + 1] = False
+    last_left = left[left < missing].max(initial=-1)
+    goes_right[: last_left + 1] = False  # includes the empty bins below the cut
     if not rows[missing]:
         goes_right[missing] = larger_is_right
     return goes_right
@@ -103,7 +116,7 @@ def _make_split(
     residuals, curvatures = _separate(sides, outputs)
     own_value = residuals.sum(axis=1) / (curvatures.sum(axis=1) + _RIDGE)
     values = (residuals / (curvatures + _RIDGE)).T
-    return Split(node, place, gain, goes_right, values, own_value, residuals.T, curvatures.mean(axis=0))
+    return Split(node, place, gain, goes_right, values, own_value, residuals.T, weights=curvatures.mean(axis=0))
 
 
 def _separate(sums: Floats, outputs: int) -> tuple[Floats, Floats]:

@@ -11,12 +11,12 @@ from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.encoding import Floats
 
-_OF_FOREST = ("columns", "leaves", "sides", "increments", "intercept")
+_FOREST_FIELDS = ("columns", "leaves", "sides", "increments", "intercept")
 
 
 def dump_trees(model: BoostedTrees) -> dict[str, Floats]:
     """Return the tensors that `read_trees` reads."""
-    tensors = {name: getattr(model.forest, name).astype(np.float64) for name in _OF_FOREST}
+    tensors = {name: getattr(model.forest, name).astype(np.float64) for name in _FOREST_FIELDS}
     return tensors | {"cuts": model.cuts, "target": np.array([model.centre, model.scale])}
 
 
@@ -26,6 +26,7 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
     state = file.state
     if any(name not in state or state[name].ndim != 2 for name in ("columns", "cuts")):
         raise InvalidTensorFile(f"{source} is damaged: expected trees, with the matrices 'columns' and 'cuts'")
+
     bins = count_bins(table, state["cuts"])
     splits = (max(len(state["columns"]), 1), SPLITS)
     outputs = len(table.classes) if len(table.classes) > 2 else 1
@@ -40,6 +41,7 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
         "target": (2,),
     }
     check_tensors(file, shapes, source)
+
     limits: dict[str, tuple[int, int | Indices]] = {
         "columns": (UNUSED, len(bins) - 1),
         "leaves": (0, np.arange(SPLITS)),
@@ -48,9 +50,11 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
     for name, (low, high) in limits.items():
         if (state[name] < low).any() or (state[name] > high).any():
             raise InvalidTensorFile(f"{source} is damaged: the trees' {name!r} are out of range")
+
     columns = state["columns"].astype(np.intp)
     leaves = state["leaves"].astype(np.intp)
     steps = np.zeros(splits, np.intp)
     sides = state["sides"].astype(np.uint64)
     forest = Forest(bins, columns, leaves, steps, sides, state["increments"], state["intercept"])
-    return BoostedTrees(table, forest, state["cuts"], *state["target"].tolist())
+    centre, scale = state["target"].tolist()
+    return BoostedTrees(table, forest, state["cuts"], centre, scale)

@@ -11,6 +11,7 @@ from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import read_risk_counts
+from fedbucket.learners.evaluation.state import EvaluationState
 from fedbucket.learners.prediction.table_model import TableModel, check_tensors
 from fedbucket.learners.results.stored_tables import ResultTable
 from fedbucket.learners.sums.learner import Study
@@ -18,6 +19,7 @@ from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.forest import UNUSED
 from fedbucket.learners.trees.learner import TreesLearner
 from fedbucket.learners.trees.model import BoostedTrees, read_schedule
+from fedbucket.learners.trees.state import TreesState
 from fedbucket.learners.trees.xgboost_export import to_xgboost
 from fedbucket.protocol.errors import InvalidTensorFile, SettingsError
 from fedbucket.protocol.model_file import TableModelFile
@@ -45,13 +47,12 @@ class TreesTableModel(TableModel):
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
         numbers = [name for name, column in self.table.features.items() if not isinstance(column, Category)]
-        return {
-            name: (low, high) for name, (low, high) in zip(numbers, self.state["model.ranges"].tolist(), strict=True)
-        }
+        ranges = TreesState(self.state).ranges.tolist()
+        return {name: (low, high) for name, (low, high) in zip(numbers, ranges, strict=True)}
 
     @property
     def averages(self) -> tuple[float, ...] | None:
-        intercept = self.state["model.intercept"]  # the logits of the classes' counts; 0 if none were counted
+        intercept = TreesState(self.state).intercept  # the logits of the classes' counts; 0 if none were counted
         if not self.classes or not intercept.any():
             return None
         shares = class_probabilities(intercept[None, :])[0]
@@ -61,10 +62,12 @@ class TreesTableModel(TableModel):
     def importances(self) -> dict[str, float]:
         """Each input's share of the gain of all splits, the largest first."""
         columns = self.predictor.forest.columns
-        gains = np.maximum(self.state["model.gains"][: len(columns)][columns != UNUSED], 0)
-        by_input = np.bincount(columns[columns != UNUSED], gains, len(self.table.features))
-        shares = zip(self.table.features, (by_input / max(by_input.sum(), 1e-300)).tolist(), strict=True)
-        return dict(sorted(shares, key=lambda each: -each[1]))
+        is_used = columns != UNUSED
+        gains = TreesState(self.state).gains[: len(columns)]
+        by_input = np.bincount(columns[is_used], np.maximum(gains[is_used], 0), len(self.table.features))
+        shares = by_input / max(by_input.sum(), 1e-300)
+        by_name = dict(zip(self.table.features, shares.tolist(), strict=True))
+        return {name: by_name[name] for name in sorted(by_name, key=lambda name: -by_name[name])}
 
     @property
     def results(self) -> dict[str, Any]:
@@ -95,21 +98,30 @@ class TreesTableModel(TableModel):
         )
 
     def _tabulate_losses(self) -> ResultTable:
-        measured = self.state["model.measured"].tolist()
-        kept = int(self.state["model.kept_steps"][0])
-        losses = self.state["model.losses"] * (1.0 if self.table.classes else self.predictor.scale**2)
-        rows = tuple(
-            (step, *(loss if step < count else None for loss, count in zip(pair, measured, strict=True)))
-            for step, pair in enumerate(losses[: int(max(measured))].tolist())
-        )
-        notes = [f"The model keeps {kept} of {int(self.state['model.fitted_rounds'][0])} fitting rounds."]
-        if measured[1]:
+        fit = TreesState(self.state)
+        if self.table.classes:
+            loss_name = "Log loss"
+            losses = fit.losses
+        else:
+            loss_name = "Mean squared error"
+            losses = fit.losses * self.predictor.scale**2
+
+        training_steps, held_out_steps = fit.measured_steps.tolist()
+        steps = int(max(training_steps, held_out_steps))
+        rows = []
+        for step, (training_loss, held_out_loss) in enumerate(losses[:steps].tolist()):
+            training_cell = training_loss if step < training_steps else None
+            held_out_cell = held_out_loss if step < held_out_steps else None
+            rows.append((step, training_cell, held_out_cell))
+
+        notes = [f"The model keeps {int(fit.kept_steps)} of {int(fit.fitted_rounds)} fitting rounds."]
+        if held_out_steps:
             notes.append("The held-out loss chose that number, which slightly flatters the held-out metrics.")
         return ResultTable(
             name="loss",
-            title=f"{'Log loss' if self.table.classes else 'Mean squared error'} by round",
+            title=f"{loss_name} by round",
             columns=("fitting rounds", "training rows", "held-out rows"),
-            rows=rows,
+            rows=tuple(rows),
             notes=tuple(notes),
             chart="lines",
         )
@@ -125,7 +137,7 @@ def load_trees(file: TableModelFile, source: str) -> TreesTableModel:
         raise InvalidTensorFile(f"{source}: {error}") from error
     check_tensors(file, {name: tensor.shape for name, tensor in learner.initial_state().items()}, source)
     model = BoostedTrees.from_state(table, learner.schedule, state)
-    is_fitted = bool(state["model.fitted_rounds"][0] > 0)
+    is_fitted = TreesState(state).fitted_rounds > 0
     try:
         evaluation = _read_evaluation(model, state)
     except (LookupError, ValueError, TypeError) as error:
@@ -135,7 +147,7 @@ def load_trees(file: TableModelFile, source: str) -> TreesTableModel:
 
 
 def _read_evaluation(model: BoostedTrees, state: State) -> Evaluation:
-    if not state["evaluation.completed"][0] or not state["model.fitted_rounds"][0]:
+    if not EvaluationState(state).completed or not TreesState(state).fitted_rounds:
         return Evaluation(withheld="the model has not been evaluated on held-out rows")
     if model.table.classes:
         return evaluate_risks(read_risk_counts(state))

@@ -8,12 +8,15 @@ import numpy as np
 
 from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.learners.trees.nodes import Link, Tree, list_trees
+from fedbucket.learners.trees.state import TreesState
 from fedbucket.protocol.settings import Category
 from fedbucket.protocol.sums import State
+from fedbucket.tables.rows.encoding import Floats
 
-_VERSION = (2, 0, 0)  # whose format this is
+_VERSION = (2, 0, 0)  # the release of XGBoost that defines this format
 _NO_PARENT = 2**31 - 1
-_FORBIDDEN = str.maketrans("[]<", "()_")  # in XGBoost's feature names
+_NO_CHILD = -1
+_FORBIDDEN = str.maketrans("[]<", "()_")  # XGBoost rejects these characters in feature names
 
 
 def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str]) -> bytes:
@@ -29,12 +32,14 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
     centre, scale = (0.0, 1.0) if table.classes else (model.centre, model.scale)
     if table.reverses_outputs:
         scale = -1.0  # the log-odds of the other class
+
     trees = [_constant_tree(centre + scale * value) for value in model.forest.intercept.tolist()]
     for tree in list_trees(model):
         trees += [_convert(tree, (scale * tree.values[:, output]).tolist(), state) for output in range(outputs)]
     for number, converted in enumerate(trees):
         size = {"num_nodes": str(len(converted["parents"])), "num_feature": str(len(inputs))}
         converted |= {"id": number, "tree_param": size | {"num_deleted": "0", "size_leaf_vector": "1"}}
+
     levels = {name: column.levels for name, column in inputs.items() if isinstance(column, Category)}
     booster = {
         "gbtree_model_param": {"num_parallel_tree": "1", "num_trees": str(len(trees))},
@@ -62,7 +67,8 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
 def _describe_objective(classes: int) -> dict[str, Any]:
     if classes > 2:
         return {"name": "multi:softprob", "softmax_multiclass_param": {"num_class": str(classes)}}
-    return {"name": "binary:logistic" if classes else "reg:squarederror", "reg_loss_param": {"scale_pos_weight": "1"}}
+    name = "binary:logistic" if classes else "reg:squarederror"
+    return {"name": name, "reg_loss_param": {"scale_pos_weight": "1"}}
 
 
 def _constant_tree(value: float) -> dict[str, Any]:
@@ -71,34 +77,64 @@ def _constant_tree(value: float) -> dict[str, Any]:
 
 def _convert(tree: Tree, values: list[float], state: State) -> dict[str, Any]:
     """Return one tree. The children of split s are the nodes 2s + 1 and 2s + 2: XGBoost expects them side by side."""
-    links = [Link(0, not tree.nodes), *(child for node in tree.nodes for child in (node.left, node.right))]
-    places = {link.number: place for place, link in enumerate(links) if not link.is_leaf}
-    if tree.nodes:
-        weights = state["model.weights"][tree.number, : len(tree.nodes)].copy()
-    else:
-        weights = np.ones((0, 2))
-    for split in reversed(range(len(tree.nodes))):  # measured in different steps, but SHAP needs them to add up
-        for side, child in enumerate((tree.nodes[split].left, tree.nodes[split].right)):
-            weights[split, side] = max(weights[split, side], 1e-6) if child.is_leaf else weights[child.number].sum()
-    nodes = [None if link.is_leaf else tree.nodes[link.number] for link in links]
-    linked = list(zip(links, nodes, strict=True))
-    categorical = [(place, node.right_levels) for place, node in enumerate(nodes) if node and node.threshold is None]
-    sizes = [len(levels) for _, levels in categorical]
-    return {
-        "left_children": [2 * link.number + 1 if node else -1 for link, node in linked],
-        "right_children": [2 * link.number + 2 if node else -1 for link, node in linked],
-        "parents": [_NO_PARENT, *(places[child // 2] for child in range(len(links) - 1))],
-        "split_indices": [node.column if node else 0 for node in nodes],
-        "split_conditions": [(node.threshold or 0.0) if node else values[link.number] for link, node in linked],
-        "split_type": [int(node is not None and node.threshold is None) for node in nodes],
-        "default_left": [int(node is not None and node.missing_goes_left) for node in nodes],
-        "base_weights": [0.0 if node else values[link.number] for link, node in linked],
-        "loss_changes": [
-            float(state["model.gains"][tree.number, link.number]) if node else 0.0 for link, node in linked
-        ],
-        "sum_hessian": [float(weights[:1].sum()) or 1.0, *weights.ravel().tolist()],
-        "categories": [level for _, levels in categorical for level in levels],
-        "categories_nodes": [place for place, _ in categorical],
-        "categories_segments": np.cumsum([0, *sizes])[:-1].tolist(),
-        "categories_sizes": sizes,
+    links = [Link(0, is_leaf=not tree.nodes)]
+    for node in tree.nodes:
+        links += [node.left, node.right]
+    size = len(links)
+    weights = _reconcile_weights(tree, state)
+    root_weight = float(weights[0].sum()) if tree.nodes else 1.0
+    fields: dict[str, list[Any]] = {
+        "left_children": [_NO_CHILD] * size,
+        "right_children": [_NO_CHILD] * size,
+        "parents": [_NO_PARENT] * size,
+        "split_indices": [0] * size,
+        "split_conditions": [0.0] * size,
+        "split_type": [0] * size,
+        "default_left": [0] * size,
+        "base_weights": [0.0] * size,
+        "loss_changes": [0.0] * size,
+        "sum_hessian": [root_weight, *weights.ravel().tolist()],
+        "categories": [],
+        "categories_nodes": [],
+        "categories_segments": [],
+        "categories_sizes": [],
     }
+
+    for index, link in enumerate(links):
+        if link.is_leaf:
+            fields["split_conditions"][index] = values[link.number]
+            fields["base_weights"][index] = values[link.number]
+            continue
+        node = tree.nodes[link.number]
+        left = 2 * link.number + 1
+        right = left + 1
+        fields["left_children"][index] = left
+        fields["right_children"][index] = right
+        fields["parents"][left] = index
+        fields["parents"][right] = index
+        fields["split_indices"][index] = node.column
+        fields["split_conditions"][index] = node.threshold or 0.0
+        fields["default_left"][index] = int(node.missing_goes_left)
+        fields["loss_changes"][index] = float(TreesState(state).gains[tree.number, link.number])
+        if node.threshold is None:  # a category
+            fields["split_type"][index] = 1
+            fields["categories_nodes"].append(index)
+            fields["categories_segments"].append(len(fields["categories"]))
+            fields["categories_sizes"].append(len(node.right_levels))
+            fields["categories"] += node.right_levels
+    return fields
+
+
+def _reconcile_weights(tree: Tree, state: State) -> Floats:
+    """Return each side's curvature, shape (splits, 2). SHAP needs them to add up, but different steps measured them."""
+    if not tree.nodes:
+        return np.ones((0, 2))
+    weights = TreesState(state).side_weights[tree.number, : len(tree.nodes)].copy()
+    for split in reversed(range(len(tree.nodes))):
+        node = tree.nodes[split]
+        for side, child in enumerate((node.left, node.right)):
+            if child.is_leaf:
+                weights[split, side] = max(weights[split, side], 1e-6)
+            else:
+                weights[split, side] = weights[child.number].sum()
+    return weights

@@ -1,4 +1,4 @@
-"""What one site's rows show about the predictions to validate. It has no noise, and stays at the site."""
+"""Check the predictions to validate on one site's rows. The findings have no noise, and stay at the site."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -44,8 +44,11 @@ class RowCounts:
     def __init__(self, table: Table, model: TableModel | None = None) -> None:
         self._table = table
         self._model = model
-        self.rows = self.complete = self._invalid_risks = self._observed = 0
-        self._expected = 0.0
+        self.rows = 0
+        self.complete = 0
+        self._invalid_risks = 0
+        self._observed_events = 0
+        self._expected_events = 0.0
         self._invalid = Counter[str]()
         self._unfamiliar = Counter[str]()
 
@@ -61,12 +64,13 @@ class RowCounts:
         self.rows += len(rows)
         self.complete += len(complete)
         self._invalid_risks += int(np.count_nonzero(has_cells & ~is_complete))
+
         if self._model is not None:
             for name, is_unfamiliar in find_unfamiliar(self._model, complete).items():
                 self._unfamiliar[name] += int(np.count_nonzero(is_unfamiliar))
         elif table.classes and section_of(table).model is None and section_of(table).time is None:
-            self._observed += int(np.count_nonzero(complete.values[table.target] == event_of(table)))
-            self._expected += float(predict_given(table, complete).sum())
+            self._observed_events += int(np.count_nonzero(complete.values[table.target] == event_of(table)))
+            self._expected_events += float(predict_given(table, complete).sum())
 
     def list_remarks(self) -> Iterator[Remark]:
         """Yield the remarks on the rows so far."""
@@ -79,7 +83,7 @@ class RowCounts:
             if unfamiliar > MOST_UNFAMILIAR * self.complete:
                 where = f"{unfamiliar:,} of {count(self.complete, 'row')}"
                 yield Remark(name, f"is missing, unlisted or far outside the model's range in {where}: check its unit")
-        yield from _compare_events(self._table, self._observed, self._expected)
+        yield from _compare_events(self._table, self._observed_events, self._expected_events)
 
     def _describe_left_out(self, rows: int) -> str:
         return f"{rows:,} of {count(self.rows, 'row')}, which are left out"
@@ -104,5 +108,7 @@ def _compare_events(table: Table, observed: int, expected: float) -> Iterator[Re
     smaller, larger = sorted([observed, expected])
     if larger >= max(FREQUENT, _IMPLAUSIBLE * smaller):
         sources = some([*map(repr, _list_sources(table))])
-        found = f"has {count(observed, 'event')} where the predictions expect {expected:,.0f}"
-        yield Remark(table.target, f"{found}: unless the model fails so badly, check the unit and coding of {sources}")
+        mismatch = f"has {count(observed, 'event')} where the predictions expect {expected:,.0f}"
+        yield Remark(
+            table.target, f"{mismatch}: unless the model fails so badly, check the unit and coding of {sources}"
+        )

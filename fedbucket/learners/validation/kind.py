@@ -15,6 +15,7 @@ from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.sums.report_kind import ReportKind
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.learners.validation.learner import ValidationLearner
+from fedbucket.learners.validation.outcomes import Findings
 from fedbucket.learners.validation.predictions import (
     PINNED,
     event_of,
@@ -76,7 +77,7 @@ class ValidationKind(ReportKind):
         if sha256(data) != pinned.sha256:
             raise SettingsError(str(init), [f"expected the model that the study pins, with SHA-256 {pinned.sha256}"])
         state = {**self.learner.initial_state(), PINNED: pack_file(data)}
-        open_pinned(self.table, state, self.settings.guarantee is not None)
+        open_pinned(self.table, state, is_private=self.settings.guarantee is not None)  # validates the model
         return model_file(self.settings, state, {"federation": self.settings.name, "round": "0"})
 
     def extract_init(self, model: bytes) -> bytes | None:
@@ -92,6 +93,7 @@ class ValidationKind(ReportKind):
             outcome += f" = {table.classes[event_of(table)]!r}"
         if section.time:
             outcome += f" up to {section.time!r} = {section.horizon:g}"
+
         details = []
         if section.model is not None:
             source = f"a fitted {section.model.kind} model"
@@ -104,49 +106,58 @@ class ValidationKind(ReportKind):
         else:
             source = f"the column {section.column!r}"
         if len(table.classes) == 2 and section.thresholds:
-            thresholds = ", ".join(f"{each:g}" for each in section.thresholds)
+            thresholds = ", ".join(f"{threshold:g}" for threshold in section.thresholds)
             details.append(f"Rows are also counted at the risks {thresholds}.")
         groups = f", also by {section.by!r}" if section.by else ""
         model = f"Validation of {source} against {outcome}, on all included rows{groups}"
-        return Description(
-            model, tuple(details), (*self.reconstruction_notices, *self.per_site_notices, *self._describe_overlap())
-        )
+        notices = (*self.reconstruction_notices, *self.per_site_notices, *self._describe_overlap())
+        return Description(model, tuple(details), notices)
 
     def list_splits(self) -> list[SplitBy]:
         by = section_of(self.table).by
-        groups = [SplitBy((by,))] if by else []
-        crossed = [SplitBy((by, self.table.target), is_binding=False)] if by else []
+        splits = []
+        if by:
+            splits.append(SplitBy((by,)))
         if self.table.classes:
-            return [*groups, SplitBy((self.table.target,), is_term=True), *crossed]
-        return groups
+            splits.append(SplitBy((self.table.target,), is_term=True))
+            if by:
+                splits.append(SplitBy((by, self.table.target), is_binding=False))
+        return splits
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         if not self.is_fitted(store, round_):
             return {}
         state = self.read_state(store, round_)
         learner = ValidationLearner(study_of(self.settings))
-        sites = read_sites(state, self.settings.roster)
+        sites: dict[str, Findings | None] = {}
+        for site, site_state in read_sites(state, self.settings.roster).items():
+            sites[site] = None if site_state is None else learner.report(site_state)
         results = ValidationResults(
             overall=learner.report(state),
-            sites={site: None if own is None else learner.report(own) for site, own in sites.items()},
-            groups={name: learner.report(state, place) for place, name in self._name_groups(learner.groups).items()},
+            sites=sites,
+            groups={name: learner.report(state, index) for index, name in self._name_groups(learner.groups).items()},
             unit=self.unit,
             notes=tuple(self._list_notes(state)),
             caveats=(TOO_NARROW,) if ignores_persons(self.settings) else (),
         )
+
         fields = results.to_fields()
-        used = {site: own and own.rows.within(0) for site, own in results.sites.items()}
+        fields["reading"] = f"{self.describe().model}."
+        fields |= store_notices(self._list_notices(state, results))
+        used = {site: findings.rows.within(0) for site, findings in sites.items() if findings}
         flow = self.describe_rows(store, round_, state, {"used": results.overall.rows.within(0)}, used)
+        return fields | flow | {"tables": [*fields["tables"], *flow["tables"]]}
+
+    def _list_notices(self, state: State, results: ValidationResults) -> list[Notice]:
         notices = [*self._describe_overlap(), *results.list_warnings()]
         notices += [Notice("narrow-intervals", caveat) for caveat in results.caveats]
-        if section_of(self.table).model and {*load_model(unpack_pinned(self.table, state)).sites} & {
-            *self.settings.roster
-        }:
-            notices.append(Notice("includes-site", INCLUDES_SITE))
+        if section_of(self.table).model:
+            model = load_model(unpack_pinned(self.table, state))
+            if any(site in self.settings.roster for site in model.sites):
+                notices.append(Notice("includes-site", INCLUDES_SITE))
         if all(isinstance(figure, str) for figure in results.overall.figures.values()):
             notices.append(Notice("withheld", "Every figure is withheld: there are too few usable rows."))
-        fields |= {"reading": f"{self.describe().model}.", **store_notices(notices)}
-        return fields | flow | {"tables": [*fields["tables"], *flow["tables"]]}
+        return notices
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         return present_validation(self.settings, fields)
@@ -154,19 +165,23 @@ class ValidationKind(ReportKind):
     def count_fates(self, state: State, own: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
         """Return the flow. Without noise it also has the complete rows that got no prediction."""
         counts = super().count_fates(state, own)
-        counted = read_flow(state)
-        if counts is None or counted is None or self.settings.guarantee is not None:
+        flow = read_flow(state)
+        if counts is None or flow is None or self.settings.guarantee is not None:
             return counts
         used = counts.pop("used")
-        lost = round(counted["used"].value - own["used"].value)
-        if lost > 0:
+        lost_rows = round(flow["used"].value - own["used"].value)
+        if lost_rows > 0:
             fate = "unpredicted" if section_of(self.table).time else "incomplete"
-            counts[fate] = around(lost + counts.get(fate, around(0.0, 0.0)).value, 0.0)
+            already_counted = counts[fate].value if fate in counts else 0.0
+            counts[fate] = around(lost_rows + already_counted, 0.0)
         return counts | {"used": used}
 
     def list_flow_columns(self) -> dict[str, list[str]]:
         time = section_of(self.table).time
-        return super().list_flow_columns() | ({"unpredicted": [time, self.table.target]} if time else {})
+        columns = super().list_flow_columns()
+        if time:
+            columns["unpredicted"] = [time, self.table.target]
+        return columns
 
     def list_required_columns(self) -> list[str]:
         return list_required(section_of(self.table))
@@ -195,7 +210,9 @@ class ValidationKind(ReportKind):
                 "It is not known which sites trained the model.",
                 "At those that did, its figures are optimistic.",
             )
-        elif overlap := [site for site in self.settings.roster if site in trained_at]:
+            return
+        overlap = [site for site in self.settings.roster if site in trained_at]
+        if overlap:
             yield Notice(
                 "training-overlap",
                 f"{', '.join(overlap)} took part in training the model, so figures there may be optimistic.",

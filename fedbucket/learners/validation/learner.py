@@ -13,9 +13,10 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.evaluation.figures import SHARES, TOO_FEW
 from fedbucket.learners.prediction.table_model import TableModel
-from fedbucket.learners.results.intervals import estimate_ratio
+from fedbucket.learners.results.intervals import around, divide_sums
 from fedbucket.learners.sums.learner import Study, SumLearner
 from fedbucket.learners.sums.ranges import RangeFinder
+from fedbucket.learners.sums.state_view import Scalar, StateView, Tensor
 from fedbucket.learners.validation.classes import ClassSums
 from fedbucket.learners.validation.outcomes import Findings, OutcomeSums
 from fedbucket.learners.validation.predictions import (
@@ -36,10 +37,18 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 _RANGE_SHARE = 0.15
-_MEASURED, _UNFAMILIAR = np.sqrt([0.97, 0.03]).tolist()  # weights in a row's vector, for a pinned model
+_DECILE_SPAN = 2.5  # about the standard deviations between a normal distribution's first and last decile
+# The weights of the two parts of a row's vector, for a pinned model. Their squares add up to 1.
+_MEASURED_WEIGHT = math.sqrt(0.97)
+_UNFAMILIAR_WEIGHT = math.sqrt(0.03)
 _NONE_TO_COMPARE = "too few rows, or none with one of the outcomes"
 _TOTALS = "validation.totals"
 _NOISE = "validation.noise_sd"
+
+
+class _ValidationState(StateView):
+    totals = Tensor(_TOTALS)  # the last round's total, with one row per group
+    noise_sd = Scalar(_NOISE)
 
 
 def _choose_sums(table: Table, is_noised: bool) -> OutcomeSums:
@@ -51,7 +60,7 @@ def _choose_sums(table: Table, is_noised: bool) -> OutcomeSums:
 
 
 class ValidationLearner(SumLearner):
-    """A row is in one group of `validation.by`, so groups do not raise the sensitivity.
+    """Measures given predictions. A row is in one group of `validation.by`, so groups do not raise the sensitivity.
 
     Attributes:
         groups: the level that each group has; a single group without that setting.
@@ -63,8 +72,9 @@ class ValidationLearner(SumLearner):
         super().__init__(study)
         table = study.table
         self._section = section_of(table)
-        self._sums = _choose_sums(table, is_noised=study.noise_sd > 0)
-        self.adds_up = study.noise_sd > 0 or not isinstance(self._sums, SurvivalSums)
+        self._is_private = study.noise_sd > 0
+        self._sums = _choose_sums(table, is_noised=self._is_private)
+        self.adds_up = self._is_private or not isinstance(self._sums, SurvivalSums)
         self.groups = [0] if self._section.by is None else table.possible_levels(self._section.by)
         self._client = ""
         self._size = self._sums.size
@@ -76,9 +86,9 @@ class ValidationLearner(SumLearner):
             self._ranges = RangeFinder(study, {table.target: target}, _RANGE_SHARE)
 
     def for_site(self, client: str) -> SumLearner:
-        own = copy(self)
-        own._client = client
-        return own
+        site_learner = copy(self)
+        site_learner._client = client
+        return site_learner
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
@@ -87,10 +97,10 @@ class ValidationLearner(SumLearner):
         else:
             rounds = []
         if self._sums.locating_size:
-            left = 1 - math.fsum(planned.share for planned in rounds)
-            rounds.append(SumRound("locate", self._sums.locating_size, SHARES[0] * left))
-        left = 1 - math.fsum(planned.share for planned in rounds)
-        return (*rounds, SumRound(FIT, len(self.groups) * self._size, left))
+            remaining_share = 1 - math.fsum(planned.share for planned in rounds)
+            rounds.append(SumRound("locate", self._sums.locating_size, SHARES[0] * remaining_share))
+        remaining_share = 1 - math.fsum(planned.share for planned in rounds)
+        return (*rounds, SumRound(FIT, len(self.groups) * self._size, remaining_share))
 
     def initial_state(self) -> State:
         state = dict(self._sums.initial_state())
@@ -102,17 +112,21 @@ class ValidationLearner(SumLearner):
         return state
 
     def divide(self, rows: Columns) -> Iterator[Columns]:
-        """Yield one chunk without privacy, for pairs and a baseline hazard. An empty site also checks the model."""
+        """Yield the chunks to sum.
+
+        Without privacy there is only one, because pairs and a baseline hazard need all rows. A site without rows gets
+        one empty chunk, so that it too checks the model.
+        """
         if self.study.noise_sd and len(rows):
             return rows.chunks()
         return iter([rows])
 
     def select_scored(self, state: State, rows: Columns) -> Columns:
-        """Return the rows that the pinned model scores, which needs a logarithm's argument above 0, for example."""
+        """Return the rows that the pinned model can score. For example, a logarithm needs a positive argument."""
         if self._section.model is None or not len(rows):
             return rows
-        model = self._open_model(state)
-        return rows.take(np.flatnonzero(~np.isnan(score_rows(model, rows, self.study.noise_sd > 0)).any(axis=1)))
+        outputs = score_rows(self._open_model(state), rows, self._is_private)
+        return rows.take(np.flatnonzero(~np.isnan(outputs).any(axis=1)))
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         table = self.study.table
@@ -120,16 +134,19 @@ class ValidationLearner(SumLearner):
         rows = rows.take(find_complete(table, rows))
         if self._ranges is not None and kind == "ranges":
             return self._ranges.sum_rows(state, rows)
-        predictions = predict(table, state, rows, self.study.noise_sd > 0, self._client)
-        is_predicted = np.flatnonzero(~np.isnan(predictions).any(axis=1))
-        if isinstance(self._sums, SurvivalSums) and not self.study.noise_sd and not len(is_predicted):
+
+        predictions = predict(table, state, rows, self._is_private, self._client)
+        predicted_rows = np.flatnonzero(~np.isnan(predictions).any(axis=1))
+        if isinstance(self._sums, SurvivalSums) and not self.study.noise_sd and not len(predicted_rows):
             return self._compare_only(self._sums, state, self.select_scored(state, rows))
-        rows = rows.take(is_predicted)
-        predictions = predictions[is_predicted]
+        rows = rows.take(predicted_rows)
+        predictions = predictions[predicted_rows]
         if kind == "locate":
             return self._sums.locate(state, predictions, rows)
         members = self._list_members(rows)
-        return np.concatenate([self._measure(state, predictions[each], rows.take(each)) for each in members])
+        return np.concatenate(
+            [self._measure(state, predictions[in_group], rows.take(in_group)) for in_group in members]
+        )
 
     def _list_members(self, rows: Columns) -> list[NDArray[np.bool_]]:
         if self._section.by is None:
@@ -139,7 +156,7 @@ class ValidationLearner(SumLearner):
         return [levels == level for level in self.groups]
 
     def _open_model(self, state: State) -> TableModel:
-        return open_pinned(self.study.table, state, self.study.noise_sd > 0).at_site(self._client)
+        return open_pinned(self.study.table, state, self._is_private).at_site(self._client)
 
     def _compare_only(self, sums: SurvivalSums, state: State, rows: Columns) -> Floats:
         """Return the exact sum of a site at which a Cox model gives no risk. The concordance needs only its ranks."""
@@ -148,44 +165,50 @@ class ValidationLearner(SumLearner):
             hazards = score_rows(self._open_model(state), rows, is_private=False)[:, 0]
             for place, members in enumerate(self._list_members(rows)):
                 pairs = sums.count_pairs(hazards[members], rows.take(members))
-                totals[place, sums.size - len(pairs) : sums.size] = _MEASURED * pairs
+                totals[place, sums.size - len(pairs) : sums.size] = _MEASURED_WEIGHT * pairs
         return totals.ravel()
 
     def _measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
         measured = self._sums.measure(state, predictions, rows)
         if self._section.model is None:
             return measured
-        is_unfamiliar = np.any([np.zeros(len(rows), bool), *find_unfamiliar(self._open_model(state), rows).values()], 0)
-        return np.append(_MEASURED * measured, _UNFAMILIAR * (rows.weights @ is_unfamiliar))
+        is_unfamiliar = np.zeros(len(rows), bool)
+        for in_column in find_unfamiliar(self._open_model(state), rows).values():
+            is_unfamiliar |= in_column
+        return np.append(_MEASURED_WEIGHT * measured, _UNFAMILIAR_WEIGHT * (rows.weights @ is_unfamiliar))
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         kind = self.plan[round_].kind
         if total is None:
             return {}
         if self._ranges is not None and kind == "ranges":
-            changed = self._ranges.step(state, total)
-            distribution = self._ranges.distributions(changed)[self.study.table.target]
+            updates = self._ranges.step(state, total)
+            distribution = self._ranges.distributions(updates)[self.study.table.target]
             low, median, high = distribution.quantiles(np.array([0.1, 0.5, 0.9])).tolist()
-            scale = max((high - low) / 2.5, 1e-3 * abs(median), 1e-12)
-            return {**changed, TARGET: np.array([median, scale])}
+            scale = max((high - low) / _DECILE_SPAN, 1e-3 * abs(median), 1e-12)
+            return {**updates, TARGET: np.array([median, scale])}
         if kind == "locate":
             return self._sums.read_location(state, total)
         return {_TOTALS: total.values.reshape(len(self.groups), -1), _NOISE: np.array([total.noise_sd])}
 
     def report(self, state: State, group: int | None = None) -> Findings:
-        """Return the findings of the group at this place in `groups`, or of all rows."""
-        totals = state[_TOTALS] if group is None else state[_TOTALS][[group]]
+        """Return the findings of the group with this index in `groups`, or of all rows."""
+        stored = _ValidationState(state)
+        totals = stored.totals if group is None else stored.totals[[group]]
         values = totals.sum(axis=0)
-        noise_sd = float(state[_NOISE][0]) * math.sqrt(len(totals))
+        noise_sd = stored.noise_sd * math.sqrt(len(totals))
         with np.errstate(all="ignore"):
-            weight = 1.0 if self._section.model is None else _MEASURED
+            weight = 1.0 if self._section.model is None else _MEASURED_WEIGHT
             findings = self._sums.report(state, Total(values[: self._sums.size] / weight, noise_sd / weight))
-        if not noise_sd:
-            figures = {name: _NONE_TO_COMPARE if each == TOO_FEW else each for name, each in findings.figures.items()}
-            findings = findings._replace(figures=figures)
+
+        if not noise_sd:  # the usual reason mentions noise
+            reworded = {name: _NONE_TO_COMPARE for name, figure in findings.figures.items() if figure == TOO_FEW}
+            findings = findings._replace(figures={**findings.figures, **reworded})
         if self._section.model is None:
             return findings
-        counts = np.array([values[-1] / _UNFAMILIAR, findings.rows.value])
-        variances = np.square([noise_sd / _UNFAMILIAR, findings.rows.error])
-        share = estimate_ratio(np.array([1.0, 0]), np.array([0.0, 1]), counts, variances)
-        return findings._replace(unfamiliar=None if share is None else share.within(0, 1))
+
+        unfamiliar_rows = around(float(values[-1] / _UNFAMILIAR_WEIGHT), noise_sd / _UNFAMILIAR_WEIGHT)
+        share = divide_sums(unfamiliar_rows, findings.rows)
+        if share is not None:
+            share = share.within(0, 1)
+        return findings._replace(unfamiliar=share)

@@ -1,9 +1,11 @@
-"""What a validation study sums and reports, by the type of its outcome."""
+"""The interface of a validation study's sums and findings. Each type of outcome implements it."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple
+
+import numpy as np
 
 from fedbucket.learners.evaluation.figures import CLIPPED, TOO_FEW
 from fedbucket.learners.results.few_events import approximate_event_ratio, estimate_event_ratio
@@ -21,7 +23,7 @@ FEW_SURVIVORS = "most rows have the event, and noise hides the others"
 UNDERESTIMATED = "more events occur than the model expects, which is too few to divide by"
 BY_RESULT = (CLIPPED, FEW_SURVIVORS, UNDERESTIMATED)
 """The reasons that follow from a site's result. A summary of the other sites would be biased."""
-_CLEARLY = 3.0  # standard deviations of noise
+_SIGNIFICANT_SDS = 3.0  # standard deviations of noise
 
 
 class RiskGroup(NamedTuple):
@@ -38,8 +40,9 @@ class Findings(NamedTuple):
     """The results for one set of rows.
 
     Attributes:
-        unfamiliar: the share of them with an input that a pinned model does not know. Its interval is for noise alone.
-        poolable: for a figure whose interval is far from symmetric, what a summary over sites takes instead.
+        unfamiliar: the share of the rows with an input that a pinned model does not know. Its interval covers only
+            the noise.
+        poolable: substitutes, in a summary over sites, for the figures whose intervals are far from symmetric.
     """
 
     rows: Estimate
@@ -51,21 +54,26 @@ class Findings(NamedTuple):
 
 
 def compare_events(observed: Estimate, expected: Estimate, rows: float) -> tuple[Figure, dict[str, Estimate]]:
-    """Return observed over expected, and the findings' `poolable`. The observed count never decides what is given."""
+    """Return observed over expected, and `Findings.poolable`. The observed count never causes it to be withheld."""
     ratio = estimate_event_ratio(observed, expected, rows)
-    if ratio is None and observed.value - _CLEARLY * observed.error > max(expected.ends[1], 0.5):
+    if ratio is not None:
+        return ratio, {"observed_over_expected": approximate_event_ratio(observed, expected, rows)}
+    _, most_expected = expected.ends
+    if observed.value - _SIGNIFICANT_SDS * observed.error > max(most_expected, 0.5):
         return UNDERESTIMATED, {}
-    if ratio is None:
-        return TOO_FEW if observed.error or rows < 0.5 else "the model expects no event", {}
-    return ratio, {"observed_over_expected": approximate_event_ratio(observed, expected, rows)}
+    if observed.error or rows < 0.5:
+        return TOO_FEW, {}
+    return "the model expects no event", {}
 
 
 class OutcomeSums(ABC):
-    """Under privacy, a row adds a vector of L2 norm at most 1 to each sum, for any state and any predictions.
+    """The sums for one type of outcome.
+
+    Under privacy, a row adds a vector of L2 norm at most 1 to each sum, for any state and any predictions.
 
     Attributes:
-        locating_size: of the round that finds where the predictions lie; 0 if there is none.
-        size: of the last round, for one group of rows.
+        locating_size: the length of the sum that finds where the predictions lie; 0 if there is no such round.
+        size: the length of the last round's sum, for one group of rows.
     """
 
     locating_size = 0
@@ -82,10 +90,10 @@ class OutcomeSums(ABC):
 
     def locate(self, state: State, predictions: Floats, rows: Columns) -> Floats:
         """Return the sum of the locating round."""
-        return predictions[:0, 0]
+        return np.zeros(0)
 
     def read_location(self, state: State, total: Total) -> State:
-        """Return what the last round needs."""
+        """Return the tensors that the locating round's total changes."""
         return {}
 
     @abstractmethod

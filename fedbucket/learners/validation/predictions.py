@@ -28,12 +28,12 @@ NO_BASELINE_HAZARD = (
     "this Cox model has no baseline hazard, and one from a site's own rows cannot be used under differential privacy: "
     "turn that off, or give the model as a score with `baseline_survival`"
 )
-_WORD = 6
-_MARGIN = 0.1  # of a learned range, at each end
+_BYTES_PER_NUMBER = 6
+_MARGIN = 0.1  # a value is unfamiliar if it lies this share of a learned range beyond an end
 
 
 def section_of(table: Table) -> Validation:
-    """Return the section, which the settings require."""
+    """Return the `[table.validation]` section of a validation study."""
     assert table.validation is not None, "a validation study has this section"
     return table.validation
 
@@ -48,16 +48,18 @@ def event_of(table: Table) -> int:
 
 def pack_file(data: bytes) -> Floats:
     """Return a file as whole numbers that float64 holds exactly."""
-    padded = np.frombuffer(data + bytes(-len(data) % _WORD), np.uint8).reshape(-1, _WORD)
-    return np.pad(padded, ((0, 0), (0, 8 - _WORD))).view("<u8")[:, 0].astype(np.float64)
+    padding = bytes(-len(data) % _BYTES_PER_NUMBER)
+    groups = np.frombuffer(data + padding, np.uint8).reshape(-1, _BYTES_PER_NUMBER)
+    words = np.pad(groups, ((0, 0), (0, 8 - _BYTES_PER_NUMBER))).view("<u8")  # the high bytes are 0
+    return words[:, 0].astype(np.float64)
 
 
 def unpack_pinned(table: Table, state: State) -> bytes:
     """Return the pinned model's file; raises InvalidTensorFile if the state has another."""
     pinned = section_of(table).model
     assert pinned is not None, "the study validates a model"
-    words = np.clip(state[PINNED], 0, 2.0 ** (8 * _WORD) - 1).astype("<u8")
-    data = words.view(np.uint8).reshape(-1, 8)[:, :_WORD].tobytes()[: pinned.size]
+    words = np.clip(state[PINNED], 0, 2.0 ** (8 * _BYTES_PER_NUMBER) - 1).astype("<u8")
+    data = words.view(np.uint8).reshape(-1, 8)[:, :_BYTES_PER_NUMBER].tobytes()[: pinned.size]
     if sha256(data) != pinned.sha256:
         raise InvalidTensorFile(f"the model to validate does not have the SHA-256 that the study pins, {pinned.sha256}")
     return data
@@ -92,18 +94,22 @@ def load_model(data: bytes) -> TableModel:
 def check_model(table: Table, model: TableModel, is_private: bool) -> None:
     """Raise TaskError unless the model is of the pinned kind, and predicts this table's outcome from its columns."""
     section = section_of(table)
-    own = model.table
-    if section.model is None or section.model.kind != own.model:
-        raise TaskError(f'the model to validate is of the kind "{own.model}", which the study does not name')
-    agreed = table.without_labels().columns
-    fitted = own.without_labels().columns
-    differing = [name for name in (*own.features, own.target) if agreed.get(name) != fitted[name]]
+    model_table = model.table
+    if section.model is None or section.model.kind != model_table.model:
+        raise TaskError(f'the model to validate is of the kind "{model_table.model}", which the study does not name')
+    agreed_columns = table.without_labels().columns
+    fitted_columns = model_table.without_labels().columns
+    differing = [
+        name for name in (*model_table.features, model_table.target) if agreed_columns.get(name) != fitted_columns[name]
+    ]
     if differing:
         raise TaskError(f"the model to validate has another definition of {differing[0]!r} than the study")
-    if own.target != table.target or (own.survival is None) != (section.time is None):
+    predicts_survival = model_table.survival is not None
+    validates_survival = section.time is not None
+    if model_table.target != table.target or predicts_survival != validates_survival:
         raise TaskError(f"the model to validate does not predict this study's outcome, {table.target!r}")
     if section.horizon is not None and not model.needs_own_rows:
-        model.at_horizon(section.horizon)
+        model.at_horizon(section.horizon)  # raises if the horizon is beyond the model's grid
     elif section.horizon is not None and is_private:
         raise TaskError(NO_BASELINE_HAZARD)
 
@@ -137,7 +143,9 @@ def find_complete(table: Table, rows: Columns) -> NDArray[np.bool_]:
 
 def list_required(section: Validation) -> list[str]:
     """Return the columns without which a row is left out."""
-    return sorted({*_list_inputs(section), *filter(None, (section.column, section.time))})
+    columns = set(_list_inputs(section))
+    columns.update(name for name in (section.column, section.time) if name)
+    return sorted(columns)
 
 
 def _list_inputs(section: Validation) -> list[str]:
@@ -150,7 +158,7 @@ def _list_inputs(section: Validation) -> list[str]:
 
 
 def find_unfamiliar(model: TableModel, rows: Columns) -> dict[str, NDArray[np.bool_]]:
-    """Return by input which rows have an unlisted level, a value outside the model's range, or a gap that it lacks."""
+    """Mark, for each input, the rows with an unlisted level, an outlying value or an unexpected missing value."""
     unfamiliar = {}
     ranges = model.ranges
     for name, column in model.table.features.items():
@@ -183,13 +191,13 @@ def predict(table: Table, state: State, rows: Columns, is_private: bool, client:
     outputs = np.empty((0, len(model.classes) or 1))
     if len(rows):
         with np.errstate(all="ignore"):
-            outputs = _apply(model, section, rows, is_private)
+            outputs = _apply_model(model, section, rows, is_private)
     if outputs.shape[1] == 2:
         return outputs[:, [event_of(table)]]
     return outputs
 
 
-def _apply(model: TableModel, section: Validation, rows: Columns, is_private: bool) -> Floats:
+def _apply_model(model: TableModel, section: Validation, rows: Columns, is_private: bool) -> Floats:
     if section.horizon is not None:
         try:
             model = model.with_baseline(section.horizon, rows)
@@ -216,31 +224,32 @@ def _apply_score(table: Table, score: Score, rows: Columns) -> Floats:
         coefficient = score.coefficients.get(name, 0.0)
         if isinstance(column, Category):
             by_level = coefficient if isinstance(coefficient, dict) else {}
-            total = total + np.array([*(by_level.get(level, 0.0) for level in column.levels), np.nan])[values]
+            level_points = np.array([by_level.get(level, 0.0) for level in column.levels] + [np.nan])  # NaN if unlisted
+            total = total + level_points[values]
         elif isinstance(coefficient, float):
             values = within_agreed_range(column, values)
+            points = np.zeros(len(rows))
             if name in score.points:
-                points = _step(score.points[name], values, 0.0)
-            else:
-                points = 0
+                points = _evaluate_steps(score.points[name], values, below=0.0)
             total = total + coefficient * values + points
     return np.where(np.isnan(total), np.nan, _apply_link(score, total))
 
 
 def _apply_link(score: Score, total: Floats) -> Floats:
     if score.risks is not None:
-        return _step(score.risks, total, score.risks[0][1])
+        _, first_risk = score.risks[0]
+        return _evaluate_steps(score.risks, total, below=first_risk)
     if score.link == "identity":
         return total
     at_most_one = exp_nonpositive(-np.abs(total))
-    odds = np.where(total > 0, 1 / at_most_one, at_most_one)
+    exponential = np.where(total > 0, 1 / at_most_one, at_most_one)
     if score.baseline_survival is not None:
-        return 1 - exp_nonpositive(float(np.log(score.baseline_survival)) * odds)
+        return 1 - exp_nonpositive(float(np.log(score.baseline_survival)) * exponential)
     if score.link == "logit":
-        return odds / (1 + odds)
-    return odds
+        return exponential / (1 + exponential)
+    return exponential
 
 
-def _step(steps: Steps, values: Floats, below: float) -> Floats:
+def _evaluate_steps(steps: Steps, values: Floats, below: float) -> Floats:
     bounds, heights = zip(*steps, strict=True)
     return np.array([below, *heights])[np.searchsorted(bounds, values, "right")]

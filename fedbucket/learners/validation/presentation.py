@@ -77,8 +77,10 @@ def present_validation(settings: FederationSettings, summary: Mapping[str, Any])
     if not summary.get("validation"):
         return StudyResult("Validation", methods=methods)
     notes = {table.name: table.notes for table in tables_in(summary)}
-    view = _View(parse_field(Validated, summary["validation"], "validation"), names, notes)
+    view = _ValidationView(parse_field(Validated, summary["validation"], "validation"), names, notes)
     clipping = [note for note in notes.get("validation", ()) if " clipped at " in note]
+    overall = view.findings.overall
+    main_figures = overall.metrics | dict.fromkeys(overall.withheld)
     return StudyResult(
         title="Validation",
         answer=view.answer(),
@@ -87,22 +89,22 @@ def present_validation(settings: FederationSettings, summary: Mapping[str, Any])
         exhibits=tuple(view.list_exhibits()),
         details=tuple(view.list_details()),
         methods=(*methods, *clipping),
-        main_figures=tabulate_estimates(view.found.overall.metrics | dict.fromkeys(view.found.overall.withheld)),
+        main_figures=tabulate_estimates(main_figures),
     )
 
 
 @dataclass(frozen=True)
-class _View:
+class _ValidationView:
     """One validation. `notes` are those of the summary's tables, by their names."""
 
-    found: Validated
+    findings: Validated
     names: Names
     notes: Mapping[str, tuple[str, ...]]
 
     @property
     def leading(self) -> list[str]:
         """The figures that the answer is about, whether given or withheld."""
-        overall = self.found.overall
+        overall = self.findings.overall
         return [name for name in _LEADING if name in overall.metrics or name in overall.withheld]
 
     @property
@@ -113,101 +115,106 @@ class _View:
         return CI
 
     def answer(self) -> Answer:
-        overall = self.found.overall
+        overall = self.findings.overall
         rows = describe_count(overall.rows, self.names.nouns)
-        given = [name for name in self.leading if name in overall.metrics] or list(overall.metrics)
-        if not given:
+        reported = [name for name in self.leading if name in overall.metrics] or list(overall.metrics)
+        if not reported:
             return Answer(f"With {rows}, ", "no figure can be given", ".")
-        value, interval = _format(given[0], overall.metrics[given[0]], self.interval).split(" ", 1)
-        further = "".join(f", and {_phrase(name)} was {_format(name, overall.metrics[name])}" for name in given[1:2])
-        return Answer(f"In {rows}, ", f"{_phrase(given[0])} was {value}", f" {interval}{further}.")
+        first, *others = reported
+        value, ending = _format(first, overall.metrics[first], self.interval).split(" ", 1)
+        if others:
+            second = others[0]
+            ending += f", and {_phrase(second)} was {_format(second, overall.metrics[second])}"
+        return Answer(f"In {rows}, ", f"{_phrase(first)} was {value}", f" {ending}.")
+
+    def _estimates_by_site(self, name: str) -> dict[str, Estimate]:
+        """Return a figure at each site that has it."""
+        return {site: part.metrics[name] for site, part in self.findings.sites.items() if part and name in part.metrics}
 
     def describe_sites(self) -> Iterator[str]:
         """Yield the range of each leading figure over the sites."""
         for name in self.leading:
-            given = {
-                site: part.metrics[name] for site, part in self.found.sites.items() if part and name in part.metrics
-            }
-            if len(given) > 1:
-                order = sorted(given, key=lambda site: given[site].value)
-                low, high = (f"{_format(name, given[site]).split(' ')[0]} at {site}" for site in (order[0], order[-1]))
-                yield f"{sentence(_phrase(name))} ranged from {low} to {high}."
+            estimates = self._estimates_by_site(name)
+            if len(estimates) > 1:
+                lowest, *_, highest = sorted(estimates, key=lambda site: estimates[site].value)
+                low, _, _ = _format(name, estimates[lowest]).partition(" ")  # without the interval
+                high, _, _ = _format(name, estimates[highest]).partition(" ")
+                yield f"{sentence(_phrase(name))} ranged from {low} at {lowest} to {high} at {highest}."
 
     def list_miscalibrated(self) -> Iterator[Notice]:
         """Yield a warning about the sites whose whole interval is far from 1, which the overall ratio can hide."""
         name = "observed_over_expected"
         far_off = []
-        for site, part in self.found.sites.items():
-            if part is None or name not in part.metrics:
-                continue
-            low, high = part.metrics[name].ends
+        for site, ratio in self._estimates_by_site(name).items():
+            low, high = ratio.ends
             if high < 1 / _FAR_OFF or low > _FAR_OFF:
-                far_off.append(f"{_format(name, part.metrics[name])} at {site}")
-        if far_off and len(self.found.sites) > 1:
+                far_off.append(f"{_format(name, ratio)} at {site}")
+        if far_off and len(self.findings.sites) > 1:
             yield Notice(
                 "miscalibrated", f"The predicted risks are far off: observed over expected was {some(far_off)}."
             )
 
     def list_withheld(self) -> Iterator[Notice]:
         """Yield why leading figures are missing, overall or at a site."""
-        silent = [site for site, part in self.found.sites.items() if part is None]
+        silent = [site for site, part in self.findings.sites.items() if part is None]
         if silent:
             yield Notice("missing-sites", f"{series(silent)} did not answer.")
+
+        parts = {"overall": self.findings.overall}
+        parts |= {f"at {site}": part for site, part in self.findings.sites.items() if part}
         for name in self.leading:
             places: dict[str, list[str]] = {}
-            for place, part in (
-                ("overall", self.found.overall),
-                *((f"at {s}", p) for s, p in self.found.sites.items()),
-            ):
-                if part is not None and name in part.withheld:
+            for place, part in parts.items():
+                if name in part.withheld:
                     places.setdefault(part.withheld[name], []).append(place)
-            for reason, named in places.items():
-                yield Notice("withheld", f"{sentence(_phrase(name))} is withheld {series(named)}: {reason}.")
+            for reason, affected_places in places.items():
+                yield Notice("withheld", f"{sentence(_phrase(name))} is withheld {series(affected_places)}: {reason}.")
 
     def list_exhibits(self) -> Iterator[Exhibit]:
-        yield self._tabulate("validation", "Performance", {f"Estimate ({self.interval})": self.found.overall})
-        yield from (self._tabulate_forest(name, pooled) for name, pooled in self.found.random_effects.items())
-        groups = self.found.overall.calibration
+        yield self._tabulate("validation", "Performance", {f"Estimate ({self.interval})": self.findings.overall})
+        yield from (self._tabulate_forest(name, pooled) for name, pooled in self.findings.random_effects.items())
+        groups = self.findings.overall.calibration
         if groups:
-            points = [Point(each.predicted, each.observed.value, *each.observed.ends) for each in groups]
+            points = [Point(group.predicted, group.observed.value, *group.observed.ends) for group in groups]
             yield Figure(
                 "calibration-plot", "Calibration", (plot_calibration(points),), self.notes.get("calibration", ())
             )
-        occupied = {name: part for name, part in self.found.groups.items() if part.rows.ends[0] >= 0.5}
+        occupied = {name: part for name, part in self.findings.groups.items() if part.rows.ends[0] >= 0.5}
         if occupied:
             yield self._tabulate("validation-by-group", "Performance by group", occupied)
 
     def list_details(self) -> Iterator[Table]:
-        if self.found.sites:
-            yield self._tabulate("validation-by-site", "Performance by site", self.found.sites)
-        sets: dict[str, Mapping[str, Part | None]] = {"": {"": self.found.overall}}
-        sets |= {"-by-site": self.found.sites, "-by-group": self.found.groups}
+        if self.findings.sites:
+            yield self._tabulate("validation-by-site", "Performance by site", self.findings.sites)
+        sets: dict[str, Mapping[str, Part | None]] = {
+            "": {"": self.findings.overall},
+            "-by-site": self.findings.sites,
+            "-by-group": self.findings.groups,
+        }
         for suffix, parts in sets.items():
             if any(part and part.calibration for part in parts.values()):
                 yield self._tabulate_calibration(f"calibration{suffix}", parts)
 
     def _tabulate(self, name: str, caption: str, parts: Mapping[str, Part | None]) -> Table:
-        overall = self.found.overall
-        sizes = (format_count(part.rows, with_margin=True) if part else NOT_GIVEN for part in parts.values())
+        overall = self.findings.overall
         figures = sorted([*overall.metrics, *overall.withheld], key=lambda figure: figure not in _LEADING)
-        rows = [
-            Row(_heading(figure), tuple(_format_cell(figure, part) for part in parts.values())) for figure in figures
-        ]
-        rows.append(Row(sentence(self.names.nouns), tuple(sizes)))
+        rows = []
+        for figure in figures:
+            cells = tuple(_format_cell(figure, part) for part in parts.values())
+            rows.append(Row(_heading(figure), cells))
+        rows.append(Row(sentence(self.names.nouns), tuple(map(_format_size, parts.values()))))
         if overall.unfamiliar_inputs is not None:
-            shares = [part.unfamiliar_inputs if part else None for part in parts.values()]
-            cells = (format_percent(share.value) if share else NOT_GIVEN for share in shares)
-            rows.append(Row("With unfamiliar inputs", tuple(cells)))
+            rows.append(Row("With unfamiliar inputs", tuple(map(_format_unfamiliar, parts.values()))))
         return Table(name, caption, ("Measure", *parts), tuple(rows), self.notes.get(name, ()))
 
     def _tabulate_forest(self, name: str, pooled: Pooled | None) -> Table:
         rows = []
-        for site, part in self.found.sites.items():
+        for site, part in self.findings.sites.items():
             estimate = part.metrics.get(name) if part else None
             size = format_count(part.rows) if part else NOT_GIVEN
             rows.append(Row(site, (size, _format_cell(name, part)), _mark(estimate)))
         if pooled is not None:
-            missing = [site for site, part in self.found.sites.items() if not part or name not in part.metrics]
+            missing = [site for site, part in self.findings.sites.items() if not part or name not in part.metrics]
             if missing:
                 label = f"Random-effects mean, without {some(missing)}"
             else:
@@ -215,7 +222,9 @@ class _View:
             rows.append(Row(label, ("", _format(name, pooled.mean)), _mark(pooled.mean), is_strong=True))
         stem = f"{name.replace('_', '-')}-by-site"
         axis = Axis(
-            _heading(name), "log" if name == "observed_over_expected" else "linear", reference=_NO_ERROR.get(name)
+            _heading(name),
+            "log" if name == "observed_over_expected" else "linear",
+            reference=_NO_ERROR.get(name),
         )
         head = ("Site", sentence(self.names.nouns), f"{_heading(name)} ({self.interval})")
         return Table(stem, f"{_heading(name)} by site", head, tuple(rows), self.notes.get(stem, ()), axis, plotted=1)
@@ -239,6 +248,16 @@ class _View:
         return Table(name, sentence(name.replace("-", " ")), head, tuple(rows), self.notes.get(name, ()))
 
 
+def _format_size(part: Part | None) -> str:
+    return format_count(part.rows, with_margin=True) if part else NOT_GIVEN
+
+
+def _format_unfamiliar(part: Part | None) -> str:
+    if part is None or part.unfamiliar_inputs is None:
+        return NOT_GIVEN
+    return format_percent(part.unfamiliar_inputs.value)
+
+
 def _mark(estimate: Estimate | None) -> Mark | None:
     if estimate:
         return Mark(estimate.value, *estimate.ends)
@@ -256,14 +275,16 @@ def _heading(name: str) -> str:
 def _phrase(name: str) -> str:
     if name == "observed_over_expected":
         return "observed over expected"
-    return f"the {name_figure(name).partition(' (')[0]}"
+    label, _, _ = name_figure(name).partition(" (")  # without an explanation in brackets
+    return f"the {label}"
 
 
 def _format(name: str, estimate: Estimate, interval_name: str = "") -> str:
     if name in _RATIOS:
         return format_ratio(estimate, interval_name)
-    is_share = name.startswith(("sensitivity", "specificity")) or name.endswith("_risk")
-    return (format_share if is_share else format_estimate)(estimate, interval_name)
+    if name.startswith(("sensitivity", "specificity")) or name.endswith("_risk"):
+        return format_share(estimate, interval_name)
+    return format_estimate(estimate, interval_name)
 
 
 def _format_cell(name: str, part: Part | None) -> str:
@@ -281,11 +302,11 @@ def _describe_methods(names: Names) -> Iterator[str]:
     section = section_of(table)
     if section.model is not None:
         source = f"a fitted {section.model.kind} model"
+    elif section.column is None:
+        source = "a published score"
     else:
-        if section.column is None:
-            source = "a published score"
-        else:
-            source = f"the predictions in {names.phrase(section.column)}"
+        source = f"the predictions in {names.phrase(section.column)}"
+
     is_binary = len(table.classes) == 2
     if is_binary:
         outcome = names.condition(table.target, table.classes[event_of(table)])
@@ -298,12 +319,14 @@ def _describe_methods(names: Names) -> Iterator[str]:
     if section.by:
         by = f", overall and by {names.phrase(section.by)}"
     yield f"We validated {source}, without refitting, against {outcome}{by}."
-    yield f"Confidence intervals include {'privacy noise, binning and ' if is_private else ''}sampling error."
+
+    noise = "privacy noise, binning and " if is_private else ""
+    yield f"Confidence intervals include {noise}sampling error."
     if is_binary:
+        extension = ", both extended to include the noise" if is_private else ""
         yield (
             "Proportions have Wilson's intervals, widened to Poisson's limit for counts up to three, "
-            "and observed over expected has Poisson's limits where events are few"
-            f"{', both extended to include the noise' if is_private else ''}."
+            f"and observed over expected has Poisson's limits where events are few{extension}."
         )
     if ignores_persons(names.settings):
         yield TOO_NARROW

@@ -92,8 +92,10 @@ class ValidationRequest(Specification, ModelRequest):
             raise RequestError("column", "expected either a column, or a model or score", related=["model"])
         if source is not None and Path(source).suffix.lower() == ".toml":
             fields["score"] = read_settings_file(Score, Path(source))
-        elif source is not None or study is not None:
-            fields["model"], fields["trained_at"] = find_model(study if source is None else source)
+        elif source is not None:
+            fields["model"], fields["trained_at"] = find_model(source)
+        elif study is not None:
+            fields["model"], fields["trained_at"] = find_model(study)
         return cls(**fields)
 
     @property
@@ -103,7 +105,8 @@ class ValidationRequest(Specification, ModelRequest):
         return {MODEL_FILE: self.model}
 
     def check(self, scope: Scope) -> None:
-        if sum(each is not None for each in (self.model, self.score, self.column)) != 1:
+        sources = [source for source in (self.model, self.score, self.column) if source is not None]
+        if len(sources) != 1:
             raise RequestError("model", "expected exactly one of a model, a score and a column")
         if self.model is not None:
             for field, value in {"target": scope.target, "time": self.time, "event": self.event}.items():
@@ -123,16 +126,23 @@ class ValidationRequest(Specification, ModelRequest):
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
         request = self.matched_with(schema.columns)
-        used = {*request.kinds, *schema.include, *filter(None, [request.by])}
+        used_columns = {*request.kinds, *schema.include}
+        if request.by:
+            used_columns.add(request.by)
         if request.model is not None:
-            columns = {name: each.model_dump(mode="json") for name, each in schema.columns.items() if name in used}
+            columns = {
+                name: column.model_dump(mode="json") for name, column in schema.columns.items() if name in used_columns
+            }
             table = table_for_model(request, scope.is_private, columns)
             return table.model_copy(update={"include": schema.include, "person": table.person or schema.person})
+
         field = "event" if request.event else "target"
         target = find_column(schema, field, request.choose_target(scope.target) or schema.target)
-        whole = retarget(schema, "validation", target, kept=used)
-        content = {name: value for name, value in whole.items() if name in SHARED_SETTINGS}
-        content["columns"] = {name: each for name, each in whole["columns"].items() if name in {target, *used}}
+        retargeted = retarget(schema, "validation", target, kept=used_columns)
+        content = {name: value for name, value in retargeted.items() if name in SHARED_SETTINGS}
+        content["columns"] = {
+            name: column for name, column in retargeted["columns"].items() if name in {target, *used_columns}
+        }
         content["learned"] = [name for name in schema.learned if name in content["columns"]]
         return table_for_predictions(request, content)
 
@@ -155,17 +165,23 @@ def propose_validation(
         include: inclusion criteria. Their columns are kept.
     """
     names = sites.names
-    request, target = request.matched_with(names), request.choose_target(target)
+    target = request.choose_target(target)
+    request = request.matched_with(names)
     if target is None and request.column == names[-1]:
         raise RequestError("target", f"is missing: name the outcome that {request.column!r} predicts")
     _require_columns(sites, request)
+
     categories = [name for name, kind in request.kinds.items() if kind == "category"]
-    categories += [request.by] if request.by else []
-    proposal = propose(sites, target and match_name(target, names), DEFAULT_MODEL, person, categories)
+    if request.by:
+        categories.append(request.by)
+    if target:
+        target = match_name(target, names)
+    proposal = propose(sites, target, DEFAULT_MODEL, person, categories)
     content = proposal.table.model_dump(mode="json", include=SHARED_SETTINGS)
-    restricted = [name for name in names if any(condition.startswith(name) for condition in include)]
-    used = {content["target"], request.by, *request.kinds, *restricted}
-    columns = {name: each for name, each in content["columns"].items() if name in used}
+    criteria_columns = [name for name in names if any(condition.startswith(name) for condition in include)]
+    used_columns = {content["target"], request.by, *request.kinds, *criteria_columns}
+    columns = {name: column for name, column in content["columns"].items() if name in used_columns}
+
     if request.model is not None:
         table = table_for_model(request, is_private, columns)
         rare_levels = {}
@@ -175,17 +191,23 @@ def propose_validation(
         numbers = {name: sites.describe_number(name) for name, kind in request.kinds.items() if kind == "numeric"}
         table = table_for_predictions(request, content | {"columns": columns | numbers})
         rare_levels = {name: count for name, count in proposal.rare_levels.items() if name in table.columns}
+
     doubtful = {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns}
-    doubtful |= _judge_files(sites, table, None if request.model is None else load_model(request.model))
+    model = None if request.model is None else load_model(request.model)
+    doubtful |= _judge_files(sites, table, model)
     return replace(proposal, table=table, ignored={}, rare_levels=rare_levels, doubtful=doubtful)
 
 
 def _require_columns(sites: Sites, request: Specification) -> None:
-    of_model = load_model(request.model).table.columns if request.model is not None else ()
-    for name in [*request.kinds, *filter(None, [request.by]), *of_model]:
+    required = list(request.kinds)
+    if request.by:
+        required.append(request.by)
+    if request.model is not None:
+        required += load_model(request.model).table.columns
+    for name in required:
         if match_name(name, sites.names) not in sites.names:
-            shown = ", ".join(sites.names[:12])
-            raise TaskError(f"{sites.files[0]}: expected a column {name!r} in every file, got {shown}")
+            examples = ", ".join(sites.names[:12])
+            raise TaskError(f"{sites.files[0]}: expected a column {name!r} in every file, got {examples}")
 
 
 def _judge_files(sites: Sites, table: Table, model: TableModel | None) -> dict[str, str]:
@@ -194,15 +216,17 @@ def _judge_files(sites: Sites, table: Table, model: TableModel | None) -> dict[s
     for counts, source in zip(files, sites.sources, strict=True):
         for rows in stream_rows(source, table):
             counts.add(rows)
-    total = sum(each.rows for each in files)
-    complete = sum(each.complete for each in files)
-    has_fitting_file = any(2 * each.complete >= each.rows > 0 for each in files)
+
+    total = sum(counts.rows for counts in files)
+    complete = sum(counts.complete for counts in files)
+    has_fitting_file = any(counts.rows > 0 and counts.complete >= counts.rows / 2 for counts in files)
     if model is None and complete < total and not has_fitting_file:
         expected = "a risk from 0 to 1" if table.classes else "a predicted value"
         raise TaskError(
             f"{total - complete} of {total} rows lack {expected}: a value is missing, or the predictions "
             "are on another scale. Divide percentages by 100, and check the score's link"
         )
+
     remarks: dict[str, list[str]] = {}
     for file, counts in zip(sites.files, files, strict=True):
         for column, text in counts.list_remarks():

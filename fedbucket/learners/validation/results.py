@@ -50,20 +50,17 @@ class ValidationResults:
     caveats: tuple[str, ...] = ()
 
     def list_warnings(self) -> Iterator[Notice]:
-        """Yield a warning for each site, or else for all rows, where many inputs are unknown to the model."""
-        shares = {f" at {site}": each.unfamiliar for site, each in self.sites.items() if each}
-        doubtful = {place: each for place, each in shares.items() if each and each.ends[0] > MOST_UNFAMILIAR}
-        if not doubtful and (overall := self.overall.unfamiliar) and overall.ends[0] > MOST_UNFAMILIAR:
-            doubtful = {"": overall}
+        """Yield a warning for findings site, or else for all rows, where many inputs are unknown to the model."""
+        doubtful = _find_often_unfamiliar({f" at {site}": findings for site, findings in self.sites.items()})
+        if not doubtful:
+            doubtful = _find_often_unfamiliar({"": self.overall})
         for place, share in doubtful.items():
-            yield (
-                Notice(
-                    "unfamiliar-inputs",
-                    f"About {100 * share.value:.0f} % of the {self.unit}{place} have an input that is missing, "
-                    "unlisted or far outside the model's range.",
-                    remedy="A wrong unit or coding looks like a poor model: `fedbucket predict` "
-                    "on the site's file names the columns.",
-                )
+            yield Notice(
+                "unfamiliar-inputs",
+                f"About {100 * share.value:.0f} % of the {self.unit}{place} have an input that is missing, "
+                "unlisted or far outside the model's range.",
+                remedy="A wrong unit or coding looks like a poor model: `fedbucket predict` "
+                "on the site's file names the columns.",
             )
 
     def to_fields(self) -> dict[str, Any]:
@@ -71,9 +68,9 @@ class ValidationResults:
         pooled = {name: self.summarise(name) for name in self.overall.figures if name in _POOLED and self.sites}
         fields = {
             "overall": _to_json(self.overall),
-            "sites": {site: each and _to_json(each) for site, each in self.sites.items()},
-            "groups": {group: _to_json(each) for group, each in self.groups.items()},
-            "random_effects": {name: each and each.model_dump(mode="json") for name, each in pooled.items()},
+            "sites": {site: _to_json(findings) for site, findings in self.sites.items()},
+            "groups": {group: _to_json(findings) for group, findings in self.groups.items()},
+            "random_effects": {name: _summary_to_json(summary) for name, summary in pooled.items()},
             "not_in_summary": {name: self._list_missing(name) for name in pooled},
         }
         tables = (table.model_copy(update={"notes": (*self.caveats, *table.notes)}) for table in self._tabulate(pooled))
@@ -91,7 +88,7 @@ class ValidationResults:
         for noun, parts in (("site", self.sites), ("group", self.groups)):
             if parts:
                 yield self._tabulate_parts(noun, parts)
-            if any(each and each.calibration for each in parts.values()):
+            if any(findings and findings.calibration for findings in parts.values()):
                 yield _tabulate_calibration(parts, self.unit, noun)
 
     def _list_figures(self, findings: Findings | None, is_part: bool = False) -> list[tuple[str, Cell, Cell, Cell]]:
@@ -99,17 +96,19 @@ class ValidationResults:
         if findings is None:
             return [(self.unit, None, None, None)]
         size = findings.rows.within(0)
-        figures = [(name_figure(name), *_cells(each)) for name, each in findings.figures.items()]
-        is_empty = is_part and all(figure[1] is None for figure in figures)
+        low, high = size.ends
+        rows: list[tuple[str, Cell, Cell, Cell]] = [(self.unit, round(size.value), round(low), round(high))]
+        if is_part and all(isinstance(figure, str) for figure in findings.figures.values()):
+            return rows
+        rows += [(name_figure(name), *_cells(figure)) for name, figure in findings.figures.items()]
         if findings.unfamiliar is not None:
-            figures.append(("share with unfamiliar inputs", *_cells(findings.unfamiliar)))
-        return [
-            (self.unit, round(size.value), round(size.ends[0]), round(size.ends[1])),
-            *([] if is_empty else figures),
-        ]
+            rows.append(("share with unfamiliar inputs", *_cells(findings.unfamiliar)))
+        return rows
 
     def _tabulate_parts(self, noun: str, parts: Mapping[str, Findings | None]) -> ResultTable:
-        rows = [(part, *row) for part, findings in parts.items() for row in self._list_figures(findings, True)]
+        rows = []
+        for part, findings in parts.items():
+            rows += [(part, *row) for row in self._list_figures(findings, is_part=True)]
         columns = (noun, "figure", "value", *_INTERVAL)
         notes = tuple(_explain(parts))
         return ResultTable(
@@ -122,70 +121,94 @@ class ValidationResults:
         )
 
     def _tabulate_forest(self, name: str, summary: Pooled | None) -> ResultTable:
-        rows = [(site, *_cells(each.figures[name] if each else _NO_ANSWER)) for site, each in self.sites.items()]
-        missing = self._list_missing(name)
-        telling = [site for site, reason in missing.items() if reason in BY_RESULT]
-        if telling:
-            note = f"There is no summary: it would lack {series(telling)} because of the result there."
-        elif summary is None:
-            note = "There is no summary: fewer than two sites have this figure."
-        else:
-            if summary.scale == "identity":
-                scale = ""
-            else:
-                scale = f" on the {summary.scale} scale"
-            note = (
-                f"Heterogeneity of {summary.sites} sites: I² = {100 * summary.i_squared:.0f} %, "
-                f"τ² = {summary.tau_squared:.3g}{scale}. The summary is their mean, not the figure of the pooled rows."
-            )
-            note += f" It lacks {series(list(missing))}." if missing else ""
+        rows = [(site, *_cells(figure)) for site, figure in self._figures_by_site(name).items()]
+        mean = summary.mean if summary else ""
+        rows.append((_SUMMARY, *_cells(mean)))
+
+        only_this_figure = dict(self.sites)
+        for site, findings in self.sites.items():
+            if findings:
+                only_this_figure[site] = findings._replace(figures={name: findings.figures[name]})
+
+        label = name_figure(name)
+        heading = label if name == "r2" else label[0].upper() + label[1:]
         return ResultTable(
             name=f"{name.replace('_', '-')}-by-site",
-            title=f"{name_figure(name)[0].upper() if name != 'r2' else 'r'}{name_figure(name)[1:]} by site",
-            columns=("site", name_figure(name), *_INTERVAL),
-            rows=(*rows, (_SUMMARY, *_cells(summary.mean if summary else ""))),
-            notes=(
-                note,
-                *_explain(
-                    {
-                        site: each and each._replace(figures={name: each.figures[name]})
-                        for site, each in self.sites.items()
-                    }
-                ),
-            ),
+            title=f"{heading} by site",
+            columns=("site", label, *_INTERVAL),
+            rows=tuple(rows),
+            notes=(self._describe_summary(name, summary), *_explain(only_this_figure)),
             chart="forest",
         )
 
+    def _describe_summary(self, name: str, summary: Pooled | None) -> str:
+        missing = self._list_missing(name)
+        missing_by_result = [site for site, reason in missing.items() if reason in BY_RESULT]
+        if missing_by_result:
+            return f"There is no summary: it would lack {series(missing_by_result)} because of the result there."
+        if summary is None:
+            return "There is no summary: fewer than two sites have this figure."
+
+        scale = ""
+        if summary.scale != "identity":
+            scale = f" on the {summary.scale} scale"
+        note = (
+            f"Heterogeneity of {summary.sites} sites: I² = {100 * summary.i_squared:.0f} %, "
+            f"τ² = {summary.tau_squared:.3g}{scale}. The summary is their mean, not the figure of the pooled rows."
+        )
+        if missing:
+            note += f" It lacks {series(list(missing))}."
+        return note
+
+    def _figures_by_site(self, name: str) -> dict[str, Figure]:
+        figures = {}
+        for site, findings in self.sites.items():
+            figures[site] = findings.figures[name] if findings else _NO_ANSWER
+        return figures
+
     def _list_missing(self, name: str) -> dict[str, str]:
-        """Return why each site lacks a figure."""
-        figures = {site: each.figures[name] if each else _NO_ANSWER for site, each in self.sites.items()}
-        return {site: figure for site, figure in figures.items() if isinstance(figure, str)}
+        """Return why findings site lacks a figure."""
+        return {site: figure for site, figure in self._figures_by_site(name).items() if isinstance(figure, str)}
 
     def summarise(self, name: str) -> Pooled | None:
         """Return a figure's random-effects summary; None if it would lack a site because of the result there."""
         if any(reason in BY_RESULT for reason in self._list_missing(name).values()):
             return None
-        figures = (each.poolable.get(name, each.figures[name]) for each in self.sites.values() if each)
+        figures = (findings.poolable.get(name, findings.figures[name]) for findings in self.sites.values() if findings)
         pooled = pool([figure for figure in figures if isinstance(figure, Estimate)], _POOLED[name])
         overall = self.overall.figures[name]
         if pooled is None or name not in self.overall.poolable or not isinstance(overall, Estimate):
             return pooled
         # Counts near 0 were raised for their logarithms. If all are that small, the mean is too high.
-        mean = between(pooled.mean.value, min(pooled.mean.ends[0], overall.ends[0]), pooled.mean.ends[1])
+        low, high = pooled.mean.ends
+        overall_low, _ = overall.ends
+        mean = between(pooled.mean.value, min(low, overall_low), high)
         return pooled.model_copy(update={"mean": mean})
 
 
+def _find_often_unfamiliar(parts: Mapping[str, Findings | None]) -> dict[str, Estimate]:
+    """Return the shares of rows with unfamiliar inputs that significantly exceed `MOST_UNFAMILIAR`."""
+    shares = {place: findings.unfamiliar for place, findings in parts.items() if findings and findings.unfamiliar}
+    return {place: share for place, share in shares.items() if share.ends[0] > MOST_UNFAMILIAR}
+
+
 def _tabulate_calibration(parts: Mapping[str, Findings | None], unit: str, noun: str | None = None) -> ResultTable:
-    rows = tuple(
-        (*([part] if noun else []), _name_range(group), round(group.rows), group.predicted, *_cells(group.observed))
-        for part, findings in parts.items()
-        for group in (findings.calibration if findings else ())
-    )
+    """Return the overall calibration or, with `noun`, that of findings site or group."""
+    columns = ["predicted risk", unit, "mean predicted", "observed", *_INTERVAL]
+    if noun:
+        columns.insert(0, noun)
+    rows: list[tuple[Cell, ...]] = []
+    for part, findings in parts.items():
+        if findings is None:
+            continue
+        for group in findings.calibration:
+            row = (_name_range(group), round(group.rows), group.predicted, *_cells(group.observed))
+            rows.append((part, *row) if noun else row)
     return ResultTable(
         name=f"calibration-by-{noun}" if noun else "calibration",
         title=f"Calibration by {noun}" if noun else "Calibration",
-        columns=(*([noun] if noun else []), "predicted risk", unit, "mean predicted", "observed", *_INTERVAL),
-        rows=rows,
+        columns=tuple(columns),
+        rows=tuple(rows),
         notes=("Groups whose observed risk is too uncertain are left out. The intervals are for the observed risk.",),
         chart=None if noun else "calibration",
         is_detail=noun is not None,
@@ -211,25 +234,40 @@ def _explain(parts: Mapping[str, Findings | None]) -> Iterator[str]:
     """Yield one sentence per reason why figures are withheld."""
     by_reason: dict[str, list[str]] = {}
     for part, findings in parts.items():
-        withheld: dict[str, list[str]] = {_NO_ANSWER: ["all figures"]} if findings is None else {}
-        for name, figure in findings.figures.items() if findings else ():
-            if isinstance(figure, str):
-                withheld.setdefault(figure, []).append(name_figure(name))
-        for reason, labels in withheld.items():
-            if findings and len(labels) == len(findings.figures) > 1:
-                named = "all figures"
-            else:
-                named = ", ".join(labels)
-            by_reason.setdefault(reason, []).append(named + (f" of {part}" if part else ""))
-    yield from (f"Withheld ({reason}): {'; '.join(labels)}." for reason, labels in by_reason.items())
+        suffix = f" of {part}" if part else ""
+        for reason, subject in _name_withheld(findings).items():
+            by_reason.setdefault(reason, []).append(subject + suffix)
+    for reason, subjects in by_reason.items():
+        yield f"Withheld ({reason}): {'; '.join(subjects)}."
 
 
-def _to_json(findings: Findings) -> dict[str, Any]:
+def _name_withheld(findings: Findings | None) -> dict[str, str]:
+    """Return, for findings reason, a phrase that names the figures withheld for it."""
+    if findings is None:
+        return {_NO_ANSWER: "all figures"}
+    withheld: dict[str, list[str]] = {}
+    for name, figure in findings.figures.items():
+        if isinstance(figure, str):
+            withheld.setdefault(figure, []).append(name_figure(name))
+    phrases = {}
+    for reason, labels in withheld.items():
+        has_all = len(labels) > 1 and len(labels) == len(findings.figures)
+        phrases[reason] = "all figures" if has_all else ", ".join(labels)
+    return phrases
+
+
+def _summary_to_json(summary: Pooled | None) -> dict[str, Any] | None:
+    return summary.model_dump(mode="json") if summary else None
+
+
+def _to_json(findings: Findings | None) -> dict[str, Any] | None:
+    if findings is None:
+        return None
     figures = findings.figures.items()
     return {
         "rows": findings.rows.within(0).model_dump(),
         "metrics": {name: figure.model_dump() for name, figure in figures if isinstance(figure, Estimate)},
         "withheld": {name: figure for name, figure in figures if isinstance(figure, str)},
-        "unfamiliar_inputs": findings.unfamiliar and findings.unfamiliar.model_dump(),
+        "unfamiliar_inputs": findings.unfamiliar.model_dump() if findings.unfamiliar else None,
         "calibration": [group._asdict() | {"observed": group.observed.model_dump()} for group in findings.calibration],
     }

@@ -7,17 +7,17 @@ from fedbucket.protocol.notices import Notice, list_warning_texts
 
 
 class ValidationSite(SumSite):
-    """Also tells the site's people what its own rows show about the predictions."""
+    """A site whose preflight also checks the predictions on its own rows."""
 
     def check(self) -> PreflightResult:
-        checked = super().check()
-        return checked._replace(notes=[*checked.notes, *list_warning_texts(self.list_input_warnings())])
+        preflight = super().check()
+        return preflight._replace(notes=[*preflight.notes, *list_warning_texts(self.list_input_warnings())])
 
     def list_input_warnings(self) -> list[Notice]:
         counts = RowCounts(self.table)
         for part in self.table_rows.parts():
             counts.add(part.training)
-        return self._warn_of_dependence() + [
-            Notice("data-doubt", f"{remark.column!r} may not suit the model.", f"{remark.column!r} {remark.text}")
-            for remark in counts.list_remarks()
-        ]
+        notices = self._warn_of_dependence()
+        for column, text in counts.list_remarks():
+            notices.append(Notice("data-doubt", f"{column!r} may not suit the model.", f"{column!r} {text}"))
+        return notices

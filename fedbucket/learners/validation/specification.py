@@ -1,4 +1,4 @@
-"""What a validation is asked for, and the `[table]` that this gives on some columns. No data are read."""
+"""The specification of a validation, and its translation into a `[table]`. No data are read."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -14,7 +14,7 @@ from fedbucket.protocol.settings.tables.validation import Score
 from fedbucket.tables.formats.normalising import level_key, match_name
 
 SHARED_SETTINGS = {"version", "task", "target", "person", "noun", "include", "columns"}
-"""What a validation takes from the table that it is derived from."""
+"""The settings that a validation inherits from the table that it is derived from."""
 _FIELDS = {name: name for name in ("column", "score", "event", "time", "horizon", "thresholds", "by")}
 
 
@@ -40,43 +40,63 @@ class Specification:
     per_site: bool = True
 
     def matched_with(self, names: Collection[str]) -> Self:
-        """Return the same with its columns spelled as in `names`."""
-        by, time, column = (name and match_name(name, names) for name in (self.by, self.time, self.column))
-        return replace(self, by=by, time=time, column=column, score=self.score and _match_columns(self.score, names))
+        """Return the specification with its columns spelled as in `names`."""
+        return replace(
+            self,
+            by=_match_optional(self.by, names),
+            time=_match_optional(self.time, names),
+            column=_match_optional(self.column, names),
+            score=_match_columns(self.score, names) if self.score else None,
+        )
 
     @property
     def kinds(self) -> dict[str, str]:
         """The kind that each column of the score, the predictions and the time must have."""
-        numbers = dict.fromkeys(filter(None, (self.column, self.time)), "numeric")
-        return (self.score.kinds if self.score else {}) | numbers
+        score_kinds = self.score.kinds if self.score else {}
+        return score_kinds | {name: "numeric" for name in (self.column, self.time) if name}
 
     def choose_target(self, target: str | None) -> str | None:
         """Return the outcome's column: the model's, the event's, or else `target`."""
         if self.model is not None:
             return load_model(self.model).table.target
-        return (self.event or "").partition("=")[0] or target
+        event_column, _, _ = (self.event or "").partition("=")
+        return event_column or target
 
 
 def table_for_model(request: Specification, is_private: bool, columns: Mapping[str, Any] | None = None) -> Table:
     """Return the schema that validates a model file: its columns and criteria, and those `columns` that it lacks."""
     assert request.model is not None, "the request names a model"
     model = load_model(request.model)
-    own = model.table
+    model_table = model.table
     survival = model.table.survival
     if (survival is None) != (request.horizon is None):
         raise RequestError("horizon", "is required for a survival model, and not allowed for any other")
-    content = own.model_dump(mode="json", include=SHARED_SETTINGS)
-    added = {name: each for name, each in (columns or {}).items() if match_name(name, own.columns) not in own.columns}
-    content["columns"] = added | content["columns"]
-    pinned = {"kind": own.model, "sha256": sha256(request.model), "size": len(request.model)}
-    section: dict[str, Any] = {"model": pinned | {"trained_at": request.trained_at, "required": model.required_inputs}}
-    if len(own.classes) == 2:
-        section |= {"event": own.positive_class, "time": survival and survival.time}
+
+    content = model_table.model_dump(mode="json", include=SHARED_SETTINGS)
+    extra_columns = {}
+    for name, column in (columns or {}).items():
+        if match_name(name, model_table.columns) not in model_table.columns:
+            extra_columns[name] = column
+    content["columns"] = extra_columns | content["columns"]
+
+    pinned = {
+        "kind": model_table.model,
+        "sha256": sha256(request.model),
+        "size": len(request.model),
+        "trained_at": request.trained_at,
+        "required": model.required_inputs,
+    }
+    section: dict[str, Any] = {"model": pinned}
+    if len(model_table.classes) == 2:
+        section["event"] = model_table.positive_class
+        section["time"] = survival.time if survival else None
     table = _complete(content, section, request)
+
     try:
         check_model(table, model, is_private=False)
     except TaskError as error:
-        raise RequestError("horizon" if survival else "model", str(error)) from error
+        field = "horizon" if survival else "model"
+        raise RequestError(field, str(error)) from error
     if is_private and request.horizon is not None and model.needs_own_rows:
         raise RequestError("model", NO_BASELINE_HAZARD, related=["is_private"])
     return table
@@ -85,35 +105,45 @@ def table_for_model(request: Specification, is_private: bool, columns: Mapping[s
 def table_for_predictions(request: Specification, content: dict[str, Any]) -> Table:
     """Return the schema that validates a score or a column, from the content of a table with their columns."""
     columns = content["columns"]
-    event = _match_level((request.event or "").partition("=")[2], columns[content["target"]].get("levels", ()))
-    score = request.score and _match_levels(request.score, columns)
+    _, _, event_level = (request.event or "").partition("=")
+    event = _match_level(event_level, columns[content["target"]].get("levels", ()))
+    score = _match_levels(request.score, columns) if request.score else None
     section = {"column": request.column, "time": request.time, "event": event or None, "score": score}
     return _complete(content, section, request)
 
 
 def _complete(content: dict[str, Any], section: dict[str, Any], request: Specification) -> Table:
-    section |= {"horizon": request.horizon, "by": request.by and match_name(request.by, content["columns"])}
+    section |= {"horizon": request.horizon, "by": _match_optional(request.by, content["columns"])}
     if request.thresholds:
         section["thresholds"] = sorted(set(request.thresholds))
-    own = {"model": "validation", "method": NEWEST_METHOD, "per_site": request.per_site, "validation": section}
-    return build_table(content | own, _FIELDS)
+    overrides = {"model": "validation", "method": NEWEST_METHOD, "per_site": request.per_site, "validation": section}
+    return build_table(content | overrides, _FIELDS)
+
+
+def _match_optional(name: str | None, names: Collection[str]) -> str | None:
+    return match_name(name, names) if name else name
 
 
 def _match_columns(score: Score, names: Collection[str]) -> Score:
-    coefficients = {match_name(name, names): own for name, own in score.coefficients.items()}
-    points = {match_name(name, names): own for name, own in score.points.items()}
+    coefficients = {match_name(name, names): value for name, value in score.coefficients.items()}
+    points = {match_name(name, names): value for name, value in score.points.items()}
     return score.model_copy(update={"coefficients": coefficients, "points": points})
 
 
 def _match_levels(score: Score, columns: Mapping[str, Any]) -> dict[str, Any]:
     """Return the score's content with the levels spelled as in the schema."""
     content = score.model_dump(mode="json")
-    for name, own in score.coefficients.items():
-        if isinstance(own, dict):
+    for name, by_level in score.coefficients.items():
+        if isinstance(by_level, dict):
             levels = columns.get(name, {}).get("levels", ())
-            content["coefficients"][name] = {_match_level(level, levels): value for level, value in own.items()}
+            content["coefficients"][name] = {_match_level(level, levels): value for level, value in by_level.items()}
     return content
 
 
-def _match_level(wanted: str, levels: Sequence[str]) -> str:
-    return next((level for level in levels if wanted and level_key(level) == level_key(wanted)), wanted)
+def _match_level(text: str, levels: Sequence[str]) -> str:
+    """Return the level that `text` spells, or `text` itself if there is none."""
+    if text:
+        for level in levels:
+            if level_key(level) == level_key(text):
+                return level
+    return text

@@ -24,17 +24,19 @@ from fedbucket.protocol.sums import State, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-_NOISED_INTERVALS, _EXACT_INTERVALS = 3, 2048  # up to the horizon
-_COUNTS, _RISKS = np.sqrt([0.9, 0.1]).tolist()  # weights in a row's vector
+_NOISED_INTERVALS = 3  # time intervals up to the horizon
+_EXACT_INTERVALS = 2048
+_COUNTS_WEIGHT = math.sqrt(0.9)  # the weights of the two parts of a row's vector
+_RISKS_WEIGHT = math.sqrt(0.1)
 _PAIR_UNIT = 2.0**20  # pairs per unit of the sum, which keeps it within the masks' range
-_CLARITY = 3.5  # standard deviations of noise by which the rows at risk must be known to exist
-_WIDEST_RISK = 0.6  # of the interval of a predicted risk or a risk group that is still given
-_UNSEEN_EVENTS = 3.0  # that might have fallen at any time, for the effective number of rows
+_SIGNIFICANT_SDS = 3.5  # standard deviations of noise by which the rows at risk must be known to exist
+_WIDEST_RISK = 0.6  # a predicted risk or a risk group with a wider interval is withheld
+_UNSEEN_EVENTS = 3.0  # pseudo-events, spread over all times, for the effective number of rows
 _NOT_FOLLOWED = "nobody is followed up to the horizon"
 
 
 class _Risk(NamedTuple):
-    """A Kaplan-Meier risk, and the uncensored rows and events that would be as precise. Their error is the noise's."""
+    """A Kaplan-Meier risk, with the uncensored rows and events that would be as precise. `events.error` is noise."""
 
     risk: Estimate
     events: Estimate
@@ -42,8 +44,11 @@ class _Risk(NamedTuple):
 
 
 class SurvivalSums(OutcomeSums):
-    """For each risk group, a sum has the events and censorings by interval, the rows that reach the horizon, and the
-    predictions. Without privacy it ends with the concordant pairs, all pairs, and their variance."""
+    """The sums for a survival outcome.
+
+    For each risk group, a sum has the events and censorings by interval, the rows that reach the horizon, and the
+    predictions. Without privacy it ends with the concordant pairs, all pairs, and their variance.
+    """
 
     def __init__(self, table: Table, is_noised: bool) -> None:
         super().__init__(table, is_noised)
@@ -60,14 +65,20 @@ class SurvivalSums(OutcomeSums):
         horizon = float(self.section.horizon or 1)
         times = rows.values[str(self.section.time)]
         events = rows.values[self.table.target] == event_of(self.table)
+
         groups = np.searchsorted(self._ends[1:-1], risks, "right")
         intervals = np.searchsorted(np.linspace(0, horizon, self._intervals + 1)[1:-1], times)
         reaches_horizon = (times > horizon) | ((times == horizon) & ~events)
         before_horizon = np.where(events, intervals, self._intervals + intervals)
         cells = np.where(reaches_horizon, 2 * self._intervals, before_horizon)
         counts = np.bincount(groups * self._shape[1] + cells, rows.weights, math.prod(self._shape))
+
+        # A prediction is sent as its offset from the middle of its risk group, scaled to −1…1.
         offsets = np.clip((risks - self._middles[groups]) / self._radii[groups], -1, 1)
-        sums = [_COUNTS * counts, _RISKS * np.bincount(groups, offsets * rows.weights, len(self._middles))]
+        sums = [
+            _COUNTS_WEIGHT * counts,
+            _RISKS_WEIGHT * np.bincount(groups, offsets * rows.weights, len(self._middles)),
+        ]
         if self.is_noised:
             return np.concatenate(sums)
         return np.concatenate([*sums, self.count_pairs(risks, rows)])
@@ -75,38 +86,48 @@ class SurvivalSums(OutcomeSums):
     def count_pairs(self, risks: Floats, rows: Columns) -> Floats:
         """Return the end of an exact sum, from any numbers that rank the rows' risks."""
         events = rows.values[self.table.target] == event_of(self.table)
-        agreeing, pairs, variance = count_concordant(risks, rows.values[str(self.section.time)], events)
-        return np.array([agreeing / _PAIR_UNIT, pairs / _PAIR_UNIT, variance / _PAIR_UNIT**1.5])
+        concordant, pairs, variance = count_concordant(risks, rows.values[str(self.section.time)], events)
+        return np.array([concordant / _PAIR_UNIT, pairs / _PAIR_UNIT, variance / _PAIR_UNIT**1.5])
 
     def report(self, state: State, total: Total) -> Findings:
         cells, offsets, pairs = np.split(total.values, np.cumsum([math.prod(self._shape), len(self._middles)]))
-        counts = (cells / _COUNTS).reshape(self._shape)
-        noise_sd = total.noise_sd / _COUNTS
-        added = self._radii * offsets / _RISKS
+        counts = (cells / _COUNTS_WEIGHT).reshape(self._shape)
+        noise_sd = total.noise_sd / _COUNTS_WEIGHT
+        group_offsets = self._radii * offsets / _RISKS_WEIGHT
+
         observed = self._estimate_risk(counts.sum(axis=0), noise_sd * math.sqrt(len(counts)))
-        offset = around(float(added.sum()), float(np.linalg.norm(self._radii)) * total.noise_sd / _RISKS)
+        offset = around(float(group_offsets.sum()), float(np.linalg.norm(self._radii)) * total.noise_sd / _RISKS_WEIGHT)
         variances = np.full(counts.shape, noise_sd**2)
         expected = estimate_ratio(
             self._middles[:, None], np.ones(counts.shape), counts, variances, offset, sampled=True
         )
-        ratio, poolable = _divide(observed, expected)
+        ratio, poolable = _compare_risks(observed, expected)
         figures: dict[str, Figure] = {
             "observed_risk": observed if isinstance(observed, str) else observed.risk,
             "predicted_risk": _unless_wide(expected.within(0, 1), _WIDEST_RISK) if expected else TOO_FEW,
             "observed_over_expected": ratio,
         }
         if not self.is_noised:
-            agreeing, compared, variance = (pairs * [_PAIR_UNIT, _PAIR_UNIT, _PAIR_UNIT**1.5]).tolist()
+            concordant, comparable, variance = (pairs * [_PAIR_UNIT, _PAIR_UNIT, _PAIR_UNIT**1.5]).tolist()
             events = float(counts[:, : self._intervals].sum())
-            figures["concordance"] = _estimate_concordance(agreeing, compared, variance, events, float(counts.sum()))
-        groups = []
-        for (low, high), group_counts, extra in zip(pairwise(self._ends.tolist()), counts, added.tolist(), strict=True):
-            own = self._estimate_risk(group_counts, noise_sd)
-            if isinstance(own, _Risk) and isinstance(_unless_wide(own.risk, _WIDEST_RISK), Estimate):
-                predicted = min(max((low + high) / 2 + extra / group_counts.sum(), low), high)
-                groups.append(RiskGroup(low, high, float(group_counts.sum()), float(predicted), own.risk))
+            figures["concordance"] = _estimate_concordance(
+                concordant, comparable, variance, events, float(counts.sum())
+            )
+
         rows = around(float(counts.sum()), noise_sd * math.sqrt(counts.size))
-        return Findings(rows, figures, tuple(groups), poolable=poolable)
+        return Findings(rows, figures, self._list_risk_groups(counts, group_offsets, noise_sd), poolable=poolable)
+
+    def _list_risk_groups(self, counts: Floats, offsets: Floats, noise_sd: float) -> tuple[RiskGroup, ...]:
+        """Return the points of the calibration curve whose observed risk is precise enough."""
+        groups = []
+        for index, (low, high) in enumerate(pairwise(self._ends.tolist())):
+            observed = self._estimate_risk(counts[index], noise_sd)
+            if isinstance(observed, str) or _unless_wide(observed.risk, _WIDEST_RISK) == TOO_WIDE:
+                continue
+            rows = counts[index].sum()
+            predicted = np.clip((low + high) / 2 + offsets[index] / rows, low, high)
+            groups.append(RiskGroup(low, high, float(rows), float(predicted), observed.risk))
+        return tuple(groups)
 
     def _estimate_risk(self, counts: Floats, noise_sd: float) -> _Risk | str:
         """Return one minus the survival, or why it is withheld. The noise enters by the delta method.
@@ -116,27 +137,39 @@ class SurvivalSums(OutcomeSums):
         events = counts[: self._intervals]
         censored = counts[self._intervals : -1]
         reached = float(counts[-1])
-        leaving = 0.5 if self.is_noised else 0.0
-        at_risk = np.cumsum((events + censored)[::-1])[::-1] + reached - leaving * censored
+        censoring_discount = 0.5 if self.is_noised else 0.0
+        later_exits = np.cumsum((events + censored)[::-1])[::-1]
+        at_risk = later_exits + reached - censoring_discount * censored
+        survivors = at_risk - events
+
         if at_risk[0] < 0.5:
             return TOO_FEW
-        if self.is_noised and (at_risk - events).min() <= _CLARITY * noise_sd:
-            has_mostly_events = events.sum() > max(at_risk[0] / 2, _CLARITY * noise_sd * math.sqrt(len(events)))
+        if self.is_noised and survivors.min() <= _SIGNIFICANT_SDS * noise_sd:
+            has_mostly_events = events.sum() > max(at_risk[0] / 2, _SIGNIFICANT_SDS * noise_sd * math.sqrt(len(events)))
             return FEW_SURVIVORS if has_mostly_events else TOO_FEW
         if not self.is_noised and reached < 0.5:
-            has_ended = events[at_risk > 0.5][-1] > at_risk[at_risk > 0.5][-1] - 0.5
-            if has_ended:
-                return _describe_risk(1.0, float(events.sum()), 0.0)
+            last = np.flatnonzero(at_risk > 0.5)[-1]
+            if events[last] > at_risk[last] - 0.5:  # the last rows at risk all had the event
+                return _describe_risk(risk=1.0, rows=float(events.sum()), noise_sd=0.0)
             return _NOT_FOLLOWED
+
         survival = float(np.prod(1 - events / at_risk))
-        weights = events / (at_risk * (at_risk - events))
-        joined = np.cumsum(weights)
-        slopes = survival * np.concatenate([joined - 1 / (at_risk - events), joined - leaving * weights, joined[-1:]])
         error = 0.0
         if self.is_noised:
-            guard = guard_selection(float((at_risk - events).min()) / noise_sd)
-            unordered = survival * float(np.abs(weights * censored).sum()) / 4  # events and censorings in one interval
-            error = math.hypot(guard * noise_sd * float(np.linalg.norm(slopes)), unordered)
+            greenwood_terms = events / (at_risk * survivors)
+            cumulative = np.cumsum(greenwood_terms)
+            # The derivatives of log S with respect to the events, the censorings and the rows that reach the horizon.
+            log_slopes = [
+                cumulative - 1 / survivors,
+                cumulative - censoring_discount * greenwood_terms,
+                cumulative[-1:],
+            ]
+            slopes = survival * np.concatenate(log_slopes)
+            guard = guard_selection(float(survivors.min()) / noise_sd)
+            noise_error = guard * noise_sd * float(np.linalg.norm(slopes))
+            # The order of the events and censorings within an interval is unknown.
+            ordering_error = survival * float(np.abs(greenwood_terms * censored).sum()) / 4
+            error = math.hypot(noise_error, ordering_error)
         return _describe_risk(1 - survival, _count_effective_rows(np.maximum(events, 0), at_risk), error)
 
 
@@ -146,17 +179,17 @@ def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
     Few events show little of the time at which others could have fallen, so some are assumed at all times alike.
     """
     survivals = np.cumprod(1 - events / at_risk)
-    anywhere = 1 / float(np.mean(np.append(1.0, survivals[:-1]) / at_risk))
-    seen = float(events.sum())
+    prior_rows = 1 / float(np.mean(np.append(1.0, survivals[:-1]) / at_risk))
+    event_count = float(events.sum())
     greenwood = float((events / (at_risk * (at_risk - events))).sum())
-    if seen < 0.5:
-        return anywhere
-    as_seen = float((1 - survivals[-1]) / (survivals[-1] * greenwood))
-    return (seen * as_seen + _UNSEEN_EVENTS * anywhere) / (seen + _UNSEEN_EVENTS)
+    if event_count < 0.5:
+        return prior_rows
+    observed_rows = float((1 - survivals[-1]) / (survivals[-1] * greenwood))
+    return (event_count * observed_rows + _UNSEEN_EVENTS * prior_rows) / (event_count + _UNSEEN_EVENTS)
 
 
 def _describe_risk(risk: float, rows: float, noise_sd: float) -> _Risk | str:
-    """Return a risk with Wilson's interval for so many rows, each end widened by the noise."""
+    """Return a risk with Wilson's interval for `rows` rows, each end widened by the noise."""
     risk = min(max(risk, 0.0), 1.0)
     sampled = estimate_share(around(risk * rows, 0.0), around((1 - risk) * rows, 0.0))
     if sampled is None:
@@ -167,25 +200,27 @@ def _describe_risk(risk: float, rows: float, noise_sd: float) -> _Risk | str:
 
 
 def _unless_wide(estimate: Estimate, widest: float) -> Figure:
-    if estimate.ends[1] - estimate.ends[0] <= widest:
+    if estimate.width <= widest:
         return estimate
     return TOO_WIDE
 
 
-def _divide(observed: _Risk | str, expected: Estimate | None) -> tuple[Figure, dict[str, Estimate]]:
+def _compare_risks(observed: _Risk | str, expected: Estimate | None) -> tuple[Figure, dict[str, Estimate]]:
     if isinstance(observed, str):
         return observed, {}
     if expected is None:
         return TOO_FEW, {}
     rows = observed.rows
-    return compare_events(observed.events, between(*(rows * each for each in (expected.value, *expected.ends))), rows)
+    low, high = expected.ends
+    expected_events = between(rows * expected.value, rows * low, rows * high)
+    return compare_events(observed.events, expected_events, rows)
 
 
-def _estimate_concordance(agreeing: float, pairs: float, variance: float, events: float, rows: float) -> Figure:
+def _estimate_concordance(concordant: float, pairs: float, variance: float, events: float, rows: float) -> Figure:
     """Return Harrell's concordance. `events` and `rows` are those that are counted up to the horizon, if any are."""
     if pairs < 0.5:
         return "no pair of rows can be compared"
-    concordance = around(agreeing / pairs, math.sqrt(max(variance, 0) + 0.25) / pairs).within(0, 1)
+    concordance = around(concordant / pairs, math.sqrt(max(variance, 0) + 0.25) / pairs).within(0, 1)
     if rows < 0.5:
         return concordance
     events = max(events, pairs / rows)

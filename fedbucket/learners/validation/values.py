@@ -7,7 +7,8 @@ import numpy as np
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorMoments, ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.figures import CLIPPED, TOO_FEW, TOO_WIDE
-from fedbucket.learners.results.intervals import Estimate, around, between, estimate_ratio
+from fedbucket.learners.evaluation.state import EvaluationState
+from fedbucket.learners.results.intervals import Estimate, around, between, divide_sums
 from fedbucket.learners.validation.outcomes import Figure, Findings, OutcomeSums
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State, Total
@@ -16,7 +17,11 @@ from fedbucket.tables.rows.encoding import Floats
 
 TARGET = "validation.target"  # a centre and a scale of the outcome
 
-_EVALUATION, _SIGNED, _ABSOLUTE = np.sqrt([0.7, 0.15, 0.15]).tolist()  # weights in a row's vector
+# The weights of the three parts of a row's vector. Their squares add up to 1.
+_EVALUATION_WEIGHT = math.sqrt(0.7)
+_SIGNED_WEIGHT = math.sqrt(0.15)
+_ABSOLUTE_WEIGHT = math.sqrt(0.15)
+
 _MOST_CLIPPED = 0.05  # share of the rows
 _SKEW = 2.0  # chosen for the coverage on counts with long tails
 
@@ -44,36 +49,44 @@ class ValueSums(OutcomeSums):
 
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
         predicted, observed = self._standardize(state, predictions, rows)
-        errors = np.clip((predicted - observed) / max(float(state["evaluation.threshold"][0]), 1e-6), -1, 1)
-        means = [_SIGNED * (errors @ rows.weights), _ABSOLUTE * (np.abs(errors) @ rows.weights)]
-        means.append(0.0 if self.is_noised else errors**4 @ rows.weights)
-        return np.append(_EVALUATION * self._evaluation.sum_rows(1, state, predicted, observed, rows.weights), means)
+        limit = max(EvaluationState(state).threshold, 1e-6)
+        errors = np.clip((predicted - observed) / limit, -1, 1)
+        signed_sum = _SIGNED_WEIGHT * (errors @ rows.weights)
+        absolute_sum = _ABSOLUTE_WEIGHT * (np.abs(errors) @ rows.weights)
+        fourth_powers = 0.0 if self.is_noised else errors**4 @ rows.weights
+        evaluation = _EVALUATION_WEIGHT * self._evaluation.sum_rows(1, state, predicted, observed, rows.weights)
+        return np.append(evaluation, [signed_sum, absolute_sum, fourth_powers])
 
     def report(self, state: State, total: Total) -> Findings:
-        evaluation_total = Total(total.values[:-3] / _EVALUATION, total.noise_sd / _EVALUATION)
+        evaluation_total = Total(total.values[:-3] / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
         moments = read_error_moments({**state, **self._evaluation.step(1, state, evaluation_total)})
-        scale = float(state[TARGET][1])
+        _, scale = state[TARGET].tolist()
         evaluation = evaluate_errors(moments, scale, largest_error=math.inf)
         limit = moments.limit * scale
         r2 = evaluation.metrics.get("r2") or evaluation.withheld_metrics.get("r2") or evaluation.withheld or TOO_FEW
-        signed, absolute = (
-            around(value / weight, total.noise_sd / weight)
-            for value, weight in zip(total.values[-3:-1].tolist(), (_SIGNED, _ABSOLUTE), strict=True)
-        )
-        squared = around(float(moments.sums[3]), float(moments.noise_sds[3]))
-        squares = max(squared.value, 0.0) + squared.error  # it also bounds the sum of the fourth powers
-        fourth_powers = squares if self.is_noised else float(total.values[-1])
-        mean_square = _estimate_mean(squared, fourth_powers, moments, 3.0)
-        if not self.is_noised:
-            mean_square = _allow_for_skew(mean_square)
+
+        signed_sum, absolute_sum, fourth_powers = total.values[-3:].tolist()
+        signed = around(signed_sum / _SIGNED_WEIGHT, total.noise_sd / _SIGNED_WEIGHT)
+        absolute = around(absolute_sum / _ABSOLUTE_WEIGHT, total.noise_sd / _ABSOLUTE_WEIGHT)
+        squared = moments.squared_errors
+        squares = max(squared.value, 0.0) + squared.error
+        if self.is_noised:  # the squares bound the fourth powers, which are not released
+            mean_square = _estimate_mean(squared, squares, moments, excess=3.0)
+        else:
+            mean_square = _allow_for_skew(_estimate_mean(squared, fourth_powers, moments, excess=3.0))
+        mean_signed = _estimate_mean(signed, squares, moments, excess=1.0, widest=math.inf)
+        mean_absolute = _estimate_mean(absolute, squares, moments, excess=1.0)
+
         figures = {
             "r2": r2,
-            "mean_error": _rescale(_estimate_mean(signed, squares, moments, 1.0, widest=math.inf), limit),
-            "mae": _rescale(_estimate_mean(absolute, squares, moments, 1.0), limit, least=0.0),
+            "mean_error": _rescale(mean_signed, limit),
+            "mae": _rescale(mean_absolute, limit, least=0.0),
             "rmse": _rescale(mean_square, limit, least=0.0, power=0.5),
         }
-        notes = (f"Errors and deviations were clipped at {limit:.3g}.",) if evaluation.clipping else ()
-        return Findings(around(float(moments.sums[0]), float(moments.noise_sds[0])), figures, notes=notes)
+        notes = []
+        if evaluation.clipping:
+            notes.append(f"Errors and deviations were clipped at {limit:.3g}.")
+        return Findings(moments.rows, figures, notes=tuple(notes))
 
     def _standardize(self, state: State, predictions: Floats, rows: Columns) -> tuple[Floats, Floats]:
         centre, scale = state[TARGET]
@@ -92,21 +105,19 @@ def _estimate_mean(
         squares: the sum of the squares of the terms in `total`, or a bound on it.
         widest: the interval beyond which it is withheld. A figure that is summarised over sites has no such limit.
     """
-    rows, _, _, _, clipped = moments.sums.tolist()
-    rows_sd, _, _, _, clipped_sd = moments.noise_sds.tolist()
+    rows = moments.rows.value
+    clipped = moments.clipped_rows
     if total.error:
         sampling = squares
     else:
         sampling = max(squares - total.value**2 / max(rows, 1.0), 0.0)
-    allowance = math.hypot(math.sqrt(sampling), excess * max(clipped, 0.0), excess * clipped_sd / 2)
-    sums = np.array([total.value, rows])
-    variances = np.square([total.error, rows_sd])
-    mean = estimate_ratio(np.array([1.0, 0]), np.array([0.0, 1]), sums, variances, around(0.0, allowance))
+    allowance = math.hypot(math.sqrt(sampling), excess * max(clipped.value, 0.0), excess * clipped.error / 2)
+    mean = divide_sums(total, moments.rows, offset=around(0.0, allowance))
     if mean is None or rows < 2:
         return TOO_FEW
-    if clipped > _MOST_CLIPPED * rows + 2 * clipped_sd:
+    if clipped.value > _MOST_CLIPPED * rows + 2 * clipped.error:
         return CLIPPED
-    if mean.ends[1] - mean.ends[0] <= widest:
+    if mean.width <= widest:
         return mean
     return TOO_WIDE
 
@@ -124,4 +135,4 @@ def _rescale(mean: Figure, limit: float, least: float = -math.inf, power: float 
     if isinstance(mean, str):
         return mean
     mean = mean.within(least)
-    return between(*(limit * each**power for each in (mean.value, *mean.ends)))
+    return between(*(limit * value**power for value in (mean.value, *mean.ends)))

@@ -75,9 +75,9 @@ class Specification:
         return replace(
             self,
             **matched,
-            interactions=[match_term(each, names) for each in self.interactions],
-            references=[match_leading_name(each, names) for each in self.references],
-            inputs=[match_term(each, names) for each in self.inputs],
+            interactions=[match_term(text, names) for text in self.interactions],
+            references=[match_leading_name(text, names) for text in self.references],
+            inputs=[match_term(text, names) for text in self.inputs],
         )
 
     def choose_family(self, has_classes: bool) -> str:
