@@ -16,13 +16,13 @@ from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Parsed
 from fedbucket.tables.rows.encoding import Floats
 
-SITE_TENSOR = "model.site."  # followed by a client's id. Shape (2 + outputs,): the fields of `SiteEstimate`
+SITE_TENSOR = "model.site."  # followed by a client's id. Shape (2 + outputs,): the fields of `FittedSite`
 PAIR_TENSORS = ("model.pair_columns", "model.pair_basis", "model.pair_weights")
 CEILING = "model.ceiling"  # shape (1,): the largest score under the log link
 _LARGEST_FEATURE = 100.0  # keeps a pair's table finite, whatever the parent sends
 
 
-class SiteEstimate(NamedTuple):
+class FittedSite(NamedTuple):
     """A site's training rows, and its effect, shape (outputs,). A site that was in no fitting round has 0 rows."""
 
     rows: float
@@ -30,14 +30,14 @@ class SiteEstimate(NamedTuple):
     effect: Floats
 
 
-def read_site_estimates(state: State) -> dict[str, SiteEstimate]:
+def read_fitted_sites(state: State) -> dict[str, FittedSite]:
     """Return each site's estimate, sorted by client id; empty for a model without site effects."""
     estimates = {}
     for name in sorted(state):
         if name.startswith(SITE_TENSOR):
             tensor = state[name]
             site = name.removeprefix(SITE_TENSOR)
-            estimates[site] = SiteEstimate(rows=tensor[0], standard_error=tensor[1], effect=tensor[2:])
+            estimates[site] = FittedSite(rows=tensor[0], standard_error=tensor[1], effect=tensor[2:])
     return estimates
 
 
@@ -96,7 +96,7 @@ class AdditiveModel:
     def from_state(cls, table: Table, state: State) -> "AdditiveModel":
         """Return the model in the tensors of a global model."""
         stored = AdditiveState(state)
-        sites = read_site_estimates(state)
+        sites = read_fitted_sites(state)
         return cls(
             table=table,
             knots=stored.knots,

@@ -114,7 +114,7 @@ class SiteEffects:
             effects[is_known] = _shrink(effects[is_known], errors[is_known])
 
         scale = fit.target_scale
-        estimates = np.column_stack([rows, scale * errors, scale * effects])  # the fields of `SiteEstimate`
+        estimates = np.column_stack([rows, scale * errors, scale * effects])  # the fields of `FittedSite`
         tensors = {SITE_TENSOR + site: tensor for site, tensor in zip(self._study.sites, estimates, strict=True)}
         return scale * average, tensors
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from fedbucket.learners.additive.basis import list_closed_categories
 from fedbucket.learners.additive.effects import list_effects, list_pair_effects
 from fedbucket.learners.additive.evaluation import list_notices, read_evaluation
-from fedbucket.learners.additive.model import CEILING, PAIR_TENSORS, SITE_TENSOR, AdditiveModel, read_site_estimates
+from fedbucket.learners.additive.model import CEILING, PAIR_TENSORS, SITE_TENSOR, AdditiveModel, read_fitted_sites
 from fedbucket.learners.additive.nodes import count_outputs, terms_of
 from fedbucket.learners.additive.pairs.pair_basis import WIDTH, count_pairs
 from fedbucket.learners.additive.state import AdditiveState
@@ -193,7 +193,7 @@ def _describe_average_site(model: AdditiveModel, state: State) -> Notice:
         unit = model.target_moments[1]
     sentence = "The predictions are for the average site."
     remedy = "Choose yours with --client or at_site."
-    estimates = read_site_estimates(state)
+    estimates = read_fitted_sites(state)
     for site, effect in model.site_effects.items():
         threshold = max(_LARGE_SITE_EFFECT * unit, _CLEAR_SITE_EFFECT * estimates[site].standard_error)
         if abs(effect).max() >= threshold:

@@ -261,7 +261,7 @@ class TableModel:
     def decide(self, outputs: Floats) -> NDArray[Any]:
         """Return the predictions for the outputs of `score_block`."""
         if self.classes:
-            return np.array(self.classes, object)[outputs.argmax(axis=1)]
+            return np.asarray(np.array(self.classes, object)[outputs.argmax(axis=1)])
         return outputs[:, 0]
 
     def require_fitted(self, source: str) -> None:

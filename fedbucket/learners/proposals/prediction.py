@@ -232,7 +232,7 @@ def _limit_codes(proposal: Proposal) -> Proposal:
     if not proposal.codes or not _is_too_wide(proposal.table):
         return proposal
 
-    def keep(count: int) -> Table:
+    def with_top_codes(count: int) -> Table:
         columns = dict(proposal.table.columns)
         for name, levels in proposal.codes.items():
             columns[name] = columns[name].model_copy(update={"levels": tuple(sorted(levels[:count]))})

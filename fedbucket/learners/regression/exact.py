@@ -310,7 +310,7 @@ class ExactLearner(SumLearner):
             "model.coefficients": fit.coefficients + step,
             "model.covariance": self._covariance(inverse, sums, parameters),
             "fit.accepted": fit.coefficients,
-            "fit.last": np.array(LastStep(objective, rows, size)),
+            "fit.last": np.array(LastStep(float(objective), rows, size)),
         }
 
     def _withhold(self, fit: ExactState, aliased: NDArray[np.bool_], counts: FitCounts) -> Floats:

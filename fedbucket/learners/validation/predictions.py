@@ -242,7 +242,7 @@ def _apply_link(score: Score, total: Floats) -> Floats:
     if score.link == "identity":
         return total
     at_most_one = exp_nonpositive(-np.abs(total))
-    exponential = np.where(total > 0, 1 / at_most_one, at_most_one)
+    exponential: Floats = np.where(total > 0, 1 / at_most_one, at_most_one)
     if score.baseline_survival is not None:
         return 1 - exp_nonpositive(float(np.log(score.baseline_survival)) * exponential)
     if score.link == "logit":

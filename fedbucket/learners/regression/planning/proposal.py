@@ -119,10 +119,9 @@ class RegressionRequest(Specification, ModelRequest):
 
         if table.survival is not None:
             unit = _find_unit(table, scope.units.get(table.survival.time))
+            grid = request.grid
             if request.steps:
-                grid = time_grid.divide_grid(request.grid, unit, request.steps)
-            else:
-                grid = request.grid
+                grid = time_grid.divide_grid(grid, unit, request.steps)
             table = _set_grid(table, grid, request, is_chosen=True)
 
         adjusts_for_site = table.survival is not None or self.site_effects is not False
