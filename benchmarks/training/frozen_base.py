@@ -21,7 +21,7 @@ from torch.utils.data import TensorDataset
 from benchmarks.aggregation.memory import peak_mib
 from benchmarks.printing import publish
 from fedbucket.learners.kind import Functions
-from fedbucket.learners.neural.frozen_weights import frozen
+from fedbucket.learners.neural.frozen_weights import list_frozen
 from fedbucket.learners.neural.tensor_digests import checksum_of, digest_of
 from fedbucket.local.run import run_federation
 from fedbucket.studies.create import new_federation
@@ -64,7 +64,7 @@ def train(system: str, mib: int) -> None:
 
 def time_checks(mib: int) -> dict[str, float]:
     """Return the CPU seconds of a round's digest, and of its two checksums."""
-    base = frozen(Model(mib))
+    base = list_frozen(Model(mib))
     start = time.process_time()
     digest_of(base)
     hashed = time.process_time()

@@ -174,7 +174,7 @@ def list_left_out(found: Recorded, job: Job | None) -> tuple[str, ...]:
     return f"a round's computing time{waiting}, usually most of its cost: estimate that from a local run", *LEFT_OUT
 
 
-def of_a_round(
+def estimate_round(
     found: Recorded, prices: Prices, parent: CloudName, clients: CloudName, run: str, job: Job | None = None
 ) -> Iterator[Item]:
     """Yield the cost items of a run's mean round; raises SettingsError for a run without counts."""
@@ -193,7 +193,9 @@ def of_a_round(
     yield from total.items(len(found.rounds))
 
 
-def of_a_month(prices: Prices, parent: CloudName, clients: CloudName, job: Job | None = None) -> Iterator[Item]:
+def estimate_idle_month(
+    prices: Prices, parent: CloudName, clients: CloudName, job: Job | None = None
+) -> Iterator[Item]:
     """Yield the cost items of a month in which all federations have finished, for the parent and for one client."""
     for payer, cloud_name in (("parent", parent), ("client", clients)):
         cloud: Cloud = getattr(prices, cloud_name)

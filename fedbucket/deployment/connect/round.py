@@ -34,7 +34,11 @@ class Round(GlobalModel):
         return super().weights
 
     def load_into(self, module: Any) -> Any:
-        """Load the global model into a PyTorch module, for example to evaluate it, and return the module."""
+        """Load the global model into a PyTorch module, for example to evaluate it, and return the module.
+
+        Example:
+            accuracy = evaluate(round.load_into(model))
+        """
         if self.connection.settings.protects_examples and hasattr(module, "named_modules"):
             self.connection.trainer.keep_first(module)
         self.connection.trainer.has_exposed_weights = True

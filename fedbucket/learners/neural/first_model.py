@@ -12,7 +12,7 @@ from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.learners.neural.checks.model_checks import (
     refuse_non_finite_weights,
 )
-from fedbucket.learners.neural.frozen_weights import base_of, digest_of, frozen
+from fedbucket.learners.neural.frozen_weights import base_of, digest_of, list_frozen
 from fedbucket.learners.neural.peft.peft_adapters import is_personalized, load_adapter
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.privacy.derived_buffers import list_spectral_vectors
@@ -23,8 +23,8 @@ from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.tensor_digests import checksum_of
 from fedbucket.learners.neural.training import derive_seed
 from fedbucket.learners.neural.weights import (
-    fitted,
-    floating,
+    list_floating,
+    load_given_weights,
     refuse_changed_base,
     views_of,
 )
@@ -66,11 +66,11 @@ def initial_model(
     if load is not None:
         checksums = {name: checksum_of(tensor) for name, tensor in base.items()}
         load(module)
-        loaded_base = frozen(module)
+        loaded_base = list_frozen(module)
         changed_names = [name for name in base if checksum_of(loaded_base[name]) != checksums[name]]
         refuse_changed_base(task.path, changed_names)
     if given is not None:
-        fitted(module, given, task.path, base)
+        load_given_weights(module, given, task.path, base)
 
     left_out = set(base)
     mechanism = mechanism_of(settings, settings.roster[0])
@@ -82,7 +82,7 @@ def initial_model(
 
     weights = views_of({name: tensor for name, tensor in module.state_dict().items() if name not in left_out})
     parameter_names = {name for name, _ in module.named_parameters(remove_duplicate=False)}
-    buffers = floating(module).keys() - parameter_names - left_out
+    buffers = list_floating(module).keys() - parameter_names - left_out
     buffers |= list_declared_untrained(settings, weights)
     return layout.dump(weights, metadata | name_buffers(settings, buffers))
 

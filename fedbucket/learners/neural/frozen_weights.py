@@ -24,7 +24,7 @@ from fedbucket.protocol.weights import layout
 log = logging.getLogger(__name__)
 
 
-def frozen(module: Module) -> dict[str, Tensor]:
+def list_frozen(module: Module) -> dict[str, Tensor]:
     """Return the parameters that are not trained, under each of their names."""
     named = module.named_parameters(remove_duplicate=False)
     return {name: parameter.detach() for name, parameter in named if not parameter.requires_grad}
@@ -38,10 +38,10 @@ def base_of(task: Task, module: Module, other_seed: int) -> dict[str, Tensor]:
     Args:
         other_seed: any seed other than the one that `module` was built with.
     """
-    weights = frozen(module)
+    weights = list_frozen(module)
     if not weights:
         return {}
-    rebuilt = frozen(task.model(other_seed))
+    rebuilt = list_frozen(task.model(other_seed))
     return {name: tensor for name, tensor in weights.items() if name in rebuilt and torch.equal(tensor, rebuilt[name])}
 
 
@@ -65,7 +65,7 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
         module: a model of `task` from seed 0, before `model` is loaded into it.
         model: a weight file.
     """
-    if frozen(module).keys().isdisjoint(layout.layout_of(model).tensors):
+    if list_frozen(module).keys().isdisjoint(layout.layout_of(model).tensors):
         return
     arrays = layout.load(model)
     base = {name: tensor for name, tensor in base_of(task, module, other_seed=1).items() if name in arrays}
@@ -85,7 +85,7 @@ def watch_frozen(task: Task, module: Module) -> Iterator[None]:
     for name, layer in module.named_modules():
         if getattr(layer, "max_norm", None):
             rescaled.add(f"{name}.weight".lstrip("."))
-    watched = {name: tensor for name, tensor in frozen(module).items() if not name.endswith(SEED_NAME)}
+    watched = {name: tensor for name, tensor in list_frozen(module).items() if not name.endswith(SEED_NAME)}
     checksums = {name: checksum_of(tensor) for name, tensor in watched.items() if name not in rescaled}
     original_names = dict(module.named_parameters(remove_duplicate=False)).keys()
 

@@ -18,7 +18,7 @@ from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.assessment.shared_metrics import evaluate_global_model
 from fedbucket.learners.neural.checks.data_checks import describe_mismatch
-from fedbucket.learners.neural.checks.examples import notes
+from fedbucket.learners.neural.checks.examples import list_data_warnings
 from fedbucket.learners.neural.checks.model_checks import (
     refuse_custom_training,
     refuse_undeclared_rows,
@@ -29,7 +29,7 @@ from fedbucket.learners.neural.distributed.rank_sums import open_round
 from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.round_training import RoundTrainer
 from fedbucket.learners.neural.site_data import SiteData
-from fedbucket.learners.neural.task import Load, Task, first, load_task
+from fedbucket.learners.neural.task import Load, Task, load_task, take_first
 from fedbucket.learners.ranks import Ranks
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
@@ -49,7 +49,7 @@ class LocalTraining:
         load: returns the task at a path, for the agreed [table].
         keeps: the largest size in bytes of examples that stay in memory; 0 if the data may change between rounds.
         tells: whether to check the data, and log warnings, before the first training for a federation.
-        ranks: the other processes under torchrun, for a federation of which `sums_clipped_gradients` holds.
+        ranks: the other processes under torchrun. Pass them only if the federation sums clipped gradients.
     """
 
     def __init__(
@@ -117,7 +117,7 @@ class LocalTraining:
         if self._logs_data_warnings:
             self._log_data_warnings(task, source, examples, assignment)
 
-        dataset = first(examples, declared.examples)
+        dataset = take_first(examples, declared.examples)
         try:
             return self._evaluate_and_train(task, source, dataset, assignment)
         except UnsupportedModel:
@@ -132,7 +132,7 @@ class LocalTraining:
     def _log_data_warnings(self, task: Task, source: str, examples: Dataset[Any], assignment: Assignment) -> None:
         settings = assignment.settings
         if settings.name not in self._checked_federations:
-            for note in notes(task, source, examples, settings, settings.declared(self._client.id)):
+            for note in list_data_warnings(task, source, examples, settings, settings.declared(self._client.id)):
                 log.warning("%s: %s", self._client.id, note)
             self._checked_federations.add(settings.name)  # only now, so that a refusal is repeated at every attempt
         if assignment.is_first:

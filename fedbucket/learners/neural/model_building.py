@@ -7,7 +7,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from fedbucket.learners.neural.checks.model_checks import refuse_non_finite_weights
-from fedbucket.learners.neural.frozen_weights import frozen, refuse_replaced_base
+from fedbucket.learners.neural.frozen_weights import list_frozen, refuse_replaced_base
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.per_example.model_state import LoadBase
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
@@ -83,6 +83,6 @@ def bind_base(task: Task, seed: int, model: bytes | None = None) -> LoadBase:
             module = task.model(seed)
         if model is not None:
             load_into(module, model)
-        return frozen(module)
+        return list_frozen(module)
 
     return load_base

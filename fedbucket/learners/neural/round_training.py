@@ -26,7 +26,7 @@ from fedbucket.learners.neural.distributed.rank_messages import describe_setup
 from fedbucket.learners.neural.distributed.rank_sums import DividedSums
 from fedbucket.learners.neural.frozen_weights import watch_frozen
 from fedbucket.learners.neural.model_building import GlobalModels
-from fedbucket.learners.neural.per_example.non_raising import quietly
+from fedbucket.learners.neural.per_example.non_raising import nan_instead_of_errors
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.supported_layers import start_training
 from fedbucket.learners.neural.privacy.batch_norm import hold_statistics
@@ -41,8 +41,8 @@ from fedbucket.learners.neural.task import Task, seed_torch
 from fedbucket.learners.neural.training import derive_seed, fit, seed_secretly
 from fedbucket.learners.neural.weights import (
     arrays_of,
-    floating,
-    tied,
+    find_ties,
+    list_floating,
     views_of,
 )
 from fedbucket.learners.ranks import Ranks
@@ -89,7 +89,7 @@ class RoundTrainer:
                 difference = self._train_per_example(
                     task, module, task_model, dataset, mechanism, saves, assignment.round
                 )
-            return Learned(difference, {}, None, tied(module), unshown(self._client.device))
+            return Learned(difference, {}, None, find_ties(module), unshown(self._client.device))
         return self._train_whole_update(task, module, source, dataset, assignment, saves)
 
     def _train_per_example(
@@ -145,11 +145,11 @@ class RoundTrainer:
         sends_difference = is_private or settings.secure_aggregation is not None
         # List the names now, because a task's own train() may freeze weights.
         trained_names = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
-        floating_names = list(floating(module))
-        before = arrays_of(floating(module)) if sends_difference else {}
+        floating_names = list(list_floating(module))
+        before = arrays_of(list_floating(module)) if sends_difference else {}
 
         seed = derive_seed(settings.train.seed, self._client.id, assignment.round)
-        error_handling = quietly() if is_private else nullcontext()
+        error_handling = nan_instead_of_errors() if is_private else nullcontext()
         with watch_frozen(task, module), error_handling:
             if dataset is None:
                 seed_torch(seed)
@@ -168,7 +168,7 @@ class RoundTrainer:
         if not is_private:
             return Learned(difference)
         # Leave out untrained tensors: noise would change them, and hide nothing.
-        return Learned({name: difference[name] for name in trained_names}, tied=tied(module))
+        return Learned({name: difference[name] for name in trained_names}, tied=find_ties(module))
 
     def _warn_of_divergence(self, weights: Iterable[Tensor]) -> None:
         if not self._has_reported_divergence and not all(map(is_finite, weights)):

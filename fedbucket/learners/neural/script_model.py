@@ -24,7 +24,7 @@ from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.keras_models import has_keras_layers
 from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.task import Task, task_of
-from fedbucket.learners.neural.weights import load_into, tied
+from fedbucket.learners.neural.weights import find_ties, load_into
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
@@ -46,7 +46,7 @@ class InitialModel:
 
     content: bytes
     untrained: list[str]
-    tied: dict[str, str]
+    find_ties: dict[str, str]
 
 
 def build_initial_model(model: Any, settings: FederationSettings) -> InitialModel:
@@ -57,7 +57,7 @@ def build_initial_model(model: Any, settings: FederationSettings) -> InitialMode
         module = task.model(0)
     trained = {name for name, weight in module.named_parameters(remove_duplicate=False) if weight.requires_grad}
     floating = {tensor.name for tensor in layout.layout_of(content).floating}
-    trained_ties = {name: first_name for name, first_name in tied(module).items() if name in trained}
+    trained_ties = {name: first_name for name, first_name in find_ties(module).items() if name in trained}
     return InitialModel(content, sorted(floating - trained), trained_ties)
 
 

@@ -31,7 +31,7 @@ from fedbucket.learners.neural.model_building import bind_base
 from fedbucket.learners.neural.privacy.batch_norm import hold_statistics
 from fedbucket.learners.neural.privacy.gradient_norms import measure_gradient_norms
 from fedbucket.learners.neural.privacy.private_training import sums_clipped_gradients
-from fedbucket.learners.neural.task import Task, first
+from fedbucket.learners.neural.task import Task, take_first
 from fedbucket.learners.neural.weights import load_into
 from fedbucket.learners.personalization import Personalized
 from fedbucket.learners.prediction.table_model import Predictor
@@ -239,7 +239,7 @@ class NeuralSite(Site[Module]):
 
     def _training_rows(self) -> Dataset[Any]:
         rows = training_data(self._task, self.source, self.access.folder)
-        return first(rows, self.settings.declared(self.id).examples)
+        return take_first(rows, self.settings.declared(self.id).examples)
 
     def _evaluation_rows(self, test: str | None) -> Dataset[Any] | None:
         if test is not None:

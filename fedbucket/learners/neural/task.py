@@ -149,7 +149,7 @@ class Task:
                 f"{self.path}: data() returned {type(dataset).__name__}, expected a torch Dataset with a length"
             )
         self._refuse_other_than_pairs(dataset, call)
-        return first(cast(Dataset[Any], dataset), limit)
+        return take_first(cast(Dataset[Any], dataset), limit)
 
     @property
     def trains_itself(self) -> bool:
@@ -272,7 +272,7 @@ def seed_torch(seed: int) -> None:
         torch.default_generator.manual_seed(seed)
 
 
-def first(dataset: Dataset[Any], limit: int | None) -> Dataset[Any]:
+def take_first(dataset: Dataset[Any], limit: int | None) -> Dataset[Any]:
     """Return at most the first `limit` examples."""
     if limit is not None and len(cast(Sized, dataset)) > limit:
         return Subset(dataset, range(limit))

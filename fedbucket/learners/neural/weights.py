@@ -10,7 +10,7 @@ import torch
 from numpy.typing import NDArray
 from torch.nn import Module
 
-from fedbucket.learners.neural.frozen_weights import frozen, refuse_other_base
+from fedbucket.learners.neural.frozen_weights import list_frozen, refuse_other_base
 from fedbucket.learners.neural.privacy.batch_norm import apply_recorded_conversion
 from fedbucket.learners.neural.privacy.derived_buffers import list_spectral_vectors, refresh_buffers
 from fedbucket.learners.neural.tensor_digests import has_values
@@ -26,15 +26,15 @@ with warnings.catch_warnings(action="ignore", category=UserWarning):
     torch.from_numpy(np.frombuffer(b"\0", np.uint8))
 
 
-def floating(module: Module) -> dict[str, torch.Tensor]:
+def list_floating(module: Module) -> dict[str, torch.Tensor]:
     """Return the floating parameters that are trained, and all floating buffers, by name."""
-    base = frozen(module)
+    base = list_frozen(module)
     return {
         name: tensor for name, tensor in module.state_dict().items() if tensor.is_floating_point() and name not in base
     }
 
 
-def tied(module: Module) -> dict[str, str]:
+def find_ties(module: Module) -> dict[str, str]:
     """Map each further name of a tied parameter to its first name, which `named_parameters` gives."""
     first_names = {id(parameter): name for name, parameter in module.named_parameters()}
     ties = {}
@@ -44,10 +44,10 @@ def tied(module: Module) -> dict[str, str]:
     return ties
 
 
-def fitted(
+def load_given_weights(
     module: Module, given: Mapping[str, NDArray[Any]], task: Path, base: Mapping[str, torch.Tensor]
 ) -> dict[str, NDArray[Any]]:
-    """Load `given` into `module`, and return it under every name: a file may have a tied weight under one of them.
+    """Load `given` into `module`, and return the loaded weights. A tied weight needs only one of its names in `given`.
 
     Arrays that `numpy.savez` has numbered, arr_0 and so on, get the names of `module.state_dict()` in its order, which
     is also the order of Flower's weight lists.
@@ -67,7 +67,7 @@ def fitted(
     refuse_changed_base(task, changed_names)
     given = {name: array for name, array in given.items() if name not in base}
     state = {name: tensor for name, tensor in module.state_dict().items() if name not in base}
-    arrays = _with_tied_names(given, state, tied(module), task)
+    arrays = _with_tied_names(given, state, find_ties(module), task)
 
     differences = _differences(arrays, state)
     if differences:
@@ -133,7 +133,7 @@ def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
     arrays = _with_spectral_vectors(module, arrays)
     state = module.state_dict()
     if base_digest is not None:
-        local_base = {name: tensor for name, tensor in frozen(module).items() if name not in arrays}
+        local_base = {name: tensor for name, tensor in list_frozen(module).items() if name not in arrays}
         if checks_base:
             refuse_other_base(local_base, base_digest, "the task's model()")
         state = {name: tensor for name, tensor in state.items() if name not in local_base}

@@ -122,7 +122,7 @@ class LocalCloud:
         """Write the finished run's folder, for `report` and `verify`, and return the content of its summary.json."""
         run = self._run
         federation = self.federation
-        results.keep(self._placement, run)
+        results.copy_buckets(self._placement, run)
         emulated = {"emulated": {"parent": self._placement.parent, "clients": self._placement.places}}
         if not federation.settings.is_external:
             with Pool(federation, run) as pool:
@@ -144,7 +144,7 @@ class LocalCloud:
 
     def _copy_buckets(self, emulator: Process) -> None:
         if emulator.ended is None:  # the buckets of a dead emulator are lost
-            results.keep(self._placement, self._run)
+            results.copy_buckets(self._placement, self._run)
 
     def _write_user_files(self) -> None:
         """Write the environment and, for users' scripts, each client's settings with a scratch ledger."""

@@ -18,7 +18,7 @@ from fedbucket.reports.runs.journal import Journal
 _BUFFER = 8 * 2**20  # bytes
 
 
-def keep(placement: Placement, run: RunFolder) -> None:
+def copy_buckets(placement: Placement, run: RunFolder) -> None:
     """Copy the buckets into the layout of a local run, which every command can read."""
     copy_objects(open_store(placement.parent_bucket), run.parent)
     for client in placement.places:

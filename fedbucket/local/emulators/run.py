@@ -108,7 +108,7 @@ def _run_to_end(placement: Placement, run: EmulatedRun, model: bytes, watch: Wat
             rounds.start(open_store(placement.parent_bucket), settings, model)
             if not watch.wait_for(str(keys.Finished(settings.name)), _TIMEOUT):
                 raise RunStopped(f"nothing was created for {_TIMEOUT:.0f} s; the functions' logs are in {run.logs}")
-        results.keep(placement, run)
+        results.copy_buckets(placement, run)
 
 
 def _compare_with_local(folder: FederationFolder, run: RunFolder, model: bytes, progress: Progress) -> dict[str, Any]:

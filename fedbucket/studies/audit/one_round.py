@@ -33,7 +33,7 @@ from fedbucket.client.update import Learned
 from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.privacy.audit_probes import Probe, neighbours, one_thread, probes, stateful_probes
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.weights import arrays_of, floating
+from fedbucket.learners.neural.weights import arrays_of, list_floating
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings
@@ -170,7 +170,7 @@ class _World:
         self._mechanism = mechanism
         self._client = client
         self._normals = normals
-        self._model = arrays_of(floating(probe.model))
+        self._model = arrays_of(list_floating(probe.model))
         own = client_settings(mechanism, client)
         learns = {
             source: {

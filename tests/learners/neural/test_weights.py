@@ -6,7 +6,7 @@ import safetensors.torch
 import torch
 from torch.nn import BatchNorm1d, Linear, Module, Sequential
 
-from fedbucket.learners.neural.weights import arrays_of, floating, load_into
+from fedbucket.learners.neural.weights import arrays_of, list_floating, load_into
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.weights import layout
 from tests.support.neural.modules import module_file
@@ -70,7 +70,7 @@ def test_bfloat16_comes_back_to_the_bit_by_way_of_float32():
     target.weight = torch.nn.Parameter(torch.zeros_like(source.weight))
     load_into(target, module_file(source, {}))
     assert torch.equal(target.weight.view(torch.int16), source.weight.view(torch.int16))
-    assert arrays_of(floating(source))["weight"].dtype == np.float32
+    assert arrays_of(list_floating(source))["weight"].dtype == np.float32
 
 
 def test_parameters_stay_parameters_and_gradients_flow_after_loading():
@@ -84,7 +84,7 @@ def test_parameters_stay_parameters_and_gradients_flow_after_loading():
 
 def test_floating_tensors_travel_and_integers_stay():
     module = Sequential(Linear(2, 3), BatchNorm1d(3))
-    assert set(floating(module)) == {
+    assert set(list_floating(module)) == {
         "0.weight",
         "0.bias",
         "1.weight",
@@ -97,7 +97,7 @@ def test_floating_tensors_travel_and_integers_stay():
 
 def test_what_was_taken_out_of_a_module_does_not_change_with_it():
     module = Linear(2, 3)
-    taken = arrays_of(floating(module))
+    taken = arrays_of(list_floating(module))
     before = taken["weight"].copy()
     with torch.no_grad():
         module.weight.add_(1)

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from fedbucket.learners.neural.per_example import clipped_sum as example_level
-from fedbucket.learners.neural.per_example.slots import Slots, seated
+from fedbucket.learners.neural.per_example.slots import Slots, fill_slots
 from fedbucket.learners.neural.privacy import correct_count
 
 
@@ -21,13 +21,13 @@ def uneven_rounding(wanted: bool = True) -> Iterator[None]:
     """Round up every second row of each batch by its last bit, if that is `wanted`."""
     with pytest.MonkeyPatch.context() as patch:
         if wanted:
-            patch.setattr(example_level, "seated", _seated_unevenly)
-            patch.setattr(correct_count, "seated", _seated_unevenly)
+            patch.setattr(example_level, "fill_slots", _seated_unevenly)
+            patch.setattr(correct_count, "fill_slots", _seated_unevenly)
         yield
 
 
 def _seated_unevenly(examples: Tensor, slots: Slots) -> Tensor:
-    batch = seated(examples, slots)
+    batch = fill_slots(examples, slots)
     if batch.is_floating_point():
         batch[1::2] *= 1 + torch.finfo(batch.dtype).eps
     return batch

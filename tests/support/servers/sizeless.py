@@ -3,10 +3,10 @@
 from typing import Any
 
 from fedbucket.local.emulators.stores import gcs
-from fedbucket.local.emulators.stores.gcs_objects import Memory
+from fedbucket.local.emulators.stores.gcs_objects import MemoryStorage
 
 
-class Sizeless(Memory):
+class Sizeless(MemoryStorage):
     def create_file(
         self, bucket_name: str, file_name: str, content: bytes, file_obj: dict[str, Any], file_id: str | None = None
     ) -> None:

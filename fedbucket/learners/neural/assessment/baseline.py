@@ -9,7 +9,7 @@ from torch.nn import Module
 from torch.utils.data import ConcatDataset, Dataset
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpoint, Checkpointer
-from fedbucket.learners.neural.frozen_weights import frozen
+from fedbucket.learners.neural.frozen_weights import list_frozen
 from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.privacy.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.task import Task
@@ -113,5 +113,5 @@ def train_to_convergence(
 
 def _copy_trained(module: Module) -> dict[str, Any]:
     """Return a copy of the module's state without its frozen weights."""
-    base = frozen(module)
+    base = list_frozen(module)
     return deepcopy({name: value for name, value in module.state_dict().items() if name not in base})

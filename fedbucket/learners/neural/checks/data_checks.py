@@ -25,7 +25,7 @@ _HEAD_BYTES = 2**20  # a table with rows has its second line within this size
 _TABLE_SUFFIXES = {".csv", ".tsv", ".txt"}
 
 
-def missing_rows(folder: Path, source: str) -> str | None:
+def describe_missing_rows(folder: Path, source: str) -> str | None:
     """Describe a data file that is missing or empty. Return None if it seems fine, or if `source` is not a file."""
     path = folder / source
     try:
@@ -143,7 +143,7 @@ def _describe_missing_sigmoid(task: Task, output: Tensor, targets: Tensor) -> st
     return None
 
 
-def not_finite(tensors: tuple[Tensor, ...]) -> str | None:
+def describe_non_finite(tensors: tuple[Tensor, ...]) -> str | None:
     """Return where inputs or targets, examples in front, hold a value that is not finite; None if all are finite."""
     for name, tensor in zip(("inputs", "targets"), tensors, strict=False):
         is_invalid = ~tensor.isfinite()

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset
 
-from fedbucket.learners.neural.checks.data_checks import missing_rows, not_finite
+from fedbucket.learners.neural.checks.data_checks import describe_missing_rows, describe_non_finite
 from fedbucket.learners.neural.checks.row_independence import refuse_dependent_rows
 from fedbucket.learners.neural.data.batches import in_memory
 from fedbucket.learners.neural.data.collation import tensors_of_task
@@ -49,7 +49,7 @@ def training_data(task: Task, source: str, folder: Path, may_be_empty: bool = Fa
         if dataset is None or not len(cast(Sized, dataset)):
             raise TaskError(f"{task.path}: data({source!r}, 'train') gave no examples: there is nothing to train on")
     except TaskError as error:
-        file_problem = missing_rows(folder, source)
+        file_problem = describe_missing_rows(folder, source)
         if file_problem:
             raise TaskError(f"{file_problem}\n({error})") from error
         raise
@@ -66,7 +66,7 @@ def _replace_empty_table(dataset: Dataset[Any]) -> NoExamples | None:
     return None
 
 
-def notes(
+def list_data_warnings(
     task: Task, source: str, dataset: Dataset[Any], settings: FederationSettings, entry: ClientEntry
 ) -> list[str]:
     """Return the warnings about a client's data that its operator should read before the first round.
@@ -84,7 +84,7 @@ def notes(
     guarantee = settings.guarantee
     warnings = [_describe_wrong_count(task, source, len(cast(Sized, dataset)), entry)]
     if tensors:
-        warnings.append(not_finite(tensors))
+        warnings.append(describe_non_finite(tensors))
     if guarantee is not None and guarantee.unit == "example":
         warnings.append(refuse_dependent_rows(task, source))
     return [note for note in warnings if note]

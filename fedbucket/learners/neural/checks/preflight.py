@@ -35,7 +35,7 @@ from fedbucket.learners.neural.data.collation import (
 )
 from fedbucket.learners.neural.data.object_graph import has_only_tensors
 from fedbucket.learners.neural.data.structures import describe_layout, list_tensors, to_device, ungroup_rows
-from fedbucket.learners.neural.frozen_weights import frozen, watch_frozen
+from fedbucket.learners.neural.frozen_weights import list_frozen, watch_frozen
 from fedbucket.learners.neural.keras_models import list_keras_notes
 from fedbucket.learners.neural.loss_state import restores_loss
 from fedbucket.learners.neural.model_building import build_trial_model
@@ -48,7 +48,7 @@ from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.privacy.private_training import private_rows
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import derive_seed, digest
-from fedbucket.learners.neural.weights import floating
+from fedbucket.learners.neural.weights import list_floating
 from fedbucket.protocol.errors import FedbucketError, TaskError, UnsupportedModel
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 
@@ -138,9 +138,9 @@ def check_own_training(task: Task, source: str, settings: FederationSettings) ->
     module = task.model(derive_seed(settings.train.seed, "initial weights"))
     if settings.guarantee is not None:
         convert_batch_norms(module, settings.train.batch_norm)
-    elif not frozen(module):
+    elif not list_frozen(module):
         return []
-    names = list(floating(module))
+    names = list(list_floating(module))
 
     def digest_weights() -> str:
         state = module.state_dict()
@@ -204,7 +204,7 @@ def _check_shapes(trial: _Trial) -> tuple[str, ...]:
         with task.blamed("training"):
             _raise_programming_error(PathChooser(general, task_model).find_constant_error(trial.synthetic_row))
     can_stack = has_only_tensors((inputs, targets)) and all(tensor.ndim > 0 for tensor in list_tensors(row))
-    if (is_per_example or frozen(module)) and can_stack:
+    if (is_per_example or list_frozen(module)) and can_stack:
         # Among the several rows of one example, a loss may compare rows and weigh classes.
         check_synthetic_rows(task, module, row, per_example=is_per_example and is_single_row(row))
     return tuple(notes)

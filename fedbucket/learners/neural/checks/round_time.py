@@ -15,7 +15,7 @@ from fedbucket.client.preflight import RoundTime
 from fedbucket.client.privacy.lattice import release
 from fedbucket.client.privacy.noise import system_normals
 from fedbucket.learners.neural.accumulation import limit_micro_batch
-from fedbucket.learners.neural.frozen_weights import frozen
+from fedbucket.learners.neural.frozen_weights import list_frozen
 from fedbucket.learners.neural.model_building import build_trial_model
 from fedbucket.learners.neural.per_example.lazy_rows import bind_rows
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
@@ -53,7 +53,7 @@ class RoundTimer:
         start = self.clock()
         rows = load_rows()
         module, task_model = build_trial_model(self.task, self.settings, self.client.device)
-        digest_of(frozen(module))
+        digest_of(list_frozen(module))
         setup_seconds = self.clock() - start
 
         privacy = self.settings.guarantee

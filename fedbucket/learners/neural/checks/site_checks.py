@@ -9,19 +9,19 @@ from torch.utils.data import Dataset
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.learners.neural.checks.data_checks import describe_mismatch
-from fedbucket.learners.neural.checks.examples import NoExamples, notes, refuse_leaking_split
+from fedbucket.learners.neural.checks.examples import NoExamples, list_data_warnings, refuse_leaking_split
 from fedbucket.learners.neural.checks.model_checks import (
     refuse_undeclared_rows,
 )
 from fedbucket.learners.neural.checks.preflight import check_order, check_own_training, check_rows, check_task
-from fedbucket.learners.neural.frozen_weights import digest_of, frozen
+from fedbucket.learners.neural.frozen_weights import digest_of, list_frozen
 from fedbucket.learners.neural.peft.peft_export import warn_of_failing_export
 from fedbucket.learners.neural.peft.peft_models import has_adapter
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.privacy.private_training import (
     refuse_unfit_model,
 )
-from fedbucket.learners.neural.task import Task, first
+from fedbucket.learners.neural.task import Task, take_first
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 
@@ -57,7 +57,7 @@ def check_site(
 
 
 def _digest_base(module: Module) -> str | None:
-    base = frozen(module)
+    base = list_frozen(module)
     return digest_of(base) if base else None
 
 
@@ -75,7 +75,7 @@ def _check_examples(
     if not isinstance(examples, NoExamples):
         refuse_leaking_split(task, source, examples)
     refuse_undeclared_rows(task, len(cast(Sized, examples)), settings, client.id)
-    remarks = notes(task, source, examples, settings, settings.declared(client.id))
+    remarks = list_data_warnings(task, source, examples, settings, settings.declared(client.id))
 
     mechanism = mechanism_of(settings, client.id)
     if mechanism is not None:
@@ -90,5 +90,5 @@ def _try_training(
     remarks = check_task(task, examples, settings, client.device)
     if isinstance(examples, NoExamples):
         return remarks
-    declared_examples = first(examples, settings.declared(client.id).examples)
+    declared_examples = take_first(examples, settings.declared(client.id).examples)
     return remarks + check_rows(task, declared_examples, settings, client)

@@ -23,7 +23,7 @@ from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
 from fedbucket.learners.neural.per_example.supported_layers import start_training
 from fedbucket.learners.neural.privacy.batch_norm import hold_statistics
 from fedbucket.learners.neural.privacy.private_training import digest_rows, private_rows
-from fedbucket.learners.neural.task import Task, first, load_task
+from fedbucket.learners.neural.task import Task, load_task, take_first
 from fedbucket.learners.neural.training import seed_secretly
 from fedbucket.learners.ranks import Frames
 from fedbucket.learners.tasks.code import approved_digest
@@ -84,7 +84,7 @@ class RankWorker:
             client = client.model_copy(update={"data": request.source})
         source = client_source(self._folder, client, self._cache)
         examples = training_data(task, source, self._folder, may_be_empty=settings.table is not None)
-        dataset = first(examples, settings.declared(client.id).examples)
+        dataset = take_first(examples, settings.declared(client.id).examples)
 
         module, task_model = self._models.build(task, settings, model)
         hold_statistics(module, settings.train.batch_norm)

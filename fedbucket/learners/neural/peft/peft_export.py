@@ -23,7 +23,7 @@ from fedbucket.learners.neural.peft.peft_comparison import find_difference
 from fedbucket.learners.neural.peft.peft_models import OTHER_WEIGHTS, Adapted, find_adapted
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.task import Task, seed_torch
-from fedbucket.learners.neural.weights import arrays_of, floating
+from fedbucket.learners.neural.weights import arrays_of, list_floating
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.tasks.normalisation import GROUPS
 from fedbucket.protocol.errors import TaskError
@@ -51,7 +51,7 @@ def save_adapter(
         TaskError: the adapter would not give the model's outputs. No file is written.
     """
     adapted = find_adapted(task, module)
-    exported_names = {*floating(module), *exchanged}
+    exported_names = {*list_floating(module), *exchanged}
     other_weights = {name: tensor for name, tensor in module.state_dict().items() if name in exported_names}
     other_weights = {name: tensor for name, tensor in other_weights.items() if not name.startswith(adapted.prefix)}
     folder.mkdir(parents=True, exist_ok=True)

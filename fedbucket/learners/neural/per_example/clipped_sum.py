@@ -31,18 +31,25 @@ from fedbucket.learners.neural.data.structures import as_batch, count_rows, list
 from fedbucket.learners.neural.per_example import float32_sum
 from fedbucket.learners.neural.per_example.gradients import Dense, Gradient, Product, add_clipped
 from fedbucket.learners.neural.per_example.kernel_probe import needs_single_rows
-from fedbucket.learners.neural.per_example.layer_hooks import Layer, Loss, Taps, find_layers, one_at_a_time, output_of
-from fedbucket.learners.neural.per_example.micro_batch import room_for, usual_micro_batch
+from fedbucket.learners.neural.per_example.layer_hooks import (
+    Layer,
+    Loss,
+    Taps,
+    call_with_parameters,
+    find_layers,
+    per_example_mode,
+)
+from fedbucket.learners.neural.per_example.micro_batch import guard_memory, usual_micro_batch
 from fedbucket.learners.neural.per_example.model_state import LoadBase, ModelState
 from fedbucket.learners.neural.per_example.slots import (
     HOLE,
     Slots,
     aligned,
-    hold_threads,
+    fill_slots,
     micro_batches,
-    seated,
+    pin_threads,
 )
-from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics, refuse_unmapped
+from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics, refuse_unbatchable_layers
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.privacy.checks import count, positive
@@ -105,7 +112,7 @@ class ClippedGradients:
         load_base: LoadBase | None = None,
     ) -> None:
         refuse_batch_statistics(model)
-        refuse_unmapped(model)
+        refuse_unbatchable_layers(model)
         if not any(parameter.requires_grad for parameter in model.parameters()):
             raise UnsupportedModel("model: expected a parameter with requires_grad, got none")
         self._model = model
@@ -169,7 +176,7 @@ class ClippedGradients:
         dimension = sum(total.numel() for total in sums.values())
         rounding_margin = rounding(all_slots or len(slots), dimension)
         max_norm = self._clip_norm * (1 - rounding_margin)
-        hold_threads()
+        pin_threads()
 
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
         if self._layers is None:
@@ -185,8 +192,8 @@ class ClippedGradients:
             batch = next(micro_batches(len(slots), batch_size, slots_done))
             rows = checkpointed[SLOTS][batch].numpy()
             present = torch.from_numpy(rows != HOLE)
-            with room_for(len(rows), parameters, self._layers):
-                gradients = self._compute_gradients(state, seated(inputs, rows), seated(targets, rows))
+            with guard_memory(len(rows), parameters, self._layers):
+                gradients = self._compute_gradients(state, fill_slots(inputs, rows), fill_slots(targets, rows))
                 if len(rows) > 1 and needs_single_rows(self._model, self._functions, device):
                     self._micro_batch = 1
                     continue  # these gradients are discarded
@@ -210,7 +217,7 @@ class ClippedGradients:
         if self._layers is None:
             self._layers = self._find_tapped_layers(state, inputs, targets)
         squares = []
-        with room_for(count_rows(inputs), self._list_trained(), self._layers):
+        with guard_memory(count_rows(inputs), self._list_trained(), self._layers):
             for gradient in self._compute_gradients(state, inputs, targets):
                 parts: Sequence[Gradient]
                 if isinstance(gradient, Product):
@@ -251,7 +258,7 @@ class ClippedGradients:
         with state.isolate():
             layers = find_layers(self._model, self._loss, self._lay_out_trained(), as_batch(x), as_batch(y))
         if not layers:
-            with room_for(1, self._list_trained(), layers):
+            with guard_memory(1, self._list_trained(), layers):
                 self._compute_gradients(state, zero_inputs, zero_targets)
         return layers
 
@@ -292,10 +299,10 @@ class ClippedGradients:
                 frozen[name] = aligned(weight.detach())
 
         def example_loss(untapped: dict[str, Tensor], zeros: dict[str, Tensor], x: Any, y: Any) -> Any:
-            with one_at_a_time(taps.adding(zeros)):
+            with per_example_mode(taps.adding(zeros)):
                 x = as_batch(x)
                 y = as_batch(y)
-                output = output_of(self._model, frozen | tapped | untapped, x)
+                output = call_with_parameters(self._model, frozen | tapped | untapped, x)
                 loss = self._loss(output, y)
             if not loss.requires_grad and all(taps.calls[name] == 1 for name in zeros):
                 raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")

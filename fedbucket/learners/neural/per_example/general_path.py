@@ -19,7 +19,7 @@ from fedbucket.learners.neural.data.structures import call_model, ungroup_rows
 from fedbucket.learners.neural.generators import keep_generators, seed_generators
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.model_state import LoadBase, ModelState
-from fedbucket.learners.neural.per_example.slots import hold_threads
+from fedbucket.learners.neural.per_example.slots import pin_threads
 from fedbucket.protocol.errors import UnsupportedModel
 
 Row = tuple[Any, Any]
@@ -61,7 +61,7 @@ class GeneralPath:
     @cached_property
     def state(self) -> ModelState:
         """The state that every pass starts from."""
-        hold_threads()
+        pin_threads()
         self.model.zero_grad()
         return ModelState(self.model, self._load_base, self.loss)
 

@@ -149,12 +149,12 @@ class Product:
         return gradients
 
 
-def of_linear(weight: str, bias: str | None, seen: Tensor, delta: Tensor) -> Outer | Product:
+def linear_gradient(weight: str, bias: str | None, seen: Tensor, delta: Tensor) -> Outer | Product:
     """Return a linear layer's gradient from its inputs `seen`, shape (examples, …, in), and δ, (examples, …, out)."""
     return _choose_form(weight, bias, _flatten_middle_axes(seen), _flatten_middle_axes(delta), lambda rows: rows)
 
 
-def of_convolution(
+def convolution_gradient(
     unfold: Callable[[Tensor], Tensor], weight: str, bias: str | None, seen: Tensor, delta: Tensor
 ) -> Outer | Product:
     """Return a convolution's gradient from its inputs `seen` and δ, both of shape (examples, images, channels, …).
@@ -171,7 +171,7 @@ def of_convolution(
     return _choose_form(weight, bias, seen, deltas, extract_patches)
 
 
-def of_embedding(padding: int | None, weight: str, _: str | None, seen: Tensor, delta: Tensor) -> LookupGradient:
+def embedding_gradient(padding: int | None, weight: str, _: str | None, seen: Tensor, delta: Tensor) -> LookupGradient:
     """Return an embedding's gradient from its indices `seen`, shape (examples, …). The `padding` index has none."""
     indices = seen.flatten(1)
     values = delta.reshape(len(delta), -1, delta.shape[-1])

@@ -21,10 +21,16 @@ from torch.overrides import TorchFunctionMode
 
 from fedbucket.learners.neural.data.structures import call_arguments
 from fedbucket.learners.neural.per_example.attention import multi_head_attention
-from fedbucket.learners.neural.per_example.gradients import Gradient, Product, of_convolution, of_embedding, of_linear
+from fedbucket.learners.neural.per_example.gradients import (
+    Gradient,
+    Product,
+    convolution_gradient,
+    embedding_gradient,
+    linear_gradient,
+)
 from fedbucket.learners.neural.per_example.lstm import lstm
-from fedbucket.learners.neural.per_example.non_raising import quietly
-from fedbucket.learners.neural.per_example.supported_layers import refuse_decisions, refuse_uneven_draws
+from fedbucket.learners.neural.per_example.non_raising import nan_instead_of_errors
+from fedbucket.learners.neural.per_example.supported_layers import explain_vmap_error, refuse_coupling_call
 from fedbucket.learners.neural.torch_internals import count_writes, find_tensor_registries, pretend_to_compile
 from fedbucket.protocol.errors import TaskError
 
@@ -95,7 +101,7 @@ class Taps(TorchFunctionMode):
         self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
         """Handle one call of a torch function; raises UnsupportedModel for one that no proof covers."""
-        refuse_uneven_draws(function, args, kwargs or {})
+        refuse_coupling_call(function, args, kwargs or {})
         self.functions.add(getattr(function, "__name__", ""))
         implementation: Callable[..., Any] = self._replacements.get(function) or function
         for device_type in _AUTOCAST_DEVICES:
@@ -156,12 +162,12 @@ class Taps(TorchFunctionMode):
         are_both_watched = id(weight) in self._names and id(bias) in self._names
         if bias is None or not are_both_watched or weight.ndim != 2 or bias.ndim != 1:
             output = functional.linear(input, *self.cut(weight, bias))
-            return self.tap(output, weight, bias, input, of_linear)
+            return self.tap(output, weight, bias, input, linear_gradient)
 
         # Bias and tap are the same for all examples: added together and in place, they save two copies of the output.
         vectors = input.reshape(input.shape[:-1].numel(), input.shape[-1])
         output_shape = Size((len(vectors), len(weight)))
-        zeros = self._record_call(output_shape, weight, bias, input, of_linear)
+        zeros = self._record_call(output_shape, weight, bias, input, linear_gradient)
         offset = bias.detach()
         if zeros is not None:
             offset = offset + zeros
@@ -186,7 +192,7 @@ class Taps(TorchFunctionMode):
         patches = partial(
             functional.unfold, kernel_size=weight.shape[2:], stride=stride, padding=padding, dilation=dilation
         )
-        return self.tap(output, weight, bias, input, partial(of_convolution, patches))
+        return self.tap(output, weight, bias, input, partial(convolution_gradient, patches))
 
     def _embedding(
         self,
@@ -198,12 +204,12 @@ class Taps(TorchFunctionMode):
         scale_grad_by_freq: bool = False,
         sparse: bool = False,
     ) -> Tensor:
-        if scale_grad_by_freq:  # `of_embedding` does not compute this gradient
+        if scale_grad_by_freq:  # `embedding_gradient` does not compute this gradient
             return functional.embedding(input, weight, padding_idx, scale_grad_by_freq=True)
         table, _ = self.cut(weight, None)
         output = functional.embedding(input, table, padding_idx)
         padding = None if padding_idx is None else padding_idx % len(weight)
-        return self.tap(output, weight, None, input, partial(of_embedding, padding))
+        return self.tap(output, weight, None, input, partial(embedding_gradient, padding))
 
 
 def _cross_entropy(input: Tensor, target: Tensor, *args: Any, **kwargs: Any) -> Tensor:  # noqa: A002 - torch's name
@@ -224,25 +230,30 @@ def _one_hot(tensor: Tensor, num_classes: int = -1) -> Tensor:
 
 
 @contextmanager
-def one_at_a_time(taps: Taps) -> Iterator[None]:
+def per_example_mode(taps: Taps) -> Iterator[None]:
     """Set up a forward pass under `vmap` and `taps`; raises UnsupportedModel if the model cannot run that way.
 
     The model is told that torch is compiling, so that it avoids branching on values where it can. Hugging Face models
     would otherwise inspect their attention masks.
     """
     try:
-        with pretend_to_compile(), taps, quietly(), sdpa_kernel(SDPBackend.MATH):  # vmap batches no other attention
+        with (
+            pretend_to_compile(),
+            taps,
+            nan_instead_of_errors(),
+            sdpa_kernel(SDPBackend.MATH),
+        ):  # vmap batches no other attention
             yield
     except RuntimeError as error:
-        refuse_decisions(error)
+        explain_vmap_error(error)
         raise
     except TaskError as error:  # raised by the task's loss
         if isinstance(error.__cause__, RuntimeError):
-            refuse_decisions(error.__cause__)
+            explain_vmap_error(error.__cause__)
         raise
 
 
-def output_of(model: nn.Module, parameters: Mapping[str, Tensor], x: Any) -> Any:
+def call_with_parameters(model: nn.Module, parameters: Mapping[str, Tensor], x: Any) -> Any:
     """Return the output of `model` with these `parameters`, and leave nothing of `x` in its buffers."""
     buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
     registries = []
@@ -276,8 +287,8 @@ def find_layers(model: nn.Module, loss: Loss, parameters: Mapping[str, Tensor], 
     taps = Taps({id(leaf): name for name, leaf in leaves.items()})
     with torch.enable_grad():
         try:
-            with one_at_a_time(taps):
-                trial_loss = loss(output_of(model, leaves, x), y)
+            with per_example_mode(taps):
+                trial_loss = loss(call_with_parameters(model, leaves, x), y)
         except Exception as error:  # noqa: BLE001 - what fails on a made-up example need not fail on real ones
             log.debug("the model fails on zeros, so no layer is tapped: %r", error)
             return {}

@@ -33,7 +33,7 @@ from fedbucket.learners.neural.per_example.clipped_sum import (
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, allocate_sums, draw_key
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained
-from fedbucket.learners.neural.per_example.slots import HOLE, Slots, micro_batches, seated
+from fedbucket.learners.neural.per_example.slots import HOLE, Slots, fill_slots, micro_batches
 from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import UnsupportedModel
@@ -298,7 +298,7 @@ def bind_rows(
         return RowSums(model, inputs, lazy)
     chooser = PathChooser(GeneralPath(model, loss, own.load_base), own)
     rows = split_stacked(inputs, targets)
-    zero_row = seated((inputs, targets), np.array([HOLE]))
+    zero_row = fill_slots((inputs, targets), np.array([HOLE]))
     if chooser.is_vectorised(zero_row):
         gradients = ClippedGradients(model, loss, clip_norm, micro_batch, load_base=own.load_base)
         return RowSums(model, rows, lazy, (gradients, inputs, targets))

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from fedbucket.learners.neural.per_example.gradients import of_linear
+from fedbucket.learners.neural.per_example.gradients import linear_gradient
 
 if TYPE_CHECKING:
     from fedbucket.learners.neural.per_example.layer_hooks import Taps
@@ -74,7 +74,7 @@ def _run_direction(
     detached_weight, detached_bias = taps.cut(hidden_weight, hidden_bias)
     if detached_bias is not None:
         input_terms = input_terms + detached_bias
-    input_terms = taps.tap(input_terms, hidden_weight, hidden_bias, input_terms, of_linear)
+    input_terms = taps.tap(input_terms, hidden_weight, hidden_bias, input_terms, linear_gradient)
 
     hidden, cell = state
     previous_hidden = []

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from fedbucket.client.memory import memory_bytes
-from fedbucket.learners.neural.per_example.gradients import of_linear
+from fedbucket.learners.neural.per_example.gradients import linear_gradient
 from fedbucket.learners.neural.per_example.layer_hooks import Layer
 from fedbucket.learners.neural.per_example.slots import DEFAULT_MICRO_BATCH
 from fedbucket.protocol.errors import UnsupportedModel
@@ -44,14 +44,14 @@ def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -
     size = DEFAULT_MICRO_BATCH
     if activations + scores <= _MODEST_ACTIVATIONS and weights <= _MODEST_WEIGHTS:
         size *= 2
-    if all(layer.gradient is of_linear for layer in layers.values()):
+    if all(layer.gradient is linear_gradient for layer in layers.values()):
         largest_size = min(_MAX_SLOTS, _MAX_ACTIVATIONS // activations, _MAX_GRADIENT_ELEMENTS // weights)
         return max(size, largest_size)
     return size
 
 
 @contextmanager
-def room_for(slots: int, parameters: Mapping[str, Tensor], layers: Mapping[str, Layer]) -> Iterator[None]:
+def guard_memory(slots: int, parameters: Mapping[str, Tensor], layers: Mapping[str, Layer]) -> Iterator[None]:
     """Raise UnsupportedModel if the gradients of so many slots exceed all memory, or if torch runs out of it.
 
     Args:

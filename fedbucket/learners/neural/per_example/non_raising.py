@@ -18,7 +18,7 @@ from fedbucket.learners.neural.torch_internals import skip_distribution_checks
 
 
 @contextmanager
-def quietly() -> Iterator[None]:
+def nan_instead_of_errors() -> Iterator[None]:
     """Let binary cross entropy, embeddings and the densities of distributions raise no error at any value."""
     with skip_distribution_checks(), _NonRaisingMode():
         yield

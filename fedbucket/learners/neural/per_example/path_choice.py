@@ -26,7 +26,7 @@ from fedbucket.learners.neural.keras_models import has_keras_layers
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, allocate_sums, measure_norm
 from fedbucket.learners.neural.per_example.model_state import LoadBase
-from fedbucket.learners.neural.per_example.slots import HOLE, seated
+from fedbucket.learners.neural.per_example.slots import HOLE, fill_slots
 from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
 
 _TRIAL_KEY = b"trial"
@@ -165,7 +165,7 @@ class PathChooser:
         )
         others_before = describe_numpy_and_python()
         torch_before = torch.get_rng_state()
-        vectorised.measure_norms(*seated(row, np.array([0, HOLE])))
+        vectorised.measure_norms(*fill_slots(row, np.array([0, HOLE])))
         if describe_numpy_and_python() != others_before:  # the examples of a pass would share these draws
             return False
         has_drawn = not torch.equal(torch.get_rng_state(), torch_before)

@@ -29,15 +29,15 @@ def micro_batches(slots: int, micro_batch: int, done: int = 0) -> Iterator[slice
     return (slice(start, min(start + size, slots)) for start in range(done, slots, size))
 
 
-def seated(examples: Any, slots: Slots) -> Any:
+def fill_slots(examples: Any, slots: Slots) -> Any:
     """Return a batch of shape (slots, …), with each row in its slot and zeros in empty slots. Examples may be nested.
 
     The batch is in new, aligned memory. The examples may come from a NumPy array, which can start at any address.
     """
-    return map_tensors(lambda tensor: _place_in_slots(tensor, slots), examples)
+    return map_tensors(lambda tensor: _fill_tensor_slots(tensor, slots), examples)
 
 
-def _place_in_slots(examples: Tensor, slots: Slots) -> Tensor:
+def _fill_tensor_slots(examples: Tensor, slots: Slots) -> Tensor:
     batch = examples.new_zeros((len(slots), *examples.shape[1:]))
     present = np.flatnonzero(slots != HOLE)
     batch[present] = examples[slots[present]]
@@ -52,6 +52,6 @@ def aligned(tensor: Tensor) -> Tensor:
     return tensor
 
 
-def hold_threads() -> None:
+def pin_threads() -> None:
     """Pin torch's current number of threads. Its libraries may otherwise choose fewer for some calls."""
     torch.set_num_threads(torch.get_num_threads())

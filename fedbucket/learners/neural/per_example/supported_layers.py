@@ -56,7 +56,7 @@ def refuse_batch_statistics(model: nn.Module) -> None:
             )
 
 
-def refuse_unmapped(model: nn.Module) -> None:
+def refuse_unbatchable_layers(model: nn.Module) -> None:
     """Raise UnsupportedModel for a layer that `vmap` cannot run, or that lets one example affect another."""
     for name, layer in model.named_modules():
         if isinstance(layer, _UNBATCHABLE_LAYERS):
@@ -70,7 +70,7 @@ def refuse_unmapped(model: nn.Module) -> None:
             raise UnsupportedModel(f"layer {name!r}: {type(layer).__name__} with max_norm {_SCALES}")
 
 
-def refuse_uneven_draws(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+def refuse_coupling_call(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raise UnsupportedModel for a call of torch by which one example changes what is computed for another."""
     name = getattr(function, "__name__", "")
     if name == "_pack_padded_sequence":
@@ -92,7 +92,7 @@ def refuse_uneven_draws(function: Callable[..., Any], args: Sequence[Any], kwarg
             raise UnsupportedModel(f"the model calls torch's {name} with max_norm, which {_SCALES}")
 
 
-def refuse_decisions(error: RuntimeError) -> None:
+def explain_vmap_error(error: RuntimeError) -> None:
     """Raise UnsupportedModel if a model failed because of something that `vmap` cannot do."""
     if any(frame.filename == checkpoint.__file__ for frame in traceback.extract_tb(error.__traceback__)):
         raise UnsupportedModel(

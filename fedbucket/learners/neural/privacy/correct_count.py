@@ -26,16 +26,16 @@ from fedbucket.learners.neural.data.structures import (
 from fedbucket.learners.neural.generators import describe_numpy_and_python, keep_generators
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, draw_key
 from fedbucket.learners.neural.per_example.kernel_probe import needs_single_rows
-from fedbucket.learners.neural.per_example.layer_hooks import Taps, one_at_a_time, output_of
+from fedbucket.learners.neural.per_example.layer_hooks import Taps, call_with_parameters, per_example_mode
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained
 from fedbucket.learners.neural.per_example.slots import (
     DEFAULT_MICRO_BATCH,
     HOLE,
     Slots,
     aligned,
-    hold_threads,
+    fill_slots,
     micro_batches,
-    seated,
+    pin_threads,
 )
 from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row
 from fedbucket.learners.neural.task import Task
@@ -61,7 +61,7 @@ def count_correct(
         UnsupportedModel: the shapes are not (n, classes) and (n,), so one example could move the count by more than 1.
     """
     refuse_empty_split(task, dataset)
-    hold_threads()
+    pin_threads()
     module.to(device).eval()
     own = own or copy_trained(module)
     general = GeneralPath(module, task.loss, own.load_base)
@@ -91,7 +91,7 @@ def _try_vectorised(general: GeneralPath, row: Row) -> bool:
     inputs, _ = row
     states_before = describe_numpy_and_python()
     with torch.no_grad():
-        _score_pass(general, Taps({}), seated(inputs, np.array([0, HOLE])))
+        _score_pass(general, Taps({}), fill_slots(inputs, np.array([0, HOLE])))
     return not general.has_own_generators and describe_numpy_and_python() == states_before
 
 
@@ -118,7 +118,7 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
     taps = Taps({})
     # Always try an empty slot. Otherwise a task would fail only if a row is missing, and so reveal that.
     with torch.no_grad(), task.blamed("evaluation of an empty slot, which holds zeros,"):
-        _score_pass(general, taps, seated(inputs, np.array([HOLE])))
+        _score_pass(general, taps, fill_slots(inputs, np.array([HOLE])))
 
     device = list_tensors(inputs)[0].device
     batch_size = DEFAULT_MICRO_BATCH
@@ -129,8 +129,8 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
     for batch in micro_batches(len(slots), batch_size):
         rows = slots[batch]
         with torch.no_grad(), task.blamed("evaluation"):
-            outputs = _score_pass(general, taps, seated(inputs, rows))
-        is_right = _are_right(task, outputs, seated(targets, rows)).cpu()
+            outputs = _score_pass(general, taps, fill_slots(inputs, rows))
+        is_right = _are_right(task, outputs, fill_slots(targets, rows)).cpu()
         is_present = torch.from_numpy(rows != HOLE)
         correct += int((is_right & is_present).sum())
     return correct
@@ -158,8 +158,8 @@ def _score_pass(general: GeneralPath, taps: Taps, inputs: Any) -> torch.Tensor:
     weights = {name: aligned(weight.detach()) for name, weight in module.named_parameters()}
 
     def score_row(row: Any) -> torch.Tensor:
-        with one_at_a_time(taps):
-            output = output_of(module, weights, as_batch(row))
+        with per_example_mode(taps):
+            output = call_with_parameters(module, weights, as_batch(row))
         return _find_scores(output)
 
     with general.isolate():

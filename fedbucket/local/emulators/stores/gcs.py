@@ -26,17 +26,17 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from gcp_storage_emulator.server import RequestHandler
 
 from fedbucket.local.emulators.hosts.serving import serve
-from fedbucket.local.emulators.stores.gcs_objects import Kept, Memory
+from fedbucket.local.emulators.stores.gcs_objects import MemoryStorage, PersistentStorage
 from fedbucket.local.emulators.stores.gcs_requests import (
     OBJECT,
     Target,
-    answered,
-    finishes,
+    completes_upload,
+    filter_response,
     is_name,
-    satisfiable,
+    read_chunked_body,
+    resolve_range,
     sources_of,
     target_of,
-    unchunked,
     with_destination,
 )
 from fedbucket.loopback import FOREIGN_REQUEST, LoopbackServer, is_local_request
@@ -98,7 +98,7 @@ class Guard(RequestHandler):  # type: ignore[misc]
         """Read the whole request, answer it into memory under the lock, and send the answer without it."""
         length = int(self.headers.get("Content-Length") or 0)
         in_chunks = self.headers.get("Transfer-Encoding") == "chunked"
-        body = unchunked(self.rfile) if in_chunks else self.rfile.read(length)
+        body = read_chunked_body(self.rfile) if in_chunks else self.rfile.read(length)
         if body is None or len(body) < length:  # the sender has disconnected, so its upload is discarded
             self.close_connection = True
             return
@@ -117,7 +117,7 @@ class Guard(RequestHandler):  # type: ignore[misc]
         query = dict(parse_qsl(urlsplit(self.path).query))
         is_download = query.get("alt") == "media"
         fields = "" if is_download else query.get("fields", "")
-        response = answered(answer.getvalue(), fields)
+        response = filter_response(answer.getvalue(), fields)
         if headers_only:
             headers, _, _ = response.partition(_END_OF_HEADERS)
             self.wfile.write(headers + _END_OF_HEADERS)
@@ -200,7 +200,7 @@ class Guard(RequestHandler):  # type: ignore[misc]
             headers = {"Range": f"bytes=0-{received - 1}"} if received else {}
             self._respond(_RESUME_INCOMPLETE, {}, headers)
             return
-        if finishes(content_range, received, end - received):
+        if completes_upload(content_range, received, end - received):
             error_status = self._check_upload_end(session, end)
             if error_status:
                 self._refuse(error_status)
@@ -226,7 +226,7 @@ class Guard(RequestHandler):  # type: ignore[misc]
         is_range_download = "Range" in self.headers and query.get("alt") == "media"
         if not is_range_download or not self._find_resource(bucket, name):
             return True
-        byte_range = satisfiable(self.headers["Range"], len(self.storage.get_file(bucket, name)))
+        byte_range = resolve_range(self.headers["Range"], len(self.storage.get_file(bucket, name)))
         self._set_header("Range", byte_range or "")
         return byte_range is not None
 
@@ -349,7 +349,7 @@ def _is_in_listed_range(name: str, query: Mapping[str, str]) -> bool:
 def main() -> None:
     logging.disable(logging.CRITICAL)
     port, *folder = sys.argv[1:]
-    storage = Kept(Path(folder[0])) if folder else Memory()
+    storage = PersistentStorage(Path(folder[0])) if folder else MemoryStorage()
     serve(LoopbackServer(int(port), partial(Guard, storage)))
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from gcp_storage_emulator.storage import Storage
 
 
-class Memory(Storage):  # type: ignore[misc]
+class MemoryStorage(Storage):  # type: ignore[misc]
     """Storage in memory, which prints each new object and does not rewrite its whole index at every change.
 
     Attributes:
@@ -31,7 +31,7 @@ class Memory(Storage):  # type: ignore[misc]
         pass
 
 
-class Kept(Memory):
+class PersistentStorage(MemoryStorage):
     """Storage that also keeps buckets and objects in a database. Unfinished uploads are not kept."""
 
     def __init__(self, folder: Path) -> None:

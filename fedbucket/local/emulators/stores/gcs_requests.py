@@ -75,7 +75,7 @@ def with_destination(path: str, body: bytes) -> bytes:
     return body
 
 
-def satisfiable(wanted: str, size: int) -> str | None:
+def resolve_range(wanted: str, size: int) -> str | None:
     """Return a `Range` header with both its ends; None if an object of `size` bytes has none of it."""
     match = re.fullmatch(r"bytes=(\d*)-(\d*)", wanted)
     if match is None or not any(match.groups()):
@@ -92,7 +92,7 @@ def satisfiable(wanted: str, size: int) -> str | None:
     return None
 
 
-def finishes(content_range: str, there: int, size: int) -> bool:
+def completes_upload(content_range: str, there: int, size: int) -> bool:
     """Return whether a resumable upload that has received `there` bytes is complete with `size` more."""
     if not content_range or content_range.endswith("-*/*"):
         return True
@@ -100,23 +100,23 @@ def finishes(content_range: str, there: int, size: int) -> bool:
     return total.isdecimal() and there + size >= int(total)
 
 
-def chosen(resource: Any, fields: str) -> Any:
+def select_fields(resource: Any, fields: str) -> Any:
     """Return the parts of a resource that `fields` selects, for example `items(name,size),nextPageToken`."""
     tokens = re.findall(r"[^(),\s]+|[()]", fields)
     return _pick(resource, _parse(tokens))
 
 
-def answered(answer: bytes, fields: str) -> bytes:
+def filter_response(answer: bytes, fields: str) -> bytes:
     """Return an HTTP response, with its resource reduced to `fields`."""
     head, _, body = answer.partition(b"\r\n\r\n")
     if not fields or not re.match(rb"HTTP/1.1 2\d\d", head) or b"application/json" not in head:
         return answer
-    body = json.dumps(chosen(json.loads(body), fields)).encode()
+    body = json.dumps(select_fields(json.loads(body), fields)).encode()
     head = re.sub(rb"(?i)(content-length: )\d+", b"\\g<1>%d" % len(body), head)
     return head + b"\r\n\r\n" + body
 
 
-def unchunked(file: BinaryIO) -> bytes | None:
+def read_chunked_body(file: BinaryIO) -> bytes | None:
     """Return a request's body that comes in chunks (RFC 9112, section 7.1); None if the sender has disconnected."""
     body = b""
     while line := file.readline():

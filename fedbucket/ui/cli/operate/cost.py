@@ -14,9 +14,9 @@ from fedbucket.deployment.cloud.cost import (
     Job,
     Prices,
     cloud_of,
+    estimate_idle_month,
+    estimate_round,
     list_left_out,
-    of_a_month,
-    of_a_round,
 )
 from fedbucket.protocol.settings import read_settings_file
 from fedbucket.reports.runs.lookup import recorded
@@ -77,7 +77,10 @@ def command(
         found = recorded(run, federation)
         known = read_settings_file(Prices, prices)
         where = cloud_of(run, parent)
-        items = [*of_a_round(found, known, where, clients, run, as_job), *of_a_month(known, where, clients, as_job)]
+        items = [
+            *estimate_round(found, known, where, clients, run, as_job),
+            *estimate_idle_month(known, where, clients, as_job),
+        ]
         left_out = list_left_out(found, as_job)
         content = {"prices": known.date, "items": [asdict(item) for item in items], "left_out": left_out}
         click.echo(json.dumps(content, indent=2) if as_json else "\n".join(_in_words(items, known.date, left_out)))

@@ -7,14 +7,14 @@ import torch
 from torch import Tensor, nn
 
 from fedbucket.learners.neural.per_example import float32_sum as narrow
-from fedbucket.learners.neural.per_example.gradients import of_linear
+from fedbucket.learners.neural.per_example.gradients import linear_gradient
 from tests.support.neural.clipped import clipped_gradient_sum
 
 
 def added(gradients: Tensor, present: Tensor, target: float = 1.0) -> tuple[Tensor, int]:
     """Return the clipped sum of these very gradients, shape (slots, 2, width), and how many were not finite."""
     sums = {"weight": torch.zeros(gradients.shape[1:], dtype=torch.float64)}
-    product = of_linear("weight", None, gradients, torch.eye(2).expand(len(gradients), 2, 2))
+    product = linear_gradient("weight", None, gradients, torch.eye(2).expand(len(gradients), 2, 2))
     return sums["weight"], narrow.add_clipped(sums, [product], present, target)
 
 

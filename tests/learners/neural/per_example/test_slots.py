@@ -10,7 +10,7 @@ from scipy.stats import binom, chisquare
 
 from fedbucket.client.privacy.accounting import OVERFLOW
 from fedbucket.client.privacy.noise import system_uniforms
-from fedbucket.learners.neural.per_example.slots import HOLE, enough_slots, micro_batches, random_slots, seated
+from fedbucket.learners.neural.per_example.slots import HOLE, enough_slots, fill_slots, micro_batches, random_slots
 
 
 def test_every_row_has_a_slot_of_its_own_and_the_others_are_holes():
@@ -45,7 +45,7 @@ def test_everybody_always_has_a_slot():
 def test_rows_are_copied_into_memory_that_begins_where_torch_lets_it_begin():
     apart = torch.from_numpy(np.arange(31, dtype=np.float32)[1:].reshape(10, 3))
     assert apart.data_ptr() % 16
-    batch = seated(apart, np.array([3, HOLE, 9]))
+    batch = fill_slots(apart, np.array([3, HOLE, 9]))
     assert batch.data_ptr() % 64 == 0
     assert batch.tolist() == [[10, 11, 12], [0, 0, 0], [28, 29, 30]]
 
