@@ -93,7 +93,7 @@ def load_dense(file: TableModelFile, source: str) -> DenseTableModel:
     """Return the model in a file; raises InvalidTensorFile if it has other tensors."""
     shapes = dense_shapes(file.table)
     unexpected = {name: None for name in file.state if name not in shapes}
-    check_tensors(file, shapes | unexpected, source)
+    check_tensors(file, {**shapes, **unexpected}, source)
     return DenseTableModel(DenseModel.from_state(file.table, file.state), file.privacy, file.has_moved)
 
 

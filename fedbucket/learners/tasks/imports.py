@@ -47,9 +47,11 @@ def create_main_module(files: TaskFiles, preset: Mapping[str, Any]) -> ModuleTyp
 
 def _forget_package(package: str) -> None:
     """Remove the importer and the modules of an earlier load of the same task."""
-    for finder in list(sys.meta_path):
-        if isinstance(finder, _TaskImporter) and finder.package == package:
-            sys.meta_path.remove(finder)
+
+    def is_outdated(finder: object) -> bool:
+        return isinstance(finder, _TaskImporter) and finder.package == package
+
+    sys.meta_path[:] = [finder for finder in sys.meta_path if not is_outdated(finder)]
     for name in list(sys.modules):
         if _top_level(name) == package:
             del sys.modules[name]

@@ -16,5 +16,5 @@ class Sizeless(MemoryStorage):
 
 
 if __name__ == "__main__":
-    gcs.Memory = Sizeless  # type: ignore[misc]
+    gcs.MemoryStorage = Sizeless  # type: ignore[misc]
     gcs.main()

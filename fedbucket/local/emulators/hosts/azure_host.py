@@ -82,7 +82,7 @@ class App:
         _check(self._call_runtime(engine.worker_init_request, properties, worker_init_request=init))
 
         indexed = self._call_runtime(engine.functions_metadata_request, {}).function_metadata_results
-        self.functions = {function.name: function for function in indexed or []}
+        self.functions: dict[str, Any] = {function.name: function for function in indexed or []}
         for function in self.functions.values():
             load = Message(function_id=function.function_id, metadata=None)
             _check(self._call_runtime(engine.function_load_request, {}, function_load_request=load))
