@@ -83,7 +83,7 @@ class FitLayout:
         return rows, columns, np.where(rows == columns, 1.0, math.sqrt(2))
 
 
-class Design:
+class NodeDesign:
     """The features of some rows, kept as positions between nodes instead of a dense matrix."""
 
     def __init__(self, blocks: list[Block], state: State, rows: Columns) -> None:
@@ -177,7 +177,7 @@ class _Derivatives:
 
 def fit_sum(
     layout: FitLayout,
-    design: Design,
+    design: NodeDesign,
     state: State,
     rows: Columns,
     target: str,

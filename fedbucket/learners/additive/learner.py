@@ -18,7 +18,7 @@ from fedbucket.learners.additive.basis import blocks_of
 from fedbucket.learners.additive.defaults import choose_waves, divide_budget, refuse_too_wide
 from fedbucket.learners.additive.evaluation_sums import EvaluationSums
 from fedbucket.learners.additive.exact_newton import ExactNewton
-from fedbucket.learners.additive.fit_sums import Design, fit_sum
+from fedbucket.learners.additive.fit_sums import NodeDesign, fit_sum
 from fedbucket.learners.additive.marginals import Marginals
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.multiclass_newton import MulticlassNewton
@@ -162,7 +162,7 @@ class AdditiveLearner(SumLearner):
         table = self.study.table
         if self._amounts:
             state = self._amounts.localize(state, self._client)
-        design = Design(self._newton.blocks, state, rows)
+        design = NodeDesign(self._newton.blocks, state, rows)
         if self._pairs and kind in (SCREENING, PAIRS):
             scores = design.scores(AdditiveState(state).average_weights)[:, 0]
             if kind == SCREENING:

@@ -83,7 +83,7 @@ class PairState(AdditiveState):
     residual_squares = Scalar("pairs.statistics", 0)  # summed over the rows; 0 before screening
     total_slope = Scalar("pairs.statistics", 1)  # the residuals' derivatives, summed over the rows
 
-    # Nesterov's method. The vectors have the layout of `pair_sums.Parts`.
+    # Nesterov's method. The vectors have the layout of `pair_sums.PairWeights`.
     iterate = Tensor("pairs.weights")
     lookahead = Tensor("pairs.ahead")  # the point at which the clients compute the next gradient
     average_iterate = Tensor("pairs.average")

@@ -20,7 +20,7 @@ _SIGNIFICANT = 5.0  # standard deviations of noise that the rows at risk must ex
 _NO_ROWS = 1e-9  # a smaller count is rounding
 
 
-class CurvePoint(NamedTuple):
+class SurvivalPoint(NamedTuple):
     """Survival up to `time`, with its pointwise 95 % interval, and the rows at risk in the interval that ends there."""
 
     time: float
@@ -103,16 +103,16 @@ class LifeTable:
         totals = RegressionState(state).curve_counts.reshape(len(self.groups), -1).sum(axis=1)
         return dict(zip(self.groups, totals.tolist(), strict=True))
 
-    def curves(self, state: State) -> dict[str, list[CurvePoint]]:
+    def curves(self, state: State) -> dict[str, list[SurvivalPoint]]:
         """Return each group's curve, up to the last interval that has clearly more rows at risk than noise."""
         fit = RegressionState(state)
         counts = fit.curve_counts.reshape(len(self.groups), -1)
         return {group: self._curve(counts[index], fit.curve_noise_sd) for index, group in enumerate(self.groups)}
 
-    def _curve(self, counts: Floats, noise_sd: float) -> list[CurvePoint]:
+    def _curve(self, counts: Floats, noise_sd: float) -> list[SurvivalPoint]:
         """Return one group's curve. The delta method gives the variance of log S: Greenwood's formula, plus noise."""
         intervals = len(self.grid) - 1
-        points = list[CurvePoint]()
+        points = list[SurvivalPoint]()
         cumulative_hazard = 0.0
         gradient = np.zeros(len(counts))  # the derivative of the cumulative hazard with respect to each count
         count_variances = np.maximum(counts, 0) + noise_sd**2
@@ -128,7 +128,7 @@ class LifeTable:
                 break
             if survivors <= _NO_ROWS:
                 high = points[-1].high if points else 1.0
-                points.append(CurvePoint(time, survival=0.0, low=0.0, high=high, at_risk=at_risk))
+                points.append(SurvivalPoint(time, survival=0.0, low=0.0, high=high, at_risk=at_risk))
                 break
 
             cumulative_hazard += np.log(at_risk / survivors)
@@ -138,5 +138,5 @@ class LifeTable:
             survival, low, high = np.minimum(1, np.exp(log_survival)).tolist()
             if points:  # noise must not let the curve rise
                 survival = min(survival, points[-1].survival)
-            points.append(CurvePoint(time, survival, min(low, survival), high, float(at_risk)))
+            points.append(SurvivalPoint(time, survival, min(low, survival), high, float(at_risk)))
         return points

@@ -7,7 +7,7 @@ import numpy as np
 from fedbucket.learners.trees.forest import UNUSED, Forest, pack_sides, round_increments
 from fedbucket.learners.trees.histograms import LOSSES, open_leaves, split_histograms
 from fedbucket.learners.trees.schedule import Schedule
-from fedbucket.learners.trees.splitting import Split, choose_splits
+from fedbucket.learners.trees.splitting import NodeSplit, choose_splits
 from fedbucket.learners.trees.state import HELD_OUT, TRAINING, TreesState
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.protocol.sums import State
@@ -80,7 +80,7 @@ def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State
 
 
 def _append_split(
-    tensors: dict[str, Floats], tree: int, split: Split, column: int, leaf: int, step: int, increments: Floats
+    tensors: dict[str, Floats], tree: int, split: NodeSplit, column: int, leaf: int, step: int, increments: Floats
 ) -> None:
     index = np.count_nonzero(tensors["columns"][tree] != UNUSED)
     tensors["columns"][tree, index] = column

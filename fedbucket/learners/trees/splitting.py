@@ -18,7 +18,7 @@ _MIN_GAIN = 1e-9
 _ROWS = -1  # the channel that counts rows
 
 
-class Split(NamedTuple):
+class NodeSplit(NamedTuple):
     """The best split of an open node.
 
     Attributes:
@@ -39,7 +39,7 @@ class Split(NamedTuple):
     weights: Floats
 
 
-def choose_splits(histograms: Sequence[Floats], are_categories: Sequence[bool], outputs: int) -> list[Split]:
+def choose_splits(histograms: Sequence[Floats], are_categories: Sequence[bool], outputs: int) -> list[NodeSplit]:
     """Return the splits with the largest gains, at most one per node.
 
     Args:
@@ -47,7 +47,7 @@ def choose_splits(histograms: Sequence[Floats], are_categories: Sequence[bool], 
     """
     totals = histograms[0].sum(axis=2)
     nodes = np.flatnonzero(totals[_ROWS] >= 2 * SMALLEST_LEAF)
-    best: dict[int, Split] = {}
+    best: dict[int, NodeSplit] = {}
     for place, (all_nodes, is_category) in enumerate(zip(histograms, are_categories, strict=True)):
         sums = all_nodes[:, nodes]
         for order, left in _list_candidates(sums, is_category, outputs):
@@ -112,11 +112,11 @@ def _assign_sides(order: Indices, cut: int, rows: Floats, side_rows: Floats, is_
 
 def _make_split(
     node: int, place: int, gain: float, goes_right: NDArray[np.bool_], sides: Floats, outputs: int
-) -> Split:
+) -> NodeSplit:
     residuals, curvatures = _separate(sides, outputs)
     own_value = residuals.sum(axis=1) / (curvatures.sum(axis=1) + _RIDGE)
     values = (residuals / (curvatures + _RIDGE)).T
-    return Split(node, place, gain, goes_right, values, own_value, residuals.T, weights=curvatures.mean(axis=0))
+    return NodeSplit(node, place, gain, goes_right, values, own_value, residuals.T, weights=curvatures.mean(axis=0))
 
 
 def _separate(sums: Floats, outputs: int) -> tuple[Floats, Floats]:

@@ -44,7 +44,7 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
 
 @pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])
 def test_the_same_search_finds_a_breach_when_rows_are_not_scaled(name, monkeypatch):
-    monkeypatch.setattr(fit_sums.Design, "lengths", property(lambda design: np.ones(design._rows)))
+    monkeypatch.setattr(fit_sums.NodeDesign, "lengths", property(lambda design: np.ones(design._rows)))
     assert largest_moves(learner_of(name), 6).max() > 1.5
 
 

@@ -10,7 +10,7 @@ from fedbucket.learners.additive.model import read_pairs
 from fedbucket.learners.additive.nodes import Term
 from fedbucket.learners.additive.pairs.pair_basis import FITTED, SCREENED, build_basis, decompose
 from fedbucket.learners.additive.pairs.pair_screening import choose_pairs
-from fedbucket.learners.additive.pairs.pair_sums import LEVEL, PairSums, Parts
+from fedbucket.learners.additive.pairs.pair_sums import LEVEL, PairSums, PairWeights
 from fedbucket.learners.additive.state import PairState
 from fedbucket.learners.sums.learner import State, Study, Total
 from fedbucket.protocol.settings.tables.pairs import SCREENING_ROUNDS
@@ -115,7 +115,7 @@ class PairFit:
             "pairs.steps": np.array([fit.steps + 1]),
         }
 
-    def read_fitted(self, state: State) -> Parts:
+    def read_fitted(self, state: State) -> PairWeights:
         """Return the averaged weights for the unscaled features, in the units of the fit."""
         return self.sums.scale(state, self.sums.split(PairState(state).average_iterate))
 
@@ -128,7 +128,7 @@ class PairFit:
         return float(_PRIOR * spread + _RIDGE * noise_variance * scarcity)
 
     def _share_levels(self, state: State, absent: tuple[str, ...] = ()) -> Floats:
-        """Return the share of all rows that each of `Parts.levels` has, without the absent sites."""
+        """Return the share of all rows that each of `PairWeights.levels` has, without the absent sites."""
         if "fit.site_rows" not in state:
             return np.ones(1)
         rows = PairState(state).site_rows

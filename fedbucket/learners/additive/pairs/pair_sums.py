@@ -29,7 +29,7 @@ _LARGEST_FEATURE = 100.0  # a client clips the parent's features and weights to 
 _LARGEST_WEIGHT = 1e6
 
 
-class Parts(NamedTuple):
+class PairWeights(NamedTuple):
     """The weights of the fit, or their gradient.
 
     Attributes:
@@ -66,20 +66,20 @@ class PairSums:
         self.screening_size = int(self.is_screened.sum()) + 2
         self.fitting_size = self.pairs * WIDTH**2 + len(terms) * WIDTH + self._levels
 
-    def split(self, values: Floats) -> Parts:
+    def split(self, values: Floats) -> PairWeights:
         """Return views of the parts of a vector of `fitting_size`."""
         pairs, curves, levels = np.split(values, [self.pairs * WIDTH**2, len(values) - self._levels])
-        return Parts(pairs.reshape(-1, WIDTH, WIDTH), curves.reshape(-1, WIDTH), levels)
+        return PairWeights(pairs.reshape(-1, WIDTH, WIDTH), curves.reshape(-1, WIDTH), levels)
 
     def read_scales(self, state: State) -> tuple[Floats, Floats]:
         """Return the factors of each pair's and each column's features."""
         fit = PairState(state)
         return np.clip(fit.pair_scales, 0, 1), np.clip(fit.curve_scales, 0, 1)
 
-    def scale(self, state: State, parts: Parts) -> Parts:
+    def scale(self, state: State, parts: PairWeights) -> PairWeights:
         """Return each part times the factor of its features."""
         pair_scales, curve_scales = self.read_scales(state)
-        return Parts(
+        return PairWeights(
             pair_scales[:, None, None] * parts.pairs, curve_scales[:, None] * parts.curves, LEVEL * parts.levels
         )
 
@@ -125,7 +125,7 @@ class PairSums:
         residuals, _ = _differentiate(self._table, self._target, scores, rows, state, CLIPPING)
         residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / lengths
         level_residuals, _ = _differentiate(self._table, self._target, scores, rows, state, clipping=1.0)
-        gradient = Parts(
+        gradient = PairWeights(
             pairs=np.array([features[first].T @ (residuals[:, None] * features[second]) for first, second in pairs]),
             curves=np.array([residuals @ matrix for matrix in features]),
             levels=np.asarray(np.bincount(sites, rows.weights * level_residuals, self._levels), np.float64),
