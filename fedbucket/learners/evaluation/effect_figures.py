@@ -119,9 +119,10 @@ def _plot(effect: Effect, axis: Axis, table: Table, names: Names) -> LinePlot | 
     if effect.kind == "category":
         return DotPlot(title, axis, scores, _list_levels(effect))
 
+    positions = [float(x) for x in effect.at]
     series = []
     for index, name in enumerate(scores):
-        points = tuple(Point(float(x), row[index]) for x, row in zip(effect.at, effect.values, strict=True))
+        points = tuple(Point(x, row[index]) for x, row in zip(positions, effect.values, strict=True))
         series.append(Series(name, points))
     x_axis = Axis(names.with_unit(effect.column), "date" if effect.kind == "date" else "linear")
     return LinePlot(title, x_axis, axis, tuple(series))

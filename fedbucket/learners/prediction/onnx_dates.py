@@ -13,7 +13,7 @@ from fedbucket.learners.prediction.onnx_graph import Graph
 
 def _spell_months(names: Sequence[str]) -> dict[str, int]:
     """Return each month's number by its name in title, lower and upper case."""
-    numbers = {}
+    numbers: dict[str, int] = {}
     for month, name in enumerate(names, start=1):
         numbers |= dict.fromkeys([name.title(), name.lower(), name.upper()], month)
     return numbers

@@ -64,7 +64,7 @@ class Stack:
             "additive": self.additive.to_tensors(),
             "boosting": dump_trees(self.boosting),
         }
-        tensors = {}
+        tensors: dict[str, Floats] = {}
         for part, part_tensors in parts.items():
             tensors |= {f"{part}.{name}": tensor for name, tensor in part_tensors.items()}
         return tensors | {WEIGHTS: self.weights, _INTERCEPT: self.intercept}

@@ -56,7 +56,8 @@ class StatisticsKind(ReportKind):
         statistics = read_statistics(store, self, round_)
         if statistics is None:
             return {}
-        common_fields = {name: statistics[name] for name in ("eligible", "row_flow", "tables") if name in statistics}
+        common_names: list[str] = ["eligible", "row_flow", "tables"]
+        common_fields = {name: statistics[name] for name in common_names if name in statistics}
         return {"statistics": statistics, **common_fields}
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:

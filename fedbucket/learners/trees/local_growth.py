@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 from numpy.random import Generator  # noqa: TID251 - the type of an argument
 from numpy.typing import NDArray
 
@@ -121,8 +122,8 @@ def _route(binned: BinnedRows, best: _Candidates, nodes: Indices) -> NDArray[np.
 def _sum_bins(sample: Sample, nodes: Indices, count: int, bins: Indices, width: int) -> Floats:
     """Return one column's histograms, shape (channels, nodes, bins)."""
     cells = nodes * width + bins
-    sums = [np.bincount(cells, channel, count * width) for channel in sample.channels]
-    return np.array(sums).reshape(-1, count, width)
+    sums: list[npt.ArrayLike] = [np.bincount(cells, channel, count * width) for channel in sample.channels]
+    return np.asarray(sums).reshape(-1, count, width)
 
 
 def _find_splits(
