@@ -46,7 +46,7 @@ class InitialModel:
 
     content: bytes
     untrained: list[str]
-    find_ties: dict[str, str]
+    tied: dict[str, str]
 
 
 def build_initial_model(model: Any, settings: FederationSettings) -> InitialModel:
