@@ -34,6 +34,8 @@ WarningCode = Literal[
     "unstated-privacy",
     "small-counts",
     "event-times",
+    "weak-delta",
+    "open-emulator",
     # One member's decision.
     "new-members",
     "table-missing",
@@ -43,6 +45,9 @@ WarningCode = Literal[
     "partial-budget",
     "refusal",
     "draft",
+    "missing-charges",
+    "sheet-not-written",
+    "incomplete-agreement",
     # One site's data.
     "repeated-identifier",
     "shared-persons",
@@ -55,6 +60,8 @@ WarningCode = Literal[
     "small-crossed-cell",
     "rare-outcome",
     "biased-exclusion",
+    "unapplied-format",
+    "writable-database",
     # Whether a study can run, and what it can find.
     "superseded-method",
     "unused-settings",
@@ -89,6 +96,7 @@ WarningCode = Literal[
     "unfamiliar-inputs",
     "miscalibrated",
     "mean-intercept",
+    "lossy-export",
     "sampled-baselines",
     "unfinished",
     "abnormal-ending",
@@ -107,6 +115,8 @@ NoteCode = Literal[
     "sampled-proposal",
     "proposed-target",
     "unused-codes",
+    "proposed-setting",
+    "data-remark",
     "task-remark",
 ]
 """How to read an answer, or what a command has found. A sound study can have these."""

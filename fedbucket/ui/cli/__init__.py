@@ -94,28 +94,29 @@ _COMMAND_FOLDERS = ("study", "output", "consortium", "client", "privacy", "opera
 # A script under torchrun may still call the short commands, such as `client fetch`, from one of its ranks.
 _NOT_FOR_RANKS = ("run", "emulate", "statistics", "parent run", "client run", "client personalize")
 _EXIT_LIKE_CTRL_C = ("run", "emulate", "extract", "console")  # after SIGTERM and SIGHUP too
-_ELSEWHERE = "fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem for Linux (WSL)"
+_LEAST_SIMILARITY = 0.65  # between a mistyped command and a suggestion, as difflib measures it
+_WINDOWS_UNSUPPORTED = "fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem for Linux (WSL)"
 
 
 class Commands(click.Group):
     """The commands that begin with the same words.
 
     Args:
-        before: these words, with a space after each; none for the program itself.
+        before: the shared words, each followed by a space; empty for the top-level group.
     """
 
     def __init__(self, before: str = "", **options: object) -> None:
         super().__init__(**options)  # type: ignore[arg-type]
-        self._before = before
+        self._prefix = before
 
     def list_commands(self, context: click.Context) -> list[str]:
         """Return the next words, sorted."""
-        found = {name.removeprefix(self._before) for name in COMMANDS if name.startswith(self._before)}
-        return sorted({name.partition(" ")[0] for name in found})
+        remainders = {name.removeprefix(self._prefix) for name in COMMANDS if name.startswith(self._prefix)}
+        return sorted({remainder.partition(" ")[0] for remainder in remainders})
 
     def get_command(self, context: click.Context, name: str) -> click.Command | None:
         """Return the command, or the group of commands, of that name."""
-        words = f"{self._before}{name}"
+        words = f"{self._prefix}{name}"
         if words in GROUPS:
             return Commands(f"{words} ", name=name, help=GROUPS[words])
         if words not in COMMANDS:
@@ -127,28 +128,33 @@ class Commands(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve the next word as click does, but suggest the nearest commands for an unknown one."""
         name = args[0]
-        if not context.resilient_parsing and not name.startswith("-") and name not in self.list_commands(context):
-            nearest = " or ".join(f"`fedbucket {each}`" for each in find_nearest_commands(self._before, name))
-            context.fail(f"No such command {name!r}." + (f" Did you mean {nearest}?" if nearest else ""))
+        is_unknown = not name.startswith("-") and name not in self.list_commands(context)
+        if is_unknown and not context.resilient_parsing:
+            message = f"No such command {name!r}."
+            suggestions = [f"`fedbucket {command}`" for command in find_nearest_commands(self._prefix, name)]
+            if suggestions:
+                message += f" Did you mean {' or '.join(suggestions)}?"
+            context.fail(message)
+
         has_ranks = "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1"
-        if has_ranks and self._before + name in _NOT_FOR_RANKS:
+        if has_ranks and self._prefix + name in _NOT_FOR_RANKS:
             raise click.ClickException(
-                f"every rank of torchrun would repeat `fedbucket {self._before}{name}`, so it was not started. Run it "
+                f"every rank of torchrun would repeat `fedbucket {self._prefix}{name}`, so it was not started. Run it "
                 "without torchrun. Only `fedbucket client job` divides its work among ranks"
             )
         return super().resolve_command(context, args)
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by role, with summaries that wrap instead of being cut off."""
-        width = max(len(name) for name in COMMANDS if name.startswith(self._before)) - len(self._before)
+        width = max(len(name) for name in COMMANDS if name.startswith(self._prefix)) - len(self._prefix)
         for role, summaries in SUMMARIES.items():
             rows = [
-                (name.removeprefix(self._before).ljust(width), summary)
+                (name.removeprefix(self._prefix).ljust(width), summary)
                 for name, summary in summaries.items()
-                if name.startswith(self._before)
+                if name.startswith(self._prefix)
             ]
             if rows:
-                with formatter.section("Commands" if self._before else role):
+                with formatter.section("Commands" if self._prefix else role):
                     formatter.write_dl(rows)
 
     def shell_complete(self, context: click.Context, incomplete: str) -> list[CompletionItem]:
@@ -157,7 +163,7 @@ class Commands(click.Group):
         for commands in SUMMARIES.values():
             summaries.update(commands)
         names = [name for name in self.list_commands(context) if name.startswith(incomplete)]
-        words = [CompletionItem(name, help=summaries[self._before + name]) for name in names]
+        words = [CompletionItem(name, help=summaries[self._prefix + name]) for name in names]
         return words + click.Command.shell_complete(self, context, incomplete)
 
 
@@ -171,10 +177,14 @@ def load_command(name: str) -> click.Command:
 
 def find_nearest_commands(before: str, typed: str) -> list[str]:
     """Return the commands whose last word is closest to a mistyped one, preferring those of the group `before`."""
-    names = [*COMMANDS, *GROUPS]
-    closest = get_close_matches(typed.lower(), {name.rpartition(" ")[2] for name in names}, n=1, cutoff=0.65)
-    matches = [name for name in names if name.rpartition(" ")[2] in closest]
-    return [name for name in matches if name == before + closest[0]] or matches
+    last_words = {name: name.rpartition(" ")[2] for name in [*COMMANDS, *GROUPS]}
+    closest = get_close_matches(typed.lower(), set(last_words.values()), n=1, cutoff=_LEAST_SIMILARITY)
+    if not closest:
+        return []
+    same_group = before + closest[0]
+    if same_group in last_words:
+        return [same_group]
+    return [name for name, word in last_words.items() if word == closest[0]]
 
 
 @click.group(cls=Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
@@ -185,10 +195,11 @@ def main(context: click.Context) -> None:
 
     Start with `fedbucket new NAME`, then `fedbucket run NAME/federation.toml`.
     """
-    atexit.register(gc.freeze)  # or Python looks through all of torch once more before it ends
+    atexit.register(gc.freeze)  # skips a slow last garbage collection of PyTorch's objects
     if sys.platform == "win32":
-        raise click.ClickException(_ELSEWHERE)
-    context.with_resource(unwinding_on_signals(context.invoked_subcommand in _EXIT_LIKE_CTRL_C))
+        raise click.ClickException(_WINDOWS_UNSUPPORTED)
+    exits_like_ctrl_c = context.invoked_subcommand in _EXIT_LIKE_CTRL_C
+    context.with_resource(unwinding_on_signals(exits_like_ctrl_c))
     _delete_abandoned_copies()
     context.call_on_close(_delete_abandoned_copies)  # those of this command's own child processes
 

@@ -1,4 +1,4 @@
-"""The brief output of `new` and `start`: a headline with a few fields, warnings, and the next step."""
+"""Terminal output that the commands share: a headline with a few fields, notices, and the next step."""
 
 import shlex
 import textwrap
@@ -20,6 +20,11 @@ def echo_lines(lines: Iterable[str]) -> None:
         click.echo(visible(line))
 
 
+def echo_notice(notice: Notice) -> None:
+    """Print a notice on standard error, without wrapping it."""
+    click.echo(visible(notice.line), err=True)
+
+
 def wrap(text: str, indent: str = "") -> list[str]:
     """Return a text in lines that fit the width. No word is broken, so that names and digests can be copied."""
     hanging = f"{indent}  "
@@ -37,8 +42,8 @@ def format_list(heading: str, items: Sequence[str]) -> Iterator[str]:
     """Yield a heading and its indented items; nothing if there are none."""
     if items:
         yield from wrap(heading)
-    for item in items:
-        yield from wrap(item, "  ")
+    for entry in items:
+        yield from wrap(entry, "  ")
 
 
 def format_summary(headline: str, fields: Mapping[str, str]) -> Iterator[str]:

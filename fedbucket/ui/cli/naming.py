@@ -17,7 +17,7 @@ STUDY_ARGUMENT = click.argument("study", required=False, metavar="[--study NAME]
 
 
 class Renamed(click.Option):
-    """An option whose help shows one spelling alone: `shown`, or else the first."""
+    """An option whose help shows only one of its spellings: `shown`, or else the first."""
 
     def __init__(self, *args: Any, shown: str | None = None, **attributes: Any) -> None:
         super().__init__(*args, **attributes)
@@ -25,14 +25,16 @@ class Renamed(click.Option):
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
         record = super().get_help_record(ctx)
-        return record and (record[0].replace(", ".join(self.opts), self.shown), record[1])
+        if record is None:
+            return None
+        usage, description = record
+        return usage.replace(", ".join(self.opts), self.shown), description
 
 
 def study_option(help: str, **attributes: Any) -> Callable[[_Function], _Function]:  # noqa: A002 - as in click
     """Return the option `--study`, which the command receives as `federation`."""
-    return click.option(
-        "--study", "--federation", "federation", cls=Renamed, help=help, **{"metavar": "NAME"} | attributes
-    )
+    attributes.setdefault("metavar", "NAME")
+    return click.option("--study", "--federation", "federation", cls=Renamed, help=help, **attributes)
 
 
 STUDY = study_option("The study or federation, if there are several.")
@@ -42,28 +44,33 @@ class NamingCommand(click.Command):
     """A command whose first argument may be given as `--parent URL`, or whose last one as `--study NAME`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        metavars = " ".join(each.metavar or "" for each in self.params if isinstance(each, click.Argument))
+        metavars = " ".join(param.metavar or "" for param in self.params if isinstance(param, click.Argument))
         words = list(args)
-        if "--parent" in metavars and (parent := _take_option(words, "--parent", unless=_CLOUDS)) is not None:
-            words.insert(0, parent)
-        if "--study" in metavars and (study := _take_option(words, "--study")) is not None:
-            words.append(study)
+        if "--parent" in metavars:
+            parent = _take_option(words, "--parent", unless=_CLOUDS)
+            if parent is not None:
+                words.insert(0, parent)
+        if "--study" in metavars:
+            study = _take_option(words, "--study")
+            if study is not None:
+                words.append(study)
         return super().parse_args(ctx, words)
 
 
 def _take_option(words: list[str], option: str, unless: tuple[str, ...] = ()) -> str | None:
     """Remove an option with its value from the words, and return the value; None if it is not there."""
-    for place, word in enumerate(words):
+    for index, word in enumerate(words):
         if word == "--":
             break
         name, equals, value = word.partition("=")
         if name != option:
             continue
         if not equals:
-            if place + 1 == len(words) or words[place + 1].startswith("-"):
+            if index + 1 == len(words) or words[index + 1].startswith("-"):
                 raise click.BadOptionUsage(option, f"Option '{option}' requires an argument.")
-            value = words[place + 1]
+            value = words[index + 1]
         if value not in unless:
-            del words[place : place + (1 if equals else 2)]
+            word_count = 1 if equals else 2
+            del words[index : index + word_count]
             return value
     return None

@@ -21,8 +21,8 @@ class SectionedCommand(click.Command):
         self.sections = sections
         self.examples = examples
         for options in sections.values():
-            known = {param.name for param in self.params}
-            self.params += [option for option in options if option.name not in known]
+            existing_names = {param.name for param in self.params}
+            self.params += [option for option in options if option.name not in existing_names]
 
     def format_options(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the examples, and then each section."""
@@ -30,7 +30,11 @@ class SectionedCommand(click.Command):
             indent = " " * formatter.current_indent
             for purpose, line in self.examples.items():
                 formatter.write(f"{indent}# {purpose}\n{indent}{line}\n")
+
+        sections = dict(self.sections)
         help_option = self.get_help_option(context)
-        for heading, options in {**self.sections, "Help": [help_option] if help_option else []}.items():
+        sections["Help"] = [help_option] if help_option else []
+        for heading, options in sections.items():
+            records = [option.get_help_record(context) for option in options]
             with formatter.section(heading):
-                formatter.write_dl([*filter(None, (option.get_help_record(context) for option in options))])
+                formatter.write_dl([record for record in records if record])

@@ -40,14 +40,14 @@ def unwinding_on_signals(exits_like_ctrl_c: bool) -> Iterator[None]:
             received.append(number)
             raise KeyboardInterrupt
 
-    before = {number: signal.getsignal(number) for number in _ENDING}
+    earlier_handlers = {number: signal.getsignal(number) for number in _ENDING}
     for number in (signal.SIGTERM, signal.SIGHUP):
-        if before[number] == signal.SIG_DFL:
+        if earlier_handlers[number] == signal.SIG_DFL:
             signal.signal(number, interrupt)
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in earlier_handlers.items():
             signal.signal(number, handler)
         if received and not exits_like_ctrl_c:
             raise SystemExit(_SIGNALLED + received[0])
@@ -61,6 +61,7 @@ def ignore_further_signals() -> None:
 
 
 def _is_unwinding() -> bool:
+    """Return whether a KeyboardInterrupt is being handled, possibly as the context of another exception."""
     error = sys.exception()
     while error is not None and not isinstance(error, KeyboardInterrupt):
         error = error.__context__

@@ -1,5 +1,6 @@
-"""What the commands share: plain words for mistakes, and what SIGTERM does."""
+"""Shared argument types, error reporting and SIGTERM handling of the commands."""
 
+import json
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -15,7 +16,7 @@ from fedbucket.extras import own_errors
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.stores.urls import in_bucket
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import is_visible, visible
 from fedbucket.ui.cli.signals import handle_signal, ignore_further_signals
 
 FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -45,20 +46,20 @@ UNTIL = click.option(
     "--until", metavar="STUDY", help="In a consortium: exit when this study has ended, with its status."
 )
 
-_TOLD_TO_END = (
+_TERMINATING = (
     "terminating: training saves a checkpoint at its next step, but a task's own train() will restart; "
     "send the signal again to exit now"
 )
-_INTERRUPTED = 130  # what a shell gives a program that Ctrl-C ended
+_INTERRUPTED = 130  # the shell's exit status after Ctrl-C
 
 
 @contextmanager
 def plain_errors(extra: str | None = None, after: str = "rerun the command to resume") -> Iterator[None]:
-    """Say a user's mistake in words and exit with status 1; a traceback is for our own.
+    """Report an expected error as a message with exit status 1. Only a bug gets a traceback.
 
     Args:
-        extra: the extra whose libraries the command needs; None if it needs none. What is missing is said at once.
-        after: what to do after an interruption.
+        extra: the optional extra that the command needs, if any. Missing libraries are reported before the block runs.
+        after: the advice to print after Ctrl-C.
     """
     try:
         with own_errors(extra):
@@ -84,7 +85,7 @@ def heed_sigterm() -> Callable[[], bool]:
         has_arrived.set()
         signal.signal(signal.SIGTERM, earlier_handler)
         with suppress(RuntimeError, OSError):  # another write was interrupted, or the terminal has closed
-            click.echo(_TOLD_TO_END, err=True)
+            click.echo(_TERMINATING, err=True)
 
     handle_signal(signal.SIGTERM, on_sigterm)
     if hasattr(signal, "SIGHUP"):  # Windows lacks it
@@ -95,3 +96,11 @@ def heed_sigterm() -> Callable[[], bool]:
 def is_interactive() -> bool:
     """Return whether a person at a terminal can see a question and answer it."""
     return sys.stdin.isatty() and sys.stdout.isatty()
+
+
+def format_readable_json(content: object) -> str:
+    """Return indented JSON. Characters outside ASCII are escaped only if some of them would be invisible."""
+    text = json.dumps(content, indent=2, ensure_ascii=False)
+    if is_visible(text):
+        return text
+    return json.dumps(content, indent=2)

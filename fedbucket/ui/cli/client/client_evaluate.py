@@ -46,15 +46,17 @@ def command(client: Path, federation: str | None, as_json: bool) -> None:
             names = _list_evaluable(settings, client)
         for name in names:
             if consortium_of(name):
-                found = _evaluate_study(client, name)
+                evaluation = _evaluate_study(client, name)
             else:
-                found = evaluate(settings, client.resolve().parent, name)
-            notices = [notice.to_json() for notice in found.notices]
-            click.echo(
-                json.dumps(found.model_dump(mode="json") | {"privacy": NOT_NOISED, "notices": notices}, indent=2)
-                if as_json
-                else in_words(found)
-            )
+                evaluation = evaluate(settings, client.resolve().parent, name)
+            click.echo(_format_json(evaluation) if as_json else in_words(evaluation))
+
+
+def _format_json(evaluation: ClientEvaluation) -> str:
+    content = evaluation.model_dump(mode="json")
+    content["privacy"] = NOT_NOISED
+    content["notices"] = [notice.to_json() for notice in evaluation.notices]
+    return json.dumps(content, indent=2)
 
 
 def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
@@ -63,7 +65,8 @@ def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
     for name in list_own_studies(settings):
         store = open_federation(settings, name, str(path))
         outcome = status_of(store, name, None).outcome
-        if outcome and outcome.learned and outcome.fitted and can_evaluate(read_settings(store, name)):
+        has_model = outcome is not None and outcome.learned and outcome.fitted
+        if has_model and can_evaluate(read_settings(store, name)):
             names.append(name)
     if settings.consortium and not names:
         raise NotFound(f"no study of {settings.id} has finished with a model: `fedbucket studies` lists them")
@@ -71,14 +74,15 @@ def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
 
 
 def _evaluate_study(path: Path, study: str) -> ClientEvaluation:
-    return _evaluate_in(*open_study(path, study), path.resolve().parent, study)
+    store, settings = open_study(path, study)
+    return _evaluate_in(store, settings, path.resolve().parent, study)
 
 
 def evaluate(settings: ClientSettings, folder: Path, federation: str) -> ClientEvaluation:
-    """Return what `federation` is worth to the client; raises SettingsError, or what the evaluation raises.
+    """Evaluate a federation's global model on the client's rows; raises SettingsError without a parent bucket.
 
     Args:
-        folder: what paths in the settings are relative to.
+        folder: the base of relative paths in the settings.
     """
     agreement = settings.agreement_on(federation)
     if agreement is None or agreement.parent is None:
@@ -94,38 +98,42 @@ def _evaluate_in(parent: Store, settings: ClientSettings, folder: Path, federati
 
 
 def in_words(found: ClientEvaluation) -> str:
-    """Return it as a table."""
+    """Format an evaluation as a table of the global model and its baselines."""
     if found.alone is None:
         return _describe_fit(found)
-    baselines = {"alone": found.alone, "alone_boosting": found.alone_boosting, BEST_ALONE: found.best_alone}
-    others = {model: scores for model, scores in (baselines | {"constant": found.constant}).items() if scores}
-    gained = {model: gains(found.federated, scores) for model, scores in others.items()}
-    results = {
-        name: Result(
-            name,
-            {
-                model: s.metrics[name]
-                for model, s in {"federated": found.federated, **others}.items()
-                if name in s.metrics
-            },
-            {model: by_name[name] for model, by_name in gained.items() if name in by_name},
-        )
-        for name in metric_order(found.federated.metrics)
-    }
     constant = found.constant.answer if found.constant else "constant"
     title = f"on {found.federated.rows} held-out rows"
-    table = results_table(title, constant, results)
-    table = [*table, *(visible(notice.line) for notice in found.notices)]
-    return "\n".join([f"{found.federation}, model {found.round}:", *table, f"privacy: {NOT_NOISED}"])
+    lines = [f"{found.federation}, model {found.round}:"]
+    lines += results_table(title, constant, _compare_models(found))
+    lines += [visible(notice.line) for notice in found.notices]
+    lines.append(f"privacy: {NOT_NOISED}")
+    return "\n".join(lines)
 
 
-def _describe_fit(found: ClientEvaluation) -> str:
-    metrics = found.federated.metrics
-    return "\n".join(
-        [
-            f"{found.federation}, model {found.round}, on your {found.federated.rows} rows:",
-            *(f"  {label(name)}  {metric(name, metrics[name])}" for name in metric_order(metrics)),
-            "The model holds out no rows and was fitted on these too, so the figures are optimistic.",
-            f"privacy: {NOT_NOISED}",
-        ]
-    )
+def _compare_models(evaluation: ClientEvaluation) -> dict[str, Result]:
+    """Return, by metric, each model's value and the global model's gain over each baseline."""
+    candidates = {
+        "alone": evaluation.alone,
+        "alone_boosting": evaluation.alone_boosting,
+        BEST_ALONE: evaluation.best_alone,
+        "constant": evaluation.constant,
+    }
+    baselines = {model: scores for model, scores in candidates.items() if scores}
+    all_scores = {"federated": evaluation.federated, **baselines}
+    all_gains = {model: gains(evaluation.federated, scores) for model, scores in baselines.items()}
+
+    results = {}
+    for name in metric_order(evaluation.federated.metrics):
+        values = {model: scores.metrics[name] for model, scores in all_scores.items() if name in scores.metrics}
+        metric_gains = {model: by_metric[name] for model, by_metric in all_gains.items() if name in by_metric}
+        results[name] = Result(name, values, metric_gains)
+    return results
+
+
+def _describe_fit(evaluation: ClientEvaluation) -> str:
+    metrics = evaluation.federated.metrics
+    lines = [f"{evaluation.federation}, model {evaluation.round}, on your {evaluation.federated.rows} rows:"]
+    lines += [f"  {label(name)}  {metric(name, metrics[name])}" for name in metric_order(metrics)]
+    lines.append("The model holds out no rows and was fitted on these too, so the figures are optimistic.")
+    lines.append(f"privacy: {NOT_NOISED}")
+    return "\n".join(lines)

@@ -46,8 +46,14 @@ def command(client: Path, federation: str | None, out: Path, timeout: int | None
             click.echo(error, err=True)
             raise SystemExit(PAUSED) from None
         if as_json:
-            fields = {"federation": connection.study, "round": round_ and round_.number, "file": str(out)}
-            click.echo(json.dumps(fields | {"rounds": connection.settings.total_rounds, "finished": round_ is None}))
+            content = {
+                "federation": connection.study,
+                "round": None if round_ is None else round_.number,
+                "file": str(out),
+                "rounds": connection.settings.total_rounds,
+                "finished": round_ is None,
+            }
+            click.echo(json.dumps(content))
         elif round_ is None:
             click.echo(visible(f"{connection.study}: wrote the final model to {out}"))
         else:

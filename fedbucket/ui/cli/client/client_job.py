@@ -1,4 +1,4 @@
-"""`fedbucket client job`: taking part as a job of a cloud."""
+"""`fedbucket client job`: take part from a container job in a cloud."""
 
 import logging
 import os
@@ -19,7 +19,7 @@ from fedbucket.protocol.endings import PAUSED
 from fedbucket.protocol.errors import FedbucketError, SettingsError, TrainingPaused
 from fedbucket.protocol.settings import client_from_environment
 from fedbucket.protocol.triggers import logs
-from fedbucket.protocol.triggers.dispatch import on_timer
+from fedbucket.protocol.triggers.dispatch import Side, on_timer
 from fedbucket.tables.blocks.scratch import scratch_root, temporary_folder
 from fedbucket.ui.cli.signals import handle_signal
 from fedbucket.ui.cli.terminal import heed_sigterm, plain_errors
@@ -75,16 +75,20 @@ def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = N
     with plain_errors():
         polling = JobPolling(os.environ, time.monotonic, time.sleep)
     with _open_downloads() as data:
-        side = cache(
-            partial(job, os.environ, Path.cwd(), data, is_shutting_down, polling.observe, ranks, polling.expect_start)
-        )
+
+        @cache  # all polls share one client
+        def open_side() -> Side:
+            return job(os.environ, Path.cwd(), data, is_shutting_down, polling.observe, ranks, polling.expect_start)
+
         try:
-            polling.run(partial(on_timer, side), is_shutting_down)
+            polling.run(partial(on_timer, open_side), is_shutting_down)
         except TrainingPaused:
             raise SystemExit(PAUSED) from None
         except (FedbucketError, ExceptionGroup) as error:
-            if isinstance(error, ExceptionGroup) and error.split(FedbucketError)[1] is not None:
-                raise  # a bug needs its traceback
+            if isinstance(error, ExceptionGroup):
+                _, unexpected_errors = error.split(FedbucketError)
+                if unexpected_errors is not None:
+                    raise  # a bug needs its traceback
             raise SystemExit(1) from None  # the sweep has logged the error
 
 

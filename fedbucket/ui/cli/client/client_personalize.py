@@ -16,8 +16,9 @@ from fedbucket.learners.results.personalization import judge_personalization, ta
 from fedbucket.learners.results.scores import gains
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import FINAL
-from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client, validate
+from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client
 from fedbucket.protocol.visible import visible
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.runs.client_buckets import find_federation
@@ -33,7 +34,7 @@ from fedbucket.studies.evaluate.personalization import (
     require_usable,
 )
 from fedbucket.tables.formats.progress import show_reading
-from fedbucket.ui.cli.brief import wrap
+from fedbucket.ui.cli.brief import echo_notice, wrap
 from fedbucket.ui.cli.naming import study_option
 from fedbucket.ui.cli.output.results import table
 from fedbucket.ui.cli.terminal import FILE, plain_errors
@@ -68,18 +69,19 @@ def command(client: Path, federation: str | None, run: str | None, out: Path | N
     The result is not covered by differential privacy: protect it like the data.
     """
     with plain_errors(after="no model was written"), show_reading(sys.stderr), ExitStack() as stack:
-        own, settings, model, holdout_key = _open(client, federation, run)
-        cache = stack.enter_context(private_scratch(own.scratch))
+        client_settings, settings, model, holdout_key = _open(client, federation, run)
+        cache = stack.enter_context(private_scratch(client_settings.scratch))
         folder = client.resolve().parent
-        out = out or locate_model(folder, settings.name, own.id)
+        out = out or locate_model(folder, settings.name, client_settings.id)
         refuse_overwriting(out, "name another file with --out")
         if FINAL not in layout.layout_of(model).metadata:
-            click.echo(f"warning: this is not the final model of {settings.name}", err=True)
-        result = personalize(own, settings, model, folder, cache, holdout_key)
-        result.save(out)
-    click.echo(
-        json.dumps(_to_json(settings.name, result, out), indent=2) if as_json else _describe(settings.name, result, out)
-    )
+            echo_notice(Notice("unfinished", f"this is not the final model of {settings.name}"))
+        personalized = personalize(client_settings, settings, model, folder, cache, holdout_key)
+        personalized.save(out)
+    if as_json:
+        click.echo(json.dumps(_to_json(settings.name, personalized, out), indent=2))
+    else:
+        click.echo(_describe(settings.name, personalized, out))
 
 
 def _open(path: Path, federation: str | None, run: str | None) -> _Federation:
@@ -90,58 +92,70 @@ def _open(path: Path, federation: str | None, run: str | None) -> _Federation:
     if not keys.consortium_of(name) and consent.agreed(client, name).parent is None:
         return _open_run(client, name, name)
     store, client = open_agreed_study(path, name)
-    return _Federation(client, *read_newest_model(client, store, name))
+    settings, model = read_newest_model(client, store, name)
+    return _Federation(client, settings, model)
 
 
 def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Federation:
     folder = RunFolder(run_path(run))
     if (folder.path / "buckets").is_dir():
-        newest = _Federation(client, *read_newest_model(client, *parent_bucket(str(folder.path), federation)))
-        if not any(folder.state(client.id).list(keys.LEDGERS)):  # it has charged the real ledgers, or none
-            return newest
-        return newest._replace(holdout_key=folder.trial_holdout_key(client.id, newest.settings))
-    summary = recorded(str(folder.path)).summary  # a simulated run has only its results
-    settings = validate(FederationSettings, summary["settings"], str(folder.summary))
+        store, name = parent_bucket(str(folder.path), federation)
+        settings, model = read_newest_model(client, store, name)
+        has_scratch_ledger = any(folder.state(client.id).list(keys.LEDGERS))
+        if not has_scratch_ledger:  # the run has charged the real ledgers, or none
+            return _Federation(client, settings, model)
+        return _Federation(client, settings, model, folder.trial_holdout_key(client.id, settings))
+
+    summary = recorded(str(folder.path)).fields  # a simulated run has only its results
+    settings = summary.parse_settings(str(folder.summary))
     if federation not in (None, settings.name):
         raise SettingsError(run, [f"expected a run of {federation}, got one of {settings.name}"])
-    require_usable(client, settings, set(summary.get("never_averaged", ())) != set(settings.roster))
+    has_averaged_updates = set(summary.never_averaged) != set(settings.roster)
+    require_usable(client, settings, has_averaged_updates)
     return _Federation(client, settings, folder.model.read_bytes(), folder.trial_holdout_key(client.id, settings))
 
 
-def _to_json(federation: str, result: Personalization, out: Path) -> dict[str, Any]:
-    scores = result.scores
+def _to_json(federation: str, personalized: Personalization, out: Path) -> dict[str, Any]:
+    scores = personalized.scores
+    over_global = {}
     if scores:
-        gain = gains(scores["personalized"], scores["federated"])
-    else:
-        gain = {}
+        over_global = gains(scores["personalized"], scores["federated"])
+    over_local = {}
     if BEST_ALONE in scores:
         over_local = gains(scores["personalized"], scores[BEST_ALONE])
-    else:
-        over_local = {}
     return {
         "federation": federation,
         "file": str(out),
         "privacy": NOT_COVERED,
-        "strength": result.model.strength,
-        "training_rows": result.model.rows,
-        "refitted_rows": result.refitted.rows if result.refitted else None,
-        "sampled_share": result.sampled_share,
-        "notices": [notice.to_json() for notice in result.notices],
+        "strength": personalized.model.strength,
+        "training_rows": personalized.model.rows,
+        "refitted_rows": personalized.refitted.rows if personalized.refitted else None,
+        "sampled_share": personalized.sampled_share,
+        "notices": [notice.to_json() for notice in personalized.notices],
         "held_out_rows": scores["federated"].rows if scores else 0,
-        "metrics": {model: each.metrics for model, each in scores.items()},
-        "gains": {name: each.model_dump() for name, each in gain.items()},
-        "gains_over_best_alone": {name: each.model_dump() for name, each in over_local.items()},
+        "metrics": {model: model_scores.metrics for model, model_scores in scores.items()},
+        "gains": {name: gain.model_dump() for name, gain in over_global.items()},
+        "gains_over_best_alone": {name: gain.model_dump() for name, gain in over_local.items()},
     }
 
 
-def _describe(federation: str, result: Personalization, out: Path) -> str:
-    lines = wrap(f"{federation}, personalised on {result.model.rows:,} training rows: {result.model.strength}")
-    if result.scores:
-        shown = tabulate_personalization(result.scores)
-        lines += [line for verdict in judge_personalization(result.scores) for line in wrap(verdict)]
-        lines += [*table([(shown.caption, *shown.head[1:]), *((row.label, *row.cells) for row in shown.rows)]), ""]
+def _describe(federation: str, personalized: Personalization, out: Path) -> str:
+    model = personalized.model
+    lines = wrap(f"{federation}, personalised on {model.rows:,} training rows: {model.strength}")
+    if personalized.scores:
+        for verdict in judge_personalization(personalized.scores):
+            lines += wrap(verdict)
+        comparison = tabulate_personalization(personalized.scores)
+        head = (comparison.caption, *comparison.head[1:])
+        rows = [(row.label, *row.cells) for row in comparison.rows]
+        lines += table([head, *rows])
+        lines.append("")
     else:
         lines.append("not evaluated: the client has no held-out rows")
-    lines += wrap(result.refit_note) if result.refitted else []
-    lines += [line for notice in result.notices for line in wrap(notice.line)]
-    return visible("\n".join([*lines, f"privacy: {NOT_COVERED}", f"model: {out}"]))
+
+    if personalized.refitted:
+        lines += wrap(personalized.refit_note)
+    for notice in personalized.notices:
+        lines += wrap(notice.line)
+    lines += [f"privacy: {NOT_COVERED}", f"model: {out}"]
+    return visible("\n".join(lines))

@@ -38,16 +38,17 @@ def command(client: Path, yes: bool) -> None:
         state = require_state(client, settings)
         _prune_working_files(client, settings, state, yes)
         for name, parent, dataset in _list_federations(settings, str(client)):
-            found = retention.list_removable_releases(state, parent, name)
-            if not found:
+            releases = retention.list_removable_releases(state, parent, name)
+            if not releases:
                 click.echo(f"{name}: nothing to remove")
                 continue
-            amount = size(sum(info.size for info in found.values()))
-            click.echo(f"{name}: {len(found)} released ({amount}), of rounds {ranges(list(found))}, would be removed")
+            amount = size(sum(info.size for info in releases.values()))
+            rounds = ranges(list(releases))
+            click.echo(f"{name}: {len(releases)} released ({amount}), of rounds {rounds}, would be removed")
             if not yes:
                 click.confirm("Remove them?", abort=True)
-            retention.prune_releases(state, dataset, found.values())
-            click.echo(f"{name}: {len(found)} removed")
+            retention.prune_releases(state, dataset, releases.values())
+            click.echo(f"{name}: {len(releases)} removed")
 
 
 def _prune_working_files(path: Path, client: ClientSettings, state: PrunableStore, yes: bool) -> None:
@@ -70,7 +71,8 @@ def _is_running(path: Path, client: ClientSettings, name: str) -> bool:
         return not has_ended(member, name) and not is_known_to_be_over(member, name)
     if client.agreement_on(name) is None:
         return False
-    return not exists(open_federation(client, name, str(path)), str(keys.Finished(name)))
+    store = open_federation(client, name, str(path))
+    return not exists(store, str(keys.Finished(name)))
 
 
 def _list_federations(client: ClientSettings, source: str) -> Iterator[tuple[str, Store, str]]:
@@ -79,5 +81,8 @@ def _list_federations(client: ClientSettings, source: str) -> Iterator[tuple[str
         yield agreement.federation, open_store(parent_url(agreement, source), client.identity), client.dataset
     for name in list_own_studies(client):
         store = open_federation(client, name, source)
-        bound = find_bound_table(open_member(Path(source)), name)
-        yield name, store, bound.ledger if bound else ledger_for(client, read_settings(store, name))
+        bound_table = find_bound_table(open_member(Path(source)), name)
+        if bound_table:
+            yield name, store, bound_table.ledger
+        else:
+            yield name, store, ledger_for(client, read_settings(store, name))

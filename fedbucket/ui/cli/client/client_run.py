@@ -1,10 +1,10 @@
-"""`fedbucket client run`: taking part from a machine of one's own."""
+"""`fedbucket client run`: take part from the site's own machine."""
 
 import logging
 import os
 import signal
 import time
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
@@ -38,7 +38,7 @@ from fedbucket.ui.cli.terminal import FILE, UNTIL, heed_sigterm, plain_errors
 
 log = logging.getLogger(__name__)
 
-_TERMINATED = 143  # what a shell gives a program that SIGTERM ended
+_TERMINATED = 143  # the shell's exit status after SIGTERM
 
 
 @click.command(name="run")
@@ -83,15 +83,16 @@ def command(
     logging.basicConfig(format="%(asctime)s %(message)s")
     logging.getLogger("fedbucket").setLevel(logging.INFO)
     handle_signal(signal.SIGTERM, _terminated)
+    console_server: AbstractContextManager[None] = nullcontext()
     if console:
-        beside = run_beside(client, console_port, console_origin)
-    else:
-        beside = nullcontext()
+        console_server = run_beside(client, console_port, console_origin)
+    out = out or client.resolve().parent / "models"
+
     with plain_errors():
         try:
-            downloads = temporary_folder(scratch_root(read_client(client).scratch))
-            with _open_health(client).mark_running(), beside, downloads as data:
-                status = _participate(client, data, once, every, out or client.resolve().parent / "models", until)
+            scratch = scratch_root(read_client(client).scratch)
+            with _open_health(client).mark_running(), console_server, temporary_folder(scratch) as data:
+                status = _participate(client, data, once, every, out, until)
         except _Terminated:
             click.echo("terminated; rerun the command to resume", err=True)
             raise SystemExit(_TERMINATED) from None
@@ -123,55 +124,62 @@ def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: P
     folder = client.resolve().parent
     if not settings.agreement and not settings.consortium:
         raise SettingsError(str(client), ["agreement: expected at least one: a federation to take part in"])
-    tasks = {each.task for each in settings.agreement} - {*BUILT_IN, EXTERNAL}
+    tasks = {agreement.task for agreement in settings.agreement} - {*BUILT_IN, EXTERNAL}
     if any(task_needs_torch(folder / task) for task in tasks):
         require_extra("client")
     study = _full_study_name(settings, until) if until else None
-    own = deployed(settings, folder, data, str(client), is_function=False, environment=os.environ)
+    deployed_client = deployed(settings, folder, data, str(client), is_function=False, environment=os.environ)
     if once:
-        own = replace(own, pace=replace(own.pace, is_shutting_down=heed_sigterm()))
+        pace = replace(deployed_client.pace, is_shutting_down=heed_sigterm())
+        deployed_client = replace(deployed_client, pace=pace)
 
     def participate(acting: Client) -> Participation:
         return Participation(
             acting,
             alone=not once,
-            at_end=None if once else lambda federation: in_words(evaluate(acting.settings, folder, federation)),
+            at_end=None if once else partial(_describe_evaluation, acting.settings, folder),
             save_model=partial(save_final_model, acting.settings, out),
             check_libraries=partial(_require_libraries, acting.settings, folder),
         )
 
-    participation = participate(own)
+    participation = participate(deployed_client)
     pauses = Pauses(_open_health(client), list_watched_files(settings, folder))
     if not settings.consortium:
-        delete_unused_blocks(own, None)
+        delete_unused_blocks(deployed_client, None)
         return _run_stand_alone(participation, pauses, watched, once, every)
     from fedbucket.studies.members.member_loop import MemberLoop  # needs the extra "secure"
 
-    member = member_of(own, folder, str(client), data)
+    member = member_of(deployed_client, folder, str(client), data)
     loop = MemberLoop(member, participate)
     pacing = Pacing(every)
     while not watched.has_changed():
         loop.send_heartbeats()  # before a stand-alone federation reads data
-        stand_alone = participation.once()
+        stand_alone_status = participation.once()
         status = loop.poll()
-        delete_unused_blocks(own, member)
+        delete_unused_blocks(deployed_client, member)
         problems = [*participation.problems, *loop.problems]
-        ended = loop.status_of(study) if study else None
-        if once or ended is not None:
+        study_status = loop.status_of(study) if study else None
+        if once or study_status is not None:
             pauses.report(problems)
-            if ended is None:
-                return stand_alone or status
-            return ended
-        if pauses.wait(problems, pacing.next_pause(participation.take_progress() | loop.take_progress())):
+            if study_status is None:
+                return stand_alone_status or status
+            return study_status
+        has_progress = participation.take_progress() | loop.take_progress()  # `or` would not reset both
+        should_retry = pauses.wait(problems, pacing.next_pause(has_progress))
+        if should_retry:
             participation.retry()
             loop.retry()
     return None
 
 
+def _describe_evaluation(settings: ClientSettings, folder: Path, federation: str) -> str:
+    return in_words(evaluate(settings, folder, federation))
+
+
 def _run_stand_alone(
     participation: Participation, pauses: Pauses, watched: WatchedFile, once: bool, every: int | None
 ) -> int | None:
-    """Return what `_run` does, for a client without a consortium."""
+    """Run a client without a consortium, and return the exit status; None if the settings have changed."""
     status: int | None
     if once:
         status = participation.once()
@@ -203,16 +211,16 @@ def _require_libraries(client: ClientSettings, folder: Path, settings: Federatio
     try:
         if kind_of(settings, task).needs_torch:
             require_extra("client")
-        elif find_spec("scipy") is None:  # all that it needs; the extra "client" has it too
+        elif find_spec("scipy") is None:  # the other models need only SciPy, which the extra "client" has too
             require_extra("tables")
     except FedbucketError as error:
         raise SettingsError(settings.name, [f"its model cannot be trained here: {error}"]) from error
 
 
 class _Terminated(KeyboardInterrupt):
-    """SIGTERM has come. For a SystemExit a task would be blamed that was at work just then."""
+    """SIGTERM has arrived. A SystemExit would be reported as the failure of a task that was running."""
 
 
 def _terminated(_signal: int, _frame: FrameType | None) -> None:
-    """Print nothing here: during a write to the log that raises RuntimeError, which the logger would swallow."""
+    """Raise without printing. Printing during a write to the log raises RuntimeError, which the logger swallows."""
     raise _Terminated

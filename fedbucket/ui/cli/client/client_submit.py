@@ -42,8 +42,9 @@ def command(
     *clients, weights = files
     if len(clients) > 1 or weights.suffix == ".toml":
         raise click.UsageError("expected one weight file, after the optional client.toml")
+    client = clients[0] if clients else Path("client.toml")
     with plain_errors():
-        connection = Connection(clients[0] if clients else Path("client.toml"), federation, click.echo)
+        connection = Connection(client, federation, click.echo)
         submit_file(connection, weights, dict(metrics) or None, skip_closed=skip_closed)
         if connection.settings.secure_aggregation is not None:
             click.echo("next: `fedbucket client fetch` helps to unmask the sum, so run it also after the last round")

@@ -11,8 +11,8 @@ from fedbucket.files import replacing
 from fedbucket.protocol.consortium.invitations import read_card
 from fedbucket.protocol.consortium.records import Members, list_member_lists
 from fedbucket.protocol.stores import open_store
-from fedbucket.protocol.visible import visible
 from fedbucket.studies.members.membership import change_members, describe_changes, find_consortium, publish_members
+from fedbucket.ui.cli.brief import echo_lines
 from fedbucket.ui.cli.consortium import cloud_parent
 from fedbucket.ui.cli.consortium.cloud_options import TERRAFORM, CloudOptions, with_cloud_options
 from fedbucket.ui.cli.terminal import FILE, plain_errors
@@ -51,21 +51,23 @@ def command(
     for each member in the other cloud.
     """
     with plain_errors("secure"):
-        verified = [read_card(path) for path in cards]
-        clouds = {card.member.id: check_client_card(card) for card in verified if card.cloud is not None}
+        verified_cards = [read_card(path) for path in cards]
+        terraform_cards = {card.member.id: check_client_card(card) for card in verified_cards if card.cloud is not None}
         parent, consortium, root = cloud_parent.find_root(parent, consortium, deployment)
         store = open_store(parent)
-        if consortium is None and verified and list_member_lists(store, verified[0].consortium):
-            consortium = verified[0].consortium
+        if consortium is None and verified_cards and list_member_lists(store, verified_cards[0].consortium):
+            consortium = verified_cards[0].consortium
         current = find_consortium(store, consortium)
-        members = change_members(current, verified, replaced, removed)
+        members = change_members(current, verified_cards, replaced, removed)
         policies = _write_policies(parent, members, out)
         publish_members(store, current, members)
-        click.echo(visible("\n".join(_summary(current, members, policies, root is not None))))
+        echo_lines(_summary(current, members, policies, has_root=root is not None))
+
         if root is None:
-            cloud_parent.export_cards(clouds, out)
-        elif verified or removed or deployment != CloudOptions():
-            cloud_parent.update_root(root, {card.member.id: clouds.get(card.member.id) for card in verified}, removed)
+            cloud_parent.export_cards(terraform_cards, out)
+        elif verified_cards or removed or deployment != CloudOptions():
+            updates = {card.member.id: terraform_cards.get(card.member.id) for card in verified_cards}
+            cloud_parent.update_root(root, updates, removed)
             if deployment.apply_root(root, "fedbucket admit"):
                 cloud_parent.write_replies(root, members, parent)
 
@@ -85,7 +87,10 @@ def _summary(current: Members, members: Members, policies: list[Path], has_root:
     if members.sha256 != current.sha256:
         yield "Members compare it among themselves, not through you, before they approve the next study."
     yield "Every member can read every study's settings and models, including studies in which it takes no part."
-    if not has_root and (removed := sorted(current.signing_keys.keys() - members.signing_keys.keys())):
+    removed = sorted(current.signing_keys.keys() - members.signing_keys.keys())
+    if removed and not has_root:
         yield f"Revoke the bucket permissions of {', '.join(removed)}: removal from the list does not."
     if policies:
-        yield "\n  ".join(["\nAttach each policy to that party's access key:", *map(str, policies)])
+        yield "\nAttach each policy to that party's access key:"
+        for path in policies:
+            yield f"  {path}"

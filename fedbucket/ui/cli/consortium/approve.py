@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from shutil import get_terminal_size
 from textwrap import fill
-from typing import get_args
+from typing import Any, get_args
 
 import click
 
@@ -15,6 +15,7 @@ from fedbucket.client.consortium.member import Member
 from fedbucket.extras import own_errors
 from fedbucket.protocol.consortium.records import DeclineCode
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, UpgradeNeeded
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.visible import visible
 from fedbucket.studies.approve import decisions, questions
 from fedbucket.studies.approve.local_checks import run_local_checks
@@ -31,13 +32,15 @@ from fedbucket.studies.members.member_access import (
     relay_decision,
 )
 from fedbucket.tables.formats.progress import show_reading
-from fedbucket.ui.cli.brief import echo_lines, format_notices
+from fedbucket.ui.cli.brief import echo_lines, echo_notice, format_notices
 from fedbucket.ui.cli.consortium.deciding import APPROVER, confirm, name_approver
 from fedbucket.ui.cli.naming import STUDY_ARGUMENT, NamingCommand
 from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 
 _UNBROKEN = "\N{NO-BREAK SPACE}=\N{NO-BREAK SPACE}"  # keeps "ε = 4" on one line
-_WIDTH, _MARGIN = 100, 10  # columns of the review, and of its headings
+_WIDTH = 100  # columns of the review
+_MARGIN = 10  # columns of its headings
+_LEAST_WIDTH = 40
 
 
 @dataclass(frozen=True)
@@ -117,54 +120,78 @@ def command(
     with --show everything. An approval holds for the reviewed table, and reserves the study's privacy cost until the
     study ends, you withdraw, or the approval expires. Exits with 1 if no decision was recorded, except with --show.
     """
-    if show and (decline or yes):
-        raise click.UsageError("--show decides nothing: leave out --yes and --decline")
-    if confirm_table and (show or decline or study is None):
-        raise click.UsageError("--confirm-table needs --study, and goes with neither --show nor --decline")
-    if sheet is not None and sheet.suffix not in {".html", ".htm"}:
-        raise click.UsageError(f"--sheet: expected a file name that ends in .html, got {str(sheet)!r}")
-    answers = _Answers(yes, fingerprint, partial, unchecked_data, is_interactive() and not as_json)
+    _check_options(click.get_current_context().params)
+    can_ask = is_interactive() and not as_json
+    answers = _Answers(yes, fingerprint, partial, unchecked_data, can_ask)
+    approver = name_approver(approver)
+
     with plain_errors("secure", after="`fedbucket studies` shows whether a decision was recorded"):
         member = open_member(client)
         name = decisions.select_study_to_review(member, study, str(client))
         try:
             settings = refresh_study(member, name)
         except UpgradeNeeded as error:
-            _decline_newer(member, name, error, decline, answers, name_approver(approver), expires)
+            _decline_newer(member, name, error, decline, answers, approver, expires)
             _report_newer(member, name, relay_decision(client, member, name), as_json)
             return
         if not show and not confirm_table:
             decisions.require_undecided(member, settings.name)
-        with show_reading(sys.stderr):
-            if decline:
-                checks = None
-            else:
+
+        checks = None
+        if not decline:
+            with show_reading(sys.stderr):
                 checks = run_local_checks(member, client.resolve().parent, settings)
         review = review_study(member, settings, checks, other_budget)
-        written = _save_sheet(client, sheet, member, review, keep=review.approval is not None)
+        sheet_path = _save_sheet(client, sheet, member, review, keep=review.approval is not None)
+        if show:
+            _show_review(review, sheet_path, as_json=as_json)
+            return
         if not as_json:
-            _print_review(review, written, is_full=show)
-        not_sent = None
+            _print_review(review, sheet_path, is_full=False)
+
+        relay_error = None
         try:
-            if not show:
-                if confirm_table:
-                    review = _confirm_table(member, review, answers, name_approver(approver))
-                else:
-                    review = _decide(member, review, decline, answers, name_approver(approver), expires)
-                not_sent = relay_decision(client, member, settings.name)
-                written = written and _save_sheet(client, None, member, review, default=written)
-        finally:
-            if as_json:
-                is_sent = None if show or review.approval is None else not_sent is None
-                fields = {"sheet": written and str(written), "sent": is_sent}
-                click.echo(json.dumps(review_json(review) | fields, indent=2))
-        if not as_json:
-            obstacles = [] if review.approval else [f"It cannot be approved: {each}" for each in review.refusals]
             if confirm_table:
-                outcome = "It now holds for this table."
+                review = _confirm_table(member, review, answers, approver)
             else:
-                outcome = describe_relay(not_sent)
-            _print_sections({"Decision": [describe_decision(review), *(obstacles if show else [outcome])]})
+                review = _decide(member, review, decline, answers, approver, expires)
+            relay_error = relay_decision(client, member, settings.name)
+            if sheet_path is not None:
+                sheet_path = _save_sheet(client, None, member, review, default=sheet_path)
+        finally:
+            if as_json:  # also after a refusal, so that a script can read the reasons
+                is_sent = None if review.approval is None else relay_error is None
+                _print_json(review, sheet_path, is_sent=is_sent)
+        if not as_json:
+            outcome = "It now holds for this table." if confirm_table else describe_relay(relay_error)
+            _print_sections({"Decision": [describe_decision(review), outcome]})
+
+
+def _check_options(options: Mapping[str, Any]) -> None:
+    if options["show"] and (options["decline"] or options["yes"]):
+        raise click.UsageError("--show decides nothing: leave out --yes and --decline")
+    if options["confirm_table"] and (options["show"] or options["decline"] or options["study"] is None):
+        raise click.UsageError("--confirm-table needs --study, and goes with neither --show nor --decline")
+    sheet = options["sheet"]
+    if sheet is not None and sheet.suffix not in {".html", ".htm"}:
+        raise click.UsageError(f"--sheet: expected a file name that ends in .html, got {str(sheet)!r}")
+
+
+def _show_review(review: Review, sheet: Path | None, *, as_json: bool) -> None:
+    """Print the output of --show."""
+    if as_json:
+        _print_json(review, sheet, is_sent=None)
+        return
+    _print_review(review, sheet, is_full=True)
+    paragraphs = [describe_decision(review)]
+    if not review.approval:
+        paragraphs += [f"It cannot be approved: {refusal}" for refusal in review.refusals]
+    _print_sections({"Decision": paragraphs})
+
+
+def _print_json(review: Review, sheet: Path | None, *, is_sent: bool | None) -> None:
+    fields = {"sheet": str(sheet) if sheet else None, "sent": is_sent}
+    click.echo(json.dumps(review_json(review) | fields, indent=2))
 
 
 def _decide(
@@ -179,7 +206,9 @@ def _decide(
         epsilon = click.prompt(questions.ASK_FOR_BUDGET, value_proc=_parse_epsilon)
         review = review_study(member, review.settings, review.checks, epsilon)
         _print_sections({"Budget": list(describe_budget(review))})
-        echo_lines(format_notices(each for each in list_review_notices(review) if each.code == "partial-budget"))
+        budget_notices = [notice for notice in list_review_notices(review) if notice.code == "partial-budget"]
+        echo_lines(format_notices(budget_notices))
+
     decisions.require_approvable(review)
     confirmed = _ask_questions(review, answers)
     fingerprint = answers.fingerprint
@@ -215,7 +244,7 @@ def _decline_newer(
     decisions.decline_newer(member, study, error.settings_sha256, code, approver, lifetime)
 
 
-def _report_newer(member: Member, study: str, not_sent: str | None, as_json: bool) -> None:
+def _report_newer(member: Member, study: str, relay_error: str | None, as_json: bool) -> None:
     decision = read_own_decision(member, study)
     if as_json:
         fields = {
@@ -223,11 +252,11 @@ def _report_newer(member: Member, study: str, not_sent: str | None, as_json: boo
             "client": member.id,
             "decision": decision,
             "sheet": None,
-            "sent": not_sent is None,
+            "sent": relay_error is None,
         }
         click.echo(json.dumps(fields, indent=2))
     else:
-        _print_sections({"Decision": [f"{study}: {decision}.", describe_relay(not_sent)]})
+        _print_sections({"Decision": [f"{study}: {decision}.", describe_relay(relay_error)]})
 
 
 def _ask_questions(review: Review, answers: _Answers) -> list[questions.Topic]:
@@ -237,17 +266,18 @@ def _ask_questions(review: Review, answers: _Answers) -> list[questions.Topic]:
         "partial": ("--partial", answers.partial),
         "no-privacy": ("--yes", answers.yes),  # scripts approve such studies with --yes alone
     }
-    asked = questions.list_questions(review)
-    for question in asked:
+    open_questions = questions.list_questions(review)
+    for question in open_questions:
         if question.topic == "no-privacy" and answers.can_ask and not answers.yes:
             _require_typed_name(question.text, review.settings.name)
         else:
-            confirm(question.text, *flags[question.topic], answers.can_ask)
-    return [question.topic for question in asked]
+            flag, is_given = flags[question.topic]
+            confirm(question.text, flag, is_given, answers.can_ask)
+    return [question.topic for question in open_questions]
 
 
 def _require_typed_name(question: str, study: str) -> None:
-    """Raise ConsentRefused unless the person types the study's name, which no habit does."""
+    """Raise ConsentRefused unless the person types the study's name. A mere "yes" could be typed out of habit."""
     short_name = study.partition(".")[2]
     typed = click.prompt(f"{question} If so, type its name, {short_name}", default="", show_default=False)
     if typed.strip() not in (study, short_name):
@@ -257,7 +287,7 @@ def _require_typed_name(question: str, study: str) -> None:
 def _save_sheet(
     client: Path, named: Path | None, member: Member, review: Review, keep: bool = False, default: Path | None = None
 ) -> Path | None:
-    """Write the sheet and return its path. Only a sheet that the user has `named` is worth failing for.
+    """Write the sheet and return its path. A failure gives a warning and None, unless the user has `named` the file.
 
     Args:
         keep: leave an existing default sheet as it is, because it records the budget at the time of the decision.
@@ -265,12 +295,13 @@ def _save_sheet(
     path = named or default or client.with_name(f"approval-{review.settings.name}.html")
     try:
         with own_errors("report"):
-            if named or not (keep and path.exists()):
+            keeps_existing = named is None and keep and path.exists()
+            if not keeps_existing:
                 write_sheet(path, review, member.clock())
     except FedbucketError as error:
         if named:
             raise
-        click.echo(visible(f"warning: the sheet was not written: {error}"), err=True)
+        echo_notice(Notice("sheet-not-written", f"the sheet was not written: {error}"))
         return None
     return path
 
@@ -296,19 +327,22 @@ def _print_review(review: Review, sheet: Path | None, is_full: bool) -> None:
         return
     if review.checks is not None and review.checks.data == "unfit":
         _print_sections({"Data": sections["Data"]})
-    click.echo(visible(f"Full review: --show, or {sheet}" if sheet else "Full review: --show"))
+    alternative = f", or {sheet}" if sheet else ""
+    click.echo(visible(f"Full review: --show{alternative}"))
 
 
 def _print_sections(sections: Mapping[str, Sequence[str]]) -> None:
     """Print paragraphs beside their headings."""
     for heading, paragraphs in sections.items():
         for index, paragraph in enumerate(paragraphs):
-            _print_wrapped(paragraph, ("" if index else heading).ljust(_MARGIN), _MARGIN + 2)
+            prefix = heading if index == 0 else ""
+            _print_wrapped(paragraph, prefix.ljust(_MARGIN), _MARGIN + 2)
 
 
 def _print_wrapped(paragraph: str, prefix: str, indent: int = 2) -> None:
     """Print a paragraph after a prefix. The parent's line breaks are dropped, so its text cannot forge a line."""
-    width = max(min(get_terminal_size().columns - 1, _WIDTH), 4 * _MARGIN)
+    width = min(get_terminal_size().columns - 1, _WIDTH)
+    width = max(width, _LEAST_WIDTH)
     text = " ".join(visible(paragraph).split()).replace(" = ", _UNBROKEN)
     lines = fill(text, width, initial_indent=prefix, subsequent_indent=" " * indent, break_on_hyphens=False)
     click.echo(lines.replace(_UNBROKEN, " = "))

@@ -51,11 +51,16 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
     """Write the root with the functions' settings, the parent's card and the package."""
     variables, card = plan_root(root, record, draft, invitation, options)
     table = invitation.table
-    encoders = options.encoders or bool(draft.settings.encoder) or (table is not None and table.encoder is not None)
-    needs_torch = encoders or (table is not None and kind_named(table.model).needs_torch)
+    schema_has_encoder = table is not None and table.encoder is not None
+    needs_encoders = options.encoders or bool(draft.settings.encoder) or schema_has_encoder
+    needs_torch = needs_encoders or (table is not None and kind_named(table.model).needs_torch)
+    tasks = list(options.tasks)
+    if needs_torch:
+        tasks.append(BUILT_IN["table"])
+
     with undoing_on_error(root.folder):
-        add_tasks(root.folder, [*options.tasks, *([BUILT_IN["table"]] if needs_torch else [])], options.requirements)
-        if encoders:
+        add_tasks(root.folder, tasks, options.requirements)
+        if needs_encoders:
             add_encoder_requirements(root.folder)
         build_package(root.folder, record.cloud, options.libraries, click.echo, has_job=bool(variables.get("job")))
     root.write(record, variables)
@@ -89,7 +94,7 @@ def refuse_other_client(root: Root, client: Path) -> None:
 
 
 def list_next_steps(root: Root, record: Record, card: Card, out: Path, client: str) -> Iterator[str]:
-    """Yield what a member does after its deployment."""
+    """Yield a member's next steps after its deployment."""
     parent = root.read_card(record.consortium) or {}
     if parent.get("access") is None:
         yield f"\nSend {out} to the parent. Every member will see your id and {card.member.examples} declared examples."

@@ -93,8 +93,12 @@ class CloudOptions:
             return None
         if self.finish and self not in (CloudOptions(finish=True), CloudOptions(finish=True, cloud=self.cloud)):
             raise click.UsageError("--finish changes no deployment: leave out the other cloud options")
-        chosen = {"side": side, "consortium": consortium} | ({"cloud": self.cloud} if self.cloud else {})
-        record = validate(Record, (existing.model_dump() if existing else {}) | chosen, str(root.folder))
+
+        content = existing.model_dump() if existing else {}
+        content.update(side=side, consortium=consortium)
+        if self.cloud:
+            content["cloud"] = self.cloud
+        record = validate(Record, content, str(root.folder))
         root.check_fits(record)
         if self.libraries and record.cloud != "azure":
             raise click.UsageError("--libraries applies only to Azure: Google Cloud installs them itself")
@@ -123,11 +127,14 @@ def with_cloud_options(*options: Callable[[Command], Command]) -> Callable[[Comm
 
     def decorate(command: Command) -> Command:
         @wraps(command)
-        def collected(**arguments: Any) -> None:
-            given = {field.name: arguments.pop(field.name) for field in fields(CloudOptions) if field.name in arguments}
-            command(**arguments, deployment=CloudOptions(**given))
+        def call_with_options(**arguments: Any) -> None:
+            cloud_arguments = {}
+            for field in fields(CloudOptions):
+                if field.name in arguments:
+                    cloud_arguments[field.name] = arguments.pop(field.name)
+            command(**arguments, deployment=CloudOptions(**cloud_arguments))
 
-        decorated: Command = collected
+        decorated: Command = call_with_options
         for option in reversed(options):
             decorated = option(decorated)
         return decorated

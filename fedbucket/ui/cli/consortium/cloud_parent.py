@@ -19,8 +19,10 @@ def find_root(parent: str | None, consortium: str | None, options: CloudOptions)
     """Return the parent bucket, the consortium and its Terraform root; the root is None if `invite` wrote none."""
     root = Root(Path(FOLDER))
     record = root.read_record("parent")
-    if record and record.bucket and parent in (None, record.bucket) and consortium in (None, record.consortium):
-        return record.bucket, record.consortium, root
+    if record and record.bucket:
+        matches_options = parent in (None, record.bucket) and consortium in (None, record.consortium)
+        if matches_options:
+            return record.bucket, record.consortium, root
     if parent is None:
         raise click.UsageError("give --parent, or work in the folder in which `fedbucket invite --cloud` has finished")
     if options != CloudOptions():
@@ -51,9 +53,10 @@ def export_cards(cards: Mapping[str, dict[str, Any]], out: Path) -> None:
     """Write the members' Terraform cards for a parent that keeps its own Terraform configuration."""
     for client, card in cards.items():
         out.mkdir(parents=True, exist_ok=True)
-        with replacing(out / f"{client}.json") as file:
+        path = out / f"{client}.json"
+        with replacing(path) as file:
             file.write_text(json.dumps(card, indent=2) + "\n", encoding="utf-8")
-        click.echo(f"Add {out / f'{client}.json'} to your Terraform cards, and apply.")
+        click.echo(f"Add {path} to your Terraform cards, and apply.")
 
 
 def write_replies(root: Root, members: Members, parent: str) -> None:
@@ -63,7 +66,9 @@ def write_replies(root: Root, members: Members, parent: str) -> None:
         raise root.not_applied()
     with replacing(root.folder / "parent.toml") as file:
         file.write_bytes(settings.encode())
-    click.echo(f"The last apply granted permissions to: {', '.join(sorted(cards)) or 'nobody'}.")
+    grantees = ", ".join(sorted(cards)) or "nobody"
+    click.echo(f"The last apply granted permissions to: {grantees}.")
+
     for client, card in sorted(cards.items()):
         if card["access"] is None:
             continue

@@ -1,4 +1,4 @@
-"""What `approve` and `withdraw` share: who decides, and confirmations."""
+"""The approver's name and the confirmations of commands that record a decision."""
 
 import getpass
 

@@ -62,13 +62,15 @@ def command(
         draft = _read_draft(federation, yes) if federation else {}
         cloud = _read_cloud_card(cloud_card)
         if parent is None:
-            finishing = ["fedbucket", "invite", *([str(federation)] if federation else []), "--name", name]
+            draft_argument = [str(federation)] if federation else []
+            finishing = ["fedbucket", "invite", *draft_argument, "--name", name]
             cloud = _deploy(Root(Path(FOLDER)), name, deployment, shlex.join(finishing))
             if cloud is None:
                 return
             parent = str(cloud["bucket"])
         elif deployment != CloudOptions():
             raise click.UsageError("Terraform creates the parent bucket: give either --parent or the cloud options")
+
         store = open_store(parent)
         members = name_coordinator(draft_consortium(store, name, os.urandom), coordinator)
         content = {"consortium": name, "id": members.id, "parent": parent, **draft, **_s3_location(parent, endpoint)}
@@ -79,6 +81,7 @@ def command(
             create_consortium(store, members)
             if coordinator is not None:
                 publish_members(store, find_consortium(store, name), members)
+
         click.echo(f"{out}\n\nSend this file to every member. Each one runs:")
         functions = ""
         if cloud:
@@ -124,15 +127,17 @@ def _read_draft(path: Path, yes: bool) -> dict[str, Any]:
     problem = describe_learned_columns(settings)
     if problem:
         raise SettingsError(str(path), [problem])
-    if facts := list_public_facts(settings)[:-1]:  # the last is the roster, which the invitation leaves out
+    facts = list_public_facts(settings)[:-1]  # the last is the roster, which the invitation leaves out
+    if facts:
         click.echo("\n  ".join(["Everyone who gets the invitation will see the following:", *facts]))
         if is_interactive() and not yes:
             click.confirm("Include this?", abort=True)
     draft = settings.model_dump(mode="json", include={"table", "privacy"})
-    if settings.table is not None and settings.table.holdout == "secret":
-        del draft["table"]["holdout"]  # `join` does not need it, and versions before 0.3.0 would refuse it
     if settings.table is not None:
-        draft["table"].pop("outcome_required", None)  # likewise
+        # `join` needs neither setting, and versions before 0.3.0 would refuse them.
+        draft["table"].pop("outcome_required", None)
+        if settings.table.holdout == "secret":
+            del draft["table"]["holdout"]
     return draft
 
 
@@ -149,8 +154,9 @@ def _read_cloud_card(path: Path | None) -> dict[str, Any] | None:
     if path is None:
         return None
     try:
-        if isinstance(card := strict_json.loads(path.read_bytes()), dict):
-            return card
+        card = strict_json.loads(path.read_bytes())
     except ValueError:
-        pass
-    raise SettingsError(str(path), ["expected the JSON object that `terraform output -json card` prints"])
+        card = None
+    if not isinstance(card, dict):
+        raise SettingsError(str(path), ["expected the JSON object that `terraform output -json card` prints"])
+    return card

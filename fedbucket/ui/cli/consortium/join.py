@@ -15,6 +15,7 @@ from fedbucket.deployment.cloud.terraform_root import FOLDER, Record, Root
 from fedbucket.files import replacing
 from fedbucket.protocol.consortium.invitations import Card, Invitation, read_invitation
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.visible import visible
 from fedbucket.studies.approve.questions import ASK_FOR_MIN_ROWS, ASK_TO_REQUIRE_PRIVACY
@@ -145,15 +146,16 @@ def command(
         )
 
         record = deployment.choose_record(root, "client", invitation.consortium)
-        if record is None:
+        if record is None:  # a member on its own hardware
             draft = draft_from(client)
             joining.add_membership(joining.add_stores(draft, stores), invitation)  # fail before the data are read
             confirm_same_persons(draft, same_persons)
             draft, examples = check_data(draft, invitation, examples)
             draft = add_membership(joining.add_stores(draft, stores))
             card, out = _finish(draft, invitation, examples, new_ledger, out)
-            click.echo(visible("\n".join(_next_steps(draft, invitation, card, out))))
+            echo_lines(_next_steps(draft, invitation, card, out))
             return
+
         if any(stores.values()):
             raise click.UsageError("Terraform creates the buckets: leave out --state, --approvals and --masking-keys")
         cloud_member.refuse_other_client(root, client)
@@ -163,13 +165,15 @@ def command(
             draft = add_membership(draft_from(root.folder / "client.toml"), relayed=True)
             confirm_same_persons(draft, same_persons)
             record = _prepare_root(root, record, draft, invitation, examples, deployment)
-        if deployment.apply_root(root, shlex.join(["fedbucket", "join", str(invite), "--client", str(client)])):
+
+        finishing = shlex.join(["fedbucket", "join", str(invite), "--client", str(client)])
+        if deployment.apply_root(root, finishing):
             draft, cloud = cloud_member.read_deployment(root, record, client)
             draft = joining.add_membership(draft, invitation)  # refuses another invitation
             draft = table_drafts.choose_table(draft, invitation.consortium, None, None, None)
             card, out = _finish(draft, invitation, examples or record.examples, new_ledger, out, cloud)
             steps = cloud_member.list_next_steps(root, record, card, out, shlex.quote(str(client)))
-            click.echo(visible("\n".join(steps)))
+            echo_lines(steps)
 
 
 def _add_membership(
@@ -193,7 +197,9 @@ def _prepare_root(
 ) -> Record:
     """Check the options and the data, and write the Terraform root."""
     cloud_member.plan_root(root, record, draft, invitation, deployment)  # fail before the data are read
-    draft, examples = check_data(draft, invitation, examples or (None if invitation.table else record.examples))
+    if not examples and invitation.table is None:
+        examples = record.examples  # without a schema, they cannot be counted again
+    draft, examples = check_data(draft, invitation, examples)
     record = record.model_copy(update={"examples": examples})
     cloud_member.write_root(root, record, draft, invitation, deployment)
     return record
@@ -212,7 +218,8 @@ def _finish(
     echo_lines(notice.line for notice in list_table_changes(draft, invitation.consortium))
     draft.write()
     card = joining.sign_card(draft.settings, private, invitation, examples, os.urandom, cloud)
-    return card, write_card(card, out or draft.path.with_name(f"{card.member.id}.card.json"))
+    card_path = out or draft.path.with_name(f"{card.member.id}.card.json")
+    return card, write_card(card, card_path)
 
 
 def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tuple[Draft, int]:
@@ -224,10 +231,11 @@ def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tu
             raise SettingsError("--examples", ["is missing: the invitation has no schema by which to count them"])
         return draft, examples
     draft, fitness = joining.check_data(draft, table, is_private=invitation.guarantee is not None)
-    for note in fitness.notes:
-        click.echo(visible(f"note: {place_headings(note, draft.table)}"))
+    notices = [Notice("data-remark", place_headings(note, draft.table)) for note in fitness.notes]
     for warning in fitness.warnings or ():
-        click.echo(visible(f"warning: {place_headings(warning, draft.table)}"))
+        notices.append(Notice("data-doubt", place_headings(warning, draft.table)))
+    echo_lines(notice.line for notice in notices)
+
     require_fit(draft, fitness)
     counted = count_for_card(settings.data, fitness.checked, table, invitation.guarantee)
     click.echo(visible(f"{settings.data} fits the draft schema: {fitness.checked.rows} rows"))
@@ -266,7 +274,8 @@ def _next_steps(draft: Draft, invitation: Invitation, card: Card, out: Path) -> 
     yield f"Wrote {draft.path}. Back up the private state, but never the masking keys."
     for agreement in draft.settings.agreement:
         if agreement.parent is None:
-            yield f"warning: `client run` fails on the agreement on {agreement.federation}: add `parent`, or delete it"
+            problem = f"`client run` fails on the agreement on {agreement.federation}: add `parent`, or delete it"
+            yield Notice("incomplete-agreement", problem).line
     yield f"\nSend {out} to the parent. Every member will see your id and {card.member.examples} declared examples."
     if invitation.parent.startswith("s3://"):
         yield f"Ask the parent for your access key to {invitation.parent}, and set:"

@@ -80,7 +80,9 @@ def command(
         consortium = offering.choose_consortium(member.client.settings, consortium, str(client))
         root = Root(client.parent / FOLDER)
         has_root = root.read_record("client") is not None
-        draft = joining.draft_client(root.folder / "client.toml" if has_root else client, None, None)
+        settings_file = root.folder / "client.toml" if has_root else client
+        draft = joining.draft_client(settings_file, None, None)
+
         if retract:
             draft = _retract(member, draft, consortium, label, yes)
         else:
@@ -91,7 +93,7 @@ def command(
             if has_root:
                 require_one_data_bucket(draft.settings)
             confirm_same_persons(draft, same_persons)
-            draft = _offer(member, draft, offer, (examples, persons), yes)
+            draft = _offer(member, draft, offer, examples, persons, yes=yes)
         _finish(client, draft, consortium, has_root)
 
 
@@ -101,20 +103,31 @@ def _list_tables(member: Member) -> Iterator[str]:
         yield from format_summary(f"{table.name}: {table.source}", fields)
 
 
-def _offer(member: Member, draft: Draft, offer: TableOffer, given: tuple[int | None, int | None], yes: bool) -> Draft:
-    """Show what is declared and, once it is confirmed, open the ledger and store the settings and the offer."""
-    draft, declared, found = offering.choose_size(draft, *given)
-    own = draft.own
+def _describe_ledger(draft: Draft) -> str:
+    """Name the ledger of the draft's table, the other tables that share it, and its budget."""
+    settings = draft.own
+    tables = draft.settings.list_tables()
+    other_tables = [name for name, table in tables.items() if table.dataset == settings.dataset and name != draft.table]
+    if other_tables:
+        text = f"{settings.dataset!r}, shared with the table {', '.join(other_tables)}"
+    else:
+        text = f"{settings.dataset!r}, for persons in no other table"
+    if settings.budget is not None:
+        text += f"; ε = {settings.budget.epsilon:g} for all its studies ({settings.budget.in_words})"
+    return text
+
+
+def _offer(
+    member: Member, draft: Draft, offer: TableOffer, examples: int | None, persons: int | None, *, yes: bool
+) -> Draft:
+    """Show the declaration and, once it is confirmed, open the ledger and store the settings and the offer."""
+    draft, declared, actual_size = offering.choose_size(draft, examples, persons)
+    settings = draft.own
     index = LedgerIndex.of_user(os.environ)
-    sharing = [name for name, table in draft.settings.list_tables().items() if table.dataset == own.dataset]
-    others = ", ".join(name for name in sharing if name != draft.table)
-    ledger = f"{own.dataset!r}, " + (f"shared with the table {others}" if others else "for persons in no other table")
-    if own.budget is not None:
-        ledger += f"; ε = {own.budget.epsilon:g} for all its studies ({own.budget.in_words})"
     fields = {
-        "Table": f"{own.data}: {found}",
-        "Person": own.person or "no column is declared",
-        "Ledger": ledger,
+        "Table": f"{settings.data}: {actual_size}",
+        "Person": settings.person or "no column is declared",
+        "Ledger": _describe_ledger(draft),
         "Declared": f"{declared}. Every member will see that, and ε does not cover it.",
     }
     echo_lines(format_summary(f"Offer of {offer.label!r} to {offer.consortium}", fields))
@@ -135,7 +148,8 @@ def _retract(member: Member, draft: Draft, consortium: str, label: str, yes: boo
 def _finish(client: Path, draft: Draft, consortium: str, has_root: bool) -> None:
     """Send the offer unless functions do, and print what remains to be done."""
     member = open_member(client)
-    echo_lines(format_notices(Notice("table-changed", text) for text in list_stopped_studies(member, draft.settings)))
+    notices = [Notice("table-changed", text) for text in list_stopped_studies(member, draft.settings)]
+    echo_lines(format_notices(notices))
     if has_root:
         step = "Deploy it with `fedbucket join INVITATION --apply`. Your functions then inform the parent."
     elif is_deployed(member, consortium):

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +10,7 @@ import click
 
 from fedbucket.client.ledger.without_dp import describe_without_dp
 from fedbucket.protocol.endings import FAILED
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.visible import visible
@@ -31,6 +32,16 @@ from fedbucket.ui.cli.naming import NamingCommand
 from fedbucket.ui.cli.terminal import plain_errors
 
 
+@dataclass(frozen=True)
+class _Overview:
+    """The content of the output. A parent bucket has only `studies`."""
+
+    studies: Sequence[Study]
+    budgets: Sequence[tuple[Balance, FurtherStudies | None]] = ()
+    missing_charges: str | None = None
+    without_dp: list[str] | None = None
+
+
 @click.command(name="studies", cls=NamingCommand)
 @click.argument("source", metavar="(CLIENT | --parent URL)")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
@@ -41,71 +52,96 @@ def command(source: str, as_json: bool) -> None:
     updates, the privacy budget spent, reserved and left, how many more studies like the newest it allows, and any
     running federation that it cannot finish. Exits with 1 if a federation cannot be read.
     """
-    if "://" not in source and not Path(source).is_file():
+    is_bucket = "://" in source
+    if not is_bucket and not Path(source).is_file():
         raise click.UsageError(f"expected the URL of a parent bucket or a client.toml, got {source!r}")
     with plain_errors():
-        studies, balances = (
-            (list_bucket_studies(open_store(source)), []) if "://" in source else read_client_overview(Path(source))
-        )
-        member = None
-        if balances and read_client(Path(source)).consortium:
-            member = open_member(Path(source))
-        further = [count_further_studies(member, balance) if member else None for balance in balances]
-        warning = describe_missing_charges(member) if member else None
-        without_dp = [] if "://" in source else read_without_dp(Path(source))
-        if as_json:
-            budgets = [
-                balance.in_json | {"further_studies": more and asdict(more)}
-                for balance, more in zip(balances, further, strict=True)
-            ]
-            found: dict[str, Any] = {
-                "studies": [asdict(study) for study in studies],
-                "budget": next(iter(budgets), None),
-            }
-            found |= {"other_budgets": budgets[1:], "warning": warning}
-            click.echo(json.dumps(found if "://" in source else found | {"studies_without_dp": without_dp}, indent=2))
+        if is_bucket:
+            overview = _Overview(list_bucket_studies(open_store(source)))
         else:
-            click.echo("\n".join(_table(studies)) if studies else f"{source} has no federations")
-            for balance, more in zip(balances, further, strict=True):
-                click.echo("\n  ".join(_describe_budget(balance, more)))
-            if without_dp and not balances:
-                click.echo(describe_without_dp(without_dp))
-            if warning:
-                click.echo(f"warning: {warning}")
-        if any(study.state == "unreadable" for study in studies):
+            overview = _read_client(Path(source))
+
+        if as_json:
+            click.echo(json.dumps(_to_json(overview), indent=2))
+        else:
+            click.echo("\n".join(_describe(overview, source)))
+        if any(study.state == "unreadable" for study in overview.studies):
             raise SystemExit(FAILED)
 
 
-def _describe_budget(balance: Balance, more: FurtherStudies | None) -> Iterator[str]:
+def _read_client(path: Path) -> _Overview:
+    studies, balances = read_client_overview(path)
+    member = None
+    if balances and read_client(path).consortium:
+        member = open_member(path)
+    budgets = []
+    for balance in balances:
+        further_studies = count_further_studies(member, balance) if member else None
+        budgets.append((balance, further_studies))
+    missing_charges = describe_missing_charges(member) if member else None
+    return _Overview(studies, budgets, missing_charges, read_without_dp(path))
+
+
+def _to_json(overview: _Overview) -> dict[str, Any]:
+    budgets = []
+    for balance, further_studies in overview.budgets:
+        forecast = asdict(further_studies) if further_studies else None
+        budgets.append(balance.in_json | {"further_studies": forecast})
+    content: dict[str, Any] = {
+        "studies": [asdict(study) for study in overview.studies],
+        "budget": budgets[0] if budgets else None,
+        "other_budgets": budgets[1:],
+        "warning": overview.missing_charges,
+    }
+    if overview.without_dp is not None:
+        content["studies_without_dp"] = overview.without_dp
+    return content
+
+
+def _describe(overview: _Overview, source: str) -> Iterator[str]:
+    if overview.studies:
+        yield from _format_table(overview.studies)
+    else:
+        yield f"{source} has no federations"
+    for balance, further_studies in overview.budgets:
+        yield "\n  ".join(_describe_budget(balance, further_studies))
+    uncovered_studies = describe_without_dp(overview.without_dp or [])
+    if uncovered_studies and not overview.budgets:  # a budget's caveats name them already
+        yield uncovered_studies
+    if overview.missing_charges:
+        yield Notice("missing-charges", overview.missing_charges).line
+
+
+def _describe_budget(balance: Balance, further_studies: FurtherStudies | None) -> Iterator[str]:
     yield f"budget of {balance.title}: {balance.describe_total()}"
     yield from balance.caveats
     yield f"left: {balance.describe_remainder()}"
-    if more:
-        yield str(more)
+    if further_studies:
+        yield str(further_studies)
 
 
-def _table(studies: Sequence[Study]) -> Iterator[str]:
-    width = max(len("federation"), *(len(study.federation) for study in studies))
+def _format_table(studies: Sequence[Study]) -> Iterator[str]:
+    names = [study.federation for study in studies]
+    name_width = max(len(text) for text in ["federation", *names])
     decisions = [study.decision for study in studies if study.decision]
-    if decisions:
-        room = max(len(each) + 2 for each in ["your decision", *decisions])
-    else:
-        room = 0
-    yield f"{'federation':<{width}}  {'state':<11}  {'rounds':<9}  {'your decision' * bool(room):<{room}}result"
+    decision_width = max(len(text) for text in ["your decision", *decisions])
+
+    def format_row(name: str, state: str, rounds: str, decision: str, outcome: str) -> str:
+        cells = [name.ljust(name_width), state.ljust(11), rounds.ljust(9)]
+        if decisions:
+            cells.append(decision.ljust(decision_width))
+        return "  ".join([*cells, outcome]).rstrip()
+
+    yield format_row("federation", "state", "rounds", "your decision", "result")
     for study in studies:
         rounds = f"{study.round}/{study.rounds}" if study.rounds else "-"
-        table = study.table and f"table {study.table}"
-        notes = filter(
-            None,
-            [
-                table,
-                study.result,
-                study.terms_warning,
-                study.table_warning,
-                study.budget_warning,
-                *describe_rejections(study.rejected),
-            ],
-        )
-        result = visible(" ".join("; ".join(notes).split()))
-        row = f"{study.federation:<{width}}  {study.state:<11}  {rounds:<9}  {study.decision or '':<{room}}{result}"
-        yield row.rstrip()
+        yield format_row(study.federation, study.state, rounds, study.decision or "", _describe_outcome(study))
+
+
+def _describe_outcome(study: Study) -> str:
+    """Return a study's table, result and warnings on one line."""
+    table = f"table {study.table}" if study.table else None
+    parts = [table, study.result, study.terms_warning, study.table_warning, study.budget_warning]
+    parts.extend(describe_rejections(study.rejected))
+    text = "; ".join(part for part in parts if part)
+    return visible(" ".join(text.split()))

@@ -19,6 +19,7 @@ SAME_PERSONS = click.option(
 
 def confirm_same_persons(draft: Draft, is_confirmed: bool) -> None:
     """Return if the draft declares nothing new about the persons of two tables, or if a person confirms it."""
-    question = ask_about_persons(read_client(draft.path) if draft.path.exists() else None, draft)
+    saved_settings = read_client(draft.path) if draft.path.exists() else None
+    question = ask_about_persons(saved_settings, draft)
     if question is not None:
         confirm(visible(question), "--same-persons", is_confirmed, is_interactive())

@@ -35,4 +35,5 @@ def command(client: Path, study: str | None, yes: bool, approver: str | None) ->
         confirm(ask_to_withdraw(member, name), "--yes", yes, is_interactive())
         record_withdrawal(member, name, name_approver(approver))
         click.echo(f"{member.id} has withdrawn from {name}: no further round is charged, and its reservation is free.")
-        click.echo(visible(describe_relay(relay_decision(client, member, name))))
+        relay_error = relay_decision(client, member, name)
+        click.echo(visible(describe_relay(relay_error)))

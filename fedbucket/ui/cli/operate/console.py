@@ -59,7 +59,9 @@ def run_beside(client: Path, port: int, origin: str | None) -> Iterator[None]:
 
     In a thread, a review's preflight would share PyTorch's global state with the round that is being trained.
     """
-    options = ["--port", str(port), "--until-eof", *(["--origin", origin] if origin else [])]
+    options = ["--port", str(port), "--until-eof"]
+    if origin:
+        options += ["--origin", origin]
     words = [sys.executable, "-P", "-m", "fedbucket", "console", str(client.absolute()), *options]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None, "it is a pipe"

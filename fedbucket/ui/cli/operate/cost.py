@@ -69,28 +69,36 @@ def command(
     """
     if job_every is not None and job is None:
         raise click.UsageError("--job-every needs --job cpu or --job gpu")
-    if job is None:
-        as_job = None
-    else:
-        as_job = Job(gpu=job == "gpu", every_minutes=job_every)
+    container_job = None
+    if job is not None:
+        container_job = Job(gpu=job == "gpu", every_minutes=job_every)
+
     with plain_errors():
-        found = recorded(run, federation)
-        known = read_settings_file(Prices, prices)
-        where = cloud_of(run, parent)
-        items = [
-            *estimate_round(found, known, where, clients, run, as_job),
-            *estimate_idle_month(known, where, clients, as_job),
+        records = recorded(run, federation)
+        price_list = read_settings_file(Prices, prices)
+        parent_cloud = cloud_of(run, parent)
+        costs = [
+            *estimate_round(records, price_list, parent_cloud, clients, run, container_job),
+            *estimate_idle_month(price_list, parent_cloud, clients, container_job),
         ]
-        left_out = list_left_out(found, as_job)
-        content = {"prices": known.date, "items": [asdict(item) for item in items], "left_out": left_out}
-        click.echo(json.dumps(content, indent=2) if as_json else "\n".join(_in_words(items, known.date, left_out)))
+        left_out = list_left_out(records, container_job)
+        if as_json:
+            content = {"prices": price_list.date, "items": [asdict(cost) for cost in costs], "left_out": left_out}
+            click.echo(json.dumps(content, indent=2))
+        else:
+            click.echo("\n".join(_format_bill(costs, price_list.date, left_out)))
 
 
-def _in_words(items: Sequence[Item], date: str, left_out: Sequence[str]) -> Iterator[str]:
-    """Yield the bill, one item a line, with a sum for each payer; at the end what is not in it."""
+def _format_bill(costs: Sequence[Item], date: str, left_out: Sequence[str]) -> Iterator[str]:
+    """Yield a total for each period and payer, followed by its costs, and finally the costs that are not counted."""
+    groups: dict[tuple[str, str], list[Item]] = {}
+    for cost in costs:
+        groups.setdefault((cost.of, cost.payer), []).append(cost)
+
     yield f"US dollars, by prices of {date}"
-    for of, payer in dict.fromkeys((item.of, item.payer) for item in items):
-        mine = [item for item in items if (item.of, item.payer) == (of, payer)]
-        yield f"{of}, {payer}: {sum(item.dollars for item in mine):.4f}"
-        yield from (f"  {item.dollars:>9.4f}  {item.what}: {item.count}" for item in mine)
+    for (period, payer), group in groups.items():
+        total = sum(cost.dollars for cost in group)
+        yield f"{period}, {payer}: {total:.4f}"
+        for cost in group:
+            yield f"  {cost.dollars:>9.4f}  {cost.what}: {cost.count}"
     yield f"not counted: {'; '.join(left_out)}"

@@ -10,7 +10,7 @@ from fedbucket.deployment.cloud.doctor import diagnose
 from fedbucket.protocol.probing import Finding
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 
-_PERIOD = 660  # seconds: the modules fire the timer every ten minutes, and an answer takes some
+_DEFAULT_WAIT = 660  # seconds: the timer's period of ten minutes, and one minute for the answer
 _VERDICTS = {True: "ok", False: "WRONG", None: "?"}
 
 
@@ -18,7 +18,11 @@ _VERDICTS = {True: "ok", False: "WRONG", None: "?"}
 @click.argument("settings", type=FILE, metavar="SETTINGS", required=False)
 @click.option("--here", is_flag=True, help="Check this machine, if it takes part without cloud functions.")
 @click.option(
-    "--wait", type=click.IntRange(min=1), default=_PERIOD, show_default=True, help="Seconds to wait for the functions."
+    "--wait",
+    type=click.IntRange(min=1),
+    default=_DEFAULT_WAIT,
+    show_default=True,
+    help="Seconds to wait for the functions.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(settings: Path | None, here: bool, wait: int, as_json: bool) -> None:
@@ -31,20 +35,23 @@ def command(settings: Path | None, here: bool, wait: int, as_json: bool) -> None
     """
     with plain_errors():
         findings = diagnose(settings, here=here, wait=wait, announce=lambda text: click.echo(text, err=True))
-        click.echo(json.dumps([each.model_dump() for each in findings], indent=2) if as_json else _table(findings))
-        if any(each.sound is False for each in findings):
+        if as_json:
+            click.echo(json.dumps([finding.model_dump() for finding in findings], indent=2))
+        else:
+            click.echo(_format_findings(findings))
+        if any(finding.sound is False for finding in findings):
             raise SystemExit(1)
 
 
-def _table(found: Sequence[Finding]) -> str:
-    """Return a line for each thing that was tried, below it what to do, and the verdict last."""
-    width = max(len(each.check) for each in found)
+def _format_findings(findings: Sequence[Finding]) -> str:
+    """Return a line for each check, with its remedy below it, and the number of failures last."""
+    width = max(len(finding.check) for finding in findings)
     lines = []
-    for each in found:
-        lines.append(f"{_VERDICTS[each.sound]:<5}  {each.check:<{width}}  {each.came}")
-        if each.todo:
-            lines.append(f"       → {each.todo}")
-    wrong = sum(each.sound is False for each in found)
-    unseen = sum(each.sound is None for each in found)
-    tail = f", {unseen} not checked" if unseen else ""
-    return "\n".join([*lines, f"{wrong} of {len(found)} checks failed{tail}"])
+    for finding in findings:
+        lines.append(f"{_VERDICTS[finding.sound]:<5}  {finding.check:<{width}}  {finding.came}")
+        if finding.todo:
+            lines.append(f"       → {finding.todo}")
+    failed_count = sum(finding.sound is False for finding in findings)
+    unchecked_count = sum(finding.sound is None for finding in findings)
+    tail = f", {unchecked_count} not checked" if unchecked_count else ""
+    return "\n".join([*lines, f"{failed_count} of {len(findings)} checks failed{tail}"])

@@ -8,6 +8,8 @@ import click
 from fedbucket.deployment.cloud.packaging import describe_excess, package, unpacked
 from fedbucket.deployment.cloud.requirements import list_requirements
 from fedbucket.protocol.documents import sha256
+from fedbucket.protocol.notices import Notice
+from fedbucket.ui.cli.brief import echo_notice
 from fedbucket.ui.cli.terminal import FILE, TASK, plain_errors
 
 
@@ -58,7 +60,8 @@ def command(
         raise click.UsageError(
             "--tables builds a client without PyTorch: leave out --task, --requirements and --encoders"
         )
-    if libraries and (cloud != "azure" or not (tasks or tables or encoders)):
+    builds_client = bool(tasks or tables or encoders)
+    if libraries and (cloud != "azure" or not builds_client):
         raise click.UsageError("--libraries are for a client in Azure: expected azure, and a --task or --tables")
     if requirements and (cloud != "gcp" or not (tasks or encoders)):
         raise click.UsageError(
@@ -67,33 +70,44 @@ def command(
         )
     if parent_libraries and cloud != "azure":
         raise click.UsageError("--parent-libraries applies only to Azure: Google Cloud installs them itself")
+
     parent = out / f"{cloud}-parent.zip"
     client = out / f"{cloud}-client.zip"
     with plain_errors():
-        lost = bool(tasks or tables or encoders) and not libraries and is_zipfile(client) and unpacked(client)[1]
-        parent_had_libraries = is_zipfile(parent) and unpacked(parent)[1]
+        client_loses_libraries = builds_client and not libraries and _has_libraries(client)
+        parent_loses_libraries = _has_libraries(parent) and not parent_libraries
         zips = package(cloud, out, tasks, libraries, requirements, tables, encoders, parent_libraries=parent_libraries)
-        for written in zips:
-            click.echo(f"{sha256(written.read_bytes())}  {written}")
-    for declared in list_requirements(tasks) if cloud == "azure" else ():
-        click.echo(f"Azure does not install {declared}: hand it to deploy/azure-libraries.sh.", err=True)
-    if libraries:
-        _tell_size(client)
-        if not (libraries / "pyarrow").is_dir():
-            click.echo(
-                f"warning: {libraries} lacks pyarrow, so this client cannot read Parquet. "
-                "Run deploy/azure-libraries.sh again.",
-                err=True,
-            )
-    if parent_had_libraries and not parent_libraries:
+        for path in zips:
+            click.echo(f"{sha256(path.read_bytes())}  {path}")
+
+    if cloud == "azure":
+        _report_azure_client(client, tasks, libraries)
+    if parent_loses_libraries:
         click.echo(f"{parent} held libraries, and holds none now: add them again with --parent-libraries.", err=True)
-    if lost:
+    if client_loses_libraries:
         click.echo(f"{client} held libraries, and holds none now: add them again with --libraries.", err=True)
 
 
-def _tell_size(client: Path) -> None:
+def _has_libraries(path: Path) -> bool:
+    if not is_zipfile(path):
+        return False
+    _, has_libraries = unpacked(path)
+    return has_libraries
+
+
+def _report_azure_client(client: Path, tasks: tuple[Path, ...], libraries: Path | None) -> None:
+    """Print the package's size, and the libraries that it may lack."""
+    for requirements in list_requirements(tasks):
+        click.echo(f"Azure does not install {requirements}: hand it to deploy/azure-libraries.sh.", err=True)
+    if libraries is None:
+        return
+
     excess = describe_excess(client)
     if excess is None:
-        click.echo(f"{client} has {unpacked(client)[0] / 1e6:.0f} MB when it is unpacked.")
+        size, _ = unpacked(client)
+        click.echo(f"{client} has {size / 1e6:.0f} MB when it is unpacked.")
     else:
-        click.echo(f"warning: {excess}.", err=True)
+        echo_notice(Notice("cloud-setup", excess))
+    if not (libraries / "pyarrow").is_dir():
+        problem = f"{libraries} lacks pyarrow, so this client cannot read Parquet."
+        echo_notice(Notice("cloud-setup", problem, remedy="Run deploy/azure-libraries.sh again."))

@@ -1,4 +1,4 @@
-"""`fedbucket parent run`: the parent on a machine of one's own."""
+"""`fedbucket parent run`: run the aggregator on the coordinator's own machine."""
 
 import logging
 from contextlib import suppress
@@ -52,6 +52,8 @@ def command(parent: str, once: bool, every: int | None, until: str | None = None
             finished_before = list_finished(aggregator.store)
         if not run_parent(aggregator, once=once, every=every, until=until):
             raise SystemExit(FAILED)
-        if until is not None and (study := find_study(aggregator.store, until)) is not None:
+
+        study = None if until is None else find_study(aggregator.store, until)
+        if study is not None:
             raise SystemExit(report_federations(aggregator.store, [study]))
         raise SystemExit(report_outcomes(aggregator.store, finished_before))

@@ -8,10 +8,12 @@ from fedbucket.deployment.self_hosted import retention
 from fedbucket.protocol.consortium.heartbeats import list_old_heartbeats
 from fedbucket.protocol.consortium.records import list_member_lists
 from fedbucket.protocol.keys import consortium_of
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import newest_model
 from fedbucket.protocol.stores import ObjectInfo, PrunableStore, open_store
 from fedbucket.reports.runs.client_buckets import is_client_file
 from fedbucket.reports.runs.lookup import parent_bucket
+from fedbucket.ui.cli.brief import echo_notice
 from fedbucket.ui.cli.naming import PARENT, NamingCommand, study_option
 from fedbucket.ui.cli.terminal import plain_errors
 from fedbucket.wording import count, ranges, size
@@ -40,49 +42,55 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
             raise click.UsageError("--parent: expected a parent bucket; a client runs `fedbucket client prune`")
         if federation is not None:
             store, name = parent_bucket(parent, federation)
-            if before is not None:
-                first = before
-            else:
-                first = (newest_model(store, name) or 0) - (keep or 0)
-            _prune(store, name, first, list(filter(None, [consortium_of(name)])), yes)
+            if before is None:
+                closed_rounds = newest_model(store, name) or 0
+                before = closed_rounds - (keep or 0)
+            consortium = consortium_of(name)
+            consortiums = [consortium] if consortium else []
+            _prune(store, name, before, consortiums, yes)
             return
+
         if "://" in parent:
             store = open_store(parent)
         else:
-            store = parent_bucket(parent, None)[0]
+            store, _ = parent_bucket(parent, None)
         consortiums = [folder for folder in store.folders() if list_member_lists(store, folder)]
         if not consortiums:
             raise click.UsageError("name the study to prune with --study NAME")
         _prune(store, None, 0, consortiums, yes)
 
 
-def _prune(store: PrunableStore, name: str | None, first: int, consortiums: Sequence[str], yes: bool) -> None:
-    """Remove the updates of `name` in rounds below `first`, and old heartbeats, after one confirmation."""
-    if name:
-        found = retention.list_removable_updates(store, name, first)
-    else:
-        found = {}
+def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Sequence[str], yes: bool) -> None:
+    """Remove the updates of `name` in rounds below `before`, and old heartbeats, after one confirmation."""
+    updates_by_round = retention.list_removable_updates(store, name, before) if name else {}
     heartbeats = [info for consortium in consortiums for info in list_old_heartbeats(store, consortium)]
-    if not found and not heartbeats:
-        reason = f"no closed round below {max(first, 0)} has updates that can be pruned"
-        click.echo(f"nothing to remove: {reason if name else 'no party has more than its newest heartbeat'}")
+    if not updates_by_round and not heartbeats:
+        if name:
+            click.echo(f"nothing to remove: no closed round below {max(before, 0)} has updates that can be pruned")
+        else:
+            click.echo("nothing to remove: no party has more than its newest heartbeat")
         return
-    if found:
-        click.echo(f"{_amount(found)} of {name} in {store.url} would be removed: models, cohorts, receipts stay")
+
+    if updates_by_round:
+        amount = _describe_updates(updates_by_round)
+        click.echo(f"{amount} of {name} in {store.url} would be removed: models, cohorts, receipts stay")
     if heartbeats:
         click.echo(f"{count(len(heartbeats), 'old heartbeat')} would be removed: each party's newest stays")
     if not yes:
         click.confirm("Remove them?", abort=True)
-    for round_, updates in found.items():
-        click.echo(f"round {round_:>3}  {retention.prune(store, name or '', round_, updates)} removed")
+
+    for round_, updates in updates_by_round.items():
+        removed = retention.prune(store, name or "", round_, updates)
+        click.echo(f"round {round_:>3}  {removed} removed")
     if heartbeats:
         removed = retention.remove_heartbeats(store, heartbeats)
         click.echo(f"heartbeats  {removed} removed")
         if removed < len(heartbeats):
-            click.echo("warning: the bucket refuses to delete the others: check your permissions", err=True)
+            echo_notice(Notice("cloud-setup", "the bucket refuses to delete the others: check your permissions"))
 
 
-def _amount(found: Mapping[int, Sequence[ObjectInfo]]) -> str:
-    sizes = [update.size for updates in found.values() for update in updates]
-    rounds = f"{'round' if len(found) == 1 else 'rounds'} {ranges(list(found))}"
-    return f"{len(sizes)} update{'s' * (len(sizes) > 1)} ({size(sum(sizes))}) of {rounds}"
+def _describe_updates(updates_by_round: Mapping[int, Sequence[ObjectInfo]]) -> str:
+    sizes = [update.size for updates in updates_by_round.values() for update in updates]
+    update_noun = "updates" if len(sizes) > 1 else "update"
+    round_noun = "round" if len(updates_by_round) == 1 else "rounds"
+    return f"{len(sizes)} {update_noun} ({size(sum(sizes))}) of {round_noun} {ranges(list(updates_by_round))}"

@@ -8,6 +8,7 @@ import click
 
 from fedbucket.aggregator.stray_uploads import describe_stray_uploads, find_stray_uploads
 from fedbucket.protocol.endings import AS_INTENDED
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings
@@ -38,41 +39,32 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
     """
     with plain_errors():
         store, name = parent_bucket(run, federation)
-        found = status_of(store, name, run_folder(run))
-        outcome = found.outcome
-        warning = outcome.warning if outcome else None
+        status = status_of(store, name, run_folder(run))
+        outcome = status.outcome
         settings = read_settings(store, name)
-        if outcome:
-            assessed = read_assessment(store, settings, outcome.rounds)
-        else:
-            assessed = {}
-        assessed.pop("effects", None)
-        assessed.pop("pair_effects", None)
-        strays = [] if found.copied else find_stray_uploads(store, name)
+        assessment = read_assessment(store, settings, outcome.rounds) if outcome else {}
+        assessment.pop("effects", None)
+        assessment.pop("pair_effects", None)
+        strays = [] if status.copied else find_stray_uploads(store, name)
+
         if as_json:
+            warning = outcome.warning if outcome else None
+            content = {"warning": warning, **asdict(status), **assessment}
             if is_client_file(run):
-                own = {"own": asdict(read_own_part(Path(run), store, name))}
-            else:
-                own = {}
-            misnamed = {"misnamed_uploads": [asdict(stray) for stray in strays]}
-            click.echo(json.dumps({"warning": warning} | asdict(found) | assessed | own | misnamed, indent=2))
+                content["own"] = asdict(read_own_part(Path(run), store, name))
+            content["misnamed_uploads"] = [asdict(stray) for stray in strays]
+            click.echo(json.dumps(content, indent=2))
         else:
-            is_fitted = outcome is not None and outcome.fitted
-            promised = None
-            if settings.guarantee or settings.study or assessed:
-                promised = privacy_statement(settings)
-            click.echo(
-                "\n".join(
-                    [
-                        status_table(found),
-                        *(visible(f"warning: {line}") for line in describe_stray_uploads(strays)),
-                        *describe_own_part(run, store, name),
-                        *(() if outcome else _list_table_warnings(run, settings)),
-                        *(describe_result(read_findings(settings, assessed, is_fitted)) if assessed else ()),
-                        *([f"privacy: {promised}"] if promised else []),
-                    ]
-                )
-            )
+            lines = [status_table(status)]
+            lines += [visible(Notice("unused-update", text).line) for text in describe_stray_uploads(strays)]
+            lines += describe_own_part(run, store, name)
+            if outcome is None:
+                lines += _list_table_warnings(run, settings)
+            elif assessment:
+                lines += describe_result(read_findings(settings, assessment, outcome.fitted))
+            if settings.guarantee or settings.study or assessment:
+                lines.append(f"privacy: {privacy_statement(settings)}")
+            click.echo("\n".join(lines))
         raise SystemExit(outcome.exit_status if outcome else AS_INTENDED)
 
 
@@ -83,5 +75,5 @@ def _list_table_warnings(run: str, settings: FederationSettings) -> list[str]:
     review = review_table(open_member(Path(run)), settings, with_query=True)
     warning = describe_changes(review, settings.name)
     if warning:
-        return [visible(f"warning: {warning}")]
+        return [visible(Notice("table-changed", warning).line)]
     return []

@@ -28,16 +28,17 @@ def command(parent: str, federation: str | None, yes: bool) -> None:
         raise click.UsageError("--parent: expected the URL of a parent bucket; for a folder, file:///…")
     with plain_errors(after="rerun the command to complete the stop"):
         store, name = parent_bucket(parent, federation)
-        ended = describe_ending(store, name)
-        if ended is not None:
-            click.echo(f"{name} has already ended: {ended}")
+        ending = describe_ending(store, name)
+        if ending is not None:
+            click.echo(f"{name} has already ended: {ending}")
             return
         if not yes:
             if not is_interactive():
                 raise click.UsageError("stopping cannot be undone: confirm it with --yes")
             click.confirm(ask_to_stop(name), abort=True)
-        denied = stop_federation(store, name, parent)
+        access_error = stop_federation(store, name, parent)
         click.echo(f"{name}: stop requested. Clients start no new release.")
-        if denied:
-            click.echo(f"The final model could not be committed from here: {denied}", err=True)
-        click.echo(f"{name}: {ended}" if (ended := describe_ending(store, name)) else _PENDING)
+        if access_error:
+            click.echo(f"The final model could not be committed from here: {access_error}", err=True)
+        ending = describe_ending(store, name)
+        click.echo(f"{name}: {ending}" if ending else _PENDING)

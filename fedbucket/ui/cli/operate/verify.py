@@ -39,23 +39,32 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
         if not can_read_rounds(store, name) or (is_client_file(run) and is_copy(store, name)):
             raise AccessDenied(f"{name} cannot be verified from here: only the parent can read all updates and rounds/")
         verdicts = []
-        for verdict in chain(inspection.verify(store, name), _other_copy(run, store, name)):
+        for verdict in chain(inspection.verify(store, name), _verify_model_file(run, store, name)):
             verdicts.append(verdict)
             if not as_json:
                 click.echo(f"round {verdict.round:>3}  {verdict.verdict:<4}  {verdict.detail}")
-        bad, pruned = (sum(verdict.verdict == kind for verdict in verdicts) for kind in ("bad", "pruned"))
-        rows = {"federation": name, "bad": bad, "pruned": pruned, "rounds": [asdict(verdict) for verdict in verdicts]}
-        rounds = len({verdict.round for verdict in verdicts})  # the last may have a verdict on the run's end, too
-        counts = f"{rounds} rounds, {bad} bad" + (f", {pruned} pruned" if pruned else "")
-        click.echo(json.dumps(rows, indent=2) if as_json else counts)
-        if bad:
+
+        bad_count = sum(verdict.verdict == "bad" for verdict in verdicts)
+        pruned_count = sum(verdict.verdict == "pruned" for verdict in verdicts)
+        if as_json:
+            rounds = [asdict(verdict) for verdict in verdicts]
+            content = {"federation": name, "bad": bad_count, "pruned": pruned_count, "rounds": rounds}
+            click.echo(json.dumps(content, indent=2))
+        else:
+            round_count = len({verdict.round for verdict in verdicts})  # the last also has a verdict on the run's end
+            pruned_note = f", {pruned_count} pruned" if pruned_count else ""
+            click.echo(f"{round_count} rounds, {bad_count} bad{pruned_note}")
+        if bad_count:
             raise SystemExit(1)
 
 
-def _other_copy(run: str, store: Store, federation: str) -> Iterator[inspection.Verdict]:
+def _verify_model_file(run: str, store: Store, federation: str) -> Iterator[inspection.Verdict]:
     """Yield a verdict if a finished run's model.safetensors, which people load, is not its last model."""
     finished = find(store, str(keys.Finished(federation)), Finished)
-    if is_bucket(run) or finished is None or not (copy := RunFolder(run_path(run)).model).exists():
+    if is_bucket(run) or finished is None:
+        return
+    copy = RunFolder(run_path(run)).model
+    if not copy.exists():
         return
     with copy.open("rb") as file:
         if file_digest(file, "sha256").hexdigest() != finished.sha256:

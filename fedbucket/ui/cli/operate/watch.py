@@ -22,9 +22,9 @@ from fedbucket.ui.cli.naming import RUN, STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import plain_errors
 from fedbucket.wording import duration, label, metric
 
-_FROM_THE_TOP = "\x1b[H\x1b[J"  # and nothing below
+_CLEAR_SCREEN = "\x1b[H\x1b[J"
 _BARS = "▁▂▃▄▅▆▇█"
-_CURVE = 40  # rounds that a curve has room for
+_CURVE_ROUNDS = 40  # rounds that a curve has room for
 
 
 @click.command(name="watch", cls=NamingCommand)
@@ -51,19 +51,22 @@ def command(run: str, federation: str | None, once: bool, web: bool) -> None:
         try:
             while True:
                 view = watch.poll()
-                own = describe_own_part(run, store, name)
-                click.echo(_FROM_THE_TOP + _fitting(view, own) if live else "\n".join([in_words(view), *own]))
+                client_lines = describe_own_part(run, store, name)
+                if live:
+                    click.echo(_CLEAR_SCREEN + _fit_to_terminal(view, client_lines))
+                else:
+                    click.echo("\n".join([in_words(view), *client_lines]))
                 if not live or view.status.finished:
                     break
                 time.sleep(pause)
-        except KeyboardInterrupt:  # the way to end it: nothing was interrupted
+        except KeyboardInterrupt:  # the normal way to stop watching
             raise SystemExit(AS_INTENDED) from None
         raise SystemExit(view.status.outcome.exit_status if view.status.outcome else AS_INTENDED)
 
 
 def _serve(run: str, federation: str | None, pause: int) -> NoReturn:
     """Serve the page until Ctrl-C."""
-    from fedbucket.reports.render.serving import page_server  # here and not above: it imports Jinja
+    from fedbucket.reports.render.serving import page_server  # imports Jinja
 
     with page_server(lambda: recorded(run, federation), 5 * pause) as server:
         click.echo(f"open http://127.0.0.1:{server.server_port}/ (Ctrl-C stops the server)")
@@ -74,7 +77,7 @@ def _serve(run: str, federation: str | None, pause: int) -> NoReturn:
 
 def in_words(view: View, by_state: bool = False) -> str:
     """Return the view as lines: the round and its clients, then each metric's curve, ε, and the time left."""
-    lines = [status_table(view.status, by_state), *_curves(view.metrics)]
+    lines = [status_table(view.status, by_state), *_format_curves(view.metrics)]
     if view.privacy:
         lines.append(f"privacy: a client that answered every round has spent {view.privacy}")
     if view.interrupted:
@@ -84,33 +87,39 @@ def in_words(view: View, by_state: bool = False) -> str:
     return "\n".join(lines)
 
 
-def _curves(metrics: Mapping[int, Metrics]) -> list[str]:
+def _format_curves(metrics: Mapping[int, Metrics]) -> list[str]:
     lines = []
-    for name in metric_order({name for each in metrics.values() for name in each}):
-        values = [each[name] for each in metrics.values() if name in each]
-        lines.append(f"{label(name)} {metric(name, values[-1])}  {curve(values[-_CURVE:])}")
+    for name in metric_order({name for round_metrics in metrics.values() for name in round_metrics}):
+        values = [round_metrics[name] for round_metrics in metrics.values() if name in round_metrics]
+        lines.append(f"{label(name)} {metric(name, values[-1])}  {curve(values[-_CURVE_ROUNDS:])}")
     return lines
 
 
 def curve(values: Sequence[float]) -> str:
-    """Return a bar a value, the least being the lowest; a gap for what is not finite."""
+    """Return a sparkline with one bar per value, and a gap for a value that is not finite."""
     finite = [value for value in values if isfinite(value)]
     low = min(finite, default=0.0)
     high = max(finite, default=0.0)
-    steps = (len(_BARS) - 1) / (high - low) if high > low else 0.0
-    return "".join(_BARS[round(steps * (value - low))] if isfinite(value) else " " for value in values)
+    scale = (len(_BARS) - 1) / (high - low) if high > low else 0.0
+    bars = []
+    for value in values:
+        if isfinite(value):
+            bars.append(_BARS[round(scale * (value - low))])
+        else:
+            bars.append(" ")
+    return "".join(bars)
 
 
-def _fitting(view: View, own: Sequence[str] = ()) -> str:
-    """Return what fits a terminal, with long lines folded: what scrolls could not be drawn over."""
+def _fit_to_terminal(view: View, client_lines: Sequence[str] = ()) -> str:
+    """Return the view, wrapped and cut to the terminal's size. Lines that scroll away could not be redrawn."""
     size = get_terminal_size()
-    footer = _folded("\n".join(own), size.columns)
+    footer = _wrap_lines("\n".join(client_lines), size.columns)
     room = size.lines - 2 - len(footer)
-    lines = _folded(in_words(view), size.columns)
+    lines = _wrap_lines(in_words(view), size.columns)
     if len(lines) > room:
-        lines = _folded(in_words(view, by_state=True), size.columns)
+        lines = _wrap_lines(in_words(view, by_state=True), size.columns)
     return "\n".join([*lines[:room], *footer])
 
 
-def _folded(text: str, columns: int) -> list[str]:
+def _wrap_lines(text: str, columns: int) -> list[str]:
     return [part for line in text.splitlines() for part in wrap(line, columns - 1, subsequent_indent="    ")]

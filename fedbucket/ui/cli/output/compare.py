@@ -1,16 +1,15 @@
 """`fedbucket compare`."""
 
-import json
 from pathlib import Path
 
 import click
 
-from fedbucket.protocol.visible import is_visible, visible
+from fedbucket.protocol.visible import visible
 from fedbucket.reports.content import compared
+from fedbucket.reports.render.text import align
 from fedbucket.reports.runs.lookup import recorded
 from fedbucket.ui.cli.naming import NamingCommand, study_option
-from fedbucket.ui.cli.output.results import table
-from fedbucket.ui.cli.terminal import plain_errors
+from fedbucket.ui.cli.terminal import format_readable_json, plain_errors
 
 
 @click.command(name="compare", cls=NamingCommand)
@@ -32,23 +31,27 @@ def command(run: tuple[str, ...], page: Path | None, as_json: bool, federation: 
         names = list(dict.fromkeys(federation or run))
         if len(names) < 2:
             raise click.UsageError("name two runs or more, or one bucket with --study twice")
-        found = compared.compare({name: recorded(run[0], name) if federation else recorded(name) for name in names})
-        if page:
-            from fedbucket.reports.render.compared_page import render  # here and not above: it imports Jinja
-
-            page.write_text(render(found), encoding="utf-8")
-        if as_json:
-            text = json.dumps(found.in_json, indent=2, ensure_ascii=False)
+        if federation:
+            records = {name: recorded(run[0], name) for name in names}
         else:
-            text = visible(in_words(found))
-        click.echo(text if is_visible(text) else json.dumps(found.in_json, indent=2))
+            records = {name: recorded(name) for name in names}
+        comparison = compared.compare(records)
+
+        if page:
+            from fedbucket.reports.render.compared_page import render  # imports Jinja
+
+            page.write_text(render(comparison), encoding="utf-8")
+        if as_json:
+            click.echo(format_readable_json(comparison.in_json))
+        else:
+            click.echo(visible(in_words(comparison)))
 
 
 def in_words(found: compared.Compared) -> str:
-    """Return the comparison as tables, and what a reader of the figures must know."""
-    lines = table(compared.results_table(found))[1:]
+    """Format a comparison as a table of results, a table of the settings that differ, and notes."""
+    lines = list(align(compared.results_table(found)))
     if found.settings:
-        lines += ["", "settings that differ", *table(compared.settings_table(found))[1:]]
+        lines += ["", "settings that differ", *align(compared.settings_table(found))]
     else:
         lines += ["", "no setting differs"]
     return "\n".join([*lines, "", *compared.notes(found)])

@@ -28,6 +28,14 @@ from fedbucket.ui.cli.naming import RUN, STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import FILE, TASK, plain_errors
 
 _PAUSE = 15  # seconds between two exports of a run in progress
+_EXTRA_BY_FORMAT = {
+    "docx": "docx",
+    "svg": "report",
+    "onnx": "onnx",
+    "peft": "client",
+    "mlflow": "mlflow",
+    "tensorboard": "tensorboard",
+}
 
 
 @click.command(name="export", cls=NamingCommand)
@@ -69,54 +77,53 @@ def command(
         raise click.UsageError(f"--follow cannot be combined with --to {form}")
     if task and form != "peft":
         raise click.UsageError("--task needs --to peft")
-    if form == "onnx":
-        with plain_errors("onnx"):
-            click.echo(_export_onnx(run, federation, out, client))
-        return
-    if client:
+    if client and form != "onnx":
         raise click.UsageError("--client needs --to onnx")
-    if form in ("docx", "svg"):
-        with plain_errors("docx" if form == "docx" else "report"):
+
+    with plain_errors(_EXTRA_BY_FORMAT.get(form)):
+        if form == "onnx":
+            click.echo(_export_onnx(run, federation, out, client))
+        elif form in ("docx", "svg"):
             click.echo(_export_publication(run, federation, form, out))
-        return
-    if form == "xgboost":
-        with plain_errors():
+        elif form == "xgboost":
             click.echo(_export_xgboost(run, federation, out))
-        return
-    if form == "peft":
-        with plain_errors("client"):
+        elif form == "peft":
             click.echo(_export_peft(run, federation, out, task))
-        return
-    with plain_errors(form if form in ("mlflow", "tensorboard") else None):
-        if out is None and is_bucket(run) and form != "mlflow":
-            raise click.UsageError("for a bucket name the folder with --out FOLDER")
-        while follow and is_bucket(run) and awaits_model(run, federation):
-            time.sleep(_PAUSE)
-        while True:
-            found = recorded(run, federation)
-            where = export_metrics(found, model_file(run, federation), form, out or _folder(run, form))
-            if found.finished or not follow:
-                break
-            time.sleep(_PAUSE)
-        _print_warnings(found)
-        click.echo(where)
+        else:
+            click.echo(_export_metrics(run, federation, form, out, follow=follow))
+
+
+def _export_metrics(run: str, federation: str | None, form: str, out: str | None, *, follow: bool) -> str:
+    """Export once or, with `follow`, until the run has finished; return the destination."""
+    if out is None and is_bucket(run) and form != "mlflow":
+        raise click.UsageError("for a bucket name the folder with --out FOLDER")
+    while follow and is_bucket(run) and awaits_model(run, federation):
+        time.sleep(_PAUSE)
+    while True:
+        records = recorded(run, federation)
+        destination = export_metrics(records, model_file(run, federation), form, out or _default_folder(run, form))
+        if records.finished or not follow:
+            break
+        time.sleep(_PAUSE)
+    _print_warnings(records)
+    return str(destination)
 
 
 def _export_publication(run: str, federation: str | None, form: str, out: str | None) -> str:
     """Return the files that were written, one per line."""
     if out is None and is_bucket(run):
         raise click.UsageError("for a bucket name the folder with --out FOLDER")
-    found = recorded(run, federation)
-    paths = export_publication(found, form, Path(out) if out else run_path(run) / form)
-    _print_warnings(found)
+    records = recorded(run, federation)
+    paths = export_publication(records, form, _choose_output(run, form, out))
+    _print_warnings(records)
     return "\n".join(map(str, paths))
 
 
-def _print_warnings(found: Recorded) -> None:
-    if not found.finished and all(notice.code != "unfinished" for notice in found.result.notices):
+def _print_warnings(records: Recorded) -> None:
+    if not records.finished and all(notice.code != "unfinished" for notice in records.result.notices):
         remedy = "Export again after the last round, or add --follow."
-        click.echo(Notice("unfinished", ending(found.run), "The export has no results yet.", remedy).line, err=True)
-    for line in list_warnings(found.result):
+        click.echo(Notice("unfinished", ending(records.run), "The export has no results yet.", remedy).line, err=True)
+    for line in list_warnings(records.result):
         click.echo(line, err=True)
 
 
@@ -130,7 +137,7 @@ def _export_peft(run: str, federation: str | None, out: str | None, task_path: P
         task_path = find_recorded_task(run, federation)
         if task_path is None:
             raise click.UsageError("the run has recorded no task module: name it with --task")
-    folder = Path(out) if out else run_path(run) / "peft"
+    folder = _choose_output(run, "peft", out)
     weights = Path(run).read_bytes() if is_file else model_file(run, federation)
     for line in export_adapter(weights, task_path, folder):
         click.echo(line, err=True)
@@ -142,20 +149,23 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
     from fedbucket.learners.prediction.onnx_export import describe_inputs, oldest_runtime, to_onnx  # imports onnx
 
     model = _find_fitted_model(run, federation, out, ".onnx")
-    own = find_client_file(run, client)
-    if own is not None:
-        model = model.at_site(read_client(own).id)
-    declared = read_client(client).file if client else None
-    content = to_onnx(model, declared)
-    path = write_model(model, content, Path(out) if out else run_path(run) / "onnx", ".onnx")
+    client_file = find_client_file(run, client)
+    if client_file is not None:
+        model = model.at_site(read_client(client_file).id)
+    file_format = read_client(client).file if client else None
+    content = to_onnx(model, file_format)
+    path = write_model(model, content, _choose_output(run, "onnx", out), ".onnx")
+
+    expected_values = f"values as {client} declares them" if client else "the agreed units and categories"
+    notices = list(model.notices)
+    notices += [Notice("unapplied-format", text) for text in list_unapplied(run, client, model.table)]
     lines = [
-        f"The graph expects {f'values as {client} declares them' if client else 'the agreed units and categories'}. "
+        f"The graph expects {expected_values}. "
         "Unlike `predict`, it detects nothing and reports no unfit values. Its inputs:",
-        *(f"  {each}" for each in describe_inputs(model, declared)),
+        *(f"  {description}" for description in describe_inputs(model, file_format)),
         f"It needs onnxruntime {oldest_runtime(content)} or later.",
         f"privacy: {model.privacy}",
-        *(notice.line for notice in model.notices),
-        *(f"warning: {each}" for each in list_unapplied(run, client, model.table)),
+        *(notice.line for notice in notices),
     ]
     click.echo(visible("\n".join(lines)), err=True)
     return path
@@ -164,15 +174,19 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
 def _export_xgboost(run: str, federation: str | None, out: str | None) -> Path:
     """Return the file that was written."""
     model = _find_fitted_model(run, federation, out, ".json")
-    path = write_model(model, model.to_xgboost(), Path(out) if out else run_path(run) / "xgboost", ".json")
+    path = write_model(model, model.to_xgboost(), _choose_output(run, "xgboost", out), ".json")
+
+    notices = [notice for notice in model.notices if notice.severity != "note"]
+    if model.table.never_negative:
+        problem = "XGBoost's format has no floor: raise its negative predictions to 0, as `predict` does."
+        notices.append(Notice("lossy-export", problem))
+    inputs = ", ".join(repr(name) for name in model.table.features)
     lines = [
-        f"The inputs are {', '.join(map(repr, model.table.features))}, in the agreed units.",
+        f"The inputs are {inputs}, in the agreed units.",
         "A category is the index of its level in the attribute `levels`, and a date its ordinal day.",
         f"privacy: {model.privacy}",
-        *(f"warning: {each}" for each in model.warnings),
+        *(notice.line for notice in notices),
     ]
-    if model.table.never_negative:
-        lines.append("warning: XGBoost's format has no floor: raise its negative predictions to 0, as `predict` does.")
     click.echo(visible("\n".join(lines)), err=True)
     return path
 
@@ -185,7 +199,11 @@ def _find_fitted_model(run: str, federation: str | None, out: str | None, suffix
     return model
 
 
-def _folder(run: str, form: str) -> str | None:
+def _choose_output(run: str, form: str, out: str | None) -> Path:
+    return Path(out) if out else run_path(run) / form
+
+
+def _default_folder(run: str, form: str) -> str | None:
     if form == "mlflow":
         return None
     return str(run_path(run) / form)

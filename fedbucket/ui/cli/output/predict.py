@@ -16,12 +16,14 @@ from fedbucket.learners.prediction.scoring import write_predictions
 from fedbucket.learners.prediction.site_format import complete_declaration, find_client_file, list_unapplied
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.visible import visible
 from fedbucket.reports.runs.client_buckets import read_client_for
 from fedbucket.reports.runs.table_models import find_table_model
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source
+from fedbucket.ui.cli.brief import echo_notice
 from fedbucket.ui.cli.naming import STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import FILE, TABLE, plain_errors
 
@@ -71,58 +73,76 @@ def command(
     """
     with plain_errors(after="no predictions were written"), show_reading(sys.stderr), ExitStack() as stack:
         try:
-            _refuse_overwriting(out, [Path(table), Path(model), *filter(None, [settings, client])])
-            found = find_table_model(model, federation, settings)
-            found.require_fitted(model)
-            study = found.federation
-            own = find_client_file(model, client)
-            scratch = stack.enter_context(private_scratch(read_client(own).scratch if own else None))
-            if own is not None:
-                found = found.at_site(read_client(own).id)
-                if found.table.encoder is not None and (named := read_client(own).encoder):
-                    found = found.with_encoder(own.resolve().parent / named)
+            _refuse_overwriting(out, [Path(table), Path(model), settings, client])
+            table_model = find_table_model(model, federation, settings)
+            table_model.require_fitted(model)
+            study = table_model.federation
+            client_file = find_client_file(model, client)
+            scratch_setting = read_client(client_file).scratch if client_file else None
+            scratch = stack.enter_context(private_scratch(scratch_setting))
+
+            if client_file is not None:
+                table_model = _adapt_to_site(table_model, client_file)
             if encoder is not None:
-                found = found.with_encoder(encoder)
+                table_model = table_model.with_encoder(encoder)
             if horizon is not None:
-                found = found.at_horizon(horizon, _find_own_rows(found, own, study, scratch))
-            for warning in list_unapplied(model, client, found.table):
-                click.echo(visible(f"warning: {warning}"), err=True)
+                baseline_rows = _find_own_rows(table_model, client_file, study, scratch)
+                table_model = table_model.at_horizon(horizon, baseline_rows)
+            for warning in list_unapplied(model, client, table_model.table):
+                echo_notice(Notice("unapplied-format", warning))
+
             rows = _open_source(table, client, study, scratch)
-            rows, detected = complete_declaration(rows, found.table)
+            rows, detected = complete_declaration(rows, table_model.table)
             if detected:
                 click.echo(visible(detected), err=True)
-            with replacing(out or scratch / "predictions", found.privacy == NOT_COVERED) as draft:
+
+            is_personalized = table_model.privacy == NOT_COVERED
+            with replacing(out or scratch / "predictions", is_private=is_personalized) as draft:
                 with draft.open("w", encoding="utf-8", newline="") as file:
-                    check = write_predictions(found, rows, keep, file)
+                    check = write_predictions(table_model, rows, keep, file)
                 if not allow_out_of_range:
-                    remedy = "Convert the column" + _DECLARE * (found.table.version > 1)
+                    remedy = "Convert the column"
+                    if table_model.table.version > 1:
+                        remedy += _DECLARE
                     check.refuse_mismatch(str(table), _OVERRIDE, remedy)
         except FedbucketError as error:
             raise FedbucketError(visible(str(error))) from error
         if out is None:
             _print_file(scratch / "predictions")
-        _report(found, check, out)
+        _report(table_model, check, out)
 
 
-def _find_own_rows(found: TableModel, client: Path | None, study: str | None, scratch: Path) -> str | None:
+def _adapt_to_site(model: TableModel, client_file: Path) -> TableModel:
+    """Return the model with the site's effect, and with the site's copy of the encoder if it has one."""
+    client = read_client(client_file)
+    model = model.at_site(client.id)
+    if model.table.encoder is not None and client.encoder:
+        return model.with_encoder(client_file.resolve().parent / client.encoder)
+    return model
+
+
+def _find_own_rows(model: TableModel, client: Path | None, study: str | None, scratch: Path) -> str | None:
     """Return the client's data, if a Cox model needs them."""
-    if client is None or not found.needs_own_rows:
+    if client is None or not model.needs_own_rows:
         return None
     return client_source(client.resolve().parent, read_client_for(client, study), scratch / "own")
 
 
-def _refuse_overwriting(out: Path | None, inputs: Iterable[Path]) -> None:
+def _refuse_overwriting(out: Path | None, inputs: Iterable[Path | None]) -> None:
     if out is None or not out.is_file():
         return
-    if out.suffix == ".safetensors" or any(path.is_file() and path.samefile(out) for path in inputs):
+    input_files = [path for path in inputs if path is not None and path.is_file()]
+    if out.suffix == ".safetensors" or any(path.samefile(out) for path in input_files):
         raise FedbucketError(f"--out {out} would overwrite an input or a model: name another file")
 
 
 def _open_source(table: Path | str, client: Path | None, study: str | None, scratch: Path) -> Source:
-    own = read_client_for(client, study) if client else None
-    if isinstance(table, str):
-        table = Path(data_source(Path(), table, scratch / "copies", own.identity if own else ()))
-    return Source.of(_seekable(table, scratch), own.file if own else None)
+    settings = read_client_for(client, study) if client else None
+    if isinstance(table, str):  # a bucket's URL
+        identities = settings.identity if settings else ()
+        table = Path(data_source(Path(), table, scratch / "copies", identities))
+    file_format = settings.file if settings else None
+    return Source.of(_seekable(table, scratch), file_format)
 
 
 def _seekable(table: Path, scratch: Path) -> Path:
@@ -138,16 +158,22 @@ def _print_file(path: Path) -> None:
     is_terminal = sys.stdout.isatty()
     stdout = sys.stdout.buffer
     with path.open("rb") as file:
-        stdout.writelines((visible(line.decode()).encode() for line in file) if is_terminal else file)
+        if is_terminal:
+            stdout.writelines(visible(line.decode()).encode() for line in file)
+        else:
+            stdout.writelines(file)
     stdout.flush()
 
 
 def _report(model: TableModel, check: InputCheck, out: Path | None) -> None:
-    privacy = model.privacy if out else model.privacy.replace(", ", "; ")  # beside CSV rows, it must not look like one
-    lines = [
-        f"scored {check.rows} row{'s' * (check.rows != 1)}" + (f" into {out}" if out else ""),
-        f"privacy: {privacy}",
-        *(notice.line for notice in model.notices),
-        *(f"warning: {each}" for each in check.list_notes()),
-    ]
+    noun = "row" if check.rows == 1 else "rows"
+    headline = f"scored {check.rows} {noun}"
+    privacy = model.privacy
+    if out:
+        headline += f" into {out}"
+    else:
+        privacy = privacy.replace(", ", "; ")  # printed beside CSV rows, it must not look like one
+    lines = [headline, f"privacy: {privacy}"]
+    lines += [notice.line for notice in model.notices]
+    lines += [Notice("unfamiliar-inputs", note).line for note in check.list_notes()]
     click.echo(visible("\n".join(lines)), err=True)

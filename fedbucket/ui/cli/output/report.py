@@ -28,15 +28,16 @@ def command(run: str, federation: str | None, out: Path | None, as_json: bool) -
             out = out or RunFolder(run_path(run)).report
         elif out is None and not as_json:
             raise click.UsageError("for a bucket name the page with --out FILE.html, or use --json")
-        found = recorded(run, federation)
-        if not found.finished:
+        records = recorded(run, federation)
+        if not records.finished:
             click.echo("the run has not finished: the page shows what its parent bucket holds so far", err=True)
         if as_json or out is None:
-            click.echo(json.dumps({"summary": found.summary, "rounds": found.rounds}, indent=2))
+            click.echo(json.dumps({"summary": records.summary, "rounds": records.rounds}, indent=2))
         else:
             from fedbucket.reports.render.serving import render_recorded  # imports Jinja, which --help does not need
 
-            out.write_text(render_recorded(found), encoding="utf-8")
-            for line in describe_answer(found.result) if found.finished else ():
-                click.echo(line, err=True)
+            out.write_text(render_recorded(records), encoding="utf-8")
+            if records.finished:
+                for line in describe_answer(records.result):
+                    click.echo(line, err=True)
             click.echo(out)

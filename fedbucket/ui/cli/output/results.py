@@ -1,8 +1,7 @@
-"""What a finished run prints."""
+"""The terminal output of a finished run."""
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +13,7 @@ from fedbucket.protocol.privacy.statement import SCRATCH_LEDGERS, list_subjects
 from fedbucket.reports.content.ending import has_failed
 from fedbucket.reports.content.reader import read_settings
 from fedbucket.reports.content.recorded import Recorded
+from fedbucket.reports.content.run_summary import BestModel
 from fedbucket.reports.render.text import (
     COLUMNS,
     abridge_table,
@@ -28,10 +28,10 @@ from fedbucket.reports.runs.journal import read_rounds
 from fedbucket.wording import DASH, count, duration, gained, metric, model_label
 
 MOST_LINES = 15
-"""How many lines end a run, besides its warnings. Only the table gives way to this limit."""
+"""The most lines of a run's results, besides its warnings. Only the table is shortened to meet this limit."""
 _MOST_TABLE_LINES = 7
-_WIDEST = 3  # metrics side by side
-_LABEL = " " * len("Privacy  ")
+_MOST_METRICS = 3  # metrics side by side
+_INDENT = " " * len("Privacy  ")
 
 
 def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool = False) -> str:
@@ -41,87 +41,104 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
         verbose: return every table, the methods, and what ε does not cover.
     """
     recorded = Recorded(summary, read_rounds(folder.rounds), {})
-    result = recorded.result
+    study_result = recorded.result
     head = wrap_line(_describe_ending(recorded))
-    foot = [*_describe_best(folder, summary), *describe_privacy(recorded, verbose), *_list_next_steps(folder, recorded)]
+    foot = [
+        *_describe_best(folder, recorded.fields.best),
+        *describe_privacy(recorded, verbose),
+        *_list_next_steps(folder, recorded),
+    ]
     if verbose:
-        methods = ["", "Methods", *wrap_line(" ".join(result.methods))]
-        return "\n".join([*head, *describe_result(result, with_details=True), *methods, "", *foot])
-    answer = [line for text in (result.answer, *result.context) if text for line in wrap_line(str(text))]
-    notes = sum(notice.severity == "note" for notice in result.notices)
-    room = MOST_LINES - len(head) - len(answer) - notes - len(foot) - 2
-    main_table = next(result.list_tables(), None) if result.answer else None
-    if main_table:
-        rows = abridge_table(main_table, min(room, _MOST_TABLE_LINES))
-    else:
-        rows = []
-    return "\n".join([*head, *answer, *list_warnings(result), *([""] if rows else []), *rows, "", *foot])
+        details = describe_result(study_result, with_details=True)
+        methods = wrap_line(" ".join(study_result.methods))
+        return "\n".join([*head, *details, "", "Methods", *methods, "", *foot])
+
+    lines = list(head)
+    for text in (study_result.answer, *study_result.context):
+        if text:
+            lines += wrap_line(str(text))
+    note_count = sum(notice.severity == "note" for notice in study_result.notices)
+    table_lines = MOST_LINES - len(lines) - note_count - len(foot) - 2  # a blank line precedes the table and the foot
+    lines += list_warnings(study_result)
+
+    main_table = next(study_result.list_tables(), None)
+    if study_result.answer and main_table:
+        rows = abridge_table(main_table, min(table_lines, _MOST_TABLE_LINES))
+        if rows:
+            lines += ["", *rows]
+    return "\n".join([*lines, "", *foot])
 
 
 def _describe_ending(recorded: Recorded) -> str:
     run = recorded.run
-    summary = recorded.summary
     if run.finished != "rounds" or has_failed(run):
-        return f"{run.name} {ending(summary['rounds'], str(run.finished))}"
-    took = f" in {duration(run.seconds)}" if run.seconds else ""
-    size = count(summary["rounds"], "round")
+        rounds = recorded.fields.rounds or 0
+        return f"{run.name} {ending(rounds, str(run.finished))}"
+    elapsed = f" in {duration(run.seconds)}" if run.seconds else ""
+    sites = count(len(run.clients), "site")
+    return f"Finished {run.name}{elapsed}: {sites}, {_describe_size(recorded)}"
+
+
+def _describe_size(recorded: Recorded) -> str:
+    """Return the number of rows; for a study with estimates, or without a row count, the number of rounds."""
+    summary = recorded.fields
     flow = recorded.result.flow
-    if flow is not None and flow.used is not None and not recorded.result.estimates:
-        size = describe_count(flow.used, flow.nouns)
-        if summary.get("exact_rows"):
-            size = f"{summary['exact_rows']:,} rows" + (" (exact, not covered by ε)" if run.private else "")
-    return f"Finished {run.name}{took}: {count(len(run.clients), 'site')}, {size}"
+    if flow is None or flow.used is None or recorded.result.estimates:
+        return count(summary.rounds or 0, "round")
+    if not summary.exact_rows:
+        return describe_count(flow.used, flow.nouns)
+    caveat = " (exact, not covered by ε)" if recorded.run.private else ""
+    return f"{summary.exact_rows:,} rows{caveat}"
 
 
-def _describe_best(folder: RunFolder, summary: Mapping[str, Any]) -> list[str]:
-    best = summary.get("best")
-    if not best:
+def _describe_best(folder: RunFolder, best: BestModel | None) -> list[str]:
+    if best is None:
         return []
-    figure = f"shared {best['metric']} {metric(best['metric'], best['value'])}"
-    where = f"{relative_path(folder.best_model)}, after round {best['round']} ({figure})"
-    return wrap_line(f"Best     {where}; the results are those of the last model", _LABEL)
+    figure = f"shared {best.metric} {metric(best.metric, best.value)}"
+    where = f"{relative_path(folder.best_model)}, after round {best.round} ({figure})"
+    return wrap_line(f"Best     {where}; the results are those of the last model", _INDENT)
 
 
 def describe_privacy(recorded: Recorded, verbose: bool = False) -> Iterator[str]:
     """Yield the guarantee, and what it does not cover: in one line unless `verbose`."""
-    stated = recorded.run.privacy
+    stated_privacy = recorded.fields.privacy
     privacy = recorded.result.privacy
     assert privacy is not None, "a run's result states its privacy"
-    is_scratch = stated.get("ledgers") == "scratch"
+    is_scratch = stated_privacy.ledgers == "scratch"
     uncharged = ""
     if is_scratch and not verbose:
         uncharged = "; real budgets were not charged"
-    yield from wrap_line(f"Privacy  {privacy.brief}{uncharged}", _LABEL)
-    subjects = list(stated.get("outside") or ())
+    yield from wrap_line(f"Privacy  {privacy.brief}{uncharged}", _INDENT)
+
+    subjects = list(stated_privacy.outside)
     if subjects and verbose:
-        yield from wrap_line(f"{_LABEL}Not covered by ε: {list_subjects(subjects)}.", _LABEL)
+        yield from wrap_line(f"{_INDENT}Not covered by ε: {list_subjects(subjects)}.", _INDENT)
     elif subjects:
         yield _abridge_subjects(subjects)
     if verbose and is_scratch:
-        yield from wrap_line(_LABEL + SCRATCH_LEDGERS, _LABEL)
+        yield from wrap_line(_INDENT + SCRATCH_LEDGERS, _INDENT)
 
 
 def _abridge_subjects(subjects: Sequence[str]) -> str:
     """Return as many of the subjects that ε does not cover as fit one line, and how many more there are."""
-    for shown in range(len(subjects), 0, -1):
-        more = ""
-        if shown < len(subjects):
-            more = f"; and {len(subjects) - shown} more (--verbose)"
-        line = one_line(f"{_LABEL}Not covered by ε: {list_subjects(subjects[:shown])}{more}")
+    for listed_count in range(len(subjects), 0, -1):
+        remainder = ""
+        if listed_count < len(subjects):
+            remainder = f"; and {len(subjects) - listed_count} more (--verbose)"
+        line = one_line(f"{_INDENT}Not covered by ε: {list_subjects(subjects[:listed_count])}{remainder}")
         if len(line) <= COLUMNS:
-            break
-    if len(line) <= COLUMNS:
-        return line
-    return f"{_LABEL}Not covered by ε: {len(subjects)} exceptions (--verbose)"
+            return line
+    return f"{_INDENT}Not covered by ε: {len(subjects)} exceptions (--verbose)"
 
 
 def _list_next_steps(folder: RunFolder, recorded: Recorded) -> Iterator[str]:
     yield one_line(f"Report   {relative_path(folder.report)}")
     run = shlex.quote(str(relative_path(folder.path)))
     settings = read_settings(recorded.summary)
+    kind = None if settings is None else kind_of(settings)
     if recorded.result.answer is None:
         step = f"status {run}"
-    elif settings is not None and (kind := kind_of(settings)).can_predict and kind.holds_out_rows:
+    elif kind is not None and kind.can_predict and kind.holds_out_rows:
         step = f"predict {run} NEW.csv --out predictions.csv"
     else:
         step = f"export {run} --to docx"
@@ -136,32 +153,42 @@ def relative_path(path: Path) -> Path:
 
 
 def results_table(title: str, constant: str, results: Mapping[str, Result]) -> list[str]:
-    """Return as lines what each model reaches on the same rows, and what the federated one gains over it.
+    """Return a table of each model's metrics on the same rows, and the federated model's gain over it.
 
     Args:
-        title: which rows these are.
-        constant: what the constant answer is called.
-        results: by metric.
+        title: a description of the rows.
+        constant: the name of the constant baseline.
+        results: the models' values and gains, by metric.
     """
-    if len(results) > _WIDEST:
-        items = list(results.items())
-        parts = [dict(items[start : start + 2]) for start in range(0, len(items), 2)]
-        return [line for part in parts for line in results_table(title, constant, part)]
-    head = [title, *(text for name in results for text in (name, "federated gains"))]
-    models = [model for model in MODEL_ORDER if any(model in result.values for result in results.values())]
-    rows = [
-        [model_label(model, constant), *chain(*(_reached(each, model) for each in results.values()))]
-        for model in models
-    ]
-    return table([head, *rows])
+    if len(results) > _MOST_METRICS:  # too wide: make one table per two metrics
+        entries = list(results.items())
+        lines = []
+        for start in range(0, len(entries), 2):
+            lines += results_table(title, constant, dict(entries[start : start + 2]))
+        return lines
+
+    head = [title]
+    for name in results:
+        head += [name, "federated gains"]
+    rows = [head]
+    for model in MODEL_ORDER:
+        if not any(model in comparison.values for comparison in results.values()):
+            continue
+        row = [model_label(model, constant)]
+        for comparison in results.values():
+            row += _format_value_and_gain(comparison, model)
+        rows.append(row)
+    return table(rows)
 
 
-def _reached(result: Result, model: str) -> tuple[str, str]:
-    if model in result.values:
-        value = metric(result.metric, result.values[model])
-    else:
-        value = DASH
-    return value, gained(result.metric, result.gains[model]) if model in result.gains else ""
+def _format_value_and_gain(comparison: Result, model: str) -> tuple[str, str]:
+    value = DASH
+    if model in comparison.values:
+        value = metric(comparison.metric, comparison.values[model])
+    gain = ""
+    if model in comparison.gains:
+        gain = gained(comparison.metric, comparison.gains[model])
+    return value, gain
 
 
 def table(rows: Sequence[Sequence[str]]) -> list[str]:

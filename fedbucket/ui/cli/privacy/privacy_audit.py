@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     show_default=True,
     help="Trials for each of the two neighbouring data sets.",
 )
-# A bound above the claim condemns the mechanism: at 95 % one sound mechanism in twenty could be.
+# The default is high because, at 95 %, one sound mechanism in twenty could be reported as broken.
 @click.option(
     "--confidence",
     type=click.FloatRange(0.5, 0.999999),
@@ -45,18 +45,19 @@ def command(federation: Path, client: str | None, trials: int, confidence: float
     """
     with plain_errors():
         settings = read_federation(federation)
-        rounds = _audit_rounds(settings, client or settings.roster[0], trials, confidence)
-        worst = max(rounds, key=lambda each: (not each.kept, each.claimed))
-        if settings.uses_sums:
-            planned = {"rounds": [_audit(each) for each in rounds]}
+        audits = _audit_rounds(settings, client or settings.roster[0], trials, confidence)
+        refuted_audits = [audit for audit in audits if not audit.kept]
+        worst = max(refuted_audits or audits, key=lambda audit: audit.claimed)
+
+        if as_json:
+            content = _to_json(worst)
+            if settings.uses_sums:
+                content["rounds"] = [_to_json(audit) for audit in audits]
+            click.echo(json.dumps(content, indent=2))
         else:
-            planned = {}
-        text = "\n".join(_audit_table(each, trials) for each in rounds)
-        if worst.kept:
-            verdict = "the claim stands"
-        else:
-            verdict = "the claim is refuted: the mechanism is broken"
-        click.echo(json.dumps(_audit(worst) | planned, indent=2) if as_json else f"{text}\n{verdict}")
+            for audit in audits:
+                click.echo(_describe_audit(audit, trials))
+            click.echo("the claim stands" if worst.kept else "the claim is refuted: the mechanism is broken")
         if not worst.kept:
             raise SystemExit(1)
 
@@ -74,40 +75,48 @@ def _audit_rounds(settings: FederationSettings, client: str, trials: int, confid
     return [audit_round(settings, client, trials, confidence, system_normals, system_uniforms)]
 
 
-def _audit(found: "Audited") -> dict[str, Any]:
-    return {
-        "unit": found.unit,
-        "adjacency": found.adjacency,
-        "delta": found.delta,
-        "epsilon_claimed": found.claimed,
-        "epsilon_if_masks_fail": found.if_masks_fail,
-        "epsilon_audited": found.found.epsilon if found.found else None,
-        "epsilon_trained": found.trained.epsilon if found.trained else None,
-        "epsilon_trained_general": found.trained_general.epsilon if found.trained_general else None,
-        "confidence": found.confidence,
-        "kept": found.kept,
-    } | ({"round": found.round[0], "kind": found.round[1], "largest_move": found.largest_move} if found.round else {})
+def _to_json(audit: "Audited") -> dict[str, Any]:
+    content: dict[str, Any] = {
+        "unit": audit.unit,
+        "adjacency": audit.adjacency,
+        "delta": audit.delta,
+        "epsilon_claimed": audit.claimed,
+        "epsilon_if_masks_fail": audit.if_masks_fail,
+        "epsilon_audited": audit.found.epsilon if audit.found else None,
+        "epsilon_trained": audit.trained.epsilon if audit.trained else None,
+        "epsilon_trained_general": audit.trained_general.epsilon if audit.trained_general else None,
+        "confidence": audit.confidence,
+        "kept": audit.kept,
+    }
+    if audit.round:
+        number, kind = audit.round
+        content.update(round=number, kind=kind, largest_move=audit.largest_move)
+    return content
 
 
-def _audit_table(found: "Audited", trials: int) -> str:
-    unit = in_words(found.unit, found.adjacency, found.delta)
-    if found.round:
-        title = f"round {found.round[0]}, {found.round[1]}"
+def _describe_audit(audit: "Audited", trials: int) -> str:
+    unit = in_words(audit.unit, audit.adjacency, audit.delta)
+    if audit.round:
+        number, kind = audit.round
+        title = f"round {number}, {kind}"
     else:
         title = "one round"
-    lines = [f"{title} ({unit})", f"  claimed  ε = {found.claimed:.4f}"]
-    if found.if_masks_fail is not None:
-        lines.append(f"           ε = {found.if_masks_fail:.4f} if secure aggregation fails")
-    tried = [
-        (found.found, f"canaries, {trials}"),
-        (found.trained, f"training from adversarial weights, {found.trainings}"),
-        (found.trained_general, f"training on the general path, {found.trainings}"),
+    lines = [f"{title} ({unit})", f"  claimed  ε = {audit.claimed:.4f}"]
+    if audit.if_masks_fail is not None:
+        lines.append(f"           ε = {audit.if_masks_fail:.4f} if secure aggregation fails")
+    attacks = [
+        (audit.found, f"canaries, {trials}"),
+        (audit.trained, f"training from adversarial weights, {audit.trainings}"),
+        (audit.trained_general, f"training on the general path, {audit.trainings}"),
     ]
-    bounds = [f"ε ≥ {bound.epsilon:.4f} by {way} runs in each world" for bound, way in tried if bound]
-    lines += [f"{'' if number else '  audited':<9}  {bound}" for number, bound in enumerate(bounds)]
-    lines.append(f"           with {found.confidence:.2%} confidence")
-    if found.found is None and found.if_masks_fail is not None:
+    heading = "audited"  # only beside the first bound
+    for bound, method in attacks:
+        if bound:
+            lines.append(f"  {heading:<7}  ε ≥ {bound.epsilon:.4f} by {method} runs in each world")
+            heading = ""
+    lines.append(f"           with {audit.confidence:.2%} confidence")
+    if audit.found is None and audit.if_masks_fail is not None:
         lines.append("           one site was tested with all of the noise; sharing it among the sites was not tested")
-    if found.largest_move is not None:
-        lines.append(f"           one {found.unit} moved the sum by at most {found.largest_move:.4f} of its bound")
+    if audit.largest_move is not None:
+        lines.append(f"           one {audit.unit} moved the sum by at most {audit.largest_move:.4f} of its bound")
     return "\n".join(lines)

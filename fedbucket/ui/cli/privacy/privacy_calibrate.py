@@ -10,6 +10,7 @@ from fedbucket.client.privacy.accounting import GaussianRelease, calibrate_multi
 from fedbucket.client.privacy.mechanisms.dp_sgd import count_steps
 from fedbucket.client.privacy.ou import DEFAULT_THETA, DEFAULT_TIME, calibrate
 from fedbucket.client.privacy.step_noise import StepNoise
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.checks import positive
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, in_words
 from fedbucket.protocol.privacy.sensitivity import client_sensitivity, one_step_sensitivity
@@ -88,27 +89,16 @@ def command(
             )
             click.echo(_describe_dp_sgd(noise, target, delta, examples, weights, as_json))
             return
+
         if local_epochs or weights:
             raise click.UsageError("--local-epochs and --weights are for DP-SGD: add --sampling-probability")
         adjacency = "replace-one" if unit == "client" else "add-or-remove"
-        if unit == "client":
-            if examples is not None or learning_rate is not None:
-                raise click.UsageError("unit client takes neither --examples nor --learning-rate: Δ = 2C")
-            sensitivity = client_sensitivity(clip_norm)
-        elif examples is None or learning_rate is None:
-            missing = [
-                name for name, value in (("--examples", examples), ("--learning-rate", learning_rate)) if value is None
-            ]
-            raise click.UsageError(
-                f"unit example: {' and '.join(missing)} missing: Δ = ηC/n, one full-batch step per round"
-            )
-        else:
-            sensitivity = one_step_sensitivity(learning_rate, clip_norm, examples, "add-or-remove")
+        sensitivity = _compute_sensitivity(unit, clip_norm, examples, learning_rate)
         if quorum is not None and quorum > (clients or 0):
             raise click.UsageError(f"--quorum {quorum}: expected --clients, and a quorum no larger than that")
         multiplier = calibrate_multiplier(target, delta, rounds)
         process = calibrate(multiplier, sensitivity, theta, time)
-        found = {
+        calibration = {
             "unit": unit,
             "adjacency": adjacency,
             "delta": delta,
@@ -122,16 +112,31 @@ def command(
             "epsilon_by_round": [gaussian_epsilon(number**0.5 / multiplier, delta) for number in range(1, rounds + 1)],
         }
         if clients is not None:
-            found["shares"] = _shares(clients, quorum or clients, colluding, multiplier, rounds, delta)
-        click.echo(json.dumps(found, indent=2) if as_json else _table(found))
+            calibration["shares"] = _list_noise_shares(clients, quorum or clients, colluding, multiplier, rounds, delta)
+        click.echo(json.dumps(calibration, indent=2) if as_json else _describe_calibration(calibration))
+
+
+def _compute_sensitivity(unit: str, clip_norm: float, examples: int | None, learning_rate: float | None) -> float:
+    """Return the L2 sensitivity of one round; raises UsageError if the options do not suit the unit."""
+    if unit == "client":
+        if examples is not None or learning_rate is not None:
+            raise click.UsageError("unit client takes neither --examples nor --learning-rate: Δ = 2C")
+        return client_sensitivity(clip_norm)
+    if examples is None or learning_rate is None:
+        options = {"--examples": examples, "--learning-rate": learning_rate}
+        missing_flags = " and ".join(flag for flag, value in options.items() if value is None)
+        raise click.UsageError(f"unit example: {missing_flags} missing: Δ = ηC/n, one full-batch step per round")
+    return one_step_sensitivity(learning_rate, clip_norm, examples, "add-or-remove")
 
 
 def _refuse_other_mechanisms_options(unit: str) -> None:
     context = click.get_current_context()
-    names = ["theta", "time", "quorum", "colluding", *(["unit"] if unit == "client" else [])]
-    given = [f"--{name}" for name in names if context.get_parameter_source(name) != ParameterSource.DEFAULT]
-    if given:
-        raise click.UsageError(f"DP-SGD protects one example, without secure aggregation: leave out {', '.join(given)}")
+    names = ["theta", "time", "quorum", "colluding"]
+    if unit == "client":
+        names.append("unit")
+    flags = [f"--{name}" for name in names if context.get_parameter_source(name) != ParameterSource.DEFAULT]
+    if flags:
+        raise click.UsageError(f"DP-SGD protects one example, without secure aggregation: leave out {', '.join(flags)}")
 
 
 def _describe_dp_sgd(
@@ -149,71 +154,73 @@ def _describe_dp_sgd(
         f"  s  noise per coordinate {noise.sd:.6g}, in a step's mean gradient",
     ]
     if weights:
-        lines.append(
-            f"  L2 norm of that noise   {noise.sd * weights**0.5:.6g}; of the gradient, at most {noise.clip_norm:g}"
-        )
+        noise_norm = noise.sd * weights**0.5
+        lines.append(f"  L2 norm of that noise   {noise_norm:.6g}; of the gradient, at most {noise.clip_norm:g}")
     if noise.drift is not None:
         lines.append(f"  noise on a final weight {noise.drift:.6g}")
-    return "\n".join(lines + [f"  warning: {each}" for each in warnings] + _warn_of_weakness(target, delta, examples))
+    notices = [Notice("excess-noise", warning) for warning in warnings]
+    notices += _warn_of_weakness(target, delta, examples)
+    lines += [f"  {notice.line}" for notice in notices]
+    return "\n".join(lines)
 
 
-def _shares(
+def _list_noise_shares(
     clients: int, quorum: int, colluding: int, multiplier: float, rounds: int, delta: float
 ) -> list[dict[str, Any]]:
-    """Return what each quorum from `quorum` on gives; raises ValueError if that one allows no secure aggregation."""
+    """Return a client's noise share for each quorum from `quorum` up; raises ValueError if `quorum` is too small."""
     secure = SecureAggregation(colluding=colluding)
-    found = []
+    shares = []
     mistakes = list(secure.contradictions(clients, quorum))
     if mistakes:
         raise ValueError("\n".join(mistakes))
-    for each in range(quorum, clients + 1):
-        threshold = secure.best_threshold(clients, each)
-        noises = honest_noises(clients, each, colluding, threshold)
-        alone = gaussian_epsilon((rounds * noises) ** 0.5 / multiplier, delta)
-        found.append(
+    for candidate_quorum in range(quorum, clients + 1):
+        threshold = secure.best_threshold(clients, candidate_quorum)
+        noises = honest_noises(clients, candidate_quorum, colluding, threshold)
+        fallback_epsilon = gaussian_epsilon((rounds * noises) ** 0.5 / multiplier, delta)
+        shares.append(
             {
                 "clients": clients,
-                "quorum": each,
+                "quorum": candidate_quorum,
                 "colluding": colluding,
                 "threshold": threshold,
                 "noises": noises,
                 "share": noises**-0.5,
-                "epsilon_if_masks_fail": alone,
+                "epsilon_if_masks_fail": fallback_epsilon,
             }
         )
-    return found
+    return shares
 
 
-def _table(found: dict[str, Any]) -> str:
-    unit = in_words(found["unit"], found["adjacency"], found["delta"])
-    rounds = found["epsilon_by_round"]
+def _describe_calibration(calibration: dict[str, Any]) -> str:
+    unit = in_words(calibration["unit"], calibration["adjacency"], calibration["delta"])
+    rounds = calibration["epsilon_by_round"]
     lines = [
-        f"ε = {found['epsilon']:.6g} after {len(rounds)} rounds ({unit})",
-        f"  z  noise multiplier     {found['noise_multiplier']:.6g}",
-        f"  Δ  L2 sensitivity       {found['sensitivity']:.6g}",
-        f"  σ  diffusion            {found['sigma']:.6g}",
-        f"  a  contraction          {found['contraction']:.6g}",
-        f"  s  noise per coordinate {found['noise_sd']:.6g}",
+        f"ε = {calibration['epsilon']:.6g} after {len(rounds)} rounds ({unit})",
+        f"  z  noise multiplier     {calibration['noise_multiplier']:.6g}",
+        f"  Δ  L2 sensitivity       {calibration['sensitivity']:.6g}",
+        f"  σ  diffusion            {calibration['sigma']:.6g}",
+        f"  a  contraction          {calibration['contraction']:.6g}",
+        f"  s  noise per coordinate {calibration['noise_sd']:.6g}",
         "  ε after each round      " + " ".join(f"{value:.3g}" for value in rounds),
     ]
-    lines += [_quorum(share, unit) for share in found.get("shares", ())]
-    return "\n".join(lines + _warn_of_weakness(found["epsilon"], found["delta"], found["examples"]))
+    lines += [_describe_share(share, unit) for share in calibration.get("shares", ())]
+    notices = _warn_of_weakness(calibration["epsilon"], calibration["delta"], calibration["examples"])
+    lines += [f"  {notice.line}" for notice in notices]
+    return "\n".join(lines)
 
 
-def _warn_of_weakness(total: float, delta: float, examples: int | None) -> list[str]:
-    lines = []
-    if total > _LARGE_EPSILON:
-        lines.append(
-            f"  warning: ε above {_LARGE_EPSILON} is a weak guarantee; use more noise, fewer rounds, or unit example"
-        )
+def _warn_of_weakness(total_epsilon: float, delta: float, examples: int | None) -> list[Notice]:
+    notices = []
+    if total_epsilon > _LARGE_EPSILON:
+        problem = f"ε above {_LARGE_EPSILON} is a weak guarantee; use more noise, fewer rounds, or unit example"
+        notices.append(Notice("weak-epsilon", problem))
     if examples is not None and delta * examples >= 1:
-        lines.append(
-            f"  warning: δ is not below 1/{examples}: publishing one of {examples} rows would satisfy this guarantee"
-        )
-    return lines
+        problem = f"δ is not below 1/{examples}: publishing one of {examples} rows would satisfy this guarantee"
+        notices.append(Notice("weak-delta", problem))
+    return notices
 
 
-def _quorum(share: dict[str, Any], unit: str) -> str:
+def _describe_share(share: dict[str, Any], unit: str) -> str:
     return (
         f"  {share['quorum']} of {share['clients']} clients, {share['colluding']} colluding: {share['noises']} noises "
         f"in every sum, each {share['share']:.3g} of it; threshold {share['threshold']}; if secure aggregation fails, "

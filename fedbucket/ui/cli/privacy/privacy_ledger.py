@@ -1,6 +1,8 @@
 """`fedbucket privacy ledger`."""
 
 import json
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,7 @@ from fedbucket.client.private_state import require_state
 from fedbucket.client.table_choice import select_table
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.guarantee import in_words
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client, read_federation
 from fedbucket.protocol.settings.client import DEFAULT_TABLE
@@ -25,6 +28,7 @@ from fedbucket.studies.budget.balances import list_grants, list_ledger_tables, l
 from fedbucket.studies.budget.restoration import describe_missing_charges
 from fedbucket.studies.check.agreed_settings import find_agreed_settings
 from fedbucket.studies.members.member_access import open_member
+from fedbucket.ui.cli.brief import echo_notice
 from fedbucket.ui.cli.naming import study_option
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 
@@ -55,9 +59,11 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
             if as_json:
                 click.echo(json.dumps({"client": settings.id, "dataset": settings.dataset, "charges": []}, indent=2))
             return
+
         member = open_member(client) if settings.consortium and not run else None
         grants = list_grants(member) if member else {}
-        warning = describe_missing_charges(member) if member else None  # first: it also finds lost exact studies
+        # This check comes first, because it also recovers lost records of studies without differential privacy.
+        warning = describe_missing_charges(member) if member else None
         if member:
             without_dp = list_studies_without_dp(member)
         else:
@@ -65,55 +71,63 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
         if not grants and settings.budget is None and not any(state.list(keys.ledger(settings.dataset))):
             _echo_without_budget(settings, without_dp, as_json)
             return
+
         planned = _find_settings(client, settings, federation)
         if member is not None and grants:
-            found, *others = _list_member_accounts(member, planned)
+            ledgers = _summarize_member_ledgers(member, planned)
         else:
-            found = _account(settings, state, planned, without_dp)
-            others = []
-        found["other_ledgers"] = others
-        if warning:
-            found["warning"] = warning
-            click.echo(f"warning: {warning}", err=True)
-        tables = map(_account_table, [found, *found["other_ledgers"]])
-        click.echo(json.dumps(found, indent=2) if as_json else "\n".join(tables))
+            ledgers = [_summarize_ledger(settings, state, planned, without_dp)]
+        _echo_ledgers(ledgers, warning, as_json=as_json)
+
+
+def _echo_ledgers(ledgers: list[dict[str, Any]], warning: str | None, *, as_json: bool) -> None:
+    content = ledgers[0] | {"other_ledgers": ledgers[1:]}
+    if warning:
+        content["warning"] = warning
+        echo_notice(Notice("missing-charges", warning))
+    if as_json:
+        click.echo(json.dumps(content, indent=2))
+    else:
+        click.echo("\n".join(_describe_ledger(ledger) for ledger in ledgers))
 
 
 def _echo_without_budget(client: ClientSettings, without_dp: list[str], as_json: bool) -> None:
     if as_json:
-        found = {"client": client.id, "dataset": client.dataset, "charges": [], "studies_without_dp": without_dp}
-        click.echo(json.dumps(found, indent=2))
+        content = {"client": client.id, "dataset": client.dataset, "charges": [], "studies_without_dp": without_dp}
+        click.echo(json.dumps(content, indent=2))
         return
     click.echo(f"data set {client.dataset!r} of {client.id} has no [budget], and so no privacy ledger")
     click.echo(f"  {describe_without_dp(without_dp) or 'no federation has used it'}")
 
 
-def _find_settings(path: Path, client: ClientSettings, wanted: str | None) -> FederationSettings | None:
+def _find_settings(path: Path, client: ClientSettings, name_or_file: str | None) -> FederationSettings | None:
     """Return the settings to forecast. A file needs no agreement."""
-    if wanted is None:
+    if name_or_file is None:
         return None
-    if Path(wanted).is_file():
-        return read_federation(Path(wanted))
-    return find_agreed_settings(path, client, wanted)
+    if Path(name_or_file).is_file():
+        return read_federation(Path(name_or_file))
+    return find_agreed_settings(path, client, name_or_file)
 
 
-def _list_member_accounts(member: Member, planned: FederationSettings | None) -> list[dict[str, Any]]:
-    """Return the account of each ledger. That of the planned study's table comes first, with the forecast."""
+def _summarize_member_ledgers(member: Member, planned: FederationSettings | None) -> list[dict[str, Any]]:
+    """Return a summary of each ledger. That of the planned study's table comes first, and has the forecast."""
     client = member.client.settings
     grants = list_grants(member)
-    first = None
+    paying_ledger = None
     if planned:
-        first = ledger_for(select_table(client, planned), planned)
-    accounts: list[dict[str, Any]] = []
-    for dataset in sorted(grants, key=lambda name: name != first):
+        paying_ledger = ledger_for(select_table(client, planned), planned)
+    summaries: list[dict[str, Any]] = []
+    for dataset in sorted(grants, key=lambda name: name != paying_ledger):
         payer = client.model_copy(update={"dataset": dataset, "budget": grants[dataset]})
         tables = list_ledger_tables(client, dataset, grants[dataset])
-        account = _account(payer, member.state, None if accounts else planned, list_studies_without_dp(member, tables))
-        accounts.append(account | {"tables": list(tables)})
-    return accounts
+        without_dp = list_studies_without_dp(member, tables)
+        study_to_forecast = None if summaries else planned
+        summary = _summarize_ledger(payer, member.state, study_to_forecast, without_dp)
+        summaries.append(summary | {"tables": list(tables)})
+    return summaries
 
 
-def _account(
+def _summarize_ledger(
     settings: ClientSettings, state: Store, federation: FederationSettings | None, without_dp: list[str]
 ) -> dict[str, Any]:
     chain = Ledger(state, settings.dataset).chain()
@@ -122,55 +136,62 @@ def _account(
         raise SettingsError(settings.id, ["budget: expected a [budget] section, which sets δ"])
     charges = list(chain.charges.values())
     balance = read_balance(state, settings.dataset, budget, without_dp)
-    found: dict[str, Any] = {
+    summary: dict[str, Any] = {
         "client": settings.id,
         **balance.in_json,
         "charges": [charge.model_dump(mode="json") for charge in charges],
     }
     if federation is not None:
-        planned = federation
-        reserved = [charge for charge in chain.reserved_charges() if charge.settings_sha256 != planned.sha256]
-        found |= forecast(settings.id, planned, chain.genesis, [*charges, *reserved], budget.delta)
-    return found
+        reserved = [charge for charge in chain.reserved_charges() if charge.settings_sha256 != federation.sha256]
+        summary |= forecast(settings.id, federation, chain.genesis, [*charges, *reserved], budget.delta)
+    return summary
 
 
-def _account_table(found: dict[str, Any]) -> str:
-    unit = in_words(found["unit"], found["adjacency"], found["delta"])
-    rounds: dict[str, int] = {}
-    for charge in found["charges"]:
-        rounds[charge["federation"]] = rounds.get(charge["federation"], 0) + 1
-    lines = [f"data set {found['dataset']!r} of {found['client']} ({unit})"]
-    if set(found["tables"]) - {DEFAULT_TABLE}:
-        lines.append(f"  tables: {', '.join(found['tables'])}")
-    lines.append(f"  spent    ε = {found['epsilon_spent']:.4f} of {found['epsilon_budget']:g} granted")
-    lines += _if_masks_fail(found, "epsilon_spent")
-    lines += [f"           {count} round{'s' * (count > 1)} of {federation}" for federation, count in rounds.items()]
-    reserved = found["reserved_rounds"]
+def _describe_ledger(ledger: dict[str, Any]) -> str:
+    unit = in_words(ledger["unit"], ledger["adjacency"], ledger["delta"])
+    charged_rounds = Counter(charge["federation"] for charge in ledger["charges"])
+    lines = [f"data set {ledger['dataset']!r} of {ledger['client']} ({unit})"]
+    if set(ledger["tables"]) - {DEFAULT_TABLE}:
+        lines.append(f"  tables: {', '.join(ledger['tables'])}")
+    lines.append(f"  spent    ε = {ledger['epsilon_spent']:.4f} of {ledger['epsilon_budget']:g} granted")
+    lines += _if_masks_fail(ledger, "epsilon_spent")
+    lines += _describe_rounds(charged_rounds)
+
+    reserved = ledger["reserved_rounds"]
     if reserved:
-        lines.append(f"  reserved ε = {found['epsilon_with_reservations']:.4f}, including what is spent")
-        lines += [f"           {count} round{'s' * (count > 1)} of {study}" for study, count in reserved.items()]
-    after = found.get("epsilon_with_one_more_round")
-    if after is not None:
-        lines.append(f"  one more ε = {after:.4f}: {_verdict(after, found)}")
-        lines += _if_masks_fail(found, "epsilon_with_one_more_round")
-        left = found["rounds_left"]
-        if left > 1:
-            end = found["epsilon_with_all_rounds"]
-            lines.append(f"  all {left:<4} ε = {end:.4f}: {_verdict(end, found)}")
-            lines += _if_masks_fail(found, "epsilon_with_all_rounds")
-    lines += [f"  note     {caveat}" for caveat in found["caveats"]]
+        lines.append(f"  reserved ε = {ledger['epsilon_with_reservations']:.4f}, including what is spent")
+        lines += _describe_rounds(reserved)
+
+    next_epsilon = ledger.get("epsilon_with_one_more_round")
+    if next_epsilon is not None:
+        lines.append(f"  one more ε = {next_epsilon:.4f}: {_compare_with_budget(next_epsilon, ledger)}")
+        lines += _if_masks_fail(ledger, "epsilon_with_one_more_round")
+        rounds_left = ledger["rounds_left"]
+        if rounds_left > 1:
+            final_epsilon = ledger["epsilon_with_all_rounds"]
+            lines.append(
+                f"  all {rounds_left:<4} ε = {final_epsilon:.4f}: {_compare_with_budget(final_epsilon, ledger)}"
+            )
+            lines += _if_masks_fail(ledger, "epsilon_with_all_rounds")
+    lines += [f"  note     {caveat}" for caveat in ledger["caveats"]]
     return "\n".join(lines)
 
 
-def _if_masks_fail(found: dict[str, Any], figure: str) -> list[str]:
+def _describe_rounds(rounds_by_study: Mapping[str, int]) -> Iterator[str]:
+    for study, rounds in rounds_by_study.items():
+        noun = "rounds" if rounds > 1 else "round"
+        yield f"           {rounds} {noun} of {study}"
+
+
+def _if_masks_fail(ledger: dict[str, Any], figure: str) -> list[str]:
     """Return the line below an ε that rests on the noise of several clients."""
-    alone = found[f"{figure}_if_masks_fail"]
-    if alone is None:
+    fallback_epsilon = ledger[f"{figure}_if_masks_fail"]
+    if fallback_epsilon is None:
         return []
-    return [f"           ε = {alone:.4f} if secure aggregation fails"]
+    return [f"           ε = {fallback_epsilon:.4f} if secure aggregation fails"]
 
 
-def _verdict(after: float, found: dict[str, Any]) -> str:
-    if after <= found["epsilon_budget"]:
+def _compare_with_budget(epsilon: float, ledger: dict[str, Any]) -> str:
+    if epsilon <= ledger["epsilon_budget"]:
         return "within the budget"
     return "beyond the budget: the client would skip rounds"

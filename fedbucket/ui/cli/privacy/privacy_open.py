@@ -32,9 +32,9 @@ def command(client: Path, yes: bool = False, table: str | None = None) -> None:
         if settings.budget is None:
             raise SettingsError(str(client), ["budget: expected a [budget] section: unit, adjacency, epsilon, delta"])
         state = require_state(client, settings)
-        earlier = describe_other_unit_spending(state, settings.budget)
-        if earlier:
-            _confirm(earlier, yes)
+        other_spending = describe_other_unit_spending(state, settings.budget)
+        if other_spending:
+            _confirm(other_spending, yes)
         require_create_only(state, "", os.urandom(6).hex())
         Ledger(state, settings.dataset).open(settings.budget.unit, settings.budget.adjacency, os.urandom(32))
         click.echo(
@@ -42,13 +42,13 @@ def command(client: Path, yes: bool = False, table: str | None = None) -> None:
             f"{settings.budget.unit} ({settings.budget.adjacency}); the budget is ε = {settings.budget.epsilon:g} in "
             f"total (δ = {settings.budget.delta:g})"
         )
-        uncovered = describe_without_dp(list_without_dp(state, settings.dataset))
-        if uncovered:
-            click.echo(uncovered)
+        uncovered_studies = describe_without_dp(list_without_dp(state, settings.dataset))
+        if uncovered_studies:
+            click.echo(uncovered_studies)
 
 
-def _confirm(earlier: list[str], yes: bool) -> None:
-    click.echo("\n  ".join(["This private state has ledgers of another unit:", *earlier]))
+def _confirm(other_spending: list[str], yes: bool) -> None:
+    click.echo("\n  ".join(["This private state has ledgers of another unit:", *other_spending]))
     click.echo("The new ledger will not count that spending, although it may concern the same people.")
     if yes:
         return

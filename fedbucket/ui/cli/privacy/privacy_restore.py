@@ -29,7 +29,8 @@ def command(client: Path, yes: bool, approver: str | None) -> None:
             confirm(ask_to_restore(studies), "--yes", yes, is_interactive())
         else:
             is_relayed = any(membership.relayed for membership in member.client.settings.consortium)
-            click.echo("No missing charge was found" + ", as of the function's last sweep" * is_relayed + ".")
+            caveat = ", as of the function's last sweep" if is_relayed else ""
+            click.echo(f"No missing charge was found{caveat}.")
         for study in studies:
             restore_charges(member, study, name_approver(approver))
             click.echo(f"{study.federation}: {study.approved_rounds} rounds are charged")

@@ -29,7 +29,7 @@ def command(app: str, out: Path) -> None:
         task = flower_task(app, Path("pyproject.toml"))
         if out.exists():
             raise SettingsError(str(out), ["already exists and was not changed: name another file with --out"])
-        with out.open("x", encoding="utf-8") as file:  # never over a task that somebody has changed
+        with out.open("x", encoding="utf-8") as file:  # never overwrites a task that may have been edited
             file.write(task)
         click.echo(
             f'{out}\n\nnext: name it in each client.toml, with the node config of that client:\ntask = "../{out.name}"'

@@ -1,6 +1,5 @@
 """`fedbucket check`."""
 
-import json
 import shutil
 import sys
 from pathlib import Path
@@ -29,7 +28,7 @@ from fedbucket.protocol.settings import (
 )
 from fedbucket.protocol.settings.reading import read_toml
 from fedbucket.protocol.stores.urls import in_bucket
-from fedbucket.protocol.visible import is_visible, visible
+from fedbucket.protocol.visible import visible
 from fedbucket.reports.runs.folder import find_client_files
 from fedbucket.studies.check.agreed_settings import find_agreed_settings, find_task_file
 from fedbucket.studies.check.preflight import run_preflight
@@ -39,8 +38,10 @@ from fedbucket.tables.detect.file_section import format_declaration, place_headi
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source
 from fedbucket.ui.cli.naming import study_option
-from fedbucket.ui.cli.terminal import FILE, plain_errors
+from fedbucket.ui.cli.terminal import FILE, format_readable_json, plain_errors
 from fedbucket.wording import some
+
+_FIX_PASSES = 2  # correcting the encoding can reveal more columns to correct
 
 
 @click.command(name="check")
@@ -60,15 +61,15 @@ def command(client: Path, federation: str | None, as_json: bool, fix: bool = Fal
     """
     with plain_errors(), show_reading(sys.stderr):
         if not _is_federation(client):
-            found, lines = _check_client(client, federation, fix, table)
+            report, lines = _check_client(client, federation, fix, table)
         elif federation is None and table is None:
-            found, lines = _check_federation(client, fix)
+            report, lines = _check_federation(client, fix)
         else:
             raise click.UsageError(
                 f"{client} is a federation.toml: leave out --study and --table, or name a client.toml"
             )
-        click.echo(_as_json(found) if as_json else visible("\n".join(lines)))
-        if not found["fits"]:
+        click.echo(format_readable_json(report) if as_json else visible("\n".join(lines)))
+        if not report["fits"]:
             raise SystemExit(1)
 
 
@@ -90,95 +91,100 @@ def _check_federation(path: Path, fix: bool) -> tuple[dict[str, Any], list[str]]
     if not (path.resolve().parent / "clients").is_dir():
         advice = "expected the clients' files in clients/ beside it. To check your own: fedbucket check client.toml"
         raise SettingsError(str(path), [f"{advice} --study {path}"])
-    clients = []
+    reports = []
     lines = []
     for client, file in find_client_files(path, settings).items():
         try:
-            found, own_lines = _check_client(file, str(path.resolve()), fix)
+            report, client_lines = _check_client(file, str(path.resolve()), fix)
         except FedbucketError as error:
-            found = {"client": client, "federation": settings.name, "fits": False, "error": str(error)}
-            own_lines = [f"problem: {error}"]
-        clients.append(found)
-        lines += [f"{client}:", indent("\n".join(line for line in own_lines if line != NOT_NOISED), "  ")]
-    unfit = [found["client"] for found in clients if not found["fits"]]
+            report = {"client": client, "federation": settings.name, "fits": False, "error": str(error)}
+            client_lines = [f"problem: {error}"]
+        reports.append(report)
+        text = "\n".join(line for line in client_lines if line != NOT_NOISED)  # that line is printed once, below
+        lines += [f"{client}:", indent(text, "  ")]
+
+    unfit = [report["client"] for report in reports if not report["fits"]]
     verdict = f"every client is ready for {settings.name}"
     if unfit:
-        verdict = f"{len(unfit)} of {len(clients)} clients failed the check: {some(unfit)}"
-    return {"federation": settings.name, "fits": not unfit, "clients": clients}, [*lines, NOT_NOISED, verdict]
+        verdict = f"{len(unfit)} of {len(reports)} clients failed the check: {some(unfit)}"
+    return {"federation": settings.name, "fits": not unfit, "clients": reports}, [*lines, NOT_NOISED, verdict]
 
 
 def _check_client(
-    client: Path, federation: str | None, fix: bool, table: str | None = None
+    path: Path, federation: str | None, fix: bool, table: str | None = None
 ) -> tuple[dict[str, Any], list[str]]:
-    own = read_client(client)
-    settings = find_agreed_settings(client, own, federation)
+    client = read_client(path)
+    settings = find_agreed_settings(path, client, federation)
     _refuse_script_study(settings)
     if table:
-        own = select_named_table(own, table)
+        client = select_named_table(client, table)
     else:
-        own = select_table(own, settings)
-    with private_scratch(choose_download_scratch(own)) as cache:
+        client = select_table(client, settings)
+    with private_scratch(choose_download_scratch(client)) as cache:
         if settings.table is not None:
-            found, lines = _check_table(client, own, settings, cache, fix)
-            return found, [place_headings(line, own.table_name) for line in lines]
+            report, lines = _check_table(path, client, settings, cache, fix)
+            return report, [place_headings(line, client.table_name) for line in lines]
         if fix:
             raise SettingsError(settings.name, ["table: is missing: --fix only detects the format of a table"])
-        return _check_task(client, own, settings, cache)
+        return _check_task(path, client, settings, cache)
 
 
 def _check_table(
-    client: Path, own: ClientSettings, settings: FederationSettings, cache: Path, fix: bool
+    path: Path, client: ClientSettings, settings: FederationSettings, cache: Path, fix: bool
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the findings for JSON and for the terminal. The preflight runs once the table fits."""
     assert settings.table is not None, "only a table has a schema"
-    folder = client.resolve().parent
-    key = preview_holdout_key(settings, own)
-    source = client_source(folder, own, cache)
-    size = judge_size(source, settings, own)
+    folder = path.resolve().parent
+    key = preview_holdout_key(settings, client)
+    source = client_source(folder, client, cache)
+    size = judge_size(source, settings, client)
     is_private = settings.guarantee is not None
     fitness = assess(source, settings.table, is_private, holdout_key=key)
-    for _ in range(2 * fix):  # another encoding can reveal more columns
-        if fitness.proposed is not None:
-            _write_declaration(client, fitness.proposed, own.table_name)
-            fitness = assess(source := Source.of(source, fitness.proposed), settings.table, is_private, holdout_key=key)
-            own = read_client(client).with_table(own.table_name)
-    task = find_task_file(folder, own, settings)
+    for _ in range(_FIX_PASSES):
+        if not fix or fitness.proposed is None:
+            break
+        _write_declaration(path, fitness.proposed, client.table_name)
+        source = Source.of(source, fitness.proposed)
+        fitness = assess(source, settings.table, is_private, holdout_key=key)
+        client = read_client(path).with_table(client.table_name)
+
+    task = find_task_file(folder, client, settings)
     is_tried = fitness.checked.trained and not fitness.problems  # an unfit table is reported without the task
     if is_tried and task is not None and task_needs_torch(task):
         require_extra("client")
     site = None
     if is_tried or task is None:
-        site = open_site(settings, SiteAccess(own, folder, cache, holdout_key=key), task)
-    findings = check_table(fitness, own, settings, site, size)
+        site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task)
+    findings = check_table(fitness, client, settings, site, size)
     preflight = None
     if findings.fits:
-        preflight = run_preflight(own, folder, settings, task, cache)
-    fits = findings.fits and not (preflight and preflight.outcome == "refused")
-    found = findings.to_json() | {"fits": fits, "preflight": preflight and preflight.to_json()}
-    shown = own.data if in_bucket(own.data) else source
-    *lines, _ = describe_findings(findings, shown)
-    return found, [*lines, *(preflight.describe() if preflight else ()), describe_verdict(fits, shown, settings.name)]
+        preflight = run_preflight(client, folder, settings, task, cache)
+
+    is_refused = preflight is not None and preflight.outcome == "refused"
+    fits = findings.fits and not is_refused
+    report = findings.to_json() | {"fits": fits, "preflight": None}
+    location = client.data if in_bucket(client.data) else source
+    *lines, _ = describe_findings(findings, location)  # its last line is a verdict that ignores the preflight
+    if preflight is not None:
+        report["preflight"] = preflight.to_json()
+        lines += preflight.describe()
+    lines.append(describe_verdict(fits, location, settings.name))
+    return report, lines
 
 
 def _check_task(
-    client: Path, own: ClientSettings, settings: FederationSettings, cache: Path
+    path: Path, client: ClientSettings, settings: FederationSettings, cache: Path
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the findings on a task without a schema. The preflight is the only check, so it must run and pass."""
-    folder = client.resolve().parent
-    preflight = run_preflight(own, folder, settings, find_task_file(folder, own, settings), cache)
+    folder = path.resolve().parent
+    preflight = run_preflight(client, folder, settings, find_task_file(folder, client, settings), cache)
     if preflight is None:
         raise SettingsError(settings.name, ["table: is missing: there is no agreed schema to check against"])
     fits = preflight.outcome == "passed"
-    found = {"client": own.id, "federation": settings.name, "fits": fits, "preflight": preflight.to_json()}
-    verdict = f"{own.id} {'is' if fits else 'is not'} ready for {settings.name}; nothing was sent"
-    return found, [*preflight.describe(), verdict]
-
-
-def _as_json(found: dict[str, Any]) -> str:
-    text = json.dumps(found, indent=2, ensure_ascii=False)
-    if is_visible(text):
-        return text
-    return json.dumps(found, indent=2)
+    report = {"client": client.id, "federation": settings.name, "fits": fits, "preflight": preflight.to_json()}
+    state = "ready" if fits else "not ready"
+    verdict = f"{client.id} is {state} for {settings.name}; nothing was sent"
+    return report, [*preflight.describe(), verdict]
 
 
 def _write_declaration(client: Path, declared: FileFormat, table: str) -> None:
@@ -186,4 +192,5 @@ def _write_declaration(client: Path, declared: FileFormat, table: str) -> None:
     with replacing(client.resolve()) as draft:
         draft.write_bytes(text.encode())
         shutil.copymode(client, draft)
-    click.echo(visible(f"updated {client}:\n\n{place_headings(format_declaration(declared), table)}"), err=True)
+    section = place_headings(format_declaration(declared), table)
+    click.echo(visible(f"updated {client}:\n\n{section}"), err=True)

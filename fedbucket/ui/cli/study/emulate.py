@@ -1,6 +1,5 @@
 """`fedbucket emulate`."""
 
-import os
 import shlex
 from collections.abc import Iterator
 from contextlib import suppress
@@ -13,12 +12,14 @@ from fedbucket.learners.results.stored_notices import read_notices
 from fedbucket.local.emulators.azure_tools import require_azure_tools
 from fedbucket.local.emulators.run_folder import EmulatedRun, claim_folder
 from fedbucket.protocol.endings import ending
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.statement import SCRATCH_LEDGERS
+from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.content.study_notices import add_study_notices
 from fedbucket.reports.runs.folder import read_folder
 from fedbucket.studies.propose.trial_text import describe_privacy
 from fedbucket.ui.cli.brief import echo_lines, format_notices
-from fedbucket.ui.cli.output.results import results_in_words
+from fedbucket.ui.cli.output.results import relative_path, results_in_words
 from fedbucket.ui.cli.terminal import FILE, INIT, plain_errors
 
 if TYPE_CHECKING:
@@ -62,9 +63,11 @@ def command(
                 exposed = "models and updates, and any rows"
             else:
                 exposed = "sites' rows"
-            echo_lines([f"warning: Other users of this machine can read the {exposed} in its buckets."])
+            exposure = Notice("open-emulator", f"Other users of this machine can read the {exposed} in its buckets.")
+            echo_lines([exposure.line])
             if earlier is not None:
                 echo_lines([f"The earlier run is now in {_format_path(earlier)}"])
+
             local = LocalCloud(folder, cloud, run, init, lambda line: echo_lines([line]))
             with local.running():
                 echo_lines(_describe_start(local, run))
@@ -73,13 +76,10 @@ def command(
                 with suppress(KeyboardInterrupt):
                     echo_lines(_describe_end(local, run, summary))
                     if not until_finished:
-                        if folder.settings.is_external:
-                            when = ", once your scripts have the final model"
-                        else:
-                            when = ""
+                        when = ", once your scripts have the final model" if folder.settings.is_external else ""
                         click.echo(f"The run is saved. Press Ctrl-C to stop the emulator{when}.")
                         local.follow()
-        raise SystemExit(summary["exit_status"])
+        raise SystemExit(parse_run_summary(summary).exit_status)
 
 
 def _describe_start(local: "LocalCloud", run: EmulatedRun) -> Iterator[str]:
@@ -92,21 +92,25 @@ def _describe_start(local: "LocalCloud", run: EmulatedRun) -> Iterator[str]:
     yield from (f"  {line}" for line in run.environment_file.read_text(encoding="utf-8").splitlines())
     if settings.is_external:
         yield "Waiting for your scripts, one for each of these settings files:"
-        yield from (f"  {_format_path(run.client_files / f'{client}.toml')}" for client in settings.roster)
+        for client in settings.roster:
+            client_file = run.client_files / f"{client}.toml"
+            yield f"  {_format_path(client_file)}"
 
 
 def _describe_end(local: "LocalCloud", run: EmulatedRun, summary: dict[str, Any]) -> Iterator[str]:
     settings = local.federation.settings
     if settings.is_external:
-        yield f"{settings.name}: {ending(summary['rounds'], summary['finished']['reason'])}"
-        if summary["warning"]:
-            yield f"warning: {summary['warning']}"
+        fields = parse_run_summary(summary)
+        assert fields.finished is not None, "results are saved after the run has ended"
+        yield f"{settings.name}: {ending(fields.rounds or 0, str(fields.finished.reason))}"
+        if fields.warning:
+            yield Notice("abnormal-ending", fields.warning).line
         yield from format_notices(add_study_notices(settings, read_notices(summary)))
         if settings.guarantee is not None:
             yield SCRATCH_LEDGERS
         yield f"  Model    {_format_path(run.model)}"
-        if "best" in summary:
-            yield f"  Best     {_format_path(run.best_model)}, after round {summary['best']['round']}"
+        if fields.best is not None:
+            yield f"  Best     {_format_path(run.best_model)}, after round {fields.best.round}"
         yield f"  Report   {_format_path(run.report)}"
     else:
         yield results_in_words(run, summary)
@@ -114,4 +118,4 @@ def _describe_end(local: "LocalCloud", run: EmulatedRun, summary: dict[str, Any]
 
 
 def _format_path(path: Path) -> str:
-    return shlex.quote(os.path.relpath(path) if path.is_relative_to(Path.cwd()) else str(path))
+    return shlex.quote(str(relative_path(path)))

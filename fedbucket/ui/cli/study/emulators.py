@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.ui.cli.output.results import results_in_words
 from fedbucket.ui.cli.terminal import plain_errors
 
@@ -22,4 +23,4 @@ def run_on_emulators(
         show = None if as_json else sys.stderr
         folder, summary = run_emulated(federation, "azure" if parent == "azure" else "gcp", out, init, chaos, show)
         click.echo(json.dumps(summary, indent=2) if as_json else results_in_words(folder, summary))
-        raise SystemExit(summary["exit_status"])
+        raise SystemExit(parse_run_summary(summary).exit_status)

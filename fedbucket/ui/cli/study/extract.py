@@ -12,9 +12,11 @@ import click
 
 from fedbucket.client.data import find_query_digest
 from fedbucket.protocol.errors import FedbucketError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.stores.urls import in_bucket, split
 from fedbucket.protocol.visible import visible
 from fedbucket.tables.sql.query import read_query
+from fedbucket.ui.cli.brief import echo_notice
 from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 
 if TYPE_CHECKING:
@@ -23,7 +25,8 @@ if TYPE_CHECKING:
 _URL = "FEDBUCKET_DATABASE_URL"
 _PASSWORD = "FEDBUCKET_DATABASE_PASSWORD"
 _SUFFIX = ".parquet"
-_REDRAW_EVERY, _LOG_EVERY = 0.2, 10  # seconds between two reports of progress, on a terminal and elsewhere
+_REDRAW_EVERY = 0.2  # seconds between two reports of progress on a terminal
+_LOG_EVERY = 10  # and in a log
 _CLEAR = "\r\x1b[K"
 
 
@@ -49,25 +52,30 @@ def command(sql: Path, out: str | None) -> None:
         query = read_query(sql)
         target = _choose_target(sql, out)
         database = _ask_for_database()
-        earlier = find_query_digest(Path(), target)
+        earlier_digest = find_query_digest(Path(), target)
         if not database.has_read_only_transactions:
-            _warn("this database has no read-only transaction: use an account that may only read")
+            problem = "this database has no read-only transaction: use an account that may only read"
+            echo_notice(Notice("writable-database", problem))
         keyword = query.find_row_limit()
         if keyword:
-            _warn(f"{keyword} lets one person decide whether another is in the table, which ε does not cover")
+            problem = f"{keyword} lets one person decide whether another is in the table, which ε does not cover"
+            echo_notice(Notice("dependent-rows", problem))
+
         with _show_progress() as on_rows:
             extract = extract_table(database, query, target, on_rows)
         click.echo(visible(f"Wrote {target}: {extract.rows:,} × {len(extract.columns):,} (rows × columns)"))
         click.echo(f"Query digest: {query.sha256[:16]}")
+
         for warning in extract.warnings:
-            _warn(visible(warning))
+            echo_notice(Notice("data-doubt", warning))
         if not extract.rows:
-            _warn("the query returned no rows, so the table is empty")
-        if earlier not in (None, query.sha256):
-            _warn(
-                "the query has changed. Only studies that were approved on this query get anything from the table: "
+            echo_notice(Notice("no-usable-rows", "the query returned no rows, so the table is empty"))
+        if earlier_digest not in (None, query.sha256):
+            detail = (
+                "Only studies that were approved on this query get anything from the table: "
                 "`fedbucket studies client.toml` names the others"
             )
+            echo_notice(Notice("table-changed", "the query has changed", detail))
 
 
 def _choose_target(sql: Path, out: str | None) -> str:
@@ -102,15 +110,19 @@ def _ask_for_database() -> "Database":
 def _show_progress() -> Iterator[Callable[[int], None]]:
     """Yield a function that reports the rows so far: on one line of a terminal, or in a log every few seconds."""
     is_terminal = sys.stderr.isatty()
+    interval = _REDRAW_EVERY if is_terminal else _LOG_EVERY
     started = reported = time.monotonic()
 
     def show(text: str) -> None:
-        click.echo(_CLEAR + text if is_terminal else text, err=True, nl=not is_terminal, color=is_terminal)
+        if is_terminal:
+            click.echo(_CLEAR + text, err=True, nl=False, color=True)
+        else:
+            click.echo(text, err=True)
 
     def on_rows(rows: int) -> None:
         nonlocal reported
         now = time.monotonic()
-        if now - reported >= (_REDRAW_EVERY if is_terminal else _LOG_EVERY):
+        if now - reported >= interval:
             reported = now
             show(f"extracting: {rows:,} rows in {now - started:.0f} s")
 
@@ -121,7 +133,3 @@ def _show_progress() -> Iterator[Callable[[int], None]]:
     finally:
         if is_terminal:
             show("")
-
-
-def _warn(text: str) -> None:
-    click.echo(f"warning: {text}", err=True)

@@ -27,10 +27,21 @@ from fedbucket.ui.cli.study.new_weights import WEIGHT_OPTIONS, check_weight_opti
 from fedbucket.ui.cli.study.request_options import NAMED_MODELS, REQUEST_CLASSES, RequestOptions
 from fedbucket.ui.cli.terminal import TABLE, plain_errors
 
-_FLAGS = {field: f"--{field}" for field in ("model", "target", "person", "include", "noun", "sites", "task")}
-_FLAGS["columns"] = "--input"
-_FLAGS["site"] = "--site-column"
-_FLAGS |= {"is_private": "--no-privacy", "labels": "--label", "units": "--unit", "masked": "--secure-aggregation"}
+_FLAGS = {  # by the field of a request that each flag sets
+    "model": "--model",
+    "target": "--target",
+    "person": "--person",
+    "include": "--include",
+    "noun": "--noun",
+    "sites": "--sites",
+    "task": "--task",
+    "columns": "--input",
+    "site": "--site-column",
+    "is_private": "--no-privacy",
+    "labels": "--label",
+    "units": "--unit",
+    "masked": "--secure-aggregation",
+}
 _KINDS = RequestOptions(lambda request_class: request_class.options, _FLAGS)
 _DATA = [
     click.Option(
@@ -132,14 +143,18 @@ _SECTIONS = {
     "Your own training code, instead of --from": _WITHOUT_TABLES,
     "Your own script at each site": WEIGHT_OPTIONS,
 }
-_EXAMPLES = {"Try it on synthetic data": "fedbucket new trial"} | {
-    purpose: f"fedbucket new study --from a.csv b.csv {options}"
-    for request_class in REQUEST_CLASSES
-    for purpose, options in vars(request_class).get("examples", {}).items()
-}
 
 
-@click.command(name="new", cls=SectionedCommand, sections=_SECTIONS, examples=_EXAMPLES)
+def _list_examples() -> dict[str, str]:
+    examples = {"Try it on synthetic data": "fedbucket new trial"}
+    for request_class in REQUEST_CLASSES:
+        class_examples = vars(request_class).get("examples", {})  # without inherited ones
+        for purpose, options in class_examples.items():
+            examples[purpose] = f"fedbucket new study --from a.csv b.csv {options}"
+    return examples
+
+
+@click.command(name="new", cls=SectionedCommand, sections=_SECTIONS, examples=_list_examples())
 @click.argument("path", type=click.Path(path_type=Path), metavar="NAME")
 @click.argument("others", type=TABLE, nargs=-1, metavar="[TABLE]...")
 def command(
@@ -177,22 +192,24 @@ def command(
     if options.get("weights") is not None:
         create_from_weights(click.get_current_context())
         return
-    needs_tables = (
-        others or site_column or target or task or person or include or labels or units or noun or not choice.is_default
-    )
-    if first is None and (needs_tables or (cards and (epsilon or no_privacy))):
+
+    has_table_options = any([others, site_column, target, task, person, include, labels, units, noun])
+    has_privacy_for_cards = cards is not None and (epsilon or no_privacy)
+    needs_tables = has_table_options or has_privacy_for_cards or not choice.is_default
+    if first is None and needs_tables:
         raise click.UsageError("expected tables behind --from: fedbucket new NAME --from a.csv b.csv")
     _check_source_options(click.get_current_context().params)
+
     with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
         if first is not None:
             scope = Scope(
-                target,
-                person,
-                include,
-                not no_privacy,
-                _split("--label", labels),
-                _split("--unit", units),
-                noun,
+                target=target,
+                person=person,
+                include=include,
+                is_private=not no_privacy,
+                labels=_parse_column_texts("--label", labels),
+                units=_parse_column_texts("--unit", units),
+                noun=noun,
                 task=task,
             )
             tables = _choose_tables([first, *others], site_column, sites)
@@ -204,32 +221,32 @@ def command(
             prepared.trial.write()
             echo_lines(format_table_study(path / "federation.toml", request, prepared.trial, prepared))
         elif cards is not None:
-            written = deployed_federation(path, cards)
-            echo_lines([f"Created {written}", "next: review and edit it, then send it to the clients"])
+            settings_file = deployed_federation(path, cards)
+            echo_lines([f"Created {settings_file}", "next: review and edit it, then send it to the clients"])
         else:
-            chosen = TEMPLATES[template] if template else None
+            task_template = TEMPLATES[template] if template else None
             new_federation(
-                path, chosen, epsilon, mechanism, sites or DEFAULT_SITES, options.get("sampling_probability")
+                path, task_template, epsilon, mechanism, sites or DEFAULT_SITES, options.get("sampling_probability")
             )
-            echo_lines(format_task_study(path / "federation.toml", chosen))
+            echo_lines(format_task_study(path / "federation.toml", task_template))
 
 
-def _check_source_options(given: dict[str, Any]) -> None:
+def _check_source_options(options: dict[str, Any]) -> None:
     """Raise UsageError for an option that does not apply to tables, a template or cards, whichever were given."""
-    first = given["first"]
-    cards = given["cards"]
-    mechanism = given["mechanism"]
-    if sum(each is not None for each in (first, cards, given["template"])) > 1:
+    first = options["first"]
+    cards = options["cards"]
+    mechanism = options["mechanism"]
+    if sum(source is not None for source in (first, cards, options["template"])) > 1:
         raise click.UsageError("expected one of --from, --template and --deployed")
     if mechanism and (first is not None or cards is not None):
         raise click.UsageError("--mechanism applies to a task: leave out --from and --deployed")
-    if given["sites"] and cards is not None:
+    if options["sites"] and cards is not None:
         raise click.UsageError("the cards of --deployed name the sites: leave out --sites")
-    if given["masked"] is not None and first is None:
+    if options["masked"] is not None and first is None:
         raise click.UsageError("--secure-aggregation and --no-secure-aggregation need --from or --weights")
-    if given["sampling_probability"] is not None and (first is not None or given["epsilon"] is None):
+    if options["sampling_probability"] is not None and (first is not None or options["epsilon"] is None):
         raise click.UsageError("--sampling-probability needs --epsilon, and a task or --weights instead of --from")
-    if mechanism and given["epsilon"] is None:
+    if mechanism and options["epsilon"] is None:
         raise click.UsageError("--mechanism needs --epsilon")
 
 
@@ -241,11 +258,13 @@ def _choose_tables(files: list[Path | str], site_column: str | None, sites: int 
     return OneTable(files[0], site_column, sites)
 
 
-def _split(flag: str, pairs: tuple[str, ...]) -> dict[str, str]:
+def _parse_column_texts(flag: str, pairs: tuple[str, ...]) -> dict[str, str]:
     """Return the values of an option COLUMN=TEXT by column; raises UsageError."""
     texts: dict[str, str] = {}
     for pair in pairs:
-        column, _, text = (part.strip() for part in pair.partition("="))
+        column, _, text = pair.partition("=")
+        column = column.strip()
+        text = text.strip()
         if not column or not text:
             raise click.UsageError(f"{flag}: expected COLUMN=TEXT, got {pair!r}")
         if texts.setdefault(column, text) != text:

@@ -1,4 +1,4 @@
-"""What `new` prints: what it proposes, what it leaves out, warnings, and the next step."""
+"""The output of `fedbucket new`: the proposal, the columns left out, warnings, and the next step."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -35,8 +35,10 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
     headline, *notes = request.describe(settings)
     yield from format_summary(f"Created {settings.name}: {headline}", fields)
     yield from format_list("Left out:", list_left_out(proposal))
-    for line in filter(None, [*notes, prepared.precision]):
-        yield from wrap(line)
+    for note in notes:
+        yield from wrap(note)
+    if prepared.precision:
+        yield from wrap(prepared.precision)
     yield from format_notices(prepared.notices)
     if proposal.table.learned and settings.guarantee is not None:
         yield from wrap(

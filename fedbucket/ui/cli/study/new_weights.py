@@ -65,8 +65,8 @@ WEIGHT_OPTIONS = [
         help="Tensors that no gradient trains, such as 'encoder.*'. Batch statistics are detected. Repeatable.",
     ),
 ]
-_OWN = {option.name for option in WEIGHT_OPTIONS}
-_SHARED = {"path", "epsilon", "no_privacy", "sites", "masked", "sampling_probability"}
+_ONLY_WITH_WEIGHTS = {option.name for option in WEIGHT_OPTIONS}
+_ALWAYS_ALLOWED = {"path", "epsilon", "no_privacy", "sites", "masked", "sampling_probability"}
 
 
 def check_weight_options(context: click.Context) -> None:
@@ -75,9 +75,12 @@ def check_weight_options(context: click.Context) -> None:
     for parameter in context.command.params:
         name = parameter.name or ""
         is_given = context.get_parameter_source(name) == click.core.ParameterSource.COMMANDLINE
-        if is_given and context.params[name] != () and name not in _SHARED and (name in _OWN) != has_weights:
-            rule = "cannot be combined with" if has_weights else "needs"
-            raise click.UsageError(f"{parameter.get_error_hint(context)} {rule} --weights")
+        if not is_given or context.params[name] == () or name in _ALWAYS_ALLOWED:
+            continue
+        if has_weights and name not in _ONLY_WITH_WEIGHTS:
+            raise click.UsageError(f"{parameter.get_error_hint(context)} cannot be combined with --weights")
+        if not has_weights and name in _ONLY_WITH_WEIGHTS:
+            raise click.UsageError(f"{parameter.get_error_hint(context)} needs --weights")
 
 
 def create_from_weights(context: click.Context) -> None:
@@ -88,12 +91,12 @@ def create_from_weights(context: click.Context) -> None:
     unit = options["protect"] or "client"
     default_rounds = FULL_BATCH_ROUNDS if unit == "example" else DEFAULT_ROUNDS
     request = ExternalRequest(
-        options["weights"],
-        _parse_clients(options["clients"], options["sites"]),
-        options["epsilon"],
-        options["masked"],
-        options["rounds"] or default_rounds,
-        options["clip_norm"] or DEFAULT_CLIP_NORM,
+        weights=options["weights"],
+        examples=_parse_clients(options["clients"], options["sites"]),
+        epsilon=options["epsilon"],
+        masked=options["masked"],
+        rounds=options["rounds"] or default_rounds,
+        clip_norm=options["clip_norm"] or DEFAULT_CLIP_NORM,
         unit=unit,
         sampling_probability=options["sampling_probability"],
         quorum=options["quorum"],
@@ -101,7 +104,8 @@ def create_from_weights(context: click.Context) -> None:
         untrained=options["untrained"],
     )
     with plain_errors():
-        echo_lines(_describe(path, write_external_federation(path, request)))
+        settings = write_external_federation(path, request)
+        echo_lines(_describe(path, settings))
 
 
 def _check_privacy_options(options: dict[str, Any]) -> None:

@@ -15,8 +15,8 @@ from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.protocol.visible import visible
 
 REQUEST_CLASSES = list_request_classes()
-_SELECTED = {option.selects for each in REQUEST_CLASSES for option in (*each.options, *each.study_options)}
-NAMED_MODELS = [model for model in MODELS if model not in _SELECTED]
+_SELECTED_MODELS = {option.selects for kind in REQUEST_CLASSES for option in (*kind.options, *kind.study_options)}
+NAMED_MODELS = [model for model in MODELS if model not in _SELECTED_MODELS]
 """The values of `--model`: those that no option selects."""
 
 
@@ -26,8 +26,8 @@ class Choice:
 
     Attributes:
         model: the value of `--model`.
-        options: all that this kind has in the command.
-        given: the values of those that were given.
+        options: this kind's options in the command.
+        given: the value of each option that the user has given.
         flags: the command's own flag for each field of the scope.
     """
 
@@ -45,8 +45,10 @@ class Choice:
     @property
     def earlier_study(self) -> tuple[str, str] | None:
         """The study that an option derives the new one from, and the model that this option selects."""
-        named = [(value, str(option.selects)) for option, value in self.given.items() if option.names_study]
-        return named[0] if named else None
+        for option, value in self.given.items():
+            if option.names_study:
+                return value, str(option.selects)
+        return None
 
     def build_request(self, scope: Scope, find_model: FindModel) -> ModelRequest:
         """Return the request; raises UsageError if its options contradict each other."""
@@ -55,7 +57,7 @@ class Choice:
             request = self.request_class.from_options(self.model, values, find_model)
             request.check(scope)
         except RequestError as error:
-            raise click.UsageError(visible(self._word(error))) from error
+            raise click.UsageError(visible(self._describe_error(error))) from error
         return request
 
     @contextmanager
@@ -64,16 +66,19 @@ class Choice:
         try:
             yield
         except RequestError as error:
-            raise FedbucketError(self._word(error)) from error
+            raise FedbucketError(self._describe_error(error)) from error
 
-    def _word(self, error: RequestError) -> str:
+    def _describe_error(self, error: RequestError) -> str:
         usages = dict(self.flags)
         for option in self.options:
             if option.field is not None:
                 usages[option.field] = f"{option.name} {option.metavar or ''}".strip()
         related = [usages[field] for field in error.related if field in usages]
         subject = usages.get(error.field, error.field).partition(" ")[0]
-        return f"{subject}: {error.problem}" + (f" (see {', '.join(related)})" if related else "")
+        message = f"{subject}: {error.problem}"
+        if related:
+            message += f" (see {', '.join(related)})"
+        return message
 
 
 class RequestOptions:
@@ -85,53 +90,63 @@ class RequestOptions:
     """
 
     def __init__(self, select: Callable[[type[ModelRequest]], Sequence[Option]], flags: Mapping[str, str]) -> None:
-        self._options = {each: select(each) for each in REQUEST_CLASSES}
+        self._options = {request_class: select(request_class) for request_class in REQUEST_CLASSES}
         self._flags = flags
 
     @property
     def sections(self) -> dict[str, list[click.Option]]:
         """The options under each kind's heading."""
-        return {each.title: [*map(_make_option, options)] for each, options in self._options.items() if options}
+        sections = {}
+        for request_class, options in self._options.items():
+            if options:
+                sections[request_class.title] = [_make_option(option) for option in options]
+        return sections
 
     def choose(self, values: Mapping[str, Any], model: str | None = None) -> Choice:
         """Return the kind that the parsed values ask for; raises UsageError for an option that it does not have."""
-        offered = [option for options in self._options.values() for option in options]
-        flags = list(dict.fromkeys(option.name for option in offered if _is_given(option, values)))
-        chosen = self._find_class(flags, model)
-        given = {option: values[_parameter(option)] for option in self._options[chosen] if option.name in flags}
-        selecting = [option.name for option in given if option.selects]
-        if model is not None and selecting:
-            raise click.UsageError(f"expected either --model or {selecting[0]}: each chooses a kind of study")
-        foreign = self._list_foreign(chosen, flags)
-        if foreign and selecting:
-            raise click.UsageError(f"{foreign[0]} does not apply with {selecting[0]}")
-        if foreign:
-            raise click.UsageError(f"{foreign[0]} needs {_join_alternatives([*self._list_selectors(foreign[0])])}")
-        return Choice(chosen, model, self._options[chosen], given, self._flags)
+        all_options = [option for options in self._options.values() for option in options]
+        flags = list(dict.fromkeys(option.name for option in all_options if _is_given(option, values)))
+        kind = self._find_class(flags, model)
+        given_values = {option: values[_parameter(option)] for option in self._options[kind] if option.name in flags}
+
+        selectors = [option.name for option in given_values if option.selects]
+        if model is not None and selectors:
+            raise click.UsageError(f"expected either --model or {selectors[0]}: each chooses a kind of study")
+        foreign_flags = self._list_foreign(kind, flags)
+        if foreign_flags and selectors:
+            raise click.UsageError(f"{foreign_flags[0]} does not apply with {selectors[0]}")
+        if foreign_flags:
+            alternatives = _join_alternatives(list(self._list_selectors(foreign_flags[0])))
+            raise click.UsageError(f"{foreign_flags[0]} needs {alternatives}")
+        return Choice(kind, model, self._options[kind], given_values, self._flags)
 
     def _find_class(self, flags: Sequence[str], model: str | None) -> type[ModelRequest]:
         """Return the class that the flags select. Of several, it is the one that has most of the other flags too."""
-        selected = [
-            each
-            for each, options in self._options.items()
-            if any(option.selects and option.name in flags for option in options)
-        ]
-        return min(selected, key=lambda each: len(self._list_foreign(each, flags)), default=request_named(model))
+        candidates = []
+        for request_class, options in self._options.items():
+            if any(option.selects and option.name in flags for option in options):
+                candidates.append(request_class)
+        if not candidates:
+            return request_named(model)
+        return min(candidates, key=lambda candidate: len(self._list_foreign(candidate, flags)))
 
     def _list_foreign(self, request_class: type[ModelRequest], flags: Sequence[str]) -> list[str]:
-        own = {option.name for option in self._options[request_class]}
-        return [flag for flag in flags if flag not in own]
+        """Return the flags that are not options of this kind of study."""
+        accepted_flags = {option.name for option in self._options[request_class]}
+        return [flag for flag in flags if flag not in accepted_flags]
 
     def _list_selectors(self, flag: str) -> Iterator[str]:
         """Yield the ways to ask for the models that have this flag."""
-        for each, options in self._options.items():
+        for request_class, options in self._options.items():
             if any(option.name == flag for option in options):
-                yield from (f"--model {model}" for model in NAMED_MODELS if request_named(model) is each)
+                yield from (f"--model {model}" for model in NAMED_MODELS if request_named(model) is request_class)
                 yield from (option.name for option in options if option.selects)
 
 
 def _join_alternatives(flags: Sequence[str]) -> str:
-    return " or ".join(filter(None, [", ".join(flags[:-1]), flags[-1]]))
+    if len(flags) == 1:
+        return flags[0]
+    return f"{', '.join(flags[:-1])} or {flags[-1]}"
 
 
 def _parameter(option: Option) -> str:
@@ -140,7 +155,7 @@ def _parameter(option: Option) -> str:
 
 def _is_given(option: Option, values: Mapping[str, Any]) -> bool:
     value = values[_parameter(option)]
-    if option.type is bool and option.flag == option.name:
+    if option.type is bool and option.flag == option.name:  # a flag without a --no-… form
         return bool(value)
     return value not in (None, (), option.default)
 

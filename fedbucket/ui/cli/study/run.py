@@ -12,6 +12,7 @@ from fedbucket.extras import require_extra
 from fedbucket.protocol.privacy.statement import SCRATCH_LEDGERS
 from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.reports.content.compared import compare
+from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.runs.folder import RunFolder, read_folder
 from fedbucket.reports.runs.lookup import recorded
 from fedbucket.tables.formats.progress import show_reading
@@ -83,10 +84,14 @@ def command(
             raise click.UsageError("--emulators can be combined only with --out, --init, --chaos and --json")
         run_on_emulators(federation, emulators, out, init, chaos, as_json)
         return
-    with plain_errors(None, *([_CANNOT_RESUME] if simulate else [])), show_reading(None if as_json else sys.stderr):
-        changes = dict(parse_change(each) for each in changed) | ({"rounds": rounds} if rounds else {})
-        written = read_folder(federation, changes)
-        require_extra(written.kind.run_extra)
+
+    show = None if as_json else sys.stderr
+    error_handler = plain_errors(after=_CANNOT_RESUME) if simulate else plain_errors()
+    with error_handler, show_reading(show):
+        changes = dict(parse_change(change) for change in changed)
+        if rounds:
+            changes["rounds"] = rounds
+        require_extra(read_folder(federation, changes).kind.run_extra)
         from fedbucket.local.progress import log_beside_the_line  # lazy: keeps --help fast
         from fedbucket.local.run import run_federation
 
@@ -95,40 +100,62 @@ def command(
         if changes:
             click.echo(_TUNING, err=True)
         log_beside_the_line()
-        show = None if as_json else sys.stderr
-        runs = []
+
         start = partial(
             run_federation,
             federation,
+            init=init,
+            chaos=chaos,
+            show=show,
+            baselines=not no_baselines,
+            simulate=simulate,
             own_process="torch" not in sys.modules,
             charge_ledgers=charge_ledgers,
             announce=None if seeds else partial(_print_results, as_json=as_json, verbose=verbose),
         )
-        for each in [changes | {"train.seed": seed} for seed in range(seeds)] if seeds else [changes]:
-            place = out / f"seed-{each['train.seed']}" if out and seeds else out
-            runs.append(start(place, init, chaos, show, not no_baselines, simulate, each))
+        folders = []
+        exit_status = 0
+        for run_out, run_changes in _plan_runs(out, changes, seeds):
+            folder, summary = start(out=run_out, changes=run_changes)
+            folders.append(folder)
+            exit_status = max(exit_status, parse_run_summary(summary).exit_status or 0)
         if seeds:
-            click.echo(_seeds_result([run for run, _ in runs], read_federation(federation, changes), as_json))
-        raise SystemExit(max(summary["exit_status"] for _, summary in runs))
+            click.echo(_compare_seeds(folders, read_federation(federation, changes), as_json))
+        raise SystemExit(exit_status)
+
+
+def _plan_runs(
+    out: Path | None, changes: dict[str, Any], seeds: int | None
+) -> list[tuple[Path | None, dict[str, Any]]]:
+    """Return the output folder and the changed settings of each run."""
+    if not seeds:
+        return [(out, changes)]
+    runs = []
+    for seed in range(seeds):
+        seed_out = out / f"seed-{seed}" if out else None
+        runs.append((seed_out, changes | {"train.seed": seed}))
+    return runs
 
 
 def _print_results(folder: RunFolder, summary: dict[str, Any], as_json: bool, verbose: bool) -> None:
     click.echo(json.dumps(summary, indent=2) if as_json else results_in_words(folder, summary, verbose))
 
 
-def _seeds_result(runs: list[RunFolder], settings: FederationSettings, as_json: bool) -> str:
-    """Return the comparison of the seeds' runs, and what they cost together."""
+def _compare_seeds(runs: list[RunFolder], settings: FederationSettings, as_json: bool) -> str:
+    """Return the comparison of the seeds' runs, and their combined privacy cost."""
     from fedbucket.local.run import composed_guarantee
 
-    found = compare({f"seed {seed}": recorded(str(run.path)) for seed, run in enumerate(runs)})
-    composed = composed_guarantee(settings, len(runs))
+    comparison = compare({f"seed {seed}": recorded(str(run.path)) for seed, run in enumerate(runs)})
+    guarantee = composed_guarantee(settings, len(runs))
+    cost = None
+    if guarantee:
+        epsilon, statement = guarantee
+        cost = {"epsilon": epsilon, "statement": statement, "ledgers": "scratch"}
     if as_json:
-        together = None
-        if composed:
-            together = {"epsilon": composed[0], "statement": composed[1], "ledgers": "scratch"}
-        return json.dumps(found.in_json | {"composed": together}, indent=2)
-    if composed:
-        cost = [f"all {len(runs)} runs together: {composed[1]}", SCRATCH_LEDGERS]
-    else:
-        cost = []
-    return "\n".join([in_words(found), *cost, *(f"results: {run.path}" for run in runs)])
+        return json.dumps(comparison.in_json | {"composed": cost}, indent=2)
+
+    lines = [in_words(comparison)]
+    if cost:
+        lines += [f"all {len(runs)} runs together: {cost['statement']}", SCRATCH_LEDGERS]
+    lines += [f"results: {run.path}" for run in runs]
+    return "\n".join(lines)

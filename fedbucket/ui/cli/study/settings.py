@@ -10,6 +10,9 @@ from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, promise
 from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 
+_FINGERPRINT_DIGITS = 30
+_GROUP_DIGITS = 5
+
 
 @click.command(name="settings")
 @click.argument("federation", type=FILE)
@@ -24,19 +27,27 @@ def command(federation: Path, fingerprints: bool) -> None:
     aggregation is on.
     """
     with plain_errors():
-        found = read_federation(federation)
+        settings = read_federation(federation)
         if fingerprints:
-            click.echo("\n".join(_fingerprints(found)))
+            click.echo("\n".join(_fingerprints(settings)))
             return
-        click.echo(found.to_bytes(), nl=False)
-        if epsilon_if_masks_fail(found) is not None:
-            click.echo(f"privacy: {promise(found)}", err=True)
-        click.echo(found.sha256, err=True)
+        click.echo(settings.to_bytes(), nl=False)
+        if epsilon_if_masks_fail(settings) is not None:
+            click.echo(f"privacy: {promise(settings)}", err=True)
+        click.echo(settings.sha256, err=True)
 
 
 def _fingerprints(settings: FederationSettings) -> Iterator[str]:
     """Yield a line for the settings, and one for each client's key: 30 digits, to be read out on the telephone."""
-    for name, text in [("settings", settings.sha256), *((entry.id, entry.key) for entry in settings.client)]:
-        if text is not None:
-            digits = f"{int(sha256(f'{name} {text}'.encode()), 16) % 10**30:030}"
-            yield f"{name:<20} " + " ".join(digits[start : start + 5] for start in range(0, 30, 5))
+    yield _format_fingerprint("settings", settings.sha256)
+    for entry in settings.client:
+        if entry.key is not None:
+            yield _format_fingerprint(entry.id, entry.key)
+
+
+def _format_fingerprint(name: str, text: str) -> str:
+    digest = sha256(f"{name} {text}".encode())
+    number = int(digest, 16) % 10**_FINGERPRINT_DIGITS
+    digits = str(number).zfill(_FINGERPRINT_DIGITS)
+    groups = [digits[start : start + _GROUP_DIGITS] for start in range(0, len(digits), _GROUP_DIGITS)]
+    return f"{name:<20} " + " ".join(groups)

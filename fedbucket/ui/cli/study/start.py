@@ -13,6 +13,7 @@ from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import FedbucketError, RequestError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_toml
 from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.task_files import read_task_files
@@ -25,7 +26,7 @@ from fedbucket.studies.propose.derivation import read_final_model
 from fedbucket.studies.propose.preparation import FromDraft, FromSettings, FromStudy, PreparedStudy, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
 from fedbucket.tables.formats.progress import show_reading
-from fedbucket.ui.cli.brief import echo_lines, format_list, wrap
+from fedbucket.ui.cli.brief import echo_lines, format_list, format_notices
 from fedbucket.ui.cli.changes import parse_change
 from fedbucket.ui.cli.sections import SectionedCommand
 from fedbucket.ui.cli.study.request_options import RequestOptions
@@ -127,7 +128,7 @@ def command(
     choice = _KINDS.choose(options)
     if event_rate is not None and math.isnan(event_rate):
         raise click.UsageError("--event-rate: expected a share between 0 and 1")
-    if sum(each is not None for each in (federation, earlier, choice.earlier_study)) != 1:
+    if sum(source is not None for source in (federation, earlier, choice.earlier_study)) != 1:
         raise click.UsageError("expected either FEDERATION or --from STUDY, or --validate STUDY")
     if earlier is not None and name is None:
         raise click.UsageError("--from needs --name for the new study")
@@ -136,35 +137,44 @@ def command(
         name = name or f"{earlier.rpartition('.')[2]}-{model}"
         purpose = purpose or choice.request_class.suggest_purpose(earlier)
     request = StudyRequest(
-        name, purpose, {}, without, including, masked, table=label, event_rate=event_rate, task=task, init=init
+        name=name,
+        purpose=purpose,
+        without=without,
+        including=including,
+        masked=masked,
+        table=label,
+        event_rate=event_rate,
+        task=task,
+        init=init,
     )
+
     with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
         draft = read_toml(federation) if federation else {}
-        if purpose is None and consortium is None and earlier is None and "study" not in draft:
-            is_chosen = not choice.is_default or masked is not None or label is not None
-            if name or changed or without or including or allow_weaker or is_chosen:
+        is_stand_alone = purpose is None and consortium is None and earlier is None and "study" not in draft
+        if is_stand_alone:
+            chooses_study = not choice.is_default or masked is not None or label is not None
+            if chooses_study or any([name, changed, without, including, allow_weaker]):
                 raise click.UsageError("these options apply only to a consortium's study: add --purpose")
             assert federation is not None, "checked above"
             members = None
             prepared = _prepare(FromSettings(federation), request)
         else:
             store = open_store(parent)
-            members = find_consortium(
-                store, consortium or keys.consortium_of(earlier or name or str(draft.get("name")))
-            )
-            find_model = partial(read_final_model, store, members)
-            if choice.is_default:
-                analysis = None
-            else:
-                analysis = choice.build_request(Scope(), find_model)
+            full_name = earlier or name or str(draft.get("name"))
+            members = find_consortium(store, consortium or keys.consortium_of(full_name))
+            if not choice.is_default:
+                find_model = partial(read_final_model, store, members)
+                request = replace(request, analysis=choice.build_request(Scope(), find_model))
+            request = replace(request, changes=dict(parse_change(change) for change in changed))
             if earlier is None:
-                basis = FromDraft(store, members, draft, federation)
+                prepared = _prepare(FromDraft(store, members, draft, federation), request)
             else:
-                basis = FromStudy(store, members, earlier)
-            prepared = _prepare(basis, replace(request, analysis=analysis, changes=dict(map(parse_change, changed))))
+                prepared = _prepare(FromStudy(store, members, earlier), request)
+
         _show_choices(prepared)
         prepared.check_protection(allow_weaker)
         _publish(parent, prepared, yes, verbose)
+
         files = None
         if members and task and task not in BUILT_IN.values():
             files = read_task_files(task)
@@ -177,35 +187,45 @@ def _prepare(basis: FromSettings | FromDraft | FromStudy, request: StudyRequest)
     except RequestError as error:
         if error.field != "task":
             raise
-        raise click.UsageError(_NO_MODEL if "init" in error.related else f"--task: {error.problem}") from error
+        if "init" in error.related:
+            raise click.UsageError(_NO_MODEL) from error
+        raise click.UsageError(f"--task: {error.problem}") from error
 
 
 def _show_choices(prepared: PreparedStudy) -> None:
-    """Print what was chosen for the coordinator, and what differs from the earlier study."""
-    echo_lines(line for note in prepared.notes for line in wrap(f"note: {note}"))
-    derived = prepared.derivation
-    if derived is not None:
-        echo_lines(format_list(f"Changes from {derived.earlier.name}:", [*map(str, derived.changes)] or ["none"]))
+    """Print the settings that were chosen automatically, and the changes from the earlier study."""
+    echo_lines(format_notices(Notice("proposed-setting", note) for note in prepared.notes))
+    derivation = prepared.derivation
+    if derivation is not None:
+        changes = [str(change) for change in derivation.changes]
+        echo_lines(format_list(f"Changes from {derivation.earlier.name}:", changes or ["none"]))
 
 
 def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> None:
     """Show what becomes public, and publish it. A person who is asked first sees the summary before the question."""
     settings = prepared.settings
     model = prepared.model
-    unable = list(prepared.unable)
+    old_members = list(prepared.unable)
     echo_lines(format_disclosures(settings, proposing.list_facts_to_confirm(settings)))
     if verbose:
         echo_lines(format_details(settings, model))
-    verb, done = ("start", "Started") if settings.study is None else ("propose", "Proposed")
-    asks = not yes and bool(unable or (is_interactive() and prepared.needs_confirmation))
-    if asks:
+
+    has_question = bool(old_members) or (is_interactive() and prepared.needs_confirmation)
+    must_ask = has_question and not yes
+    if must_ask:
+        verb = "start" if settings.study is None else "propose"
         echo_lines(["", *format_proposal(f"About to {verb}", prepared)])
-        question = ask_to_propose(unable) if unable else "Publish this?"
+        question = ask_to_propose(old_members) if old_members else "Publish this?"
         if not is_interactive():
             raise FedbucketError(f"nothing was published. {question} Confirm with --yes")
         click.confirm(question, abort=True)
+
     store = open_store(parent)
     published = proposing.publish(store, settings, model)
     if verbose:
         echo_lines(f"{store.url}/{key}" for key in published)
-    echo_lines(["", f"{done} {settings.name}"] if asks else ["", *format_proposal(done, prepared)])
+    action = "Started" if settings.study is None else "Proposed"
+    if must_ask:  # the summary has been printed already
+        echo_lines(["", f"{action} {settings.name}"])
+    else:
+        echo_lines(["", *format_proposal(action, prepared)])

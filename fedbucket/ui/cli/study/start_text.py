@@ -1,4 +1,4 @@
-"""What `start` prints. Warnings and what a person must confirm always print; `--verbose` adds the details."""
+"""The output of `fedbucket start`. Warnings and facts to confirm are always printed; `--verbose` adds details."""
 
 import textwrap
 from collections.abc import Iterator, Sequence
@@ -41,10 +41,9 @@ def format_disclosures(settings: FederationSettings, facts: Sequence[str]) -> It
 
 
 def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
-    """Yield the rounds or the expected noise, what an absence does, and why each exception to ε is one."""
-    yield from format_list(
-        "Not covered by ε, in detail:", [": ".join(each) for each in privacy_statement(settings).outside]
-    )
+    """Yield the reason for each exception to ε, the expected noise, the effect of an absence, and the duration."""
+    exceptions = [f"{subject}: {reason}" for subject, reason in privacy_statement(settings).outside]
+    yield from format_list("Not covered by ε, in detail:", exceptions)
     noise = starting.describe_noise_level(settings, model)
     if noise:
         yield from wrap(noise)
@@ -54,7 +53,8 @@ def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
 
 def describe_duration(settings: FederationSettings) -> str:
     """Return a rough duration. The parent knows neither the clients' computing time nor which of them use jobs."""
-    minutes = count(ceil(_count_steps(settings) * LONGEST_PAUSE / 60), "minute")
+    seconds = _count_steps(settings) * LONGEST_PAUSE
+    minutes = count(ceil(seconds / 60), "minute")
     return f"about {minutes} plus computing time; scheduled jobs can add {LONG_WAIT // 60} minutes"
 
 
@@ -67,7 +67,8 @@ def _explain_duration(settings: FederationSettings) -> str:
 
 
 def _count_steps(settings: FederationSettings) -> int:
-    return settings.total_rounds * (2 if settings.secure_aggregation else 1)
+    steps_per_round = 2 if settings.secure_aggregation else 1  # the upload, and the unmasking
+    return settings.total_rounds * steps_per_round
 
 
 def list_requirement_warnings(task: Path | None) -> list[Notice]:
@@ -101,7 +102,7 @@ def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
 
 
 def format_digests(settings: FederationSettings, members: Members | None, task: TaskFiles | None) -> Iterator[str]:
-    """Yield what the other parties pin or compare."""
+    """Yield the digests that the other parties pin or compare."""
     if members is None or settings.study is None:
         yield "Each client pins this in its client.toml:"
         yield f'settings_sha256 = "{settings.sha256}"'
@@ -131,4 +132,6 @@ def _describe_quorum(settings: FederationSettings) -> str:
     else:
         needed = settings.needed_to_start
         verb = "approve"
-    return f"{'all' if needed == len(settings.client) else needed} must {verb}"
+    if needed == len(settings.client):
+        return f"all must {verb}"
+    return f"{needed} must {verb}"

@@ -56,45 +56,61 @@ def command(
     Agreed values are kept. A federation without privacy gets an exact table, with standard deviations. With --parent,
     prints what a study of `start --statistics` has released, and charges nothing.
     """
-    if (federation is None) == (parent is None) or (study and not parent):
-        raise click.UsageError("expected either FEDERATION, or --parent URL with an optional --study")
-    if parent and (means or by or per_site or only_counts):
-        raise click.UsageError(
-            "a finished study cannot be regrouped: propose one with `start --statistics --by COLUMN`"
-        )
-    if only_counts and (means or by):
-        raise click.UsageError("--counts takes neither --means nor --by")
-    if only_forecast and (parent or only_counts or as_json):
-        raise click.UsageError("--forecast takes none of --parent, --counts and --json")
-    if only_counts and click.get_current_context().get_parameter_source("epsilon") is ParameterSource.DEFAULT:
+    context = click.get_current_context()
+    _check_options(context.params)
+    if only_counts and context.get_parameter_source("epsilon") is ParameterSource.DEFAULT:
         epsilon = COUNTS_EPSILON
-    baseline = Baseline(by=by or None) if means or by else None
+    baseline = None
+    if means or by:
+        baseline = Baseline(by=by or None)
+
     with plain_errors("tables"):
         from fedbucket.local.statistics import describe, describe_published, forecast
         from fedbucket.reports.runs.lookup import parent_bucket
 
         if federation is not None and not only_counts:
             expected = forecast(federation, epsilon, baseline, per_site)
-            lines = [*(wrap(expected.precision) if expected.precision else ()), *format_notices(expected.notices)]
+            lines = wrap(expected.precision or "")
+            lines += format_notices(expected.notices)
             if only_forecast:
                 echo_lines(lines or ["Without differential privacy, the figures are exact."])
                 return
-            for line in () if as_json else lines:
-                click.echo(line, err=True)
+            if lines and not as_json:
+                click.echo("\n".join(lines), err=True)
+
         if federation is not None:
             show = None if as_json else sys.stderr
-            found = describe(federation, epsilon, out, show, baseline, per_site=per_site, only_counts=only_counts)
-            source = [str(relative_path(found.folder or Path()))]
+            description = describe(federation, epsilon, out, show, baseline, per_site=per_site, only_counts=only_counts)
+            source = [str(relative_path(description.folder or Path()))]
         else:
             store, name = parent_bucket(str(parent), study)
-            found = describe_published(store, name, out or Path("runs") / name)
-            source = ["--parent", str(parent), "--study", name, "--out", str(found.page.parent)]
+            description = describe_published(store, name, out or Path("runs") / name)
+            source = ["--parent", str(parent), "--study", name, "--out", str(description.page.parent)]
         if as_json:
-            click.echo(json.dumps(found.content, indent=2, ensure_ascii=False))
+            click.echo(json.dumps(description.content, indent=2, ensure_ascii=False))
             return
-        echo_lines([*describe_result(found.recorded.result), "", *_describe_changes(found.content, federation)])
-        echo_lines([*describe_privacy(found.recorded, verbose=True), f"Report   {relative_path(found.page)}"])
+        echo_lines([*describe_result(description.recorded.result), ""])
+        echo_lines(_describe_changes(description.content, federation))
+        echo_lines(describe_privacy(description.recorded, verbose=True))
+        echo_lines([f"Report   {relative_path(description.page)}"])
         echo_lines(format_command("next: ", ["fedbucket", "export", *source, "--to", "docx"]))
+
+
+def _check_options(options: Mapping[str, Any]) -> None:
+    parent = options["parent"]
+    only_counts = options["only_counts"]
+    asks_for_means = options["means"] or options["by"]
+    has_one_source = (options["federation"] is None) != (parent is None)
+    if not has_one_source or (options["study"] and not parent):
+        raise click.UsageError("expected either FEDERATION, or --parent URL with an optional --study")
+    if parent and (asks_for_means or options["per_site"] or only_counts):
+        raise click.UsageError(
+            "a finished study cannot be regrouped: propose one with `start --statistics --by COLUMN`"
+        )
+    if only_counts and asks_for_means:
+        raise click.UsageError("--counts takes neither --means nor --by")
+    if options["only_forecast"] and (parent or only_counts or options["as_json"]):
+        raise click.UsageError("--forecast takes none of --parent, --counts and --json")
 
 
 def _describe_changes(content: Mapping[str, Any], federation: Path | None) -> Iterator[str]:
