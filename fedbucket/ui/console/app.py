@@ -35,26 +35,29 @@ def create_app(source: str, guard: Guard) -> Flask:
     """Return the console of a member's client.toml, or of the parent bucket at a URL.
 
     Example:
-        app = create_app("client.toml", guard := Guard(secrets.token_urlsafe))
+        guard = Guard(secrets.token_urlsafe)
+        app = create_app("client.toml", guard)
         app.test_client().get(f"/?secret={guard.secret}", follow_redirects=True)
     """
     party = Party(source)
     app = Flask(__name__, static_folder=None)
     app.config.update(PARTY=party, MAX_CONTENT_LENGTH=REQUEST_LIMIT, MAX_FORM_MEMORY_SIZE=REQUEST_LIMIT)
+
     loader = ChoiceLoader([PackageLoader("fedbucket.ui.console"), PackageLoader("fedbucket.reports.render")])
     app.jinja_options = {"loader": loader, "undefined": StrictUndefined, "trim_blocks": True}
     app.jinja_env.globals.update(csrf_token=guard.csrf_token, is_member=party.is_member, home=f"{guard.prefix}/")
     app.jinja_env.filters.update(name_controls=name_controls, day=format_day, sentence=sentence, full_stop=full_stop)
-    app.jinja_env.globals.update({each.__name__: each for each in _FORMATS})
+    app.jinja_env.globals.update({function.__name__: function for function in _FORMATS})
     app.jinja_env.globals.update(name_controls=name_controls)
+
     guard.protect(app)
     app.before_request(check_study_name)
-    of_members = [member.pages, scoring.pages, personalization.pages]
+    blueprints = [assets, study.pages, comparison.pages]
     if party.is_member:
-        own = of_members
+        blueprints += [member.pages, scoring.pages, personalization.pages]
     else:
-        own = [coordinator.pages, new_study.pages]
-    for pages in (assets, study.pages, comparison.pages, *own):
+        blueprints += [coordinator.pages, new_study.pages]
+    for pages in blueprints:
         app.register_blueprint(pages, url_prefix=guard.prefix)
     app.register_error_handler(HTTPException, _explain_refusal)
     for error in (FedbucketError, OSError, ValueError):
@@ -65,12 +68,15 @@ def create_app(source: str, guard: Guard) -> Flask:
 @assets.get("/<any('console.css', 'live.js', 'score.js'):file>")
 def send(file: str) -> Response:
     """Return the style sheet or a script."""
-    return Response(render_template(file), mimetype="text/css" if file.endswith(".css") else "text/javascript")
+    mimetype = "text/css" if file.endswith(".css") else "text/javascript"
+    return Response(render_template(file), mimetype=mimetype)
 
 
 def _explain_refusal(error: HTTPException) -> tuple[str, int]:
     status = error.code or 500
-    return render_notice(_TITLES.get(status, error.name), _EXPLANATIONS.get(status, error.description or "")), status
+    title = _TITLES.get(status, error.name)
+    explanation = _EXPLANATIONS.get(status, error.description or "")
+    return render_notice(title, explanation), status
 
 
 def _explain_error(error: Exception) -> tuple[str, int]:

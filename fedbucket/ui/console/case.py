@@ -1,6 +1,6 @@
-"""One case's prediction for a reader: a risk beside the average, what drives it, and how far to trust it.
+"""Present one case's prediction: its risk beside the average, each input's effect, and the model's accuracy.
 
-It is never a class, which would hide a threshold: a risk of 44 % at a prevalence of 5 % is not "negative".
+It never shows a class, which would hide a threshold: a risk of 44 % at a prevalence of 5 % is not "negative".
 """
 
 import math
@@ -22,11 +22,13 @@ from fedbucket.learners.results.rounding import (
     format_significant,
 )
 from fedbucket.learners.results.study import Answer
-from fedbucket.wording import SPACE
+from fedbucket.wording import SPACE, sentence
+
+_LARGEST_EXPONENT = 700.0  # math.exp overflows above 709
 
 
 class Risk(NamedTuple):
-    """The probability of one outcome, for the case and on average; the latter is None if it is not known."""
+    """The probability of one outcome for the case (`own`), and on average if that is known."""
 
     outcome: str
     own: float
@@ -37,6 +39,7 @@ class Driver(NamedTuple):
     """One term of an additive prediction.
 
     Attributes:
+        inputs: the label and the value of each of its columns.
         figures: its effect as text, once or for each class.
         bar: its first effect over the largest of all terms, from −1 to 1.
     """
@@ -48,7 +51,7 @@ class Driver(NamedTuple):
 
 @dataclass(frozen=True)
 class CaseResult:
-    """What the page of one case shows.
+    """The content of one case's page.
 
     Attributes:
         risks: one for two classes or a horizon, one per class for more, and none for a value or a hazard ratio.
@@ -66,7 +69,8 @@ def present_case(
 ) -> CaseResult:
     """Return the result for a row of `TableModel.score_block`, whose typed cells are in `case`."""
     if any(map(math.isnan, outputs)):
-        return CaseResult(Answer("This case has ", "no prediction", ": a value must be above 0."), (), None, ())
+        answer = Answer("This case has ", "no prediction", ": a value must be above 0.")
+        return CaseResult(answer, risks=(), explanation=None, drivers=())
     risks = tuple(_list_risks(model, names, outputs))
     drivers = tuple(_list_drivers(explanation, names, case)) if explanation else ()
     if risks:
@@ -77,7 +81,7 @@ def present_case(
 
 
 def describe_outcome(model: TableModel, names: Names) -> str:
-    """Return what a model predicts, such as "readmitted = yes"."""
+    """Return the model's outcome, such as "readmitted = yes"."""
     level = model.outcome_class
     if level is None:
         return names.phrase(model.table.target)
@@ -85,23 +89,23 @@ def describe_outcome(model: TableModel, names: Names) -> str:
 
 
 def describe_trust(model: TableModel, names: Names, result: CaseResult | None) -> dict[str, list[str]]:
-    """Return what the model's own evaluation says, by heading."""
+    """Return the paragraphs on the model's held-out evaluation, by heading."""
     evaluation = model.evaluation
     if not isinstance(evaluation, Evaluation) or evaluation.withheld:
         return {"Tested on": ["No held-out rows, so its accuracy is not known. A validation study measures it."]}
     sections = {}
     if result is not None and len(result.risks) == 1:
         sections["Calibration"] = [_describe_calibration(evaluation, result.risks[0].own)]
+    caveats = [INCLUDES_SITE] if model.sites else []
     if "auc" in evaluation.metrics:
         auc = format_ratio(evaluation.metrics["auc"], CI)
-        sections["Discrimination"] = [f"AUC {auc}, where 0.5 is guessing and 1 is perfect."]
+        sections["Discrimination"] = [f"AUC {auc}, where 0.5 is guessing and 1 is perfect.", *caveats]
     if "r2" in evaluation.metrics:
-        sections["Explained"] = [f"r² {format_ratio(evaluation.metrics['r2'], CI)}, where 1 is perfect."]
-    for heading in sections.keys() & {"Discrimination", "Explained"} if model.sites else ():
-        sections[heading].append(INCLUDES_SITE)
+        r2 = format_ratio(evaluation.metrics["r2"], CI)
+        sections["Explained"] = [f"r² {r2}, where 1 is perfect.", *caveats]
     if evaluation.row_count is not None:
         rows = describe_count(evaluation.row_count, f"held-out {names.nouns}")
-        sections["Tested on"] = [f"{rows[0].upper()}{rows[1:]} of the sites that fitted it."]
+        sections["Tested on"] = [f"{sentence(rows)} of the sites that fitted it."]
     return sections
 
 
@@ -109,22 +113,22 @@ def _list_risks(model: TableModel, names: Names, outputs: list[float]) -> Iterat
     averages = model.averages or (None,) * len(outputs)
     if model.prediction_name == "risk":
         yield Risk(describe_outcome(model, names), outputs[0], averages[0])
-    for level, own, average in zip(model.classes, outputs, averages, strict=False):
+    for level, probability, average in zip(model.classes, outputs, averages, strict=False):
         if model.outcome_class in (None, level):
-            yield Risk(names.condition(model.table.target, level), own, average)
+            yield Risk(names.condition(model.table.target, level), probability, average)
 
 
 def _state_risk(risks: tuple[Risk, ...]) -> Answer:
-    risk = max(risks, key=lambda each: each.own)
+    risk = max(risks, key=lambda candidate: candidate.own)
     if len(risks) == 1:
-        what = "estimated risk is"
+        subject = "estimated risk is"
     else:
-        what = f"highest probability, that of {risk.outcome}, is"
+        subject = f"highest probability, that of {risk.outcome}, is"
     if risk.average is None:
         comparison = "."
     else:
         comparison = f", against an average of {format_percent(risk.average)}."
-    return Answer(f"This case’s {what} ", format_percent(risk.own), comparison)
+    return Answer(f"This case’s {subject} ", format_percent(risk.own), comparison)
 
 
 def _state_value(model: TableModel, names: Names, value: float) -> Answer:
@@ -141,12 +145,18 @@ def _state_value(model: TableModel, names: Names, value: float) -> Answer:
 
 
 def _list_drivers(explanation: Explanation, names: Names, case: Mapping[str, str]) -> Iterator[Driver]:
-    terms = sorted(explanation.terms.items(), key=lambda term: -max(map(abs, term[1])))
-    largest = max((abs(effects[0]) for _, effects in terms), default=0.0)
-    for columns, effects in terms:
+    """Yield the terms of a prediction, with the strongest effect first."""
+    terms = explanation.terms
+    strengths = {columns: max(map(abs, effects)) for columns, effects in terms.items()}
+    largest = max((abs(effects[0]) for effects in terms.values()), default=0.0)
+    for columns in sorted(terms, key=lambda columns: -strengths[columns]):
+        effects = terms[columns]
         inputs = tuple((names.label(name), _format_cell(names, name, case[name])) for name in columns)
+        if not inputs:  # the site's effect has no column
+            inputs = (("Site", "ours"),)
         figures = tuple(_format_effect(effect, explanation) for effect in effects)
-        yield Driver(inputs or (("Site", "ours"),), figures, effects[0] / largest if largest else 0.0)
+        bar = effects[0] / largest if largest else 0.0
+        yield Driver(inputs, figures, bar)
 
 
 def _format_cell(names: Names, column: str, cell: str) -> str:
@@ -160,22 +170,24 @@ def _format_cell(names: Names, column: str, cell: str) -> str:
 
 def _format_effect(effect: float, explanation: Explanation) -> str:
     if explanation.scale == "value":
-        return ("+" if effect > 0 else "") + format_significant(effect)
-    factor = math.exp(min(effect, 700.0))
+        sign = "+" if effect > 0 else ""
+        return sign + format_significant(effect)
+    factor = math.exp(min(effect, _LARGEST_EXPONENT))
     if 0.1 <= factor < 100:
         return f"×{SPACE}{factor:.2f}"
     return f"×{SPACE}{format_significant(factor, 2)}"
 
 
 def _describe_calibration(evaluation: Evaluation, risk: float) -> str:
-    group = next((each for each in evaluation.calibration if _holds(each, risk)), None)
-    if group is None:
-        return "Too few held-out rows had such a risk to check it."
-    observed = format_share(group.observed_share, CI)
-    return f"In this case’s risk group, the model expected {format_percent(group.predicted)}, and {observed} had it."
+    for group in evaluation.calibration:
+        if _contains_risk(group, risk):
+            expected = format_percent(group.predicted)
+            observed = format_share(group.observed_share, CI)
+            return f"In this case’s risk group, the model expected {expected}, and {observed} had it."
+    return "Too few held-out rows had such a risk to check it."
 
 
-def _holds(group: CalibrationBin, risk: float) -> bool:
+def _contains_risk(group: CalibrationBin, risk: float) -> bool:
     low = group.predicted_from
     high = group.predicted_below
     return low is not None and high is not None and low <= risk <= high

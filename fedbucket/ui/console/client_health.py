@@ -15,16 +15,16 @@ from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.ui.console.pages import Party
 from fedbucket.wording import SPACE, duration, series
 
-_SCHEDULED = 3600  # seconds within which an ended client counts as one that cron starts
+_RECENT_POLL = 3600  # seconds; a stopped client that has polled more recently may be one that cron starts
 
 
 @dataclass(frozen=True)
 class ClientState:
-    """What the console says about the client.
+    """The client's state, as the console shows it.
 
     Attributes:
         problems: each with its subject, its error and the next attempt.
-        can_retry: whether a running client would heed a request.
+        can_retry: whether the client is running and has a failure to retry.
     """
 
     headline: Line
@@ -33,28 +33,35 @@ class ClientState:
 
 
 def open_health(party: Party) -> HealthFolder:
-    """Return the folder through which a member's client and its console speak."""
+    """Return the folder through which a member's client and its console communicate."""
     return HealthFolder.of_client(party.client_file, os.environ)
 
 
 def describe_client(party: Party, member: Member | None, studies: Sequence[StudyDetails]) -> ClientState:
-    """Return the state of the client on this machine, or else what private state shows of a deployed one."""
+    """Return the state of the client on this machine. That of a remote client is inferred from private state."""
     folder = open_health(party)
     health = folder.read()
     is_running = folder.is_running()
-    memberships = member.client.settings.consortium if member else ()
-    if not is_running and member is not None and any(is_deployed(member, each.name) for each in memberships):
-        return _describe_elsewhere(Line("Our client runs in the cloud."), member, studies)
+    if member is not None and not is_running:
+        memberships = member.client.settings.consortium
+        if any(is_deployed(member, membership.name) for membership in memberships):
+            return _describe_remote_client(Line("Our client runs in the cloud."), member, studies)
     if health is None:
         advice = " Unless it runs elsewhere, start `fedbucket client run`."
-        return _describe_elsewhere(Line("Our client has not run here.", advice, tone="warn"), member, studies)
+        return _describe_remote_client(Line("Our client has not run here.", advice, tone="warn"), member, studies)
+
     now = time.time()
     is_requested = folder.is_retry_requested()
-    subjects = defaultdict(list)  # one broken table fails every study alike
-    for each in health.problems:
-        subjects[each.message, _describe_attempt(each, health, now, is_running, is_requested)].append(each.subject)
-    problems = tuple(Line(f"{series(named)}: ", message, (attempt,)) for (message, attempt), named in subjects.items())
-    return ClientState(_describe_process(health, is_running, now), problems, is_running and bool(problems))
+    subjects_by_failure = defaultdict(list)  # a broken table fails every study with the same message
+    for problem in health.problems:
+        attempt = _describe_attempt(problem, health, now, is_running=is_running, is_requested=is_requested)
+        subjects_by_failure[problem.message, attempt].append(problem.subject)
+    problems = []
+    for (message, attempt), subjects in subjects_by_failure.items():
+        problems.append(Line(f"{series(subjects)}: ", message, (attempt,)))
+
+    headline = _describe_process(health, is_running, now)
+    return ClientState(headline, tuple(problems), can_retry=is_running and bool(problems))
 
 
 def _describe_process(health: Health, is_running: bool, now: float) -> Line:
@@ -66,7 +73,7 @@ def _describe_process(health: Health, is_running: bool, now: float) -> Line:
         return Line("Our client is running, but has failed.", poll, tone="warn")
     if is_running:
         return Line("Our client is running.", poll, tone="good")
-    is_recent = health.polled_at is not None and now - health.polled_at < _SCHEDULED
+    is_recent = health.polled_at is not None and now - health.polled_at < _RECENT_POLL
     schedule = "Unless it runs on a schedule, start" if is_recent else "Start"
     return Line("Our client is not running.", f"{poll} {schedule} `fedbucket client run`.", tone="warn")
 
@@ -84,7 +91,7 @@ def _describe_attempt(problem: Problem, health: Health, now: float, is_running: 
     return f"Next attempt in {_format_span(wait)}, or at once when the table changes."
 
 
-def _describe_elsewhere(headline: Line, member: Member | None, studies: Sequence[StudyDetails]) -> ClientState:
+def _describe_remote_client(headline: Line, member: Member | None, studies: Sequence[StudyDetails]) -> ClientState:
     if member is None:
         return ClientState(headline)
     attempt = f"It tries again {duration(member.client.time_limit)} after each failure."
@@ -93,15 +100,21 @@ def _describe_elsewhere(headline: Line, member: Member | None, studies: Sequence
         for name, round_ in _list_open_rounds(studies)
         if has_failed(member.state, name, round_)
     )
-    return ClientState(headline._replace(tone="warn") if problems else headline, problems)
+    if problems:
+        headline = headline._replace(tone="warn")
+    return ClientState(headline, problems)
 
 
 def _list_open_rounds(studies: Sequence[StudyDetails]) -> list[tuple[str, int]]:
-    """Return each running study's open round, unless it is answered. Copies show only the last answered one."""
+    """Return the name and the unanswered round of each running study."""
     rounds = []
-    for status in (each.status for each in studies if each.study.state == "running" and each.status is not None):
-        if status.copied:
-            rounds.append((status.federation, status.round + bool(status.answers)))
+    for details in studies:
+        status = details.status
+        if details.study.state != "running" or status is None:
+            continue
+        if status.copied:  # a relayed member's copy ends at the last round that it has answered
+            open_round = status.round + 1 if status.answers else status.round
+            rounds.append((status.federation, open_round))
         elif any(answer.state in {"waiting", "late"} for answer in status.answers):
             rounds.append((status.federation, status.round))
     return rounds

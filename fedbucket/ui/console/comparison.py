@@ -19,11 +19,7 @@ def show() -> str | tuple[str, int]:
     """Ask which studies to compare, or show their answers, main tables and differing settings."""
     names = list(dict.fromkeys(request.args.getlist("study")))
     if not 2 <= len(names) <= _MOST_STUDIES:
-        rows = [row for row in list_rows(list_own_studies(current_party())) if row.details.has_results]
-        error = None
-        if "chosen" in request.args:
-            error = f"Tick from two to {_MOST_STUDIES} studies."
-        return render("choose_studies.html", rows=rows, ticked=names, error=error), 422 if error else 200
+        return _render_choice(names)
     studies = {name: read_recorded(require_study_name(name)) for name in names}
     return render(
         "comparison.html",
@@ -31,3 +27,14 @@ def show() -> str | tuple[str, int]:
         settings=compared.settings_table(compared.compare(studies)),
         Forest=Forest,
     )
+
+
+def _render_choice(ticked_names: list[str]) -> tuple[str, int]:
+    studies = list_own_studies(current_party())
+    rows = [row for row in list_rows(studies) if row.details.has_results]
+    error = None
+    status = 200
+    if "chosen" in request.args:  # the form was submitted
+        error = f"Tick from two to {_MOST_STUDIES} studies."
+        status = 422
+    return render("choose_studies.html", rows=rows, ticked=ticked_names, error=error), status

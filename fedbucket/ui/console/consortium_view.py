@@ -1,4 +1,4 @@
-"""A consortium as its coordinator sees it: its members, what it has spent, and the next thing to do."""
+"""A consortium as its coordinator sees it: its members, its privacy spending, and the next step."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -23,7 +23,7 @@ _AWAITED = {"decision": "decision", "heartbeat": "heartbeat", "update": "update"
 
 @dataclass(frozen=True)
 class MemberRow:
-    """What the parent bucket shows of a member. It never holds the reason for a failure."""
+    """A member's state, as far as the parent bucket shows it. The bucket never holds the reason for a failure."""
 
     id: str
     presence: Presence
@@ -43,11 +43,11 @@ class MemberRow:
 
 @dataclass(frozen=True)
 class NextStep:
-    """What the coordinator should do now.
+    """The coordinator's next action.
 
     Attributes:
-        command: what to type, if the console cannot do it.
-        study: the study that it is about.
+        command: the command line to run, if the console cannot perform the action.
+        study: the name of the study concerned.
     """
 
     title: str
@@ -69,43 +69,46 @@ class ConsortiumView:
 def view_consortium(store: Store, members: Members, studies: Sequence[StudyDetails]) -> ConsortiumView:
     """Return the overview of a consortium, given all studies of its bucket."""
     name = members.consortium
-    own = [each for each in studies if keys.consortium_of(each.study.federation) == name]
-    now = next(store.list(keys.Members.prefix(consortium=name))).now
+    studies = [details for details in studies if keys.consortium_of(details.study.federation) == name]
+    member_list = next(store.list(keys.Members.prefix(consortium=name)))
+    now = member_list.now  # the bucket's clock
     offers = read_offers(store, members)
-    rows = [
-        MemberRow(
-            member.id,
-            read_presence(store, name, member.id, now),
-            _list_tables(member, offers),
-            _list_awaited(member.id, own),
-        )
-        for member in members.members
-    ]
-    next_step = _choose_next_step(store.url, members, read_presence(store, name, None, now), own)
-    return ConsortiumView(members, rows, sum_spending(own), next_step)
+
+    rows = []
+    for member in members.members:
+        presence = read_presence(store, name, member.id, now)
+        rows.append(MemberRow(member.id, presence, _list_tables(member, offers), _list_awaited(member.id, studies)))
+
+    parent_presence = read_presence(store, name, None, now)
+    next_step = _choose_next_step(store.url, members, parent_presence, studies)
+    return ConsortiumView(members, rows, sum_spending(studies), next_step)
 
 
 def _list_tables(member: MemberEntry, offers: Sequence[Offer]) -> list[str]:
     size = f"{member.examples:,}" if member.examples else "no size"
-    return [f"default table ({size})", *(offer.in_words for offer in offers if offer.client == member.id)]
+    offered_tables = [offer.in_words for offer in offers if offer.client == member.id]
+    return [f"default table ({size})", *offered_tables]
 
 
 def _list_awaited(client: str, studies: Sequence[StudyDetails]) -> list[str]:
-    blockings = [each.status.blocking for each in studies if each.status and each.status.blocking]
+    blockings = [details.status.blocking for details in studies if details.status and details.status.blocking]
     awaited = Counter(_AWAITED[blocking.awaited] for blocking in blockings if client in blocking.clients)
-    return [count(number, what) for what, number in awaited.items()]
+    return [count(number, noun) for noun, number in awaited.items()]
 
 
 def _choose_next_step(url: str, members: Members, parent: Presence, studies: Sequence[StudyDetails]) -> NextStep:
     if not members.members:
         reason = "Send each organisation the invitation. It runs `fedbucket join`, and sends back its card."
         return NextStep("admit the members", reason, f"fedbucket admit CARD… --parent {url}")
-    statuses = [each.status for each in studies if each.status is not None and not each.status.finished]
+
+    statuses = [details.status for details in studies if details.status is not None and not details.status.finished]
     is_overdue = any((status.parent_due or 0) >= OVERDUE for status in statuses)
-    if is_overdue or parent.is_silent or (parent.last_seen is None and not studies):
+    has_never_run = parent.last_seen is None and not studies
+    if is_overdue or parent.is_silent or has_never_run:
         reason = "No study advances without it. If it is deployed as cloud functions, check those."
         return NextStep("run the parent", reason, f"fedbucket parent run --parent {url}")
-    for status in sorted(statuses, key=lambda status: status.waiting):
+
+    for status in sorted(statuses, key=lambda status: status.waiting):  # running studies before proposed ones
         blocking = status.blocking
         if blocking is None or not (status.waiting or is_held_up(status)):
             continue
@@ -115,9 +118,10 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
             action = "to look at their console"
         reason = f"The study has waited for {format_wait(blocking.since)}."
         return NextStep(f"ask {some(blocking.clients)} {action}", reason, study=status.federation)
+
     if statuses:
         return NextStep("wait for the result", "A study is running.", study=statuses[0].federation)
     if not studies:
         return NextStep("propose a first study", "A count of the eligible rows costs least.")
-    newest = max(studies, key=lambda each: each.proposed_at or 0.0).study.federation
+    newest = max(studies, key=lambda details: details.proposed_at or 0.0).study.federation
     return NextStep("read the newest result, or propose a study", "No study is open.", study=newest)

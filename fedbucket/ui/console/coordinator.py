@@ -39,18 +39,17 @@ def stop(name: str) -> str:
     party = current_party()
     store = party.open_study(name)
     with party.changing:
-        ended = describe_ending(store, name)
-        if ended is not None:
-            raise ConsentRefused(f"{name} has already ended: {ended}")
+        ending = describe_ending(store, name)
+        if ending is not None:
+            raise ConsentRefused(f"{name} has already ended: {ending}")
         if request.method != "POST":
             return render("stop.html", name=name, question=ask_to_stop(name))
-        denied = stop_federation(store, name, party.source)
+        access_error = stop_federation(store, name, party.source)
     outcome = describe_ending(store, name) or "The final model follows at the aggregator's next sweep."
-    if denied:
-        problems = [f"The final model could not be committed from here: {denied}"]
-    else:
-        problems = []
-    return render_notice(f"Stop of {name} requested", "Clients start no new release.", outcome, *problems, name=name)
+    paragraphs = ["Clients start no new release.", outcome]
+    if access_error:
+        paragraphs.append(f"The final model could not be committed from here: {access_error}")
+    return render_notice(f"Stop of {name} requested", *paragraphs, name=name)
 
 
 @pages.route("/studies/<name>/derive", methods=["GET", "POST"])
@@ -77,7 +76,8 @@ def propose(name: str) -> str:
     """Publish the derived study that was shown."""
     store, members = _open_consortium(name)
     with current_party().changing:
-        return proposals.publish_shown(store, prepare_study(FromStudy(store, members, name), _read_request(members)))
+        prepared = prepare_study(FromStudy(store, members, name), _read_request(members))
+        return proposals.publish_shown(store, prepared)
 
 
 def _open_consortium(name: str) -> tuple[Store, Members]:
@@ -91,8 +91,8 @@ def _open_consortium(name: str) -> tuple[Store, Members]:
 def _read_request(members: Members) -> StudyRequest:
     if not read_field("new_name"):
         raise RequestError("name", "is missing")
-    typed = [f"{path}={read_field(path)}" for path in ("privacy.epsilon", "rounds") if read_field(path)]
-    changes = proposals.read_other_settings([*typed, *read_field("settings").splitlines()])
+    field_settings = [f"{path}={read_field(path)}" for path in ("privacy.epsilon", "rounds") if read_field(path)]
+    changes = proposals.read_other_settings([*field_settings, *read_field("settings").splitlines()])
     _refuse_overridden_fields(changes)
     included = proposals.read_included()
     without = [client for client in members.signing_keys if client not in included]
@@ -101,8 +101,10 @@ def _read_request(members: Members) -> StudyRequest:
 
 def _refuse_overridden_fields(changes: dict[str, Any]) -> None:
     """Raise RequestError if a setting, or a table of settings, gives a field another value than the typed one."""
-    given = by_path({path: value for path, value in changes.items() if path != "client"})  # it may be malformed
+    values = by_path({path: value for path, value in changes.items() if path != "client"})  # a roster may be malformed
     for field, path in _FIELDS.items():
-        typed = read_field(field)
-        if typed and path in given and given[path] not in (typed, parse_value(typed)):
-            raise RequestError("other_settings", f"{path} is given twice, as {typed} and as {given[path]}")
+        text = read_field(field)
+        if not text or path not in values:
+            continue
+        if values[path] not in (text, parse_value(text)):
+            raise RequestError("other_settings", f"{path} is given twice, as {text} and as {values[path]}")

@@ -1,4 +1,4 @@
-"""What the form of a new study offers, and the values with which it starts."""
+"""The choices and the initial values of the form for a new study. Its fields refer to columns by position."""
 
 import csv
 import io
@@ -40,8 +40,10 @@ CONDITIONS = {
     "<=": "is at most",
     "<": "is below",
 }
-SCORE, COLUMN = "a score", "a column"
-"""The values of the field `validated` that name no study."""
+# The values of the field `validated` that name no study.
+SCORE = "a score"
+COLUMN = "a column"
+
 AS_DRAFTED = "draft"
 """The kind of an uploaded analysis that the fields cannot express."""
 _SIGNS = {"at_least": ">=", "above": ">", "at_most": "<=", "below": "<"}
@@ -59,7 +61,8 @@ def find_drafted_kind(source: Source) -> str | None:
         has_group_apart = bool(inputs) and group is not None and group not in schema.features
         if has_column_twice or has_group_apart or schema.family not in (None, "binomial"):
             return AS_DRAFTED
-    kinds = {kind.model: name for name, kind in KINDS.items() if name != "validation"} | {"trees": "prediction"}
+    kinds = {kind.model: name for name, kind in KINDS.items() if name != "validation"}
+    kinds["trees"] = "prediction"
     return kinds.get(schema.model, AS_DRAFTED)
 
 
@@ -73,44 +76,47 @@ def list_kinds(source: Source) -> dict[str, Kind]:
 def fill_defaults(source: Source) -> MultiDict[str, str]:
     """Return the fields of a form that starts from the source's own outcome, inputs and criteria."""
     schema = source.schema
-    places = {name: str(place) for place, name in enumerate(schema.columns)}
+    positions = {name: str(position) for position, name in enumerate(schema.columns)}
     form = MultiDict({"kind": "count", "privacy": "suggested", "table": source.table_label, "site_effects": AUTO})
-    form["target"] = places[schema.target]
+    form["target"] = positions[schema.target]
     if len(schema.classes) == 2:
-        form["event"] = f"{places[schema.target]}:{schema.classes.index(schema.positive_class)}"
+        level_index = schema.classes.index(schema.positive_class)
+        form["event"] = f"{positions[schema.target]}:{level_index}"
     if schema.survival is not None:
-        form["time"] = places[schema.survival.time]
+        form["time"] = positions[schema.survival.time]
         form["grid"] = ", ".join(f"{time:g}" for time in schema.survival.grid)
-    form.setlist("described", list(places.values()))
-    form.setlist("inputs", [places[name] for name in schema.features])
+    form.setlist("described", list(positions.values()))
+    form.setlist("inputs", [positions[name] for name in schema.features])
     for name, criterion in schema.include.items():
         for sign, value in split_criterion(criterion):
-            form.update({"column": places[name], "condition": sign, "value": value})
-    _fill_words(form, schema)
+            form.update({"column": positions[name], "condition": sign, "value": value})
+
+    _fill_labels(form, schema)
     if schema.model == DEFAULT_MODEL and (source.is_whole_study or source.earlier is not None):
         form.update({f"no_{name}": "yes" for name in ADDITIONS if not getattr(schema, name)})
     if source.earlier is None and schema.is_regression:
-        _fill_terms(form, schema, places)
+        _fill_terms(form, schema, positions)
     if source.is_whole_study:
-        _fill_choices(form, source, places)
+        _fill_drafted_analysis(form, source, positions)
     return form
 
 
-def _fill_words(form: MultiDict[str, str], schema: Table) -> None:
+def _fill_labels(form: MultiDict[str, str], schema: Table) -> None:
     form["noun"] = schema.noun or ""
-    for place, column in enumerate(schema.columns.values()):
+    for position, column in enumerate(schema.columns.values()):
         for setting, text in column.model_dump(include={"label", "unit"}).items():
-            form[f"{setting}-{place}"] = text
+            form[f"{setting}-{position}"] = text
         if isinstance(column, Category) and column.reference in column.levels:
-            form[f"reference-{place}"] = str(column.levels.index(column.reference))
+            form[f"reference-{position}"] = str(column.levels.index(column.reference))
 
 
-def _fill_terms(form: MultiDict[str, str], schema: Table, places: Mapping[str, str]) -> None:
+def _fill_terms(form: MultiDict[str, str], schema: Table, positions: Mapping[str, str]) -> None:
     def locate(term: str) -> str:
-        return places[source_column(term, schema.columns)]
+        return positions[source_column(term, schema.columns)]
 
     section = schema.regression
-    form.setlist("logged", [locate(term) for term in section.inputs or () if term not in places])
+    logarithms = [term for term in section.inputs or () if term not in positions]
+    form.setlist("logged", [locate(term) for term in logarithms])
     for first, second in section.interactions:
         form.update({"first": locate(first), "second": locate(second)})
     if section.main_input:
@@ -122,17 +128,17 @@ def _fill_terms(form: MultiDict[str, str], schema: Table, places: Mapping[str, s
     if schema.survival is not None and schema.survival.horizon:
         form["horizon"] = f"{schema.survival.horizon:g}"
     if schema.survival is not None and schema.survival.group:
-        form["by"] = places[schema.survival.group]
+        form["by"] = positions[schema.survival.group]
 
 
-def _fill_choices(form: MultiDict[str, str], source: Source, places: Mapping[str, str]) -> None:
+def _fill_drafted_analysis(form: MultiDict[str, str], source: Source, positions: Mapping[str, str]) -> None:
     schema = source.schema
     form["kind"] = find_drafted_kind(source) or form["kind"]
     form["purpose"] = source.draft.get("study", {}).get("purpose", "")
     if form["kind"] == "prediction":
         form["method"] = schema.model
     if form["kind"] == "baseline" and schema.baseline is not None and schema.baseline.by:
-        form["by"] = places[schema.baseline.by]
+        form["by"] = positions[schema.baseline.by]
     if schema.per_site:
         form["per_site"] = "yes"
     if source.draft["privacy"]["mechanism"] == "none":
@@ -149,12 +155,12 @@ def suggest_epsilon(source: Source, kind: str) -> float:
 
 def list_events(schema: Table) -> dict[str, tuple[str, str]]:
     """Return the column and the level of each possible event, by its value in the form."""
-    return {
-        f"{place}:{index}": (name, level)
-        for place, (name, column) in enumerate(schema.columns.items())
-        if isinstance(column, Category) and len(column.levels) == 2
-        for index, level in reversed(list(enumerate(column.levels)))
-    }
+    events = {}
+    for position, (name, column) in enumerate(schema.columns.items()):
+        if isinstance(column, Category) and len(column.levels) == 2:
+            for index in (1, 0):  # the second level is the usual event
+                events[f"{position}:{index}"] = (name, column.levels[index])
+    return events
 
 
 def split_criterion(criterion: Criterion) -> list[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""Who may use the console: the link's secret, the cookie, Host, Origin and the CSRF token."""
+"""The console's access control: the link's secret, the cookie, Host, Origin and the CSRF token."""
 
 import hmac
 from collections.abc import Callable
@@ -47,7 +47,8 @@ class Guard:
 
     def issue_single_use_secret(self) -> str:
         """Return a secret for a browser's command line, which other users of the machine can read."""
-        self._single_use.append(secret := self._make_token(32))
+        secret = self._make_token(32)
+        self._single_use.append(secret)
         return secret
 
     def protect(self, app: Flask) -> None:
@@ -64,8 +65,12 @@ class Guard:
         if not _is_equal(request.cookies.get(COOKIE, ""), self._session):
             abort(403, _USE_LINK)
         g.is_admitted = True
+
         is_read = request.method in {"GET", "HEAD"}
-        if request.headers.get("Origin", origins[0] if is_read else None) not in origins:
+        origin = request.headers.get("Origin")
+        if is_read and origin is None:
+            return None  # browsers send no Origin when they follow a link
+        if origin not in origins:
             abort(403, "The request came from another site. Nothing was changed.")
         if not is_read and not _is_equal(request.form.get("csrf", ""), self.csrf_token):
             abort(403, "The form did not come from this console. Nothing was changed.")
@@ -81,10 +86,11 @@ class Guard:
         return []
 
     def _exchange_secret(self) -> Response:
-        given = request.args.get("secret", "")
-        if any(_is_equal(given, secret) for secret in self._single_use):
+        """Check the link's secret, set the session cookie, and redirect to the overview."""
+        candidate = request.args.get("secret", "")
+        if any(_is_equal(candidate, secret) for secret in self._single_use):
             self._single_use.clear()
-        elif not _is_equal(given, self.secret):
+        elif not _is_equal(candidate, self.secret):
             abort(403, _USE_LINK)
         response = redirect(f"{self.prefix}/", 303)
         is_secure = self._list_origins()[0].startswith("https:")
@@ -94,18 +100,20 @@ class Guard:
 
 def _parse_origin(origin: str) -> str:
     parts = urlsplit(origin.lower())
-    if parts.scheme != "https" or not parts.hostname or parts.username or parts.path.strip("/") or parts.query:
+    has_other_parts = parts.username or parts.path.strip("/") or parts.query
+    if parts.scheme != "https" or not parts.hostname or has_other_parts:
         raise SettingsError("--origin", [f"expected https://HOST or https://HOST:PORT, got {origin!r}"])
     return f"https://{parts.netloc.removesuffix(':443')}"
 
 
-def _is_equal(given: str, expected: str) -> bool:
-    return hmac.compare_digest(given.encode(errors="replace"), expected.encode())
+def _is_equal(candidate: str, expected: str) -> bool:
+    return hmac.compare_digest(candidate.encode(errors="replace"), expected.encode())
 
 
 def _add_headers(response: Response) -> Response:
     response.headers.update(_HEADERS)
-    response.headers["Content-Security-Policy"] = _DOCUMENT_POLICY if g.get("is_document") else _PAGE_POLICY
+    response.headers["Content-Security-Policy"] = _PAGE_POLICY
     if g.get("is_document"):
+        response.headers["Content-Security-Policy"] = _DOCUMENT_POLICY
         response.headers["Fedbucket-Document"] = "yes"  # a live page then reloads, instead of updating itself
     return response

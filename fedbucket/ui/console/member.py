@@ -45,15 +45,16 @@ def overview() -> str:
     survey = survey_member(current_party())
     order = read_order()
     tables = read_client(current_party().client_file).list_tables()
+    table_names = {name: name for name in tables}
+    if DEFAULT_TABLE in tables:
+        table_names[DEFAULT_TABLE] = PurePath(tables[DEFAULT_TABLE].data).name
     return render(
         "member.html",
         survey=survey,
         client_state=survey.client_state,
         rows=list_rows(survey.studies, order),
         order=order,
-        own_tables={
-            name: PurePath(table.data).name if name == DEFAULT_TABLE else name for name, table in tables.items()
-        },
+        own_tables=table_names,
         describe_typical_studies=describe_typical_studies,
     )
 
@@ -83,7 +84,8 @@ def sheet(name: str) -> str:
     """Show the printable sheet."""
     member, settings = _open_study(name)
     with private_scratch() as folder:
-        write_sheet(path := folder / "sheet.html", _build_review(member, settings), member.clock())
+        path = folder / "sheet.html"
+        write_sheet(path, _build_review(member, settings), member.clock())
         return show_document(path.read_text(encoding="utf-8"), name)
 
 
@@ -102,16 +104,18 @@ def approve(name: str) -> str | tuple[str, int]:
     """Record an approval. The review is built again, since the console keeps nothing between two requests."""
     with current_party().changing:
         member, settings = _open_undecided(name)
-        current = _build_review(member, settings)
-        confirmed = _read_confirmed(current)
+        study_review = _build_review(member, settings)
+        confirmed = _read_confirmed(study_review)
         try:
-            _require_shown_table(current)
+            _require_shown_table(study_review)
             lifetime = decisions.parse_lifetime(f"{read_field('days')}d")
-            given = read_field("fingerprint") or None
-            decided = decisions.approve(member, current, confirmed, given, _read_decider(), lifetime)
+            typed_fingerprint = read_field("fingerprint") or None
+            final_review = decisions.approve(
+                member, study_review, confirmed, typed_fingerprint, _read_decider(), lifetime
+            )
         except (ConsentRefused, ValueError) as error:
-            return _render_review(member, current, str(error)), 409
-        return _relay(member, name, f"{name} is approved", describe_decision(decided))
+            return _render_review(member, study_review, str(error)), 409
+        return _relay(member, name, f"{name} is approved", describe_decision(final_review))
 
 
 @pages.post("/studies/<name>/confirm-table")
@@ -120,26 +124,26 @@ def confirm_table(name: str) -> str | tuple[str, int]:
     with current_party().changing:
         member, settings = _open_study(name)
         require_shown(settings.name, settings.sha256)
-        current = _build_review(member, settings)
+        study_review = _build_review(member, settings)
         try:
-            _require_shown_table(current)
-            decisions.confirm_table(member, current, _read_confirmed(current), _read_decider())
+            _require_shown_table(study_review)
+            decisions.confirm_table(member, study_review, _read_confirmed(study_review), _read_decider())
         except (ConsentRefused, PrivacyError) as error:
-            return _render_review(member, current, str(error)), 409
+            return _render_review(member, study_review, str(error)), 409
         relay_decision(current_party().client_file, member, settings.name)
         return render_notice(f"The table of {name} is confirmed", "The approval now holds for it.", name=name)
 
 
-def _read_confirmed(current: Review) -> list[questions.Topic]:
+def _read_confirmed(study_review: Review) -> list[questions.Topic]:
     """Return the ticked topics. A box confirms its question's text, so that "5 of 10 rounds" does not confirm 3."""
     ticked = request.form.getlist("confirmed")
-    return [question.topic for question in questions.list_questions(current) if question.text in ticked]
+    return [question.topic for question in questions.list_questions(study_review) if question.text in ticked]
 
 
-def _require_shown_table(current: Review) -> None:
-    shown = read_field("table")
-    table = current.table.current
-    if shown and table is not None and shown != table.sha256:
+def _require_shown_table(study_review: Review) -> None:
+    shown_digest = read_field("table")
+    table = study_review.table.current
+    if shown_digest and table is not None and shown_digest != table.sha256:
         raise ConsentRefused("nothing was recorded: the table has changed since this page was shown. Review it again")
 
 
@@ -154,9 +158,11 @@ def decline(name: str) -> str:
             member, settings = _open_undecided(name)
         except UpgradeNeeded as error:
             return _decline_newer(name, error.settings_sha256, cast(DeclineCode, code))
-        current = review_study(member, settings, None)
-        decided = decisions.decline(member, current, cast(DeclineCode, code), _read_decider(), _REFUSAL_LIFETIME)
-        return _relay(member, name, f"{name} is declined", describe_decision(decided))
+        study_review = review_study(member, settings, None)
+        final_review = decisions.decline(
+            member, study_review, cast(DeclineCode, code), _read_decider(), _REFUSAL_LIFETIME
+        )
+        return _relay(member, name, f"{name} is declined", describe_decision(final_review))
 
 
 def _decline_newer(name: str, settings_sha256: str, code: DeclineCode) -> str:
@@ -187,7 +193,8 @@ def withdraw(name: str) -> str:
 def _open_study(name: str) -> tuple[Member, FederationSettings]:
     party = current_party()
     member = open_member(party.client_file)
-    return member, refresh_study(member, decisions.select_study_to_review(member, name, party.source))
+    full_name = decisions.select_study_to_review(member, name, party.source)
+    return member, refresh_study(member, full_name)
 
 
 def _open_undecided(name: str) -> tuple[Member, FederationSettings]:
@@ -198,28 +205,30 @@ def _open_undecided(name: str) -> tuple[Member, FederationSettings]:
 
 
 def _build_review(member: Member, settings: FederationSettings) -> Review:
-    granted = read_field("other_budget")
-    other_epsilon = decisions.parse_epsilon(granted) if granted else None
+    budget_text = read_field("other_budget")
+    other_epsilon = decisions.parse_epsilon(budget_text) if budget_text else None
     checks = run_local_checks(member, current_party().client_file.resolve().parent, settings)
     return review_study(member, settings, checks, other_epsilon)
 
 
-def _render_review(member: Member, current: Review, error: str | None = None) -> str:
-    name = current.settings.name
-    sections = list_sections(current)
-    is_open = current.approval is None and is_waiting(member.state, name)
-    if is_open and current.needs_fingerprint and current.members:  # beside the field, it would be copied into it
-        own = current.members.fingerprint
-        sections["Parties"] = [paragraph.replace(f" {own}", "") for paragraph in sections["Parties"]]
-        error = error and error.replace(f"the fingerprint {own}", "another fingerprint")
+def _render_review(member: Member, study_review: Review, error: str | None = None) -> str:
+    name = study_review.settings.name
+    sections = list_sections(study_review)
+    is_open = study_review.approval is None and is_waiting(member.state, name)
+    if is_open and study_review.needs_fingerprint and study_review.members:
+        # Hide the fingerprint, or people would copy it from this page instead of asking another member.
+        expected = study_review.members.fingerprint
+        sections["Parties"] = [paragraph.replace(f" {expected}", "") for paragraph in sections["Parties"]]
+        if error:
+            error = error.replace(f"the fingerprint {expected}", "another fingerprint")
     return render(
         "review.html",
         name=name,
-        review=current,
-        summary=summarize_review(current),
+        review=study_review,
+        summary=summarize_review(study_review),
         sections=sections,
-        decision=describe_decision(current),
-        deadline=_find_deadline(member, current.settings) if is_open else None,
+        decision=describe_decision(study_review),
+        deadline=_find_deadline(member, study_review.settings) if is_open else None,
         is_open=is_open,
         questions=questions,
         default_days=decisions.DEFAULT_DAYS,
@@ -229,7 +238,8 @@ def _render_review(member: Member, current: Review, error: str | None = None) ->
 
 def _find_deadline(member: Member, settings: FederationSettings) -> float:
     assert settings.study is not None, "only a study is reviewed"
-    return study_store(member, settings.name).stat(proposal_key(settings.name)).created + settings.study.wait
+    proposal = study_store(member, settings.name).stat(proposal_key(settings.name))
+    return proposal.created + settings.study.wait
 
 
 def _read_decider() -> str:
@@ -240,5 +250,5 @@ def _read_decider() -> str:
 
 
 def _relay(member: Member, name: str, title: str, outcome: str) -> str:
-    not_sent = relay_decision(current_party().client_file, member, name)
-    return render_notice(title, outcome, describe_relay(not_sent), name=name)
+    relay_error = relay_decision(current_party().client_file, member, name)
+    return render_notice(title, outcome, describe_relay(relay_error), name=name)

@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 from functools import cached_property, partial
-from itertools import count
 from typing import Any
 
 from flask import Blueprint, abort, request, url_for
@@ -49,7 +48,7 @@ class _Consortium:
 
 @pages.get("/new")
 def start() -> str:
-    """Show the form, on the columns of the earlier study that has most; without one, ask for a file."""
+    """Show the form for the earlier study with the most columns; without an earlier study, ask for a file."""
     store = open_store(current_party().source)
     names = list_consortiums(store)
     if len(names) != 1 and not request.args.get("consortium"):
@@ -70,40 +69,46 @@ def check() -> str | tuple[str, int]:
     try:
         if "upload" in request.files:
             return _render_form(consortium, study_source.from_upload(request.files["upload"], consortium.members))
-        source = _read_source(consortium) or abort(400, "Start again from New study.")
-        switched = _render_other_table(consortium) if _is_other_table(source) else None
-        if switched is not None:
-            return switched, 422
+        source = _require_source(consortium)
+        if _is_other_table(source):
+            page = _render_other_table(consortium)
+            if page is not None:
+                return page, 422
         if read_field("edit") or read_field("add") or read_field("add_interaction"):
             return _render_form(consortium, source, request.form)
+
         name = read_field("new_name") or _suggest_name(consortium)
+        prepared = _prepare(consortium, source, name)
+        addresses = (url_for("new_study.propose"), url_for("new_study.check"))
         fields = [(key, value) for key, value in request.form.items(multi=True) if key != "new_name"]
-        return proposals.render_preview(
-            consortium.store,
-            _prepare(consortium, source, name),
-            (url_for("new_study.propose"), url_for("new_study.check")),
-            [*fields, ("chosen_name", name), ("new_name", read_field("new_name"))],
-        )
+        fields += [("chosen_name", name), ("new_name", read_field("new_name"))]
+        return proposals.render_preview(consortium.store, prepared, addresses, fields)
     except StoreError:
         raise
     except (FedbucketError, ValueError) as error:
-        return _render_form(
-            consortium, source, request.form if source else None, proposals.describe_mistake(error)
-        ), 422
+        return _render_form(consortium, source, request.form, proposals.describe_mistake(error)), 422
 
 
 @pages.post("/new/propose")
 def propose() -> str:
     """Publish the study that was shown."""
     consortium = _open_consortium()
-    source = _read_source(consortium) or abort(400, "Start again from New study.")
+    source = _require_source(consortium)
     with current_party().changing:
-        return proposals.publish_shown(consortium.store, _prepare(consortium, source, read_field("chosen_name")))
+        prepared = _prepare(consortium, source, read_field("chosen_name"))
+        return proposals.publish_shown(consortium.store, prepared)
 
 
 def _open_consortium() -> _Consortium:
     store = open_store(current_party().source)
     return _Consortium(store, find_consortium(store, request.values.get("consortium") or None))
+
+
+def _require_source(consortium: _Consortium) -> Source:
+    source = _read_source(consortium)
+    if source is None:
+        abort(400, "Start again from New study.")
+    return source
 
 
 def _read_source(consortium: _Consortium) -> Source | None:
@@ -124,16 +129,22 @@ def _render_form(
     if form is None:
         form = form_choices.fill_defaults(source)
         form.setlist("included", list(consortium.members.signing_keys))
-    finished = [each.settings for each in consortium.studies if each.study.state == "finished" and each.settings]
+
+    models = []
+    for details in consortium.studies:
+        if details.study.state == "finished" and details.settings and explain_no_scoring(details.settings) is None:
+            models.append(details.settings)
+    criteria = zip(form.getlist("column"), form.getlist("condition"), form.getlist("value"), strict=False)
+    interactions = zip(form.getlist("first"), form.getlist("second"), strict=False)
     return render(
         "new_study.html",
         source=source,
         form=form,
         choices=form_choices,
         offers=consortium.offers,
-        models=[settings for settings in finished if explain_no_scoring(settings) is None],
-        criteria=[*zip(*map(form.getlist, ("column", "condition", "value")), strict=False)],
-        interactions=[*zip(form.getlist("first"), form.getlist("second"), strict=False)],
+        models=models,
+        criteria=list(criteria),
+        interactions=list(interactions),
         **values,
     )
 
@@ -141,9 +152,13 @@ def _render_form(
 def _suggest_name(consortium: _Consortium) -> str:
     kind = read_field("kind")
     prefix = consortium.members.consortium
-    taken = set(list_studies(consortium.store, prefix))
-    names = (kind if number == 1 else f"{kind}-{number}" for number in count(1))
-    return next(name for name in names if study_name(prefix, name) not in taken)
+    existing_studies = set(list_studies(consortium.store, prefix))
+    name = kind
+    number = 1
+    while study_name(prefix, name) in existing_studies:
+        number += 1
+        name = f"{kind}-{number}"
+    return name
 
 
 def _prepare(consortium: _Consortium, source: Source, name: str) -> PreparedStudy:
@@ -153,23 +168,29 @@ def _prepare(consortium: _Consortium, source: Source, name: str) -> PreparedStud
     form = StudyForm(request.form, source, _read_validated(consortium))
     analysis = form.read_analysis(partial(read_final_model, store, members))
     included = proposals.read_included()
-    asked = StudyRequest(
-        _check_name(name),
-        _read_purpose(),
-        {
-            **form.list_kept_settings(),
-            "privacy": form.read_privacy(),
-            **_keep_sizes(source, members, included),
-            **_read_other_settings(),
-        },
+    _check_name(name)
+    purpose = _read_purpose()
+    changes = {
+        **form.list_kept_settings(),
+        "privacy": form.read_privacy(),
+        **_keep_sizes(source, members, included),
+        **_read_other_settings(),
+    }
+    keeps_default_masking = can_mask(len(included), form.is_per_site) or are_masks_optional(source.draft, ())
+
+    study_request = StudyRequest(
+        name,
+        purpose,
+        changes,
         without=[client for client in members.signing_keys if client not in included],
-        masked=None if can_mask(len(included), form.is_per_site) or are_masks_optional(source.draft, ()) else False,
+        masked=None if keeps_default_masking else False,
         analysis=analysis,
         event_rate=form.event_rate,
         scope=form.read_scope(),
         table=_read_table(consortium, source, included),
     )
-    return prepare_study(FromDraft(store, members, form.narrow_draft(), earlier=source.earlier), asked)
+    basis = FromDraft(store, members, form.narrow_draft(), earlier=source.earlier)
+    return prepare_study(basis, study_request)
 
 
 def _read_validated(consortium: _Consortium) -> Table | None:
@@ -179,12 +200,11 @@ def _read_validated(consortium: _Consortium) -> Table | None:
     return read_study(consortium.store, consortium.members, study).table
 
 
-def _check_name(name: str) -> str:
+def _check_name(name: str) -> None:
     try:
         check_identifier(name)
     except SettingsError:
         raise RequestError("name", f"expected lower-case letters, digits and hyphens, got {name!r}") from None
-    return name
 
 
 def _read_purpose() -> str:
@@ -221,9 +241,9 @@ def _render_other_table(consortium: _Consortium) -> str | None:
     """Return the form on the columns of the chosen table; None if no study has used that."""
     label = read_field("table")
     studies = [
-        each
-        for each in study_source.list_schemas(consortium.studies)
-        if each.study and (each.study.table or "") == label
+        settings
+        for settings in study_source.list_schemas(consortium.studies)
+        if settings.study and (settings.study.table or "") == label
     ]
     if not studies:
         return None
@@ -231,12 +251,8 @@ def _render_other_table(consortium: _Consortium) -> str | None:
     form = form_choices.fill_defaults(source)
     for key in ("kind", "purpose", "included", "privacy", "epsilon", "new_name"):
         form.setlist(key, request.form.getlist(key) or [""])
-    return _render_form(
-        consortium,
-        source,
-        form,
-        f"The form now has the columns of {_name_table(label)}. Choose the rows and the analysis again.",
-    )
+    message = f"The form now has the columns of {_name_table(label)}. Choose the rows and the analysis again."
+    return _render_form(consortium, source, form, message)
 
 
 def _read_other_settings() -> dict[str, Any]:

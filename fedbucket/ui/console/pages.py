@@ -1,4 +1,4 @@
-"""What all pages share: whose console it is, rendering, and the checks of a form."""
+"""Helpers for all pages: the console's party, rendering, and the checks of a form."""
 
 import re
 from dataclasses import dataclass, field
@@ -41,12 +41,12 @@ _CONTROLS = {
 
 @dataclass(frozen=True)
 class Party:
-    """Whose console it is.
+    """The member or coordinator whom the console serves.
 
     Attributes:
         source: a member's client.toml, or the URL of the coordinator's parent bucket.
-        changing: held during a change, so that the second request of a double click finds the first one's result.
-        memory: what the previous overview has read, as far as it cannot change.
+        changing: a lock for changes, so that the second request of a double click finds the first one's result.
+        memory: the cache of immutable data from the previous overview.
     """
 
     source: str
@@ -67,8 +67,8 @@ class Party:
         """Return the bucket in which this party reads a study; `name` is its full name."""
         if self.is_member:
             return open_federation(read_client(self.client_file), name, self.source)
-        store, found = parent_bucket(self.source, name)
-        if found != name:
+        store, full_name = parent_bucket(self.source, name)
+        if full_name != name:
             abort(404)
         return store
 
@@ -113,9 +113,10 @@ def render_notice(title: str, *paragraphs: str, name: str | None = None) -> str:
 def show_document(html: str, name: str) -> str:
     """Return a report or a sheet with a link back to its study. It may have inline styles, but no script."""
     g.is_document = True
-    link = f'<a href="{escape(url_for("study.show", name=name))}" style="color:var(--federated)">Back to the study</a>'
-    unprinted = "@media print { nav { display: none; } }</style>"
-    return html.replace("</style>", unprinted, 1).replace("<main>", f"<main><nav><p>{link}</p></nav>", 1)
+    url = escape(url_for("study.show", name=name))
+    link = f'<a href="{url}" style="color:var(--federated)">Back to the study</a>'
+    html = html.replace("</style>", "@media print { nav { display: none; } }</style>", 1)
+    return html.replace("<main>", f"<main><nav><p>{link}</p></nav>", 1)
 
 
 def name_controls(message: str) -> str:

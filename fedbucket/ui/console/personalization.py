@@ -27,7 +27,7 @@ def offer(name: str) -> str:
 
 @pages.post("/studies/<name>/personalize")
 def fit(name: str) -> str:
-    """Do what `fedbucket client personalize` does, and show the comparison."""
+    """Personalise and save the model, as `fedbucket client personalize` does, and show the comparison."""
     _require_table_model(name)
     client_file = current_party().client_file
     file = locate_own_model(name)
@@ -35,17 +35,17 @@ def fit(name: str) -> str:
     settings, model = personalization.read_newest_model(client, store, name)
     personalization.refuse_overwriting(file, "move it away")
     with private_scratch(client.scratch) as cache:
-        result = personalization.personalize(client, settings, model, client_file.resolve().parent, cache)
+        personalized = personalization.personalize(client, settings, model, client_file.resolve().parent, cache)
     with current_party().changing:
-        result.save(file)
+        personalized.save(file)
     return render(
         "personalize.html",
         name=name,
         file=file,
-        result=result,
+        result=personalized,
         is_final=FINAL in layout.layout_of(model).metadata,
-        verdicts=list(judge_personalization(result.scores)),
-        table=tabulate_personalization(result.scores) if result.scores else None,
+        verdicts=list(judge_personalization(personalized.scores)),
+        table=tabulate_personalization(personalized.scores) if personalized.scores else None,
     )
 
 

@@ -1,4 +1,4 @@
-"""What the coordinator's forms share: their other settings, their errors, the preview, and publishing."""
+"""Shared steps of the coordinator's forms: reading further settings, wording errors, the preview, and publishing."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -49,8 +49,11 @@ _LABELS = {
 def describe_mistake(error: Exception) -> str:
     """Return an error of the proposal code in the form's words."""
     if isinstance(error, RequestError):
-        others = [_label(field) for field in error.related if field != error.field]
-        return f"{_label(error.field)}: {error.problem}" + (f" (see {', '.join(others)})" if others else "")
+        message = f"{_label(error.field)}: {error.problem}"
+        related_labels = [_label(field) for field in error.related if field != error.field]
+        if related_labels:
+            message += f" (see {', '.join(related_labels)})"
+        return message
     if isinstance(error, SettingsError):
         return "\n".join(error.problems)
     return str(error)
@@ -59,7 +62,9 @@ def describe_mistake(error: Exception) -> str:
 def read_other_settings(lines: Sequence[str]) -> dict[str, Any]:
     """Return the values of lines such as round.deadline=2h, by path; raises RequestError."""
     changes: dict[str, Any] = {}
-    for line in filter(str.strip, lines):
+    for line in lines:
+        if not line.strip():
+            continue
         path, equals, value = line.partition("=")
         if not equals:
             raise RequestError("other_settings", f"expected SETTING=VALUE, such as round.deadline=2h, got {line!r}")
@@ -82,7 +87,7 @@ def read_included() -> list[str]:
 def list_consortium_studies(consortium: str) -> list[StudyDetails]:
     """Return a consortium's studies, as the overview reads them."""
     studies = survey_bucket(current_party()).studies
-    return [each for each in studies if consortium_of(each.study.federation) == consortium]
+    return [details for details in studies if consortium_of(details.study.federation) == consortium]
 
 
 def render_preview(
@@ -134,8 +139,12 @@ def publish_shown(store: Store, prepared: PreparedStudy) -> str:
 
 
 def _add_to_spending(settings: FederationSettings, studies: Sequence[StudyDetails]) -> TableSpending | None:
+    """Return the privacy spending on the new study's table, with that study included."""
     label = settings.study.table if settings.study else None
-    return next((each for each in sum_spending(studies, settings) if each.table == label), None)
+    for spending in sum_spending(studies, settings):
+        if spending.table == label:
+            return spending
+    return None
 
 
 def _label(field: str) -> str:

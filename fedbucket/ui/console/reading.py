@@ -1,4 +1,4 @@
-"""How an overview reads the buckets. Ended studies and the content of objects are remembered; they cannot change."""
+"""Cached reads for the overviews. Only immutable data are cached: ended studies, and the content of objects."""
 
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -17,10 +17,11 @@ from fedbucket.ui.console.snapshot import Contents, Snapshot
 
 @dataclass
 class Memory:
-    """What the previous overview has read.
+    """The cache that one overview leaves for the next.
 
     Attributes:
-        ended: by bucket, name and the version of the proposal, so that a bucket which was emptied starts afresh.
+        ended: the ended studies, by bucket, name and the proposal's version. The version tells a study from a later
+            one of the same name, in a bucket that was emptied.
     """
 
     contents: Contents = field(default_factory=dict)
@@ -28,7 +29,7 @@ class Memory:
 
 
 class Reading:
-    """One page's reading. When its block ends, the memory holds exactly what the page has used.
+    """The reads of one page. When its block ends, the cache keeps only the entries that the page has used.
 
     Example:
         with Reading(memory) as reading:
@@ -43,7 +44,8 @@ class Reading:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._memory.contents, self._memory.ended = self._used.contents, self._used.ended
+        self._memory.contents = self._used.contents
+        self._memory.ended = self._used.ended
 
     def view(self, store: Store, *groups: str) -> Snapshot:
         """Return a snapshot of a bucket, in which these prefixes are listed as a whole."""
@@ -65,17 +67,18 @@ class Reading:
             open_parent=open_parent,
             known_entries=None,
         )
-        viewed = replace(member, client=client, approvals=self.view(member.approvals, ""))
-        _list_uploads(viewed)
-        return viewed
+        cached_member = replace(member, client=client, approvals=self.view(member.approvals, ""))
+        _list_uploads(cached_member)
+        return cached_member
 
     def read_details(self, store: Store, name: str, client: str | None) -> StudyDetails:
-        """Return what `overview.read_details` does, without a request if the study had ended before."""
+        """Return a study's details, from the cache if the study had ended before."""
+        key = proposal_key(name) if keys.consortium_of(name) else str(keys.Settings(name))
         try:
-            first = store.stat(proposal_key(name) if keys.consortium_of(name) else str(keys.Settings(name)))
+            proposal = store.stat(key)
         except FedbucketError as error:
             return StudyDetails(Study(name, "unreadable", result=str(error)))
-        identity = (store.url, name, first.version)
+        identity = (store.url, name, proposal.version)
         details = self._memory.ended.get(identity)
         if details is None:
             _group_objects(store, name)

@@ -48,7 +48,7 @@ pages = Blueprint("scoring", __name__)
 _PREVIEW_ROWS = 10
 _OVERRIDE = "the box “Score it even if most of a column is out of range”"
 _OUTDATED = Notice("unfinished", "This model is not based on the study's final model.", remedy="Personalise that one.")
-_TYPED = FileFormat(encoding="utf-8", separator=",", decimal=".")
+_CASE_FORMAT = FileFormat(encoding="utf-8", separator=",", decimal=".")
 
 
 @pages.get("/studies/<name>/score")
@@ -65,8 +65,7 @@ def score_table(name: str) -> str | tuple[str, int]:
     if upload is None or not upload.filename:
         return _render_forms(name, model, "Choose a file."), 422
     keep = [read_field("keep")] if read_field("keep") else []
-    suffixes = re.search(r"(\.[A-Za-z0-9]{1,8}){0,2}\Z", upload.filename[-20:])  # they tell its format
-    file_name = f"upload{suffixes[0] if suffixes else ''}"
+    file_name = "upload" + _read_suffixes(upload.filename)
     with private_scratch(_find_scratch()) as scratch, open_scratch_file(scratch, file_name) as path:
         upload.save(path)
         if path.stat().st_size > UPLOAD_LIMIT:
@@ -92,9 +91,15 @@ def score_case(name: str) -> str | tuple[str, int]:
         with path.open("w", encoding="utf-8", newline="") as file:
             csv.writer(file, quoting=csv.QUOTE_ALL).writerows([case.keys(), case.values()])
         try:
-            return _render_case(name, _at_horizon(model, scratch), case, Source.of(path, _TYPED))
+            return _render_case(name, _at_horizon(model, scratch), case, Source.of(path, _CASE_FORMAT))
         except (FedbucketError, ValueError) as error:
             return _render_forms(name, model, str(error).replace(str(path), "The case")), 422
+
+
+def _read_suffixes(file_name: str) -> str:
+    """Return up to two short, alphanumeric suffixes, such as ".csv.gz", by which the readers detect the format."""
+    match = re.search(r"(\.[A-Za-z0-9]{1,8}){0,2}\Z", file_name[-20:])
+    return match[0] if match else ""
 
 
 def _open_model(name: str) -> TableModel:
@@ -110,9 +115,9 @@ def _open_model(name: str) -> TableModel:
         model = find_table_model(party.source, name)
     model.require_fitted(name)
     model = model.at_site(read_client(party.client_file).id)
-    early = _describe_early_end(store, settings)
-    if early:
-        return replace(model, notices=(Notice("unfinished", early), *model.notices))
+    warning = _describe_early_end(store, settings)
+    if warning:
+        return replace(model, notices=(Notice("unfinished", warning), *model.notices))
     return model
 
 
@@ -126,47 +131,58 @@ def _open_own_model(name: str, store: Store) -> TableModel:
     if not file.is_file():
         raise NotFound(f"There is no personalised model of {name} yet. Choose Personalise on the study's page.")
     model = read_file_model(file)
-    newest = store.read(str(keys.Model(name, require_newest_model(store, name))), limit=ANY_SIZE)
-    is_current = layout.layout_of(file.read_bytes()).metadata.get("global_sha256") == sha256(newest)
+    newest_key = keys.Model(name, require_newest_model(store, name))
+    newest = store.read(str(newest_key), limit=ANY_SIZE)
+    base_digest = layout.layout_of(file.read_bytes()).metadata.get("global_sha256")
+    is_current = base_digest == sha256(newest)
     if is_current and FINAL in layout.layout_of(newest).metadata:
         return model
     return replace(model, notices=(_OUTDATED, *model.notices))
 
 
 def _describe_early_end(store: Store, settings: FederationSettings) -> str | None:
-    """Return what the model lacks if the study was cut short; None if it runs, or ended as agreed."""
+    """Return a warning about the model of a study that was cut short; None if it runs, or ended as agreed."""
     newest = require_newest_model(store, settings.name)
     reason = final_reason(open_model(store, settings.name, newest))
     if reason is None or reason not in (*DISCARDING, "void"):
         return None
-    done = newest - (reason in DISCARDING)
+
+    completed_rounds = newest - 1 if reason in DISCARDING else newest
     plan = kind_of(settings).plan
-    if not plan or not all(planned.held_out for planned in plan[done:]):
-        lacks = ["is unfinished"]
-    else:
-        lacks = []
-    if plan and not any(planned.held_out for planned in plan[:done]):
-        lacks.append("was never evaluated")
-    return f"The study ended early: {REASONS[reason]}. Its model {' and '.join(lacks) or 'may be unfinished'}."
+    defects = []
+    if not plan or not all(planned.held_out for planned in plan[completed_rounds:]):
+        defects.append("is unfinished")
+    if plan and not any(planned.held_out for planned in plan[:completed_rounds]):
+        defects.append("was never evaluated")
+    state = " and ".join(defects) or "may be unfinished"
+    return f"The study ended early: {REASONS[reason]}. Its model {state}."
 
 
 def _open_upload(path: Path, model: TableModel) -> tuple[Source, list[str]]:
     party = current_party()
-    is_declared = bool(read_field("own_format"))
-    rows = Source.of(path, read_client_for(party.client_file, model.federation).file if is_declared else None)
-    notes = list_unapplied(party.source, party.client_file if is_declared else None, model.table)
-    rows, detected = complete_declaration(rows, model.table)
-    return rows, [*notes, *filter(None, [detected])]
+    client_file = None
+    file_format = None
+    if read_field("own_format"):
+        client_file = party.client_file
+        file_format = read_client_for(client_file, model.federation).file
+    notes = list_unapplied(party.source, client_file, model.table)
+    rows, detection_note = complete_declaration(Source.of(path, file_format), model.table)
+    if detection_note:
+        notes.append(detection_note)
+    return rows, notes
 
 
 def _read_case(model: TableModel) -> dict[str, str]:
     """Return the typed cells by column. Fields and levels go by position, because a page escapes their names."""
     case = {}
     for index, (name, column) in enumerate(model.table.features.items()):
-        case[name] = read_field(f"input{index}")
-        if isinstance(column, Category) and case[name]:
+        cell = read_field(f"input{index}")
+        if isinstance(column, Category) and cell:
             levels = {str(position): level for position, level in enumerate(column.levels)}
-            case[name] = levels[case[name]] if case[name] in levels else abort(400, f"Choose a value of {name}.")
+            if cell not in levels:
+                abort(400, f"Choose a value of {name}.")
+            cell = levels[cell]
+        case[name] = cell
     return case
 
 
@@ -176,10 +192,10 @@ def _at_horizon(model: TableModel, scratch: Path) -> TableModel:
         return model
     path = current_party().client_file
     client = read_client_for(path, model.federation)
-    own = None
+    baseline_rows = None
     if model.needs_own_rows:
-        own = client_source(path.resolve().parent, client, scratch / "own")
-    return model.at_horizon(float(horizon), own)
+        baseline_rows = client_source(path.resolve().parent, client, scratch / "own")
+    return model.at_horizon(float(horizon), baseline_rows)
 
 
 def _score(model: TableModel, rows: Source, keep: list[str]) -> tuple[str, InputCheck]:
@@ -193,9 +209,9 @@ def _render_case(name: str, model: TableModel, case: dict[str, str], source: Sou
     ((block, _),) = read_blocks_to_score(source, model.table, [])
     row = parse_block(model.table.features, block)
     outputs = model.order_outputs(model.predictor.outputs(row))[0].tolist()
-    result = present_case(model, _read_names(name), case, outputs, model.explain_row(row))
+    case_result = present_case(model, _read_names(name), case, outputs, model.explain_row(row))
     encoded = b64encode(predictions.encode()).decode()
-    return _render_forms(name, model, result=result, warnings=check.list_notes(), encoded=encoded)
+    return _render_forms(name, model, case_result=case_result, warnings=check.list_notes(), encoded=encoded)
 
 
 def _read_names(name: str) -> Names:
@@ -211,7 +227,7 @@ def _find_known_ranges(model: TableModel) -> dict[str, tuple[float, float]]:
 
 
 def _render_forms(
-    name: str, model: TableModel, error: str | None = None, result: CaseResult | None = None, **values: Any
+    name: str, model: TableModel, error: str | None = None, case_result: CaseResult | None = None, **values: Any
 ) -> str:
     names = _read_names(name)
     return render(
@@ -228,22 +244,27 @@ def _render_forms(
         names=names,
         outcome=describe_outcome(model, names),
         criteria=describe_criteria(model.table.include),
-        result=result,
-        trust=describe_trust(model, names, result),
+        result=case_result,
+        trust=describe_trust(model, names, case_result),
         **values,
     )
 
 
 def _render_scores(name: str, model: TableModel, predictions: str, check: InputCheck, notes: list[str]) -> str:
-    head, *rows = islice(csv.reader(io.StringIO(predictions, newline="")), _PREVIEW_ROWS + 1)
-    figures = len(model.classes) or 1  # the last columns
+    reader = csv.reader(io.StringIO(predictions, newline=""))
+    head = next(reader)
+    number_columns = len(model.classes) or 1  # at the end of each row
+    preview = []
+    for row in islice(reader, _PREVIEW_ROWS):
+        numbers = [f"{float(cell):.6g}" if cell else "" for cell in row[-number_columns:]]
+        preview.append(row[:-number_columns] + numbers)
     return render(
         "scores.html",
         name=name,
         model=model,
         is_own=_wants_own_model(),
         head=head,
-        rows=[[*row[:-figures], *(cell and f"{float(cell):.6g}" for cell in row[-figures:])] for row in rows],
+        rows=preview,
         count=check.rows,
         warnings=[*notes, *model.warnings, *check.list_notes()],
         encoded=b64encode(predictions.encode()).decode(),

@@ -38,7 +38,8 @@ class Console:
         return self._link_with(self.guard.issue_single_use_secret())
 
     def _link_with(self, secret: str) -> str:
-        return f"http://{self.address[0]}:{self.address[1]}/?secret={secret}"
+        host, port = self.address
+        return f"http://{host}:{port}/?secret={secret}"
 
 
 @contextmanager
@@ -46,8 +47,8 @@ def serve_console(source: str, port: int = 0, origin: str | None = None) -> Iter
     """Serve the console of a client.toml or a parent URL in threads, while the block runs.
 
     Args:
-        port: 0 takes a free one.
-        origin: as for `Guard`.
+        port: the port to listen on; 0 takes a free one.
+        origin: the https address under which the site's own proxy serves the console.
 
     Example:
         with serve_console("client.toml") as console:

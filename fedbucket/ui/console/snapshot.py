@@ -1,7 +1,7 @@
-"""A view of a bucket for one page, which answers many small questions from a few listings.
+"""A view of a bucket for one page, which serves many small requests from a few listings.
 
-Which objects exist is asked again for every page. Only the content of an object's version is kept from one page to the
-next, because that cannot change.
+Every page lists the objects again. Only the content of an object's version is cached from one page to the next, because
+it cannot change.
 """
 
 from bisect import bisect_left
@@ -13,7 +13,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import NotFound, Refused
 from fedbucket.protocol.stores import READ_LIMIT, ObjectInfo, Store, Writer
 
-_LARGEST_KEPT = 2**18  # bytes: a schema or a header, but no model
+_LARGEST_CACHED = 2**18  # bytes: a schema or a header, but no model
 
 _Listing = list[ObjectInfo]
 _Part = tuple[str, str, str, int | None, int]  # bucket, key, version, offset (None for the whole object) and length
@@ -21,11 +21,11 @@ Contents = dict[_Part, bytes]
 
 
 class Snapshot:
-    """A `Store` that lists each prefix once. It is for one thread, and for the moment that one page takes.
+    """A `Store` that lists each prefix once. Use it in one thread, and only while one page is built.
 
     Args:
-        earlier: what the previous page has read.
-        current: receives what this page reads, so that whatever is no longer needed is dropped.
+        earlier: the contents that the previous page has read.
+        current: receives the contents that this page reads, so that unused ones drop out of the cache.
     """
 
     def __init__(self, store: Store, earlier: Contents, current: Contents) -> None:
@@ -45,7 +45,8 @@ class Snapshot:
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         listing = self._find_listing(prefix)
         if listing is None:
-            listing = self._listings[prefix] = [*self._store.list(prefix)]
+            listing = list(self._store.list(prefix))
+            self._listings[prefix] = listing
         return _select(listing, prefix)
 
     def stat(self, key: str) -> ObjectInfo:
@@ -58,19 +59,19 @@ class Snapshot:
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
         info = self._find_listed(key)
-        if info is None or version not in (None, info.version) or info.size > min(limit, _LARGEST_KEPT):
+        if info is None or version not in (None, info.version) or info.size > min(limit, _LARGEST_CACHED):
             return self._store.read(key, version, limit)
         part = (self.url, key, info.version, None, info.size)
         if isinstance(keys.parse(key), keys.SigningKey):
-            kept = self._private_keys
+            cache = self._private_keys  # never kept beyond this page
         else:
-            kept = self._current
-        if part not in kept:
-            kept[part] = self._earlier.get(part) or self._store.read(key, info.version, limit)
-        return kept[part]
+            cache = self._current
+        if part not in cache:
+            cache[part] = self._earlier.get(part) or self._store.read(key, info.version, limit)
+        return cache[part]
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
-        if version is None or buffer.nbytes > _LARGEST_KEPT:
+        if version is None or buffer.nbytes > _LARGEST_CACHED:
             self._store.read_into(key, offset, buffer, version)
             return
         part = (self.url, key, version, offset, buffer.nbytes)
@@ -82,19 +83,23 @@ class Snapshot:
         self._current[part] = content or bytes(buffer)
 
     def create(self, key: str, data: bytes) -> str:
-        self._forget()
+        self._clear_listings()
         return self._store.create(key, data)
 
     def writer(self, key: str, size: int) -> AbstractContextManager[Writer]:
-        self._forget()
+        self._clear_listings()
         return self._store.writer(key, size)
 
-    def _forget(self) -> None:
+    def _clear_listings(self) -> None:
         self._listings.clear()
         self._folders = None
 
     def _find_listed(self, key: str) -> ObjectInfo | None:
-        """Return an object as a listing shows it; None if none covers it. Raises NotFound if one does, and lacks it."""
+        """Return an object's entry in a listing, or None if no listing covers its key.
+
+        Raises:
+            NotFound: a listing covers the key, and lacks the object.
+        """
         listing = self._find_listing(key)
         if listing is None:
             return None
@@ -104,16 +109,18 @@ class Snapshot:
         return first
 
     def _find_listing(self, prefix: str) -> _Listing | None:
-        for listed, listing in self._listings.items():
-            if prefix.startswith(listed):
+        for listed_prefix, listing in self._listings.items():
+            if prefix.startswith(listed_prefix):
                 return listing
-        group = next((each for each in self._groups if prefix.startswith(each) and each != prefix), None)
-        if group is None:
+
+        enclosing_groups = [group for group in self._groups if prefix.startswith(group) and group != prefix]
+        if not enclosing_groups:
             return None
+        group = enclosing_groups[0]
         with suppress(Refused, PermissionError):
             self._listings[group] = [*self._store.list(group)]
             return self._listings[group]
-        self._groups = [each for each in self._groups if each != group]  # the caller may still read single objects
+        self._groups = [other for other in self._groups if other != group]  # the caller may still read single objects
         return None
 
 

@@ -43,7 +43,8 @@ def explain_no_scoring(settings: FederationSettings) -> str | None:
         return "This study has results, but no model to score with."
     if settings.is_external:
         return "This model needs your own code: download its weights, and open them with the safetensors library."
-    if table is None or (settings.study is not None and settings.study.task_sha256):
+    has_custom_task = settings.study is not None and settings.study.task_sha256
+    if table is None or has_custom_task:
         return "This model needs its task's code: download it, and open it with fedbucket.load(FILE, TASK)."
     if table.encoder is not None:
         return "Scoring images or text needs the command `fedbucket predict`."
@@ -64,14 +65,15 @@ def show_details(name: str) -> str | tuple[str, int]:
 
 def read_recorded(name: str) -> Recorded:
     """Return a study's records, from the bucket in which this party reads it."""
-    return Recorded(*read_bucket(current_party().open_study(name), name), {})
+    summary, rounds = read_bucket(current_party().open_study(name), name)
+    return Recorded(summary, rounds, scores={})
 
 
 def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
     party = current_party()
-    is_own = party.is_member and consortium_of(name)
+    is_member_study = party.is_member and consortium_of(name)
     decision = None
-    if is_own:
+    if is_member_study:
         decision = read_own_decision(open_member(party.client_file), name)
     try:
         progress = _read_progress(name)
@@ -86,7 +88,7 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
             )
         return render("study.html", name=name, decision=decision, **progress)
     except UpgradeNeeded as error:
-        if not is_own:
+        if not is_member_study:
             raise
         return render_newer_study(name, error)
     except NotFound:
@@ -106,6 +108,7 @@ def render_newer_study(name: str, error: UpgradeNeeded) -> str:
 
 
 def _read_progress(name: str) -> dict[str, Any]:
+    """Return the values of the template study.html."""
     party = current_party()
     store = party.open_study(name)
     settings = read_settings(store, name)
@@ -120,16 +123,23 @@ def _read_progress(name: str) -> dict[str, Any]:
         *list_study_notices(settings, weights=count_initial_weights(store, settings)),
         *warn_of_custom_code(settings),
     ]
+    client_state = None
+    if party.is_member and not status.finished:
+        client_state = _describe_own_client(details)
+    sections = {}
+    if settings.study:
+        sections = {"Warnings": notices, **describe_study(settings, brief=True)}
+
     return {
         "settings": settings,
         "status": status,
         "entry": details.study,
-        "client_state": _describe_own_client(details) if party.is_member and not status.finished else None,
+        "client_state": client_state,
         "notes": [*list_notes(status), *describe_rejections(rejected), *_describe_progress(view)],
         "standings": {standing.client: describe_standing(standing) for standing in status.decisions},
         "answers": {answer.client: answer for answer in status.answers},
         "name_state": name_state,
-        "sections": {"Warnings": notices, **describe_study(settings, brief=True)} if settings.study else {},
+        "sections": sections,
         "has_results": bool(status.finished and status.round),
         "kind": name_kind(settings),
         "has_model": kind_of(settings).has_model,
@@ -150,7 +160,9 @@ def _describe_own_client(details: StudyDetails) -> ClientState:
 def _describe_progress(view: View) -> list[str]:
     if view.status.finished or view.status.waiting:
         return []
-    newest = {name: value for metrics in view.metrics.values() for name, value in metrics.items()}
+    newest: dict[str, float] = {}
+    for round_metrics in view.metrics.values():
+        newest.update(round_metrics)
     lines = [f"Latest {label(name)}: {metric(name, newest[name])}." for name in metric_order(set(newest))]
     if view.status.last_void:
         lines.append(f"The last round was void: {view.status.last_void}")
@@ -182,11 +194,11 @@ def download_model(name: str) -> Response:
 @pages.get("/studies/<name>/results.zip")
 def download_results(name: str) -> Response:
     """Send the CSV and JSON files of `fedbucket export`."""
-    found = read_recorded(name)
+    records = read_recorded(name)
     content = io.BytesIO()
     with private_scratch() as folder, ZipFile(content, "w", ZIP_DEFLATED) as archive:
-        export.to_csv(found, folder)
-        export.to_json(found, folder)
+        export.to_csv(records, folder)
+        export.to_json(records, folder)
         for path in sorted(folder.iterdir()):
             archive.write(path, path.name)
     return _attach(content.getvalue(), f"{name}-results.zip")

@@ -36,7 +36,7 @@ from fedbucket.ui.console.form_choices import (
 )
 from fedbucket.ui.console.study_source import Source
 
-_WITHOUT_FIELD = ("ridge", "robust", "ties")  # of a regression
+_WITHOUT_FIELD = ("ridge", "robust", "ties")  # a regression's settings that the form has no field for
 
 
 @dataclass(frozen=True)
@@ -79,12 +79,14 @@ class StudyForm:
     def event_rate(self) -> float | None:
         """The expected share of rows with the outcome, which only the forecast reads."""
         percent = self._read_number("event_rate")
-        if percent is not None and percent >= 100:
+        if percent is None:
+            return None
+        if percent >= 100:
             raise RequestError("event_rate", "expected a percentage below 100")
-        return None if percent is None else percent / 100
+        return percent / 100
 
     def read_privacy(self) -> dict[str, Any]:
-        """Return the `[privacy]` section: that of the source if it suits sums, with the chosen ε."""
+        """Return the `[privacy]` section with the chosen ε. The source's section is kept if it suits the model."""
         if self._read("privacy") == "none":
             return {"mechanism": "none"}
         epsilon: float | None = suggest_epsilon(self.source, self.kind)
@@ -94,16 +96,22 @@ class StudyForm:
             raise RequestError("epsilon", "is missing")
         privacy = self.source.draft.get("privacy") or {}
         suits_sums = privacy.get("mechanism") == MECHANISM and privacy.get("unit") != "client"
-        if not suits_sums and not (self.kind == AS_DRAFTED and "epsilon" in privacy):
-            return propose_privacy(epsilon, choose_unit(bool(self.source.schema.person), self.model))
-        return privacy | {"epsilon": epsilon}
+        is_private_draft = self.kind == AS_DRAFTED and "epsilon" in privacy
+        if suits_sums or is_private_draft:
+            return privacy | {"epsilon": epsilon}
+        has_persons = bool(self.source.schema.person)
+        return propose_privacy(epsilon, choose_unit(has_persons, self.model))
 
     def read_scope(self) -> Scope:
         """Return the outcome and the criteria. A validated model keeps its own criteria on the other columns."""
         criteria = self._read_criteria()
-        for name, criterion in (self.validated.include if self.validated else {}).items():
-            criteria.setdefault(name, split_criterion(criterion))
-        include = [f"{name} {sign} {value}" for name, conditions in criteria.items() for sign, value in conditions]
+        if self.validated is not None:
+            for name, criterion in self.validated.include.items():
+                criteria.setdefault(name, split_criterion(criterion))
+        include = []
+        for name, conditions in criteria.items():
+            include += [f"{name} {sign} {value}" for sign, value in conditions]
+
         target = None
         if self.kind in {"odds", "prediction"}:
             target = self._read_outcome()
@@ -124,7 +132,8 @@ class StudyForm:
             "prediction": self._read_additions,
             "validation": self._read_validation,
         }
-        return request_named(model).from_options(model, readers[self.kind](), find_model)
+        options = readers[self.kind]()
+        return request_named(model).from_options(model, options, find_model)
 
     def list_kept_settings(self) -> dict[str, Any]:
         """Return the settings of an uploaded draft for which the form has no field, by path."""
@@ -133,30 +142,37 @@ class StudyForm:
         is_other_method = self.kind == "prediction" and self._read("method") not in ("", schema.model)
         if not self.is_drafted_kind or self.kind == AS_DRAFTED or is_other_method:
             return {}
+
         section = draft["table"].get(schema.model, {})
         names = [name for name in section if not schema.is_regression or name in _WITHOUT_FIELD]
-        kept = {f"table.{schema.model}.{name}": section[name] for name in names}
+        settings = {f"table.{schema.model}.{name}": section[name] for name in names}
         if schema.survival is not None and tuple(self._read_grid()) == schema.survival.grid:
-            kept["table.survival.fine_grid"] = schema.survival.fine_grid
+            settings["table.survival.fine_grid"] = schema.survival.fine_grid
+
         was_exact = draft.get("privacy", {}).get("mechanism") == "none"
+        is_exact = self._read("privacy") == "none"
         has_only_curves = self.kind == "survival" and not self._read_inputs()
-        if was_exact == (self._read("privacy") == "none") and has_only_curves == schema.has_only_curves:
-            kept["rounds"] = draft.get("rounds")
-            is_settled = schema.is_regression and was_exact and self._read("site_effects") != AUTO
-            if is_settled and not self.is_per_site and section.get("version", 2) == 2:
-                kept[f"table.{schema.model}.version"] = 2
-        return kept
+        if was_exact != is_exact or has_only_curves != schema.has_only_curves:
+            return settings  # the draft's rounds were chosen for another method
+        settings["rounds"] = draft.get("rounds")
+
+        is_exact_regression = schema.is_regression and is_exact
+        needs_newer_method = self._read("site_effects") == AUTO or self.is_per_site
+        if is_exact_regression and not needs_newer_method and section.get("version", 2) == 2:
+            settings[f"table.{schema.model}.version"] = 2
+        return settings
 
     def narrow_draft(self) -> dict[str, Any]:
         """Return the source's draft with only the chosen columns, and without another kind's own settings."""
         schema = self.source.schema
         draft = deepcopy(self.source.draft)
         table = draft["table"]
-        self._apply_words(table)
+        self._apply_labels(table)
         if self.kind == AS_DRAFTED:
             criteria = parse_criteria(schema, self.read_scope().include or ())
             table["include"] = {name: criterion.model_dump(mode="json") for name, criterion in criteria.items()}
             return draft
+
         for name in ("include", "baseline", "per_site", *ADDITIONS, *schema.sections):
             table.pop(name, None)
         if self.is_drafted_kind and self.kind == "baseline" and schema.baseline is not None:
@@ -164,74 +180,81 @@ class StudyForm:
         if schema.sections:
             table["model"] = DEFAULT_MODEL
         if self.validated is not None:
-            own = self.validated.model_dump(mode="json")["columns"]
-            table["columns"] = {name: own[name] for name in self.validated.include} | table["columns"]
-        kept = self._list_kept_columns() or list(table["columns"])
-        if self.kind in {"odds", "survival", "prediction"} or table["target"] not in kept:
-            _move_target(table, self._read_outcome() if self.kind != "baseline" else self._find_target(kept))
+            model_columns = self.validated.model_dump(mode="json")["columns"]
+            criteria_columns = {name: model_columns[name] for name in self.validated.include}
+            table["columns"] = criteria_columns | table["columns"]
+
+        kept_columns = self._list_kept_columns() or list(table["columns"])
+        if self.kind in {"odds", "survival", "prediction"} or table["target"] not in kept_columns:
+            target = self._find_target(kept_columns) if self.kind == "baseline" else self._read_outcome()
+            _move_target(table, target)
         if MODELS[self.model].is_descriptive and not self.is_drafted_kind:
             table["outcome_required"] = False  # the form names no outcome, so no row is left out for lack of one
-        dropped = [name for name in table["columns"] if name not in kept]
-        table["columns"] = {name: column for name, column in table["columns"].items() if name in kept}
-        table["ignore"] = [name for name in (*table.get("ignore", ()), *dropped) if name not in kept]
-        table["learned"] = [name for name in table.get("learned", ()) if name in kept]
-        if table.get("exposure_column") in dropped:
-            del table["exposure_column"]
+        _drop_other_columns(table, kept_columns)
         return draft
 
-    def _apply_words(self, table: dict[str, Any]) -> None:
+    def _apply_labels(self, table: dict[str, Any]) -> None:
         """Give a `[table]` the form's noun, labels, units and reference levels. An emptied field removes one."""
         if "noun" in self.fields:
             table["noun"] = self._read("noun") or None
-        for place, name in enumerate(self.source.schema.columns):
+        for position, name in enumerate(self.source.schema.columns):
             column = table["columns"][name]
             for setting in ("label", "unit"):
-                if f"{setting}-{place}" in self.fields:
-                    column[setting] = self._read(f"{setting}-{place}") or None
-            if f"reference-{place}" in self.fields:
+                if f"{setting}-{position}" in self.fields:
+                    column[setting] = self._read(f"{setting}-{position}") or None
+            if f"reference-{position}" in self.fields:
                 levels = {str(index): level for index, level in enumerate(column.get("levels", ()))}
-                column["reference"] = levels.get(self._read(f"reference-{place}"))
+                column["reference"] = levels.get(self._read(f"reference-{position}"))
         build_table(table, {"label": "labels", "unit": "units", "reference": "reference_levels"})
 
     def _list_kept_columns(self) -> list[str] | None:
         """Return the columns that stay, for the kinds that use every column; None for the others."""
-        restricted = list(self._read_criteria())
+        criteria_columns = list(self._read_criteria())
         if self.kind == "baseline":
-            kept = [*self._read_columns("described"), *restricted, *filter(None, [self._read_column("by")])]
-            if len(set(kept)) < 2:
+            columns = [*self._read_columns("described"), *criteria_columns]
+            group = self._read_column("by")
+            if group:
+                columns.append(group)
+            if len(set(columns)) < 2:
                 raise RequestError("described", "tick at least two columns")
-            return kept
+            return columns
         if self.kind != "prediction":
             return None
         outcome = self._read_outcome()
         inputs = self._read_inputs()
-        unticked = [name for name in restricted if name not in (outcome, *inputs)]
+        unticked = [name for name in criteria_columns if name not in (outcome, *inputs)]
         if unticked:
             raise RequestError("inputs", f"tick {unticked[0]!r} too: a prediction reads every column with a criterion")
         return [outcome, *inputs]
 
-    def _find_target(self, kept: list[str]) -> str:
+    def _find_target(self, candidates: list[str]) -> str:
         """Return a column that can stand in as the target of a baseline table, which needs none."""
         columns = self.source.schema.columns
-        fitting = (name for name in kept if columns[name].kind == "numeric" or _count_levels(columns[name]) > 1)
-        target = next(fitting, None)
-        if target is None:
-            raise RequestError("described", "tick a number or a category too")
-        return target
+        for name in candidates:
+            if columns[name].kind == "numeric" or _count_levels(columns[name]) > 1:
+                return name
+        raise RequestError("described", "tick a number or a category too")
 
     def _read_additions(self) -> dict[str, Any]:
-        """Return what is turned off, and the interactions on which an uploaded draft insists."""
-        insists = self.is_drafted_kind and self.source.schema.pairs is True and self._read("method") in ("", self.model)
-        return {"pairs": insists or None} | {name: False for name in ADDITIONS if self._read(f"no_{name}")}
+        """Return a prediction's optional terms: False if turned off, and True for pairs that a draft requires."""
+        options: dict[str, Any] = {"pairs": None}
+        follows_draft = self.is_drafted_kind and self._read("method") in ("", self.model)
+        if follows_draft and self.source.schema.pairs is True:
+            options["pairs"] = True
+        for name in ADDITIONS:
+            if self._read(f"no_{name}"):
+                options[name] = False
+        return options
 
     def _read_odds(self) -> dict[str, Any]:
         name, level = self._read_event()
         column = self.source.schema.columns[name]
         assert isinstance(column, Category), "only a category has events"
         first, second = column.levels
-        place = list(self.source.schema.columns).index(name)
-        is_default = level == second and column.reference is None and not self._read(f"reference-{place}")
-        references = [] if is_default else [f"{name}={first if level == second else second}"]
+        position = list(self.source.schema.columns).index(name)
+        is_default = level == second and column.reference is None and not self._read(f"reference-{position}")
+        other_level = first if level == second else second
+        references = [] if is_default else [f"{name}={other_level}"]
         return self._read_terms() | {"family": "binomial", "references": references}
 
     def _read_survival(self) -> dict[str, Any]:
@@ -246,32 +269,40 @@ class StudyForm:
     def _read_terms(self) -> dict[str, Any]:
         terms = self._read_inputs()
         main = self._read_column("main")
-        if main is not None and not {main, f"log({main})"} & set(terms):
+        if main is not None and not _is_input(main, terms):
             raise RequestError("main_input", f"tick {main!r} among the inputs too", related=["inputs"])
-        pairs = zip(self.fields.getlist("first"), self.fields.getlist("second"), strict=False)
-        interactions = [":".join(self._name_term(place, terms) for place in pair) for pair in pairs if any(pair)]
+
+        interactions = []
+        for first, second in zip(self.fields.getlist("first"), self.fields.getlist("second"), strict=False):
+            if first or second:
+                interactions.append(f"{self._name_term(first, terms)}:{self._name_term(second, terms)}")
+        site_effects = self._read("site_effects")
         return {
-            "inputs": terms or [""],
+            "inputs": terms or [""],  # "" asks for no inputs
             "main_input": main,
             "interactions": interactions,
             "chooses_references": not self.source.schema.is_regression,
-            "site_effects": None if self._read("site_effects") == AUTO else bool(self._read("site_effects")),
+            "site_effects": None if site_effects == AUTO else bool(site_effects),
             "per_site": self.is_per_site,
         }
 
-    def _name_term(self, place: str, terms: list[str]) -> str:
+    def _name_term(self, position: str, terms: list[str]) -> str:
         """Return the input that a column gives: itself, or else its logarithm."""
-        name = self._name_column("interactions", place)
-        if not {name, f"log({name})"} & set(terms):
+        name = self._name_column("interactions", position)
+        if not _is_input(name, terms):
             raise RequestError("interactions", f"tick {name!r} among the inputs too", related=["inputs"])
         return name if name in terms else f"log({name})"
 
     def _read_inputs(self) -> list[str]:
-        outcomes = {self._read_outcome(), self._read_column("time") if self.kind == "survival" else None}
+        outcomes: list[str | None] = [self._read_outcome()]
+        if self.kind == "survival":
+            outcomes.append(self._read_column("time"))
         inputs = [name for name in self._read_columns("inputs") if name not in outcomes]
         if not inputs and self.kind != "survival":
             raise RequestError("inputs", "tick at least one besides the outcome")
-        logged = self._read_columns("logged") if self.kind != "prediction" else []
+        if self.kind == "prediction":
+            return inputs
+        logged = self._read_columns("logged")
         return [f"log({name})" if name in logged else name for name in inputs]
 
     def _read_validation(self) -> dict[str, Any]:
@@ -280,7 +311,8 @@ class StudyForm:
         values: dict[str, Any] = {"by": self._read_column("by"), "per_site": self.is_per_site, "horizon": horizon}
         if validated not in (SCORE, COLUMN):
             return values | {"study": validated}
-        values |= {"event": "=".join(self._read_event()), "time": self._read_column("time") if horizon else None}
+        values["event"] = "=".join(self._read_event())
+        values["time"] = self._read_column("time") if horizon else None
         if validated == SCORE:
             return values | {"score": _parse_score(self._read("score"), self.source.schema)}
         if self._read_column("predictions") is None:
@@ -291,7 +323,7 @@ class StudyForm:
         if self.kind == "prediction":
             target = self._read_column("target")
         else:
-            target = self._read_event()[0]
+            target, _ = self._read_event()
         if target is None:
             raise RequestError("target", "choose one")
         return target
@@ -304,11 +336,15 @@ class StudyForm:
 
     def _read_criteria(self) -> dict[str, list[tuple[str, str]]]:
         criteria: dict[str, list[tuple[str, str]]] = {}
-        for place, sign, value in zip(*map(self.fields.getlist, ("column", "condition", "value")), strict=False):
-            if bool(place) != bool(value.strip()):
+        positions = self.fields.getlist("column")
+        signs = self.fields.getlist("condition")
+        values = self.fields.getlist("value")
+        for position, sign, value in zip(positions, signs, values, strict=False):
+            if bool(position) != bool(value.strip()):
                 raise RequestError("include", "give each criterion a column and a value, or leave both empty")
-            if place:
-                criteria.setdefault(self._name_column("include", place), []).append((sign, value.strip()))
+            if position:
+                name = self._name_column("include", position)
+                criteria.setdefault(name, []).append((sign, value.strip()))
         return criteria
 
     def _read_grid(self) -> list[float]:
@@ -334,16 +370,31 @@ class StudyForm:
         return None
 
     def _read_columns(self, field: str) -> list[str]:
-        return [self._name_column(field, place) for place in self.fields.getlist(field)]
+        return [self._name_column(field, position) for position in self.fields.getlist(field)]
 
-    def _name_column(self, field: str, place: str) -> str:
+    def _name_column(self, field: str, position: str) -> str:
         names = {str(number): name for number, name in enumerate(self.source.schema.columns)}
-        if place not in names:
+        if position not in names:
             raise RequestError(field, "choose one of the columns")
-        return names[place]
+        return names[position]
 
     def _read(self, field: str) -> str:
         return self.fields.get(field, "").strip()
+
+
+def _is_input(column: str, terms: list[str]) -> bool:
+    return column in terms or f"log({column})" in terms
+
+
+def _drop_other_columns(table: dict[str, Any], kept_columns: list[str]) -> None:
+    """Move all other columns of a `[table]` to `ignore`, and remove the settings that name them."""
+    dropped_columns = [name for name in table["columns"] if name not in kept_columns]
+    ignored_columns = [name for name in table.get("ignore", ()) if name not in kept_columns]
+    table["columns"] = {name: column for name, column in table["columns"].items() if name in kept_columns}
+    table["ignore"] = ignored_columns + dropped_columns
+    table["learned"] = [name for name in table.get("learned", ()) if name in kept_columns]
+    if table.get("exposure_column") in dropped_columns:
+        del table["exposure_column"]
 
 
 def _count_levels(column: object) -> int:

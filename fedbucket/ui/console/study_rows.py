@@ -24,7 +24,7 @@ class Row:
 
     Attributes:
         title: its purpose, or else its name.
-        answer: of a finished study; otherwise where it stands.
+        answer: the result of a finished study, or the progress of another.
         deadline: until when this member can decide; None unless it is asked to.
     """
 
@@ -74,7 +74,7 @@ def read_order() -> str:
 
 
 def list_rows(studies: Iterable[StudyDetails], order: str = "date") -> list[Row]:
-    """Return the rows in one of the `ORDERS`, and otherwise the newest first."""
+    """Return the rows in one of the `ORDERS`. Among equal rows, the newest comes first."""
     rows = sorted(map(_build_row, studies), key=ORDERS["date"])
     return sorted(rows, key=ORDERS[order])
 
@@ -106,7 +106,7 @@ def _build_row(details: StudyDetails) -> Row:
 
 
 def _needs_decision(details: StudyDetails) -> bool:
-    return (details.study.state, details.study.decision) == ("waiting", "undecided")
+    return details.study.state == "waiting" and details.study.decision == "undecided"
 
 
 def _describe_state(details: StudyDetails) -> Line:
@@ -130,7 +130,9 @@ def _find_answer(details: StudyDetails) -> Answer:
         approved = sum(standing.state == "approved" for standing in status.decisions)
         return Answer(f"{approved} of {len(status.decisions)} approved.")
     progress = f"Round {status.round + 1} of {status.rounds}"
-    return Answer(f"{progress} waits for {some(status.blocking.clients)}." if status.blocking else f"{progress}.")
+    if status.blocking:
+        return Answer(f"{progress} waits for {some(status.blocking.clients)}.")
+    return Answer(f"{progress}.")
 
 
 def _list_notes(details: StudyDetails) -> Iterable[str | None]:
@@ -144,8 +146,11 @@ def _list_notes(details: StudyDetails) -> Iterable[str | None]:
     if status is not None and (has_answer or not status.finished):  # otherwise the result has these
         yield "; ".join(list_exceptions(status.decisions, status.missing))
         yield status.outcome.warning if status.outcome else None
-    if study.decision not in (None, "undecided") and (study.decision != "approved" or study.state == "waiting"):
+    has_decided = study.decision not in (None, "undecided")
+    is_taking_part = study.decision == "approved" and study.state != "waiting"
+    if has_decided and not is_taking_part:
         yield f"your decision: {study.decision}"
-    yield from (study.table_warning, study.budget_warning)
+    yield study.table_warning
+    yield study.budget_warning
     if study.rejected:
         yield "some of your updates were rejected"

@@ -1,6 +1,7 @@
 """Where a new study's columns come from: an earlier study, the invitation, or a draft federation.toml."""
 
 import json
+from codecs import BOM_UTF8
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -61,8 +62,8 @@ class Source:
 
 def list_schemas(studies: Sequence[StudyDetails]) -> list[FederationSettings]:
     """Return the studies that have agreed columns, the newest first."""
-    newest_first = sorted(studies, key=lambda each: -(each.proposed_at or 0.0))
-    return [each.settings for each in newest_first if each.settings and each.settings.table]
+    newest_first = sorted(studies, key=lambda details: -(details.proposed_at or 0.0))
+    return [details.settings for details in newest_first if details.settings and details.settings.table]
 
 
 def choose_widest(studies: Sequence[FederationSettings]) -> FederationSettings:
@@ -87,12 +88,14 @@ def from_study(earlier: FederationSettings) -> Source:
 def from_upload(upload: FileStorage, members: Members) -> Source:
     """Return the draft in an uploaded invitation or federation.toml; raises RequestError."""
     with private_scratch() as folder:
-        upload.save(path := folder / "upload")
-        is_json = path.read_bytes().lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"{")
+        path = folder / "upload"
+        upload.save(path)
+        is_json = path.read_bytes().lstrip(BOM_UTF8 + b" \t\r\n").startswith(b"{")
         try:
             draft = _read_invited(path, members) if is_json else _read_draft(path)
         except FedbucketError as error:
-            raise RequestError("upload", str(error).replace(str(path), upload.filename or "the file")) from error
+            message = str(error).replace(str(path), upload.filename or "the file")
+            raise RequestError("upload", message) from error
     if draft.get("table") is None:
         raise RequestError("upload", f"{upload.filename} {_NO_COLUMNS}")
     return Source(draft)

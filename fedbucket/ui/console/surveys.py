@@ -1,4 +1,4 @@
-"""All that a party's overview reads from the buckets."""
+"""Read the content of a party's overview from the buckets."""
 
 from dataclasses import dataclass, field
 
@@ -27,11 +27,11 @@ from fedbucket.ui.console.reading import Reading
 
 @dataclass(frozen=True)
 class MemberSurvey:
-    """What a member's overview shows.
+    """The content of a member's overview.
 
     Attributes:
         without_dp: the studies that have used its data without differential privacy.
-        missing_charges: a warning if its ledger lacks some.
+        missing_charges: a warning if charges are missing from its ledger.
         unreachable: its approved studies in consortiums that cannot be read. It can still leave them.
     """
 
@@ -47,7 +47,7 @@ class MemberSurvey:
 
 @dataclass(frozen=True)
 class BucketSurvey:
-    """What the coordinator's overview shows."""
+    """The content of the coordinator's overview."""
 
     url: str
     studies: list[StudyDetails]
@@ -58,24 +58,30 @@ def survey_member(party: Party) -> MemberSurvey:
     """Return the studies and the budgets of a client.toml, as `fedbucket studies` lists them."""
     path = party.client_file
     client = read_client(path)
-    agreed = list_agreed_federations(path)
+    federations = list_agreed_federations(path)
     if not client.consortium:
         return MemberSurvey(
-            client.id, describe_client(party, None, agreed), agreed, read_own_balances(path), read_without_dp(path)
+            client=client.id,
+            client_state=describe_client(party, None, federations),
+            studies=federations,
+            balances=read_own_balances(path),
+            without_dp=read_without_dp(path),
         )
+
     with Reading(party.memory) as reading:
         member = reading.view_member(open_member(path))
         balances = read_balances(member)
         studies = list_member_studies(member, balances, reading.read_details)
+        unreadable = [details.study.federation for details in studies if details.study.state == "unreadable"]
         return MemberSurvey(
-            client.id,
-            describe_client(party, member, studies),
-            agreed + studies,
-            balances,
-            list_studies_without_dp(member),
-            list_member_tables(member),
-            describe_missing_charges(member) if balances else None,
-            _list_approved(member, [each.study.federation for each in studies if each.study.state == "unreadable"]),
+            client=client.id,
+            client_state=describe_client(party, member, studies),
+            studies=federations + studies,
+            balances=balances,
+            without_dp=list_studies_without_dp(member),
+            tables=list_member_tables(member),
+            missing_charges=describe_missing_charges(member) if balances else None,
+            unreachable=_list_approved(member, unreadable),
         )
 
 
@@ -84,8 +90,9 @@ def survey_bucket(party: Party) -> BucketSurvey:
     with Reading(party.memory) as reading:
         store = reading.view(open_store(party.source))
         studies = [reading.read_details(store, name, None) for name in list_federations(store)]
-        members = [find_consortium(store, name) for name in list_consortiums(store)]
-        return BucketSurvey(store.url, studies, [view_consortium(store, each, studies) for each in members])
+        member_lists = [find_consortium(store, name) for name in list_consortiums(store)]
+        consortiums = [view_consortium(store, members, studies) for members in member_lists]
+        return BucketSurvey(store.url, studies, consortiums)
 
 
 def list_own_studies(party: Party) -> list[StudyDetails]:
@@ -96,6 +103,9 @@ def list_own_studies(party: Party) -> list[StudyDetails]:
 
 
 def _list_approved(member: Member, unreadable: list[str]) -> list[str]:
-    joined = [each.name for each in member.client.settings.consortium if each.name in unreadable]
-    names = [approval.federation for consortium in joined for approval in list_approvals(member, consortium)]
+    """Return the member's approved studies in the consortiums that are named in `unreadable`."""
+    names = []
+    for membership in member.client.settings.consortium:
+        if membership.name in unreadable:
+            names += [approval.federation for approval in list_approvals(member, membership.name)]
     return [name for name in names if read_own_decision(member, name) == "approved"]

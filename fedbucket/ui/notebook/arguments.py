@@ -23,9 +23,22 @@ from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.reports.runs.lookup import find_fitted_model
 from fedbucket.reports.runs.run import Run
 
-_OWN_FLAGS = {f"--{name}": f"{name}=" for name in ("model", "target", "person", "include", "noun", "epsilon", "sites")}
-_OWN_FLAGS |= {"--no-privacy": "privacy=False", "--site-column": "site=", "--label": "labels=", "--unit": "units="}
-_OWN_FLAGS |= {"--no-secure-aggregation": "secure_aggregation=False", "--task": "task="}
+_ARGUMENT_BY_FLAG = {  # the flags that all kinds of study have
+    "--model": "model=",
+    "--target": "target=",
+    "--person": "person=",
+    "--include": "include=",
+    "--noun": "noun=",
+    "--epsilon": "epsilon=",
+    "--sites": "sites=",
+    "--no-privacy": "privacy=False",
+    "--site-column": "site=",
+    "--label": "labels=",
+    "--unit": "units=",
+    "--no-secure-aggregation": "secure_aggregation=False",
+    "--task": "task=",
+}
+_FLAG = re.compile(r"(?<![\w'-])--[a-z][a-z-]*")
 _UNSUPPORTED = {
     "formula": NO_FORMULA,
     "weight": NO_WEIGHTS,
@@ -37,7 +50,12 @@ _FLAG_WITH_VALUE = re.compile(
     r"--(task|link|model) (classification|regression|identity|log|additive|glm)\b"
     r"|(?<=pass )--(category|target) ('.*'|\S+)(?=\.$)"
 )
-_OWN_FIELDS = {"is_private": "privacy", "columns": "inputs", "only_counts": "model", "masked": "secure_aggregation"}
+_ARGUMENT_BY_FIELD = {
+    "is_private": "privacy",
+    "columns": "inputs",
+    "only_counts": "model",
+    "masked": "secure_aggregation",
+}
 _REMEDIES = {
     "Use more rounds": 'Use more rounds, as in study.run(changes={"rounds": 30})',
     "Raise `rounds`": 'Use more rounds, as in study.run(changes={"rounds": 50})',
@@ -64,7 +82,7 @@ def list_options(request_class: type[ModelRequest]) -> dict[str, Option]:
 def _name_argument(option: Option) -> str:
     name = option.name.removeprefix("--").replace("-", "_")
     if option.is_repeatable:
-        return re.sub("y$", "ie", name) + "s"
+        return re.sub("y$", "ie", name) + "s"  # the plural, such as "categories"
     return name
 
 
@@ -72,27 +90,30 @@ def choose_request_class(model: str | None, given: Mapping[str, Any]) -> type[Mo
     """Return the kind that `model` names, or else that the other arguments select."""
     if model is not None and model not in MODELS:
         raise RequestError("model", f"expected one of {', '.join(MODELS)}, got {model!r}")
-    selected = [
-        each
-        for each in list_request_classes()
-        if any(option.selects and given.get(name) for name, option in list_options(each).items())
-    ]
-    if model is not None or not selected:
+    candidates = []
+    for request_class in list_request_classes():
+        options = list_options(request_class)
+        if any(option.selects and given.get(name) for name, option in options.items()):
+            candidates.append(request_class)
+    if model is not None or not candidates:
         return request_named(model)
-    return min(selected, key=lambda each: len(given.keys() - list_options(each).keys()))
+    # Of several kinds, take the one that accepts the most arguments.
+    return min(candidates, key=lambda candidate: len(given.keys() - list_options(candidate).keys()))
 
 
 def build_request(request_class: type[ModelRequest], model: str | None, given: Mapping[str, Any]) -> ModelRequest:
     """Return the request; raises TypeError for an unknown argument, and RequestError for one that does not fit."""
     options = list_options(request_class)
-    for name in sorted(given.keys() - options.keys()):
-        _refuse_foreign(name)
+    foreign_names = sorted(given.keys() - options.keys())
+    if foreign_names:
+        _refuse_foreign(foreign_names[0])
     selectors = [name for name, option in options.items() if model and option.selects == model]
-    if selectors and not given.keys() & set(selectors):
+    if selectors and not any(name in given for name in selectors):
         raise RequestError(selectors[0], f"is missing for model={model!r}", related=selectors[1:])
     for name in given:
         if model and options[name].selects not in (None, model):
             raise RequestError(name, f"asks for model={options[name].selects!r}, got model={model!r}")
+
     values = {str(options[name].field): convert_value(name, options[name], value) for name, value in given.items()}
     with naming_arguments(options):
         return request_class.from_options(model, values, find_fitted_model)
@@ -111,14 +132,15 @@ def convert_value(name: str, option: Option, value: Any) -> Any:
         values = [value]
     if option.length > 1 and len(values) != option.length:
         raise RequestError(name, f"expected {option.length} values, got {value!r}")
-    return tuple(_convert_one(name, option, each) for each in values)
+    return tuple(_convert_one(name, option, element) for element in values)
 
 
 def _convert_one(name: str, option: Option, value: Any) -> Any:
     if isinstance(value, Run):
         return value.place
     accepted, expected = _TYPES[option.type]
-    if not isinstance(value, accepted) or (isinstance(value, bool) and option.type is not bool):
+    is_stray_boolean = isinstance(value, bool) and option.type is not bool  # Python counts True as a number
+    if not isinstance(value, accepted) or is_stray_boolean:
         raise RequestError(name, f"expected {expected}, got {type(value).__name__}")
     value = option.type(value)
     if option.choices and value not in option.choices:
@@ -129,13 +151,13 @@ def _convert_one(name: str, option: Option, value: Any) -> Any:
 
 
 def _check_bounds(name: str, option: Option, value: float) -> None:
-    holds = {
+    conditions = {
         "that is finite": math.isfinite(value),
         f"of at least {option.at_least}": option.at_least is None or value >= option.at_least,
         f"above {option.above}": option.above is None or value > option.above,
         f"below {option.below}": option.below is None or value < option.below,
     }
-    for condition, is_met in holds.items():
+    for condition, is_met in conditions.items():
         if not is_met:
             raise RequestError(name, f"expected a number {condition}, got {value}")
 
@@ -152,24 +174,27 @@ def _refuse_foreign(name: str) -> None:
     models = [repr(model) for model in MODELS if name in list_options(request_named(model))]
     if models:
         raise RequestError(name, f"applies only with model={' or '.join(models)}")
-    known = {usage.partition("=")[0] for usage in _map_flags().values()}
-    hint = "".join(f". Did you mean {each!r}?" for each in get_close_matches(name, known, 1))
+    known_names = {usage.partition("=")[0] for usage in _map_flags().values()}
+    suggestions = get_close_matches(name, known_names, n=1)
+    hint = f". Did you mean {suggestions[0]!r}?" if suggestions else ""
     raise TypeError(f"new() got an unexpected keyword argument {name!r}{hint}")
 
 
 @cache
 def _map_flags() -> dict[str, str]:
-    usages = dict(_OWN_FLAGS)
+    """Return the Python argument that stands for each flag of `fedbucket new`."""
+    usages = dict(_ARGUMENT_BY_FLAG)
     for request_class in list_request_classes():
         for name, option in list_options(request_class).items():
             usages[option.name] = f"{name}=True" if option.type is bool else f"{name}="
-            if "/" in option.flag:
-                usages[option.flag.partition("/")[2]] = f"{name}=False"
+            _, _, negative_flag = option.flag.partition("/")
+            if negative_flag:
+                usages[negative_flag] = f"{name}=False"
     return usages
 
 
 def _write_argument(match: re.Match[str]) -> str:
-    flag, value = filter(None, match.groups())
+    flag, value = [group for group in match.groups() if group]  # only one alternative of the pattern has matched
     with suppress(ValueError):  # not quoted for a shell
         (value,) = shlex.split(value)
     if flag == "category":
@@ -183,19 +208,27 @@ def reword_flags(text: str) -> str:
     for remedy, in_python in _REMEDIES.items():
         if in_python not in text:
             text = text.replace(remedy, in_python)
-    text = re.sub(r"`fedbucket new (--[^`]+)`", r"\1", text).replace("`fedbucket new`", "fedbucket.new")
-    return re.sub(r"(?<![\w'-])--[a-z][a-z-]*", lambda flag: _map_flags().get(flag[0], flag[0]), text)
+    text = re.sub(r"`fedbucket new (--[^`]+)`", r"\1", text)
+    text = text.replace("`fedbucket new`", "fedbucket.new")
+    return _FLAG.sub(_replace_flag, text)
+
+
+def _replace_flag(match: re.Match[str]) -> str:
+    flag = match[0]
+    return _map_flags().get(flag, flag)
 
 
 @contextmanager
 def naming_arguments(options: Mapping[str, Option]) -> Iterator[None]:
     """Make the block's errors name arguments, instead of flags and of the fields behind these options."""
-    names = _OWN_FIELDS | {option.field: name for name, option in options.items()}
+    names = _ARGUMENT_BY_FIELD | {option.field: name for name, option in options.items()}
     try:
         yield
     except RequestError as error:
         related = ", ".join(f"{names.get(field, field)}=" for field in error.related)
-        problem = reword_flags(error.problem) + (f" (see {related})" if related else "")
+        problem = reword_flags(error.problem)
+        if related:
+            problem += f" (see {related})"
         raise RequestError(names.get(error.field, error.field), problem) from None
     except FedbucketError as error:
         error.args = (reword_flags(str(error)),)

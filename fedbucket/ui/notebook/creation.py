@@ -101,21 +101,32 @@ def new(
         study = fedbucket.new(frame, site="hospital", target="died", model="glm", inputs=["treated", "age"])
         study.run().result.estimates.frame()
     """
-    given: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
+    model_options: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
     with own_errors("tables"), naming_arguments({}):
         _check_plain_arguments({"site": site, "target": target, "model": model, "person": person, "name": name}, task)
-        request_class = choose_request_class(model, given)
+        request_class = choose_request_class(model, model_options)
         columns = _list_texts("inputs", inputs)
         if columns is not None and "inputs" in list_options(request_class):
-            given["inputs"] = columns or ("",)
+            model_options["inputs"] = columns or ("",)  # "" asks for no inputs
             columns = None
-        request = build_request(request_class, model, given)
-        criteria = _list_texts("include", include)
-        scope = Scope(target, person, criteria, privacy, labels or {}, units or {}, noun, columns=columns, task=task)
+        request = build_request(request_class, model, model_options)
+
+        scope = Scope(
+            target=target,
+            person=person,
+            include=_list_texts("include", include),
+            is_private=privacy,
+            labels=labels or {},
+            units=units or {},
+            noun=noun,
+            columns=columns,
+            task=task,
+        )
         tables = _read_sites(data, site, sites)
         epsilon = _check_epsilon(epsilon, privacy)
-        with naming_arguments(list_options(request_class)), private_scratch() as unused:
-            basis = FromFiles(unused / (make_id(name) or "study"), tables, epsilon)
+        with naming_arguments(list_options(request_class)), private_scratch() as scratch:
+            folder = scratch / (make_id(name) or "study")  # it only names the study
+            basis = FromFiles(folder, tables, epsilon)
             prepared = prepare_study(basis, StudyRequest(analysis=request, scope=scope, masked=secure_aggregation))
     study = Study(prepared, request)
     warn_of(study.notices)
@@ -133,7 +144,8 @@ def _check_plain_arguments(texts: Mapping[str, object], task: object) -> None:
 def _list_texts(name: str, value: object) -> tuple[str, ...] | None:
     if value is None:
         return None
-    return tuple(convert_value(name, Option(name, name, "", is_repeatable=True), value))
+    option = Option(name, name, help="", is_repeatable=True)
+    return tuple(convert_value(name, option, value))
 
 
 def _check_epsilon(epsilon: object, privacy: object) -> float | None:
@@ -143,7 +155,8 @@ def _check_epsilon(epsilon: object, privacy: object) -> float | None:
         return None
     if not privacy:
         raise RequestError("epsilon", "expected either a number here, or privacy=False")
-    number = float(convert_value("epsilon", Option("epsilon", None, "", type=float, above=0), epsilon))
+    option = Option("epsilon", field=None, help="", type=float, above=0)
+    number = float(convert_value("epsilon", option, epsilon))
     if number > LARGEST_EPSILON:
         raise RequestError("epsilon", f"expected at most {LARGEST_EPSILON}, got {number:g}", related=["privacy"])
     return number
@@ -153,9 +166,12 @@ def _read_sites(data: Any, site: str | None, sites: Any) -> SiteData:
     if not isinstance(data, Mapping):
         if sites is not None and not isinstance(sites, Integral):
             raise RequestError("sites", f"expected a number of sites, got {type(sites).__name__}", related=["site"])
-        return OneTable(_read_table(data, "data"), site, None if sites is None else int(sites))
+        site_count = None if sites is None else int(sites)
+        return OneTable(_read_table(data, "data"), site, site_count)
+
     if site is not None or sites is not None:
-        raise RequestError("sites" if site is None else "site", "leave it out: the keys of a dict name the sites")
+        argument = "sites" if site is None else "site"
+        raise RequestError(argument, "leave it out: the keys of a dict name the sites")
     tables = {str(name): _read_table(table, f"data[{name!r}]") for name, table in data.items()}
     if not tables or len(tables) < len(data):
         raise RequestError("data", f"expected tables under distinct names, got the keys {list(data)}")

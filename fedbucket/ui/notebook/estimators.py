@@ -30,11 +30,11 @@ from fedbucket.ui.notebook.study import warn_caller, warn_of
 from fedbucket.wording import count, make_id, some
 
 _PASSING_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
-_OWN_ARGUMENTS = {"epsilon", "privacy", "model", "task", "target", "site", "sites"}
+_RESERVED_ARGUMENTS = {"epsilon", "privacy", "model", "task", "target", "site", "sites"}
 
 
 class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
-    """What both estimators share: each fit is one local study."""
+    """The base of both estimators. Each fit runs one local study."""
 
     result_: Result | None
     __metadata_request__fit = {"sites": True, "persons": True}  # noqa: RUF012 - scikit-learn's form of a default
@@ -61,7 +61,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
-        tags.input_tags.allow_nan = tags.input_tags.string = True
+        tags.input_tags.allow_nan = True
+        tags.input_tags.string = True
         tags.non_deterministic = self.privacy
         return tags
 
@@ -95,6 +96,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         frame = self._read_inputs(X, reset=False)
         check_consistent_length(frame, y, persons)
         frame[table.target] = self._encode_target(_check_target(y))
+
         person = None
         if persons is not None and table.person is not None:
             frame[table.person] = np.asarray(persons)
@@ -102,6 +104,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             person = _add_column(frame, "person", persons)
         elif table.person is not None and table.person not in frame:
             raise UnusableInput("persons: expected each row's person, as in fit")
+
         client = None if site is None else self._find_client(str(site))
         personalized = copy(self)
         try:
@@ -120,25 +123,33 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         frame = self._read_inputs(X, reset=True)
         check_consistent_length(frame, y, sites, persons)
         inputs = tidy_names(frame.columns)
+
         arguments = dict(self.options or {})
-        for name in sorted(arguments.keys() & _OWN_ARGUMENTS):
+        reserved_names = sorted(arguments.keys() & _RESERVED_ARGUMENTS)
+        if reserved_names:
+            name = reserved_names[0]
             raise UnusableInput(f"options: leave out {name!r}, which the estimator and fit have their own way to set")
         is_prediction = request_named(self.model) is request_named(None)
         if is_prediction and "inputs" not in arguments:
             labels = dict(zip(inputs, frame.columns, strict=True))
-            arguments["inputs"] = [name for name in inputs if not _names_site(frame[labels[name]], sites)] or None
+            usable_inputs = [name for name in inputs if not _identifies_site(frame[labels[name]], sites)]
+            arguments["inputs"] = usable_inputs or None
         for role, values in {"target": y, "site": sites, "person": persons}.items():
             if values is not None:
                 arguments[role] = _add_column(frame, role, values)
         arguments |= {"epsilon": self.epsilon, "privacy": self.privacy, "model": self.model, "sites": self.n_sites}
+
         try:
             study = new(frame, task=task, **arguments)
             run = study.run(baselines=False, quiet=True)
-            self.model_, self.result_, self.sites_ = run.model(), run.result, study.sites
+            self.model_ = run.model()
+            self.result_ = run.result
+            self.sites_ = study.sites
             self.model_.require_fitted("the model")
         except (SettingsError, TaskError) as error:
             problem = str(error).replace("bounds=", 'options={"bounds": (low, high)}')
             raise UnusableInput(f"{problem} (X has n_samples={len(frame)}, n_features={len(inputs)})") from error
+
         unused = {name: reason for name, reason in study.unused.items() if name in inputs}
         notices = [Notice("doubtful-column", f"{name!r} is left out: it {reason}.") for name, reason in unused.items()]
         warn_of(notice for notice in notices if notice not in study.notices)
@@ -157,23 +168,29 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         return frame.set_axis(self._list_input_names(), axis="columns")
 
     def _list_input_names(self) -> list[str]:
-        numbered = [f"x{place}" for place in range(self.n_features_in_)]
-        return list(getattr(self, "feature_names_in_", numbered))
+        if hasattr(self, "feature_names_in_"):
+            return list(self.feature_names_in_)
+        return [f"x{index}" for index in range(self.n_features_in_)]
 
     def _compute_outputs(self, X: Any, sites: Any) -> NDArray[np.float64]:
         """Return the probabilities of the model's classes, or its values as one column."""
         check_is_fitted(self)
         frame = self._read_inputs(X, reset=False)
-        check = InputCheck(self.model_.table, self.model_.ranges)  # of all rows: one site may be unlike the others
+        # One check covers all rows, because a single site may be unlike the others.
+        check = InputCheck(self.model_.table, self.model_.ranges)
         outputs = np.empty((len(frame), len(self.model_.classes) or 1))
         for model, rows in self._choose_models(sites, len(frame)):
             blocks = [model.score_block(block, check) for block in frame_blocks(model.table, frame[rows])]
-            outputs[rows] = np.concatenate([outputs[:0], *blocks])
+            if blocks:
+                outputs[rows] = np.concatenate(blocks)
+
         notices = (self.result_ or self.model_).notices
-        is_drowned = any(notice.code == "excess-noise" for notice in notices)  # then so are its ranges
-        if not self.allow_out_of_range and not is_drowned:
+        has_noisy_ranges = any(notice.code == "excess-noise" for notice in notices)
+        if not self.allow_out_of_range and not has_noisy_ranges:
             check.refuse_mismatch("X", "set_params(allow_out_of_range=True)")
-        notes = check.list_notes() + (list_site_warnings(self.model_, _PASSING_SITES) if sites is None else [])
+        notes = check.list_notes()
+        if sites is None:
+            notes = notes + list_site_warnings(self.model_, _PASSING_SITES)
         if notes:
             warn_caller(UserWarning("\n".join(notes)))
         return outputs
@@ -183,10 +200,11 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         if sites is None:
             yield self.model_, np.ones(rows, bool)
             return
-        given = np.asarray(sites, object).astype(str)
-        if given.ndim and given.size != rows:
-            raise UnusableInput(f"sites: expected one name, or one for each of {count(rows, 'row')}, got {given.size}")
-        names = np.broadcast_to(given.ravel(), rows)
+        labels = np.asarray(sites, object).astype(str)
+        if labels.ndim and labels.size != rows:
+            raise UnusableInput(f"sites: expected one name, or one for each of {count(rows, 'row')}, got {labels.size}")
+        names = np.broadcast_to(labels.ravel(), rows)
+
         unknown = []
         for name in np.unique(names).tolist():
             client = self._find_client(name)
@@ -204,8 +222,12 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         """Return a site's id in the model, or else its name."""
         key = level_key(site)
         ids: dict[str, str] = {level_key(name): client for name, client in self.sites_.items()}
-        spellings = (each for each in (site, make_id(site), make_id(key)) if each in self.model_.sites)
-        return ids.get(key) or next(spellings, site)
+        if key in ids:
+            return ids[key]
+        for spelling in (site, make_id(site), make_id(key)):
+            if spelling in self.model_.sites:
+                return spelling
+        return site
 
     @classmethod
     def _wrap(cls, model: TableModel) -> Self:
@@ -214,7 +236,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         estimator.model_ = model
         estimator.result_ = None
         estimator.sites_ = {}
-        notices = [notice for notice in model.notices if notice.code != "mean-intercept"]  # predictions say that
+        notices = [notice for notice in model.notices if notice.code != "mean-intercept"]  # `predict` warns of it
         warn_of(notice.reworded(reword_flags) for notice in notices)
         return estimator
 
@@ -226,8 +248,10 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
     cross-validation or a search.
 
     Args:
-        epsilon, privacy, model: as in `fedbucket.new`.
-        n_sites: deal the rows out to so many sites at random, instead of taking `sites` in `fit`.
+        epsilon: ε for one row or person, at δ = 1e-5; None takes the default of `fedbucket.new`.
+        privacy: False turns differential privacy off.
+        model: the kind of model, such as "additive" (the default), "trees" or "glm".
+        n_sites: split the rows into this many sites at random, instead of taking `sites` in `fit`.
         options: further arguments of `fedbucket.new`.
         allow_out_of_range: predict even if most values of a column lie outside the learned range.
 
@@ -242,7 +266,7 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
     __metadata_request__predict_proba = {"sites": True}  # noqa: RUF012
 
     def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None, **unsupported: Any) -> Self:
-        """Run the study. `sites` and `persons` name those of each row; ε then protects a person."""
+        """Run the study. `sites` and `persons` give each row's site and person; with `persons`, ε protects a person."""
         _refuse_arguments(unsupported)
         y = _check_target(y)
         check_classification_targets(y)
@@ -285,19 +309,22 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         """Return a fitted estimator for the model of a real study, for scorers and `permutation_importance`.
 
         Args:
-            classes: your label for each of `model.classes`. By default, integers and booleans become such.
+            classes: your label for each of `model.classes`. By default, "1" becomes 1 and "true" becomes True.
         """
         if not model.classes:
             raise UnusableInput("model: it has no classes: use FederatedRegressor.from_model")
-        labels = np.asarray(_type_labels(model.classes) if classes is None else classes)
+        if classes is None:
+            classes = _parse_labels(model.classes)
+        labels = np.asarray(classes)
         if len(labels) != len(model.classes) or len(np.unique(labels)) != len(labels):
             raise UnusableInput(f"classes: expected a label for each of {model.classes}, got {labels.tolist()}")
         estimator = cls._wrap(model)
         order = np.argsort(labels)
-        estimator._set_classes(labels[order], [model.classes[place] for place in order])
+        estimator._set_classes(labels[order], [model.classes[index] for index in order])
         return estimator
 
     def _set_classes(self, classes: NDArray[Any], levels: Sequence[str]) -> None:
+        """Set `classes_`, and find each of the model's classes in it. `levels` are the labels' names in the table."""
         keys = [level_key(level) for level in levels]
         self.classes_ = classes
         self._class_places = [keys.index(level_key(level)) for level in self.model_.classes]
@@ -308,14 +335,16 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
 
 
 class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[misc]
-    """The same as `FederatedClassifier` for a numeric target. Pooled preprocessing and repeated fits are outside ε.
+    """A regressor that is fitted by a federated study on this machine, with the arguments of `FederatedClassifier`.
+
+    ε covers one fit. Pooled preprocessing and repeated fits are outside ε.
 
     Example:
         FederatedRegressor(epsilon=4).fit(X, y, sites=frame.hospital).predict(X)
     """
 
     def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None, **unsupported: Any) -> Self:
-        """Run the study. `sites` and `persons` name those of each row; ε then protects a person."""
+        """Run the study. `sites` and `persons` give each row's site and person; with `persons`, ε protects a person."""
         _refuse_arguments(unsupported)
         self._fit(X, _check_target(y).astype(np.float64), sites, persons, "regression")
         return self
@@ -346,8 +375,8 @@ def _refuse_arguments(arguments: Mapping[str, Any]) -> None:
         raise TypeError(f"fit() got an unexpected keyword argument {name!r}")
 
 
-def _names_site(column: pd.Series, sites: Any) -> bool:
-    """Return whether a column has one value at each site, and another at each."""
+def _identifies_site(column: pd.Series, sites: Any) -> bool:
+    """Return whether a column's values correspond one to one to the sites."""
     if sites is None:
         return False
     pairs = pd.DataFrame({"value": column, "site": np.ravel(sites)}).astype(str).drop_duplicates()
@@ -366,8 +395,8 @@ def _check_target(y: Any) -> NDArray[Any]:
 def _add_column(frame: pd.DataFrame, role: str, values: Any) -> str:
     """Add values by position, under a name that no input has, and return that name."""
     name = role
-    taken = {level_key(column) for column in frame.columns}
-    while name in taken:
+    existing_names = {level_key(column) for column in frame.columns}
+    while name in existing_names:
         name = f"row {name}"
     frame[name] = np.asarray(values).reshape(len(frame))
     return name
@@ -378,12 +407,13 @@ def _name_classes(classes: NDArray[Any]) -> list[str]:
     texts = [str(label) for label in classes]
     keys = {level_key(text) for text in texts} - {""}
     is_plain = len(keys) == len(texts) and all(re.fullmatch(r"[\w -]+", text) for text in texts)
-    if is_plain and (len(texts) == 2 or not keys & {"yes", "true"}):
+    may_have_synonyms = len(texts) != 2 and bool(keys & {"yes", "true"})
+    if is_plain and not may_have_synonyms:
         return texts
-    return [f"class {place}" for place in range(len(texts))]
+    return [f"class {index}" for index in range(len(texts))]
 
 
-def _type_labels(levels: Sequence[str]) -> list[Any]:
+def _parse_labels(levels: Sequence[str]) -> list[Any]:
     if all(re.fullmatch(r"0|-?[1-9]\d*", level) for level in levels):
         return [int(level) for level in levels]
     if {level.lower() for level in levels} == {"false", "true"}:

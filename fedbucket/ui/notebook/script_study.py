@@ -65,6 +65,7 @@ def new_from_model(
         raise SettingsError("epsilon", ["expected a number. For a study without noise, use `fedbucket new --weights`"])
     for name in (folder.name, *clients):
         check_identifier(str(name))
+
     request = ExternalRequest(
         weights=b"",
         examples=clients,
@@ -79,13 +80,16 @@ def new_from_model(
         untrained=[untrained] if isinstance(untrained, str) else list(untrained),
     )
     with own_errors():
-        settings = write_external_federation(folder, _add_model(request, model, folder.name))
+        request = _add_model(request, model, folder.name)
+        settings = write_external_federation(folder, request)
+
     weights = layout.load((folder / INITIAL_WEIGHTS).read_bytes())
     lines = [f"Created {settings.name}: {count(settings.rounds, 'round')} of your own training"]
     for heading, text in list_script_fields(folder, settings, weights, "quorum=").items():
         lines.append(f"  {heading:<8} {text}")
     lines += [notice.line for notice in list_script_notices(settings, weights)]
-    print(*map(visible, lines), sep="\n", file=sys.stderr)
+    for line in lines:
+        print(visible(line), file=sys.stderr)
     return folder / "federation.toml"
 
 

@@ -50,9 +50,12 @@ def warn_caller(warning: Warning) -> None:
     """Warn at the user's own line. Python shows a text once per line, so a line of ours would hide later ones."""
     frame = inspect.currentframe()
     level = 1
-    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARIES:
+    while frame is not None:
+        package, _, _ = frame.f_globals.get("__name__", "").partition(".")
+        if package not in _LIBRARIES:
+            break
         frame = frame.f_back
-        level = level + 1
+        level += 1
     warnings.warn(warning, stacklevel=level)
 
 
@@ -60,8 +63,8 @@ class Study:
     """A table study that is ready to run on this machine. It keeps the rows of data frames in memory.
 
     Attributes:
-        settings: what the parties would agree on.
-        notices: what to know before running it.
+        settings: the federation's settings, which the parties would agree on.
+        notices: the warnings and notes to read before running it.
         sites: each site's id in results, by its name in the data.
         unused: the columns that it leaves out, each with the reason.
 
@@ -87,9 +90,14 @@ class Study:
             return notice
         if notice.code == "no-usable-rows":
             return replace(notice, remedy="Check the inclusion criteria, and its missing values.")
-        notice = notice.reworded(lambda text: _DECLARATION.sub("recode the column in the data frame", text))
-        file_name = re.compile(rf"(?<![\w'-])({'|'.join(map(re.escape, files))})\b")
-        return notice.reworded(lambda text: file_name.sub(lambda found: Path(found[0]).stem, text))
+        alternatives = "|".join(re.escape(name) for name in files)
+        file_name = re.compile(rf"(?<![\w'-])({alternatives})\b")
+
+        def remove_files(text: str) -> str:
+            text = _DECLARATION.sub("recode the column in the data frame", text)
+            return file_name.sub(lambda match: Path(match[0]).stem, text)
+
+        return notice.reworded(remove_files)
 
     def __repr__(self) -> str:
         headline, *notes = self._request.describe(self.settings)
@@ -112,7 +120,9 @@ class Study:
         Args:
             out: a new folder that keeps the run, for `fedbucket.open` and `fedbucket verify`. Without it, the results
                 last as long as the returned object.
-            changes, baselines, quiet: as in `fedbucket.run`.
+            changes: settings to override, by path, such as {"rounds": 30}.
+            baselines: False skips the local-only and pooled models.
+            quiet: print no progress.
 
         Example:
             study.run().export("paper.docx")
@@ -122,28 +132,28 @@ class Study:
         if out is not None and Path(out).exists():  # a resumed run could show the result of other rows
             raise RequestError("out", f"expected a new folder, but {out} exists")
         show = None if quiet else DelayedStream(sys.stderr, time.monotonic)
-        with own_errors(), naming_arguments({}), ExitStack() as results, private_scratch() as scratch:
+        with own_errors(), naming_arguments({}), ExitStack() as cleanup, private_scratch() as scratch:
             if out is None:
-                place = results.enter_context(private_scratch()) / "run"
+                run_folder = cleanup.enter_context(private_scratch()) / "run"
             else:
-                place = Path(out)
+                run_folder = Path(out)
             folder = scratch / self.settings.name
             replace(self._trial, folder=folder).write()
             file = folder / "federation.toml"
-            changed = read_folder(file, changes)
-            require_extra(changed.kind.run_extra)
-            if changes:  # progress starts too late to show what they entail
-                before, after = (
-                    list_launch_notices(each, with_terms=False) for each in (self.settings, changed.settings)
-                )
-                warn_of(self._adapt(notice) for notice in after if notice not in before)
+            federation = read_folder(file, changes)
+            require_extra(federation.kind.run_extra)
+            if changes:  # the delayed progress would not show the warnings that the changes cause
+                old_notices = list_launch_notices(self.settings, with_terms=False)
+                new_notices = list_launch_notices(federation.settings, with_terms=False)
+                warn_of(self._adapt(notice) for notice in new_notices if notice not in old_notices)
+
             is_kept = out is not None  # otherwise `Run.export` renders the report on request
             run_federation(
-                file, place, show=show, baselines=baselines, simulate=not is_kept, changes=changes, report=is_kept
+                file, run_folder, show=show, baselines=baselines, simulate=not is_kept, changes=changes, report=is_kept
             )
-            run = Run(str(place.resolve()), reword=reword_flags)
+            run = Run(str(run_folder.resolve()), reword=reword_flags)
             require_learning(run)
-            weakref.finalize(run, results.pop_all().close)
+            weakref.finalize(run, cleanup.pop_all().close)  # a temporary folder now lives as long as `run`
         warn_of(notice for notice in run.result.notices if notice not in self.notices)
         return run
 

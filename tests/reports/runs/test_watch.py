@@ -98,7 +98,7 @@ def test_clients_that_do_not_fit_a_terminal_are_told_by_state_what_may_need_a_pe
     federation.clock.advance(107)
     view = Watch(federation.parent_bucket, "orchard", None).poll()
     monkeypatch.setattr(watch, "get_terminal_size", lambda: os.terminal_size((120, 24)))
-    assert watch._fitting(view).splitlines()[1:] == [
+    assert watch._fit_to_terminal(view).splitlines()[1:] == [
         "  late        39  " + ", ".join([*clients[:5], *clients[6:9]]) + " and 31 more",
         "  uploaded     1  client-05",
     ]

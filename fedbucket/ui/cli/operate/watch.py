@@ -61,7 +61,8 @@ def command(run: str, federation: str | None, once: bool, web: bool) -> None:
                 time.sleep(pause)
         except KeyboardInterrupt:  # the normal way to stop watching
             raise SystemExit(AS_INTENDED) from None
-        raise SystemExit(view.status.outcome.exit_status if view.status.outcome else AS_INTENDED)
+        outcome = view.status.outcome
+        raise SystemExit(outcome.exit_status if outcome else AS_INTENDED)
 
 
 def _serve(run: str, federation: str | None, pause: int) -> NoReturn:
@@ -122,4 +123,7 @@ def _fit_to_terminal(view: View, client_lines: Sequence[str] = ()) -> str:
 
 
 def _wrap_lines(text: str, columns: int) -> list[str]:
-    return [part for line in text.splitlines() for part in wrap(line, columns - 1, subsequent_indent="    ")]
+    lines = []
+    for line in text.splitlines():
+        lines += wrap(line, columns - 1, subsequent_indent="    ")
+    return lines

@@ -3,6 +3,7 @@
 import json
 import sys
 from pathlib import Path
+from typing import Literal
 
 import click
 
@@ -21,6 +22,7 @@ def run_on_emulators(
 
         log_beside_the_line()
         show = None if as_json else sys.stderr
-        folder, summary = run_emulated(federation, "azure" if parent == "azure" else "gcp", out, init, chaos, show)
+        cloud: Literal["gcp", "azure"] = "azure" if parent == "azure" else "gcp"
+        folder, summary = run_emulated(federation, cloud, out, init, chaos, show)
         click.echo(json.dumps(summary, indent=2) if as_json else results_in_words(folder, summary))
         raise SystemExit(parse_run_summary(summary).exit_status)
