@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, chdir, contextmanager, redirect_stdout
 from dataclasses import dataclass, field
-from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
@@ -50,9 +49,9 @@ STUDIES: Mapping[str, str] = {  # by name, the arguments of `fedbucket start`
 }
 _STORES = ("state", "inbox", "approvals", "masking_keys")
 _ROWS = 400
-_TIMER = 2.0  # seconds between two firings
-_PATIENCE = 300.0  # seconds for one step, on a busy machine
-_MARK = ".emulated-consortium"
+_TIMER_PERIOD = 2.0  # seconds between two firings
+_STEP_TIMEOUT = 300.0  # seconds for one step, on a busy machine
+_MARKER_FILE = ".emulated-consortium"
 _DRAFT = {
     "name": "readmission",
     "rounds": 1,
@@ -88,7 +87,7 @@ _BIRTHS_DRAFT = _DRAFT | {
 
 
 def _upload_admissions(bucket: str, seed: int) -> dict[str, str]:
-    open_store(bucket).create("rows.csv", _admissions(seed))
+    open_store(bucket).create("rows.csv", _generate_admissions(seed))
     return {"data": f"{bucket}/rows.csv"}
 
 
@@ -109,13 +108,13 @@ class Subject:
 
 @dataclass
 class Outcome:
-    """What an emulated consortium did.
+    """The result of an emulated consortium.
 
     Attributes:
         endings: the result of each study.
-        refused_requests: what people in Azure asked of Cloud Storage.
+        refused_requests: the paths that members in Azure requested from Cloud Storage.
         processes: how many function hosts served all studies; none of them was restarted.
-        masking_keys_left: in all members' key buckets, after all studies.
+        masking_keys_left: the number of keys in all members' key buckets, after all studies.
     """
 
     endings: dict[str, Finished] = field(default_factory=dict)
@@ -133,8 +132,10 @@ class _People:
 
     def run(self, party: str, line: str) -> str:
         click.echo(f"{party:>10}$ fedbucket {line}")
-        own = {"XDG_STATE_HOME": str(self.root / party), **(self.no_google if MEMBERS.get(party) == "azure" else {})}
-        with chdir(self.root / party), in_environment(own), redirect_stdout(io.StringIO()) as output:
+        variables = {"XDG_STATE_HOME": str(self.root / party)}
+        if MEMBERS.get(party) == "azure":
+            variables.update(self.no_google)
+        with chdir(self.root / party), in_environment(variables), redirect_stdout(io.StringIO()) as output:
             status = fedbucket.main(shlex.split(line), standalone_mode=False)
         if status:
             raise RunStopped(f"{party}: exit status {status}\n{output.getvalue()}")
@@ -143,11 +144,10 @@ class _People:
 
 def bucket_of(client: str, purpose: str) -> str:
     """Return the URL of one of a member's buckets."""
+    name = f"{client}-{purpose.replace('_', '-')}"
     if MEMBERS[client] == "gcp":
-        start = "gs://"
-    else:
-        start = f"az://{emulation.ACCOUNT}/"
-    return f"{start}{client}-{purpose.replace('_', '-')}"
+        return f"gs://{name}"
+    return f"az://{emulation.ACCOUNT}/{name}"
 
 
 def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Subject | None = None) -> Outcome:
@@ -164,32 +164,44 @@ def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Sub
             **running.enter_context(emulation.azure(router.blob)),
         }
         running.enter_context(in_environment(clouds))
-        people = _People(root, running.enter_context(_refusing_google(outcome.refused_requests)))
+        no_google = running.enter_context(_refusing_google(outcome.refused_requests))
+        people = _People(root, no_google)
         fingerprint = _form_consortium(people, subject)
-        deploy = partial(_deploy, root, clouds=clouds, router=router, running=running, encoders=subject.encoders)
-        hosts = [host for party in ("parent", *MEMBERS) for host in deploy(party)]
+
+        hosts = []
+        for party in ("parent", *MEMBERS):
+            hosts += _deploy(root, party, clouds, router, running, encoders=subject.encoders)
         for client in MEMBERS:
             _wait_for(PARENT, str(keys.Offer("cardio", client, "births", 0)), root)
-        for is_derived in (False, True):
-            together = [study for study, options in studies.items() if ("--from" in options) == is_derived]
-            for study in together:
-                people.run("parent", f"start {studies[study]} --parent {PARENT} --yes")
-            for study in together:
-                _approve(people, study, fingerprint)
-            outcome.endings |= {study: _wait_for_ending(root, study) for study in together}
+
+        drafted_studies = {study: options for study, options in studies.items() if "--from" not in options}
+        derived_studies = {study: options for study, options in studies.items() if "--from" in options}
+        outcome.endings |= _run_side_by_side(people, drafted_studies, fingerprint)
+        outcome.endings |= _run_side_by_side(people, derived_studies, fingerprint)
+
         outcome.processes = sum(host.ended is None for host in hosts)
-        outcome.masking_keys_left = sum(len(list(open_store(bucket_of(c, "masking_keys")).list(""))) for c in MEMBERS)
+        for client in MEMBERS:
+            key_store = open_store(bucket_of(client, "masking_keys"))
+            outcome.masking_keys_left += len(list(key_store.list("")))
     return outcome
 
 
+def _run_side_by_side(people: _People, studies: Mapping[str, str], fingerprint: str) -> dict[str, Finished]:
+    for options in studies.values():
+        people.run("parent", f"start {options} --parent {PARENT} --yes")
+    for study in studies:
+        _approve(people, study, fingerprint)
+    return {study: _wait_for_ending(people.root, study) for study in studies}
+
+
 def _prepare_folder(root: Path) -> Path:
-    if (root / _MARK).exists():
+    if (root / _MARKER_FILE).exists():
         shutil.rmtree(root)
     elif any(root.glob("*")):
         raise RunStopped(f"{root} holds something else: choose another folder with --out")
     for party in ("parent", *MEMBERS):
         (root / party).mkdir(parents=True)
-    (root / _MARK).touch()
+    (root / _MARKER_FILE).touch()
     return root
 
 
@@ -203,22 +215,29 @@ def _form_consortium(people: _People, subject: Subject) -> str:
     for seed, client in enumerate(MEMBERS):
         for purpose in (*_STORES, "data"):
             make_bucket(bucket_of(client, purpose))
-        own = {"id": client, "time_limit": f"{TIME_LIMIT}s"} | subject.upload(bucket_of(client, "data"), seed)
-        text = tomli_w.dumps(own | {purpose: bucket_of(client, purpose) for purpose in _STORES})
-        draft = joining.Draft(people.root / client / "client.toml", text)
+        data_bucket = bucket_of(client, "data")
+        settings = {"id": client, "time_limit": f"{TIME_LIMIT}s"}
+        settings |= subject.upload(data_bucket, seed)
+        settings |= {purpose: bucket_of(client, purpose) for purpose in _STORES}
+        draft = joining.Draft(people.root / client / "client.toml", tomli_w.dumps(settings))
         joining.add_membership(draft, invitation, relayed=True).write()
         people.run(client, "join ../parent/cardio.invitation.json --budget 10")
-        open_store(bucket_of(client, "data")).create("births.csv", b"preterm,ventilated\n" + b"no,no\nyes,yes\n" * 80)
-        people.run(client, f"offer client.toml --table births --data {bucket_of(client, 'data')}/births.csv --yes")
+
+        open_store(data_bucket).create("births.csv", b"preterm,ventilated\n" + b"no,no\nyes,yes\n" * 80)
+        people.run(client, f"offer client.toml --table births --data {data_bucket}/births.csv --yes")
+
     cards = " ".join(f"../{client}/{client}.card.json" for client in MEMBERS)
-    return str(re.findall(r"fingerprint: (\S+)", people.run("parent", f"admit {cards} --parent {PARENT}"))[0])
+    output = people.run("parent", f"admit {cards} --parent {PARENT}")
+    return str(re.findall(r"fingerprint: (\S+)", output)[0])
 
 
-def _admissions(seed: int) -> bytes:
+def _generate_admissions(seed: int) -> bytes:
     generator = np.random.default_rng(seed)
     wards = generator.choice(["cardiology", "surgery"], _ROWS)
-    readmitted = np.where(generator.random(_ROWS) < np.where(wards == "cardiology", 0.7, 0.2), "yes", "no")
-    return "\n".join(["ward,readmitted", *map(",".join, zip(wards, readmitted, strict=True)), ""]).encode()
+    risks = np.where(wards == "cardiology", 0.7, 0.2)
+    outcomes = np.where(generator.random(_ROWS) < risks, "yes", "no")
+    rows = [f"{ward},{outcome}\n" for ward, outcome in zip(wards, outcomes, strict=True)]
+    return "".join(["ward,readmitted\n", *rows]).encode()
 
 
 def _deploy(
@@ -233,12 +252,12 @@ def _deploy(
     else:
         bucket = bucket_of(party, "inbox")
         variables = {"FEDBUCKET_CLIENT": (folder / "client.toml").read_text("utf-8")}
-    zips = package(cloud, folder / "dist", [], tables=not encoders, encoders=encoders)
-    with ZipFile(zips[0 if party == "parent" else 1]) as content:
+    parent_zip, client_zip = package(cloud, folder / "dist", [], tables=not encoders, encoders=encoders)
+    with ZipFile(parent_zip if party == "parent" else client_zip) as content:
         content.extractall(folder / "function")
     environment = {**clouds, **variables, "TMPDIR": str(folder), "OMP_NUM_THREADS": "1"}
     log = folder / "functions.log"
-    return start_functions(folder / "function", cloud, bucket, environment, log, router, _TIMER, running)
+    return start_functions(folder / "function", cloud, bucket, environment, log, router, _TIMER_PERIOD, running)
 
 
 def _approve(people: _People, study: str, fingerprint: str) -> None:
@@ -259,7 +278,7 @@ def _wait_for_ending(root: Path, study: str) -> Finished:
 
 def _wait_for(bucket: str, key: str, root: Path) -> None:
     store = open_store(bucket)
-    deadline = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _STEP_TIMEOUT
     while not exists(store, key):
         if time.monotonic() > deadline:
             raise RunStopped(f"{key} did not appear in {store.url}: see {root}/*/functions.log")

@@ -1,7 +1,7 @@
-"""Who tells and who believes who somebody is, in two clouds: local stand-ins for their token services.
+"""Local stand-ins for the token services of Google Cloud and Azure.
 
-Each looks at what the real one looks at (issuer, audience, subject, expiry, and whether the issuer did sign it) and
-refuses in the real one's words. The doors let into a storage emulator whoever shows a token of theirs that is good.
+Each checks the same things as the real service (signature, issuer, audience, subject and expiry), and refuses with the
+real service's messages. `door` puts a check of these tokens in front of a storage emulator.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ import jwt
 
 from emulation.internet import Answer, Asked, Site
 
-LIFETIME = 3600  # seconds that every token is good for, as in both clouds
+LIFETIME = 3600  # seconds for which a token is valid, as in both clouds
 
 
 @dataclass
 class Issuer:
-    """Signs tokens, and knows its own.
+    """Signs tokens, and verifies its own signatures.
 
     Attributes:
         issued: every token that it has signed, in order.
-        lifetime: seconds that a token is good for.
+        lifetime: the seconds for which a token is valid.
     """
 
     name: str
@@ -39,13 +39,14 @@ class Issuer:
     def sign(self, audience: str, subject: str) -> str:
         now = int(time.time())
         claims = {"iss": self.name, "aud": audience, "sub": subject, "iat": now, "exp": now + self.lifetime}
-        self.issued.append(jwt.encode({**claims, "jti": uuid.uuid4().hex}, self.key))
-        return self.issued[-1]
+        token = jwt.encode({**claims, "jti": uuid.uuid4().hex}, self.key)
+        self.issued.append(token)
+        return token
 
     def claims(self, token: str) -> dict[str, Any]:
-        """Return what is in a token; raises jwt.InvalidTokenError unless it is this issuer's.
+        """Return a token's claims; raises jwt.InvalidTokenError unless this issuer has signed it.
 
-        The rest is looked at by hand: by the clock that tests move, and in the real services' order.
+        Callers check the audience and the expiry, with the clock that tests move and in the real services' order.
         """
         return jwt.decode(
             token, self.key, ["HS256"], options={"verify_exp": False, "verify_iat": False, "verify_aud": False}
@@ -60,19 +61,22 @@ class Metadata:
     account: str = "104321098765432109876"
     up: bool = True
 
-    def __call__(self, asked: Asked) -> Answer:
-        headers = (("Metadata-Flavor", "Google"), ("Content-Type", "text/html"))
-        if asked.headers.get("metadata-flavor") != "Google" or not self.up:
-            return Answer(403 if self.up else 404)
-        if asked.path == "/computeMetadata/v1/instance/service-accounts/default/identity":
-            return Answer(200, self.google.sign(asked.query["audience"], self.account).encode(), headers)
-        if asked.path == "/computeMetadata/v1/instance/service-accounts/default/":
+    def __call__(self, request: Asked) -> Answer:
+        if not self.up:
+            return Answer(404)
+        if request.headers.get("metadata-flavor") != "Google":
+            return Answer(403)
+        flavor = ("Metadata-Flavor", "Google")
+        headers = (flavor, ("Content-Type", "text/html"))
+        if request.path == "/computeMetadata/v1/instance/service-accounts/default/identity":
+            return Answer(200, self.google.sign(request.query["audience"], self.account).encode(), headers)
+        if request.path == "/computeMetadata/v1/instance/service-accounts/default/":
             account = {"email": "function@project.iam.gserviceaccount.com", "aliases": ["default"], "scopes": []}
-            return _json(200, account, headers[:1])
-        if asked.path == "/computeMetadata/v1/instance/service-accounts/default/token":
+            return _json(200, account, (flavor,))
+        if request.path == "/computeMetadata/v1/instance/service-accounts/default/token":
             token = self.google.sign("https://storage.googleapis.com", self.account)
-            return _json(200, {"token_type": "Bearer", "expires_in": LIFETIME, "access_token": token}, headers[:1])
-        return Answer(200 if asked.path == "/" else 404, b"", headers)
+            return _json(200, {"token_type": "Bearer", "expires_in": LIFETIME, "access_token": token}, (flavor,))
+        return Answer(200 if request.path == "/" else 404, b"", headers)
 
 
 @dataclass
@@ -87,19 +91,19 @@ class EntraId:
     failures: int = 0
     azure: Issuer = field(default_factory=lambda: Issuer("https://sts.windows.net/11111111/"))
 
-    def __call__(self, asked: Asked) -> Answer:
+    def __call__(self, request: Asked) -> Answer:
         if self.failures:
             self.failures -= 1
             return Answer(503, b"<html>Service Unavailable</html>", (("Content-Type", "text/html"),))
-        refusal = self._refusal(asked)
+        refusal = self._refusal(request)
         if refusal:
             return _json(401, {"error": "invalid_client", "error_description": refusal})
         token = self.azure.sign("https://storage.azure.com", self.client)
         return _json(200, {"token_type": "Bearer", "expires_in": LIFETIME, "access_token": token})
 
-    def _refusal(self, asked: Asked) -> str:
-        form = asked.form
-        if asked.path != f"/{self.tenant}/oauth2/v2.0/token":
+    def _refusal(self, request: Asked) -> str:
+        form = request.form
+        if request.path != f"/{self.tenant}/oauth2/v2.0/token":
             return "AADSTS90002: Tenant not found."
         if (form["client_id"], form["grant_type"]) != (self.client, "client_credentials"):
             return f"AADSTS700016: Application with identifier '{form['client_id']}' was not found in the directory."
@@ -134,13 +138,14 @@ class AppService:
     def environment(self) -> dict[str, str]:
         return {"IDENTITY_ENDPOINT": "http://169.254.129.5:8081/msi/token", "IDENTITY_HEADER": self.header}
 
-    def __call__(self, asked: Asked) -> Answer:
-        query = asked.query
+    def __call__(self, request: Asked) -> Answer:
+        query = request.query
         if not self.up:
             return _json(400, {"statusCode": 400, "message": "No managed identity is assigned."})
-        if asked.headers.get("X-IDENTITY-HEADER") != self.header or query["api-version"] != "2019-08-01":
+        if request.headers.get("X-IDENTITY-HEADER") != self.header or query["api-version"] != "2019-08-01":
             return _json(403, {"statusCode": 403, "message": "forbidden"})
-        token = self.azure.sign(query["resource"], dict(self.principals)[query.get("client_id")])
+        principal = dict(self.principals)[query.get("client_id")]
+        token = self.azure.sign(query["resource"], principal)
         expires = str(self.azure.claims(token)["exp"])
         return _json(200, {"access_token": token, "expires_on": expires, "resource": query["resource"]})
 
@@ -156,21 +161,22 @@ class GoogleSts:
     failures: int = 0
     google: Issuer = field(default_factory=lambda: Issuer("https://sts.googleapis.com"))
 
-    def __call__(self, asked: Asked) -> Answer:
+    def __call__(self, request: Asked) -> Answer:
         if self.failures:
             self.failures -= 1
             return _json(503, {"error": {"code": 503, "status": "UNAVAILABLE"}})
-        refusal = self._refusal(asked)
+        refusal = self._refusal(request)
         if refusal:
-            return _json(400, {"error": refusal[0], "error_description": refusal[1]})
+            code, description = refusal
+            return _json(400, {"error": code, "error_description": description})
         token = self.google.sign("https://storage.googleapis.com", f"principal:{self.subject}")
         kind = "urn:ietf:params:oauth:token-type:access_token"
         answer = {"access_token": token, "issued_token_type": kind, "token_type": "Bearer", "expires_in": LIFETIME}
         return _json(200, answer)
 
-    def _refusal(self, asked: Asked) -> tuple[str, str] | None:
-        form = asked.form
-        assert asked.path == "/v1/token"
+    def _refusal(self, request: Asked) -> tuple[str, str] | None:
+        form = request.form
+        assert request.path == "/v1/token"
         assert form["grant_type"] == "urn:ietf:params:oauth:grant-type:token-exchange"
         assert form["subject_token_type"] == "urn:ietf:params:oauth:token-type:jwt"
         assert "https://www.googleapis.com/auth/devstorage.read_write" in form["scope"]
@@ -191,8 +197,8 @@ class GoogleSts:
         return None
 
 
-def boundary(asked: Asked) -> Answer:
-    """Answer as Google does whose bucket may lie anywhere: its library asks, in the background, once a process."""
+def boundary(request: Asked) -> Answer:
+    """Answer that no location is restricted. Google's library asks this in the background, once per process."""
     return _json(200, {"locations": [], "encodedLocations": "0x0"})
 
 
@@ -202,53 +208,59 @@ def door(
     trusted: Issuer,
     audience: str,
     query: str = "",
-    refuse: Callable[[str, Asked], Answer | None] = lambda subject, asked: None,
+    refuse: Callable[[str, Asked], Answer | None] = lambda subject, request: None,
 ) -> Site:
-    """Let through to `upstream`, below its path `base` and with `query`, who shows a good token of `trusted`'s.
+    """Return a site that forwards a request to `upstream` if it has a valid token from the issuer `trusted`.
 
     Args:
-        refuse: returns what somebody is told who may not do that, and None for whoever may.
+        base: the path to put before each request's path.
+        query: parameters to add to each request.
+        refuse: given the token's subject and the request, returns a refusal, or None to allow the request.
     """
 
-    def site(asked: Asked) -> Answer:
-        subject = _subject(asked.headers.get("Authorization") or asked.headers.get("authorization") or "")
+    def site(request: Asked) -> Answer:
+        authorization = request.headers.get("Authorization") or request.headers.get("authorization") or ""
+        subject = authenticate(authorization)
         if subject is None:
             return _json(401, {"error": {"code": 401, "message": "Invalid Credentials"}})
-        refusal = refuse(subject, asked)
+        refusal = refuse(subject, request)
         if refusal:
             return refusal
-        target = base + asked.target
+        target = base + request.target
         if query:
-            target += ("&" if "?" in target else "?") + query
-        return _forward(upstream, target, asked)
+            separator = "&" if "?" in target else "?"
+            target += separator + query
+        return _forward(upstream, target, request)
 
-    def _subject(authorization: str) -> str | None:
-        """Return who shows a token; None if it is not a good one."""
+    def authenticate(authorization: str) -> str | None:
+        """Return the token's subject; None if the token is invalid."""
         kind, _, token = authorization.partition(" ")
         try:
             claims = trusted.claims(token)
         except jwt.InvalidTokenError:
             return None
-        told = (kind, claims["iss"], claims["aud"], claims["exp"] > time.time())
-        if told == ("Bearer", trusted.name, audience, True):
-            return str(claims["sub"])
-        return None
+        if kind != "Bearer" or claims["iss"] != trusted.name or claims["aud"] != audience:
+            return None
+        if claims["exp"] <= time.time():
+            return None
+        return str(claims["sub"])
 
     return site
 
 
-def _forward(upstream: str, target: str, asked: Asked) -> Answer:
-    headers = {name: value for name, value in asked.headers.items() if name.lower() not in ("authorization", "host")}
+def _forward(upstream: str, target: str, request: Asked) -> Answer:
+    headers = {name: value for name, value in request.headers.items() if name.lower() not in ("authorization", "host")}
     connection = http.client.HTTPConnection(urlsplit(upstream).netloc, timeout=30)
-    connection.request(asked.method, target, asked.body, headers)
+    connection.request(request.method, target, request.body, headers)
     answer = connection.getresponse()
     body = answer.read()
     connection.close()
-    dropped = ("connection", "transfer-encoding", "keep-alive")
-    kept = [(name, value) for name, value in answer.getheaders() if name.lower() not in dropped]
-    if asked.method != "HEAD":
-        kept = [(name, value) for name, value in kept if name.lower() != "content-length"]
-    return Answer(answer.status, body, tuple(kept))
+
+    dropped_headers = {"connection", "transfer-encoding", "keep-alive"}
+    if request.method != "HEAD":
+        dropped_headers.add("content-length")
+    answer_headers = [(name, value) for name, value in answer.getheaders() if name.lower() not in dropped_headers]
+    return Answer(answer.status, body, tuple(answer_headers))
 
 
 def _json(status: int, content: dict[str, Any], headers: tuple[tuple[str, str], ...] = ()) -> Answer:

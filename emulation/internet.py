@@ -1,7 +1,7 @@
-"""The internet, as a proxy on loopback: what is asked of a real service's name, a site of the test's answers.
+"""An emulated internet: a proxy on the loopback interface, where a test's handlers answer for real host names.
 
-Nothing of the code under test is told so: the SDKs find the proxy, and the authority that vouches for its sites, by the
-environment variables that every deployment has.
+The code under test is unchanged. The SDKs find the proxy and its certificate authority through the standard environment
+variables.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from cryptography.x509.oid import NameOID
 
 @dataclass(frozen=True)
 class Asked:
+    """An HTTP request. `target` is its path with its query."""
+
     method: str
     target: str
     headers: Mapping[str, str]
@@ -44,6 +46,8 @@ class Asked:
 
 @dataclass(frozen=True)
 class Answer:
+    """An HTTP response."""
+
     status: int
     body: bytes = b""
     headers: tuple[tuple[str, str], ...] = ()
@@ -52,13 +56,13 @@ class Answer:
 Site = Callable[[Asked], Answer]
 
 
-def _nobody(_: Asked) -> Answer:
+def _unknown_host(_: Asked) -> Answer:
     return Answer(502)
 
 
 @contextmanager
 def internet(sites: Mapping[str, Site], folder: Path) -> Iterator[Mapping[str, str]]:
-    """Serve `sites` by host name, over HTTP and HTTPS; yield the variables by which a process gets there."""
+    """Serve `sites` by host name, over HTTP and HTTPS; yield the environment variables that select the proxy."""
     authority, context = _certificates(list(sites), folder)
     handler = type("Handler", (_Proxy,), {"sites": sites, "context": context})
     server = _Server(("127.0.0.1", 0), handler)
@@ -82,7 +86,7 @@ class _Server(ThreadingHTTPServer):
     request_queue_size = 64
 
     def handle_error(self, *_: object) -> None:
-        """A client that hangs up is nothing to print."""
+        """Print no traceback when a client disconnects."""
 
 
 class _Proxy(BaseHTTPRequestHandler):
@@ -90,7 +94,7 @@ class _Proxy(BaseHTTPRequestHandler):
     wbufsize = -1
     sites: Mapping[str, Site]
     context: ssl.SSLContext
-    host = ""  # the one at the other end of the tunnel, if there is one
+    host = ""  # the target of the CONNECT tunnel, if there is one
 
     def do_CONNECT(self) -> None:
         self.host = self.path.partition(":")[0]
@@ -100,13 +104,16 @@ class _Proxy(BaseHTTPRequestHandler):
         self.close_connection = self.host not in self.sites
         if not self.close_connection:
             self.connection = self.context.wrap_socket(self.connection, server_side=True)
-            self.rfile, self.wfile = self.connection.makefile("rb"), self.connection.makefile("wb")
+            self.rfile = self.connection.makefile("rb")
+            self.wfile = self.connection.makefile("wb")
 
     def do_GET(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         url = urlsplit(self.path)
-        site = self.sites.get(self.host or url.hostname or "", _nobody)
-        answer = site(Asked(self.command, url._replace(scheme="", netloc="").geturl(), dict(self.headers), body))
+        site = self.sites.get(self.host or url.hostname or "", _unknown_host)
+        target = url._replace(scheme="", netloc="").geturl()
+        answer = site(Asked(self.command, target, dict(self.headers), body))
+
         self.send_response_only(answer.status)
         for name, value in answer.headers:
             self.send_header(name, value)
@@ -127,34 +134,48 @@ class _Proxy(BaseHTTPRequestHandler):
 
 
 def _certificates(names: list[str], folder: Path) -> tuple[Path, ssl.SSLContext]:
-    """Return an authority's certificate, and a server's context with one of its for all `names`."""
-    above = ec.generate_private_key(ec.SECP256R1())
+    """Return the certificate file of a new authority, and a server's TLS context that it certifies for `names`."""
+    authority_key = ec.generate_private_key(ec.SECP256R1())
+    authority_name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "the tests' authority")])
+    signing_only = x509.KeyUsage(
+        key_cert_sign=True,
+        crl_sign=True,
+        digital_signature=False,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    root = _certificate(authority_name, authority_key, authority_name, authority_key)
+    root = root.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+    root = root.add_extension(signing_only, critical=True)
+
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "the tests' authority")])
-    own = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "the tests' internet")])
-    known = [x509.DNSName(each) for each in names]
-    signs = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
-    root = _certificate(name, above, name, above).add_extension(x509.BasicConstraints(True, None), critical=True)
-    root = root.add_extension(signs, critical=True)
-    leaf = _certificate(own, key, name, above).add_extension(x509.SubjectAlternativeName(known), critical=False)
+    server_name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "the tests' internet")])
+    hosts = [x509.DNSName(name) for name in names]
+    leaf = _certificate(server_name, key, authority_name, authority_key)
+    leaf = leaf.add_extension(x509.SubjectAlternativeName(hosts), critical=False)
+
     authority = folder / "authority.pem"
     chain = folder / "site.pem"
-    authority.write_bytes(root.sign(above, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    authority.write_bytes(root.sign(authority_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
     secret = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    chain.write_bytes(secret + leaf.sign(above, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    chain.write_bytes(secret + leaf.sign(authority_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(chain)
     return authority, context
 
 
 def _certificate(
-    subject: x509.Name, key: ec.EllipticCurvePrivateKey, issuer: x509.Name, above: ec.EllipticCurvePrivateKey
+    subject: x509.Name, key: ec.EllipticCurvePrivateKey, issuer: x509.Name, authority_key: ec.EllipticCurvePrivateKey
 ) -> x509.CertificateBuilder:
     now = datetime.datetime.now(datetime.UTC)
     week = datetime.timedelta(days=7)
-    identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(above.public_key())
+    identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
     return (
         x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), now - week, now + week)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)

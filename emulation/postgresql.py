@@ -19,7 +19,7 @@ import psycopg
 from fedbucket.local.emulators.hosts.ports import free_port
 
 USER = "analyst"
-_STARTUP = 60  # seconds
+_STARTUP_TIMEOUT = 60  # seconds
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Postgres:
 
 
 def _unprivileged() -> dict[str, Any]:
-    """Return the arguments of `subprocess` that leave root, as which PostgreSQL refuses to run."""
+    """Return the arguments of `subprocess` that drop root's privileges, because PostgreSQL refuses to run as root."""
     if os.geteuid() != 0:
         return {}
     nobody = pwd.getpwnam("nobody")
@@ -55,12 +55,11 @@ def _unprivileged() -> dict[str, Any]:
 
 def find_programs() -> Path | None:
     """Return the folder of the first `initdb` that the server's user can run: on PATH, or where Debian puts it."""
-    found = shutil.which("initdb")
-    if found:
-        on_path = [Path(found).resolve()]
-    else:
-        on_path = []
-    for initdb in (*on_path, *sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))):
+    candidates = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
+    on_path = shutil.which("initdb")
+    if on_path:
+        candidates.insert(0, Path(on_path).resolve())
+    for initdb in candidates:
         with suppress(OSError, subprocess.CalledProcessError):
             subprocess.run([initdb, "--version"], cwd="/", check=True, capture_output=True, **_unprivileged())
             return initdb.parent
@@ -81,10 +80,10 @@ def running_postgres(programs: Path) -> Iterator[Postgres]:
         options = {"cwd": folder, "env": {"LC_ALL": "C"}, **account}
         setup = ["-D", "data", "-U", USER, "--pwfile=password", "--auth=scram-sha-256", "-E", "UTF8", "--no-sync"]
         subprocess.run([programs / "initdb", *setup], check=True, capture_output=True, **options)
-        places = ["-D", "data", "-h", "127.0.0.1", "-p", str(server.port), "-c", "unix_socket_directories=", "-F"]
+        arguments = ["-D", "data", "-h", "127.0.0.1", "-p", str(server.port), "-c", "unix_socket_directories=", "-F"]
         with (
             (folder / "log").open("w") as log,
-            subprocess.Popen([programs / "postgres", *places], stdout=log, stderr=log, **options) as process,
+            subprocess.Popen([programs / "postgres", *arguments], stdout=log, stderr=log, **options) as process,
         ):
             try:
                 _wait_until_ready(server, process, folder / "log")
@@ -94,7 +93,7 @@ def running_postgres(programs: Path) -> Iterator[Postgres]:
 
 
 def _wait_until_ready(server: Postgres, process: subprocess.Popen[bytes], log: Path) -> None:
-    deadline = time.monotonic() + _STARTUP
+    deadline = time.monotonic() + _STARTUP_TIMEOUT
     while process.poll() is None and time.monotonic() < deadline:
         if "ready to accept connections" in log.read_text():
             server.connect().close()

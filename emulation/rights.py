@@ -1,9 +1,9 @@
-"""Who may do what in Google's buckets: a door in front of their emulator, which enforces rights as the cloud does.
+"""Enforce IAM permissions in front of the Cloud Storage emulator.
 
-It stands between the SDKs and the emulator, under the cloud's real name. It knows who asks by the token alone, and
-answers 403 in Google's words to whoever was not granted that by action, bucket, prefix and ending of the name. What it
-cannot enforce: roles on a project or an organisation, conditions on time or address, the minutes until a new right is
-known, and the control plane (Pub/Sub, Cloud Scheduler, Monitoring), which is not emulated.
+The check sits between the SDKs and the emulator, under the cloud's real host name. It identifies the caller by its
+token, and answers with Google's 403 unless a grant covers the action, the bucket and the object's name. It does not
+emulate roles on a project or an organisation, conditions on time or address, the delay before a new permission applies,
+or the control plane (Pub/Sub, Cloud Scheduler, Monitoring).
 """
 
 import json
@@ -24,11 +24,11 @@ _ACTIONS: dict[str, Action] = {"GET": "get", "HEAD": "get", "POST": "create", "P
 
 @dataclass(frozen=True)
 class Grant:
-    """One right; whoever has `own` on a bucket may do everything there.
+    """One permission. The action `own` allows everything in its bucket.
 
     Attributes:
         who: the subject of a token.
-        endings: of the names of objects; conditions of `infra/modules/contract` are such.
+        endings: the allowed suffixes of object names, as in the conditions of `infra/modules/contract`.
     """
 
     who: str
@@ -38,40 +38,46 @@ class Grant:
     endings: tuple[str, ...] = ("",)
 
     def covers(self, who: str, action: Action, bucket: str, name: str) -> bool:
-        """Return whether this right allows `who` that action."""
+        """Return whether this permission allows `who` that action."""
         if (who, bucket) != (self.who, self.bucket):
             return False
-        named = name.startswith(self.prefix) and (action == "list" or name.endswith(self.endings))
-        return self.action == "own" or (action == self.action and named)
+        if self.action == "own":
+            return True
+        if action != self.action or not name.startswith(self.prefix):
+            return False
+        return action == "list" or name.endswith(self.endings)
 
 
 def viewer(who: str, bucket: str, prefix: str = "") -> list[Grant]:
-    """Return what roles/storage.objectViewer grants, on a bucket or a managed folder."""
+    """Return the grants of roles/storage.objectViewer, on a bucket or a managed folder."""
     return [Grant(who, "list", bucket, prefix), Grant(who, "get", bucket, prefix)]
 
 
-def refusal(grants: Iterable[Grant], who: str, asked: Asked) -> Answer | None:
-    """Return the cloud's answer to somebody without the right to what is asked; None for whoever has it."""
-    action, bucket, name = _wanted(asked)
+def refusal(grants: Iterable[Grant], who: str, request: Asked) -> Answer | None:
+    """Return the cloud's 403 response if no grant allows the request, and otherwise None."""
+    action, bucket, name = _parse_request(request)
     if any(grant.covers(who, action, bucket, name) for grant in grants):
         return None
     if action == "own":
-        right = "storage.buckets.get"
+        permission = "storage.buckets.get"
     else:
-        right = f"storage.objects.{action}"
-    message = f"{who} does not have {right} access to {bucket}/{name} (or it may not exist)."
+        permission = f"storage.objects.{action}"
+    message = f"{who} does not have {permission} access to {bucket}/{name} (or it may not exist)."
     body = json.dumps({"error": {"code": 403, "message": message, "errors": [{"reason": "forbidden"}]}}).encode()
     return Answer(403, body, (("Content-Type", "application/json"),))
 
 
-def _wanted(asked: Asked) -> tuple[Action, str, str]:
-    """Return what a request wants: the action, the bucket, and the name, or the beginning of names."""
-    url = urlsplit(asked.target)
+def _parse_request(request: Asked) -> tuple[Action, str, str]:
+    """Return a request's action, its bucket, and the object's name or the listed prefix."""
+    url = urlsplit(request.target)
     query = dict(parse_qsl(url.query))
-    if asked.method == "GET" and (listing := _LISTING.fullmatch(url.path)):
+    listing = _LISTING.fullmatch(url.path)
+    if request.method == "GET" and listing:
         return "list", listing[1], query.get("prefix", "")
-    target = target_of(url.path, query, asked.body)
+    target = target_of(url.path, query, request.body)
     if target:
-        return _ACTIONS[asked.method], target[0], target[1]
-    found = _BUCKET.match(url.path)
-    return "own", found[1] if found else "", ""
+        bucket, name = target
+        return _ACTIONS[request.method], bucket, name
+    bucket_match = _BUCKET.match(url.path)
+    bucket = bucket_match[1] if bucket_match else ""
+    return "own", bucket, ""

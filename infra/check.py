@@ -35,17 +35,18 @@ class Result(NamedTuple):
 
 def run_tool(command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> tuple[bool, str]:
     """Run a command in a folder; return whether it succeeded, and its output."""
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    return done.returncode == 0, (done.stdout + done.stderr).strip()
+    process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    return process.returncode == 0, (process.stdout + process.stderr).strip()
 
 
 def check_folder(folder: Path, name: str, environment: Mapping[str, str]) -> Result:
     """Initialize and validate one folder, and run its tests if it has any."""
     plugins = environment.get("FEDBUCKET_TF_PLUGINS", "").split(os.pathsep)
-    options = [f"-plugin-dir={Path(each).absolute()}" for each in plugins if each]
+    options = [f"-plugin-dir={Path(plugin_folder).absolute()}" for plugin_folder in plugins if plugin_folder]
     ok, output = run_tool(["terraform", "init", "-no-color", "-backend=false", *options], folder, environment)
     if not ok:
-        return Result(name, "NOT CHECKED" if PROVIDER_UNAVAILABLE.search(output) else "FAILED", _errors(output))
+        status: Status = "NOT CHECKED" if PROVIDER_UNAVAILABLE.search(output) else "FAILED"
+        return Result(name, status, _skip_to_first_error(output))
     ok, output = run_tool(["terraform", "validate", "-no-color"], folder, environment)
     if not ok:
         return Result(name, "FAILED", output)
@@ -88,20 +89,25 @@ def copy_sources(source: Path, target: Path) -> None:
 def report_results(results: Iterator[Result]) -> int:
     """Print each result as it arrives, then a summary; return the exit status."""
     names: dict[Status, list[str]] = {"passed": [], "FAILED": [], "NOT CHECKED": []}
-    for result in results:
-        names[result.status].append(result.name)
-        separator = "\n" if "\n" in result.detail else ": " if result.detail else ""
-        print(f"{result.status}: {result.name}{separator}{result.detail}", flush=True)
+    for check in results:
+        names[check.status].append(check.name)
+        line = f"{check.status}: {check.name}"
+        if "\n" in check.detail:
+            line += f"\n{check.detail}"
+        elif check.detail:
+            line += f": {check.detail}"
+        print(line, flush=True)
+
     for status in ("FAILED", "NOT CHECKED"):
         if names[status]:
             print(f"\n{status}:", *names[status], sep="\n  ")
-    print(", ".join(f"{len(each)} {status.lower()}" for status, each in names.items()))
+    print(", ".join(f"{len(checks)} {status.lower()}" for status, checks in names.items()))
     if names["FAILED"]:
         return 1
     return 2 if names["NOT CHECKED"] else 0
 
 
-def _errors(output: str) -> str:
+def _skip_to_first_error(output: str) -> str:
     return output[max(0, output.find("Error:")) :]
 
 
@@ -109,13 +115,13 @@ def main() -> int:
     """Check the folders that the command line names, or all of them."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folders", nargs="*", help="for example modules/parent-gcp; default: all")
-    wanted = parser.parse_args().folders
+    chosen_names = parser.parse_args().folders
     with tempfile.TemporaryDirectory() as scratch:
         root = Path(scratch, "infra")
         cache = Path(scratch, "providers")
         copy_sources(Path(__file__).parent, root)
         names = sorted({path.parent.relative_to(root).as_posix() for path in root.rglob("*.tf")})
-        unknown = set(wanted) - set(names)
+        unknown = set(chosen_names) - set(names)
         if unknown:
             parser.error(f"no Terraform folder {', '.join(sorted(unknown))}; expected one of: {', '.join(names)}")
         cache.mkdir()
@@ -128,7 +134,7 @@ def main() -> int:
             "TF_PLUGIN_CACHE_MAY_BREAK_DEPENDENCY_LOCK_FILE": "1",
         }
         inherited = {key: value for key, value in os.environ.items() if not key.startswith(("TF_VAR_", "TF_DATA_DIR"))}
-        return report_results(check_tree(root, wanted or names, defaults | inherited))
+        return report_results(check_tree(root, chosen_names or names, defaults | inherited))
 
 
 if __name__ == "__main__":
