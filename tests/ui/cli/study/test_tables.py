@@ -376,7 +376,8 @@ def test_words_that_nobody_agreed_on_do_not_fit(said: Said) -> None:
 def test_check_finds_a_task_whose_rows_bear_on_each_other(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, 1))
     task = Path(__file__).parents[4] / "fedbucket/learners/neural/table_task.py"
-    leaning = task.read_text().replace("rows.inputs[chosen])", "rows.inputs[chosen] - rows.inputs.mean(axis=0))")
+    leaning = task.read_text().replace("rows.inputs[in_split])", "rows.inputs[in_split] - rows.inputs.mean(axis=0))")
+    assert leaning != task.read_text()
     Path("loans/task.py").write_text(leaning)
     own = Path("loans/clients/north.toml")
     own.write_text(own.read_text().replace('task = "table"', 'task = "../task.py"'))
