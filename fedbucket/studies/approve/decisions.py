@@ -53,17 +53,19 @@ def parse_epsilon(written: str) -> float:
 
 
 def select_study_to_review(member: Member, wanted: str | None, source: str) -> str:
-    """Return the full name of the study that is meant: by default, the only one that awaits a decision."""
+    """Return the full name of the study `wanted`, or by default of the only one that awaits a decision."""
     studies = list_own_studies(member.client.settings, with_newer=True)
     if wanted is not None:
         return select_federation(studies, wanted, source, "by its full name")
-    waiting = [
-        name for name in studies if find_approval(member, name) is None and is_waiting(study_store(member, name), name)
-    ]
+    waiting = []
+    for name in studies:
+        if find_approval(member, name) is None and is_waiting(study_store(member, name), name):
+            waiting.append(name)
     if not waiting:
-        is_relayed = any(membership.relayed for membership in member.client.settings.consortium)
-        delay = " A new study appears after the function's next sweep." * is_relayed
-        raise NotFound(f"no study waits for a decision of {member.id}: `fedbucket studies` lists all.{delay}")
+        message = f"no study waits for a decision of {member.id}: `fedbucket studies` lists all."
+        if any(membership.relayed for membership in member.client.settings.consortium):
+            message += " A new study appears after the function's next sweep."
+        raise NotFound(message)
     return select_federation(waiting, None, source, "with --study")
 
 
@@ -71,9 +73,10 @@ def require_undecided(member: Member, study: str) -> None:
     """Raise ConsentRefused if the member has decided on a study, or it takes no more decisions."""
     decision = read_own_decision(member, study)
     if decision != "undecided":
-        advice = " To leave the study, run `fedbucket withdraw`. To accept a changed table, add --confirm-table."
-        advice *= decision == "approved"
-        raise ConsentRefused(f"{member.id} has already decided on {study}: {decision}. That cannot be changed.{advice}")
+        message = f"{member.id} has already decided on {study}: {decision}. That cannot be changed."
+        if decision == "approved":
+            message += " To leave the study, run `fedbucket withdraw`. To accept a changed table, add --confirm-table."
+        raise ConsentRefused(message)
     if not is_waiting(member.state, study):
         raise ConsentRefused(f"{study} no longer waits for approvals: it has started or ended")
 
@@ -96,7 +99,7 @@ def approve(
 
     Args:
         confirmed: the topics of `list_questions` to which the approver has said yes.
-        fingerprint: the member list's, as the approver got it from the other members.
+        fingerprint: the member list's fingerprint, as the approver received it from the other members.
 
     Raises:
         ConsentRefused: the study cannot be approved, or a question is open. Nothing was recorded.
@@ -110,7 +113,7 @@ def approve(
 
 
 def require_confirmable(member: Member, review: Review) -> None:
-    """Raise ConsentRefused unless the study's approval could hold for the table that answers it now."""
+    """Raise ConsentRefused unless the study's approval can be moved to the table that now answers the study."""
     name = review.settings.name
     approval = review.approval
     payment = review.payment
@@ -128,7 +131,10 @@ def require_confirmable(member: Member, review: Review) -> None:
 
 
 def confirm_table(member: Member, review: Review, confirmed: Collection[Topic], approver: str) -> Review:
-    """Let an approval hold for the reviewed table, and return the review with that. Arguments as for `approve`.
+    """Move a study's approval to the reviewed table, and return the updated review.
+
+    Args:
+        confirmed: the topics of `list_questions` to which the approver has said yes.
 
     Raises:
         ConsentRefused, BudgetExceeded: the table cannot be confirmed, or a question is open. Nothing was recorded.
@@ -161,20 +167,34 @@ def decline_newer(
 
 
 def select_study_to_leave(member: Member, wanted: str | None, source: str) -> str:
-    """Return the study that is meant. The client's own buckets suffice, so the parent cannot prevent a withdrawal."""
-    decisions = [each for joined in member.client.settings.consortium for each in list_approvals(member, joined.name)]
-    approved = [each.federation for each in decisions if each.answer == "ready"]
+    """Return the full name of the approved study `wanted`, or by default of the only one that still runs.
+
+    The client's own buckets are enough for this, so the parent cannot prevent a withdrawal.
+    """
+    approved = []
+    for membership in member.client.settings.consortium:
+        for approval in list_approvals(member, membership.name):
+            if approval.answer == "ready":
+                approved.append(approval.federation)
+
     if wanted is None:
-        kept = [name for name in approved if not exists(member.approvals, str(keys.Revocation(name)))]
-        names = [name for name in kept if not is_known_to_be_over(member, name)]
+        unrevoked = [name for name in approved if not exists(member.approvals, str(keys.Revocation(name)))]
+        names = [name for name in unrevoked if not is_known_to_be_over(member, name)]
     else:
-        names = [name for name in approved if wanted in (name, name.partition(".")[2])]
+        names = [name for name in approved if _is_called(name, wanted)]
     if not names:
+        study = repr(wanted) if wanted else "any study that still runs"
         raise NotFound(
-            f"{member.id} has not approved {repr(wanted) if wanted else 'any study that still runs'}, so there is "
+            f"{member.id} has not approved {study}, so there is "
             "nothing to withdraw from. To refuse a waiting study, run `fedbucket approve --decline CODE`"
         )
     return select_federation(names, wanted, source, "with --study")
+
+
+def _is_called(study: str, name: str) -> bool:
+    """Return whether `name` is a study's name, with or without its consortium."""
+    _, _, short_name = study.partition(".")
+    return name in (study, short_name)
 
 
 def is_known_to_be_over(member: Member, study: str) -> bool:
@@ -186,7 +206,7 @@ def is_known_to_be_over(member: Member, study: str) -> bool:
 
 
 def _recheck(member: Member, review: Review) -> str:
-    """Return the study's name if it still waits: a person may have taken hours."""
+    """Check again that the study takes decisions, since a review can take hours, and return its name."""
     name = review.settings.name
     refresh_study(member, name)
     require_undecided(member, name)

@@ -25,6 +25,7 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings, Tabl
 from fedbucket.protocol.weights.layout import layout_of
 from fedbucket.studies.check.preflight import Outcome, Preflight, run_preflight
 from fedbucket.studies.check.table_check import check_table, describe_counts
+from fedbucket.studies.check.table_findings import TableFindings
 from fedbucket.studies.members.member_access import is_deployed
 from fedbucket.studies.propose.start import count_initial_weights, first_model
 from fedbucket.tables.blocks.size import count_rows
@@ -76,39 +77,25 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     """Run every check that precedes an approval; `folder` is that of the client.toml."""
     if settings.is_external:  # fedbucket sees neither the code nor the data
         return LocalChecks(None, "unchecked", weights=_count_proposed_weights(member, settings))
-    task_path = None
-    if not settings.uses_sums:
-        with suppress(ConsentRefused):  # an approver's machine needs neither PyTorch nor the task
-            reviewed = installed_here(member).model_copy(update={"tasks": list_task_files(folder)})
-            task_path = task_file(folder, find_task(reviewed, settings))
+    task_path = _find_local_task(member, folder, settings)
     table = find_table_name(member.client.settings, settings)
     if table is None:  # the review refuses that
         return LocalChecks(_check_task(member, settings), "unchecked")
     client = member.client.settings.with_table(table)
+
     with private_scratch(choose_download_scratch(client)) as cache:
         checks = _check_data(client, folder, settings, task_path, cache)
-        if settings.uses_sums:
-            preflight = None
-        elif task_path is None:
-            preflight = Preflight(
-                "not run", ["the task, or PyTorch, is not installed on this machine (only tasks/ is tried)"]
-            )
-        elif checks.data in {"unfit", "unreadable"}:
-            preflight = Preflight("not run", ["it needs data that can be read and that fit"])
-        else:
-            preflight = run_preflight(client, folder, settings, task_path, cache, is_table_judged=True)
-        is_read = checks.data in {"fits", "unchecked"}
-        if is_read:
-            repeats = _warn_of_repeats(client, folder, settings, cache)
-        else:
-            repeats = []
-        is_in_cloud = checks.data == "fits" and is_deployed(member, settings.name)
-        if is_in_cloud:
-            limits = _warn_of_functions(client_source(folder, client, cache), settings)
-        else:
-            limits = []
-    details = [*checks.details, *(preflight.describe() if preflight else ())]
-    notices = [*checks.notices, *repeats, *limits, *(_list_task_notices(preflight) if preflight else ())]
+        preflight = _try_task(client, folder, settings, task_path, cache, checks.data)
+        notices = list(checks.notices)
+        if checks.data in {"fits", "unchecked"}:
+            notices += _warn_of_repeats(client, folder, settings, cache)
+        if checks.data == "fits" and is_deployed(member, settings.name):
+            notices += _warn_of_functions(client_source(folder, client, cache), settings)
+
+    details = list(checks.details)
+    if preflight:
+        details += preflight.describe()
+        notices += _list_task_notices(preflight)
     weights = _count_proposed_weights(member, settings)
     if weights is None and preflight and preflight.outcome == "passed":
         weights = _count_task_weights(settings, task_path)
@@ -120,6 +107,35 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         notices=[replace(notice, detail=place_headings(notice.detail, table)) for notice in notices],
         weights=weights,
     )
+
+
+def _find_local_task(member: Member, folder: Path, settings: FederationSettings) -> Path | None:
+    """Return the study's task file on this machine; None if the study has no task, or it cannot be run here."""
+    if settings.uses_sums:
+        return None
+    try:
+        installed = installed_here(member).model_copy(update={"tasks": list_task_files(folder)})
+        return task_file(folder, find_task(installed, settings))
+    except ConsentRefused:  # an approver's machine needs neither PyTorch nor the task
+        return None
+
+
+def _try_task(
+    client: ClientSettings,
+    folder: Path,
+    settings: FederationSettings,
+    task_path: Path | None,
+    cache: Path,
+    verdict: DataVerdict,
+) -> Preflight | None:
+    """Run the task's preflight checks on the local data; return None if the study has no task."""
+    if settings.uses_sums:
+        return None
+    if task_path is None:
+        return Preflight("not run", ["the task, or PyTorch, is not installed on this machine (only tasks/ is tried)"])
+    if verdict in {"unfit", "unreadable"}:
+        return Preflight("not run", ["it needs data that can be read and that fit"])
+    return run_preflight(client, folder, settings, task_path, cache, is_table_judged=True)
 
 
 def _count_task_weights(settings: FederationSettings, task: Path | None) -> int | None:
@@ -138,6 +154,7 @@ def _count_proposed_weights(member: Member, settings: FederationSettings) -> int
 
 
 def _check_task(member: Member, settings: FederationSettings) -> str | None:
+    """Return why the member's deployment cannot run the study's task; None if it can."""
     membership = member.membership(settings.name)
     installed = read_installed(member.state, membership.name)
     if installed is None and membership.relayed and not settings.uses_sums:
@@ -152,37 +169,48 @@ def _check_task(member: Member, settings: FederationSettings) -> str | None:
 def _check_data(
     client: ClientSettings, folder: Path, settings: FederationSettings, task_path: Path | None, cache: Path
 ) -> LocalChecks:
-    """Return the checks of the data alone."""
+    """Check that the data can be read and fit the schema."""
     access = check_data(client, folder)
     if access.came == "empty":
         return _refuse("unfit", f"{client.data} is empty")
-    if access.sound is False or (access.sound is None and settings.table is not None):
-        return _refuse("unreadable", access.came if access.sound is False else f"{client.data}: no such file or bucket")
+    if access.sound is False:
+        return _refuse("unreadable", access.came)
     if settings.table is None:
         return LocalChecks(None, "unchecked")
+    if access.sound is None:
+        return _refuse("unreadable", f"{client.data}: no such file or bucket")
+
     try:
         key = preview_holdout_key(settings, client)
         source = client_source(folder, client, cache)
         size = judge_size(source, settings, client)
-        has_code = task_path is not None or settings.uses_sums
-        site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task_path) if has_code else None
+        site = None
+        if task_path is not None or settings.uses_sums:
+            site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task_path)
         judge = judge_table if settings.guarantee else assess
         fitness = judge(source, settings.table, holdout_key=key)
-        found = check_table(fitness, client, settings, site, size)
+        findings = check_table(fitness, client, settings, site, size)
         _require_declared_person(client, settings.table, source)
     except (StoreError, OSError) as error:
         return _refuse("unreadable", str(error))
     except FedbucketError as error:
         return _refuse("unfit", str(error))
-    details = [*describe_counts(found, client.data), NOT_NOISED]
+
+    details = [*describe_counts(findings, client.data), NOT_NOISED]
     if task_path is None and not settings.uses_sums:
         details.append("not checked without PyTorch and the task: whether each row is encoded by itself")
-    if not found.fits:
-        problems = [Notice("data-unfit", _UNFIT, " ".join(map(full_stop, found.problems)))]
-    else:
-        problems = []
-    notices = [*problems, *filter(None, [found.row_dependence]), *found.notices]
-    return LocalChecks(None, "fits" if found.fits else "unfit", details, notices=notices)
+    verdict: DataVerdict = "fits" if findings.fits else "unfit"
+    return LocalChecks(None, verdict, details, notices=_list_table_notices(findings))
+
+
+def _list_table_notices(findings: TableFindings) -> list[Notice]:
+    notices = []
+    if not findings.fits:
+        problems = " ".join(full_stop(problem) for problem in findings.problems)
+        notices.append(Notice("data-unfit", _UNFIT, problems))
+    if findings.row_dependence:
+        notices.append(findings.row_dependence)
+    return notices + findings.notices
 
 
 def _refuse(verdict: DataVerdict, reason: str) -> LocalChecks:
@@ -202,14 +230,14 @@ def _list_task_notices(preflight: Preflight) -> Sequence[Notice]:
 
 
 def _warn_of_functions(source: str, settings: FederationSettings) -> list[Notice]:
-    """Return a notice for a table that only a job can read. An approver cannot see which of the two is deployed."""
+    """Warn if a table is too large for a function. It is no refusal, because the member may have deployed a job."""
     table = settings.table
     if table is None or not needs_streaming(source, table):
         return []
-    most = count_rows_in_memory(len(table.read_columns))
-    if count_rows(source) <= most:
+    row_limit = count_rows_in_memory(len(table.read_columns))
+    if count_rows(source) <= row_limit:
         return []
-    detail = f"A function holds at most {most:,} rows of this study's columns."
+    detail = f"A function holds at most {row_limit:,} rows of this study's columns."
     remedy = "Unless your client already runs as a job, deploy one with `fedbucket join --job IMAGE`."
     return [Notice("in-memory", "The table is too large for a cloud function.", detail, remedy)]
 
@@ -223,11 +251,17 @@ def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationS
     person = None
     if table is not None and settings.protects_persons:
         person = table.person
+    study_columns = table.read_columns if table else ()
     try:
-        repeats = find_repeats(client_source(folder, client, cache), person, table.read_columns if table else ())
-    except (FedbucketError, OSError):  # a custom task's data need be no table
+        repeats = find_repeats(client_source(folder, client, cache), person, study_columns)
+    except (FedbucketError, OSError):  # a custom task's data may not be a table
         return []
-    unit, units = (f"one value of {person!r}", "of them") if person else ("one row", "rows")
+    if person:
+        unit = f"one value of {person!r}"
+        units = "of them"
+    else:
+        unit = "one row"
+        units = "rows"
     return [
         Notice(
             "repeated-identifier",
@@ -240,11 +274,15 @@ def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationS
 
 
 def _require_declared_person(client: ClientSettings, table: Table, source: str) -> None:
-    """Raise ConsentRefused if the header has both the study's person column and the declared one, spelled alike."""
+    """Raise ConsentRefused if the study's person column and the member's are two different columns of the file.
+
+    That can happen although their names match, because names are compared loosely.
+    """
     if table.version == 1 or table.person is None or client.person is None:
         return
     names = read_names(source)
     declared = declaration_of(source)
-    (named,), (own,) = (locate_columns(names, [each], declared).values() for each in (table.person, client.person))
-    if named and own and named != own:
+    study_positions = locate_columns(names, [table.person], declared)[table.person]
+    member_positions = locate_columns(names, [client.person], declared)[client.person]
+    if study_positions and member_positions and study_positions != member_positions:
         raise ConsentRefused(f"the study identifies a person by {table.person!r}, and this table by {client.person!r}")

@@ -1,4 +1,4 @@
-"""What a person is asked before a decision counts. A terminal and a browser ask the same questions."""
+"""The questions that a person answers before a decision is recorded, in a terminal or in the console."""
 
 import re
 from contextlib import suppress
@@ -35,7 +35,7 @@ class Question:
 
 
 def list_questions(review: Review) -> list[Question]:
-    """Return what an approver must confirm separately, before the decision itself."""
+    """Return the questions that an approver must confirm one by one, before the decision itself."""
     questions = []
     if review.checks is not None and review.checks.data == "unreadable":
         text = "The data cannot be read from here. Approve without checking them?"
@@ -52,7 +52,8 @@ def list_questions(review: Review) -> list[Question]:
 
 def ask_to_decide(study: str, *, is_approval: bool) -> str:
     """Return the last question of an approval or a refusal."""
-    return f"{'Approve' if is_approval else 'Decline'} {study}?"
+    verb = "Approve" if is_approval else "Decline"
+    return f"{verb} {study}?"
 
 
 def ask_to_confirm_table(study: str) -> str:
@@ -77,7 +78,9 @@ def check_fingerprint(review: Review, given: str | None) -> None:
     if given is None:
         if review.needs_fingerprint:
             raise ConsentRefused(f"nothing was recorded. {ASK_FOR_FINGERPRINT}, and pass it with --fingerprint")
-    elif re.sub(r"[\s-]", "", given).lower() != review.members.fingerprint.replace("-", ""):
+        return
+    digits = re.sub(r"[\s-]", "", given).lower()
+    if digits != review.members.fingerprint.replace("-", ""):
         raise ConsentRefused(
             f"nothing was recorded: the member list here has the fingerprint {review.members.fingerprint}, not "
             f"{given!r}. Unless that is a typo, members were shown different lists: use --decline members"

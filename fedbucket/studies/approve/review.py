@@ -1,8 +1,7 @@
-"""What a person needs to know to decide on a study, and recording that decision."""
+"""Collect the facts that a person needs to decide on a study, and record the decision."""
 
 import os
 from dataclasses import dataclass, field
-from itertools import takewhile
 
 from fedbucket.client.consortium.approvals import (
     Approval,
@@ -61,13 +60,13 @@ class Review:
     """A study as one member sees it.
 
     Attributes:
-        members: the list that the study names; None if it is missing.
-        confirmed: the list that a person here confirmed last.
-        previous: the study that was approved here last.
-        checks: None if they were not run.
-        payment: None without differential privacy, or without a budget for the study's unit.
-        refusals: why it cannot be approved, whatever the flags.
-        decision: as `read_own_decision` returns it.
+        members: the member list that the study names; None if it is missing.
+        confirmed: the last member list that this member confirmed.
+        previous: the last study that this member approved.
+        checks: the result of the local checks; None if they were not run.
+        payment: the paying ledger; None without differential privacy, or without a budget for the study's unit.
+        refusals: the reasons why the study cannot be approved, whatever the flags.
+        decision: the member's decision so far, such as "undecided" or "approved" (see `read_own_decision`).
         without_dp: the studies that have used the member's data without differential privacy.
         is_deployed: whether functions or a job answer the rounds. They may not delete from private state.
         table: which of the member's tables answers.
@@ -106,10 +105,9 @@ class Review:
     @property
     def affordable_rounds(self) -> int | None:
         """How many rounds the budget pays for, if that is fewer than all."""
-        rounds = self.payment.cost.affordable_rounds if self.payment else None
-        if rounds != self.settings.total_rounds:
-            return rounds
-        return None
+        if self.payment is None or self.payment.cost.affordable_rounds == self.settings.total_rounds:
+            return None
+        return self.payment.cost.affordable_rounds
 
 
 def review_study(
@@ -126,8 +124,7 @@ def review_study(
     assert settings.study is not None, "only a study is approved"
     membership = member.membership(settings.name)
     free_reservations(member)
-    earlier = takewhile(lambda each: each.federation != settings.name, list_approvals(member, membership.name))
-    last = next((each for each in reversed(list(earlier)) if each.answer == "ready"), None)
+    last_approval = _find_last_approval(member, membership.name, before=settings.name)
     members = read_members(member.state, membership.name, settings.study.members_sha256)
     grants = list_grants(member)
     table = review_table(member, settings, with_query=checks is not None and checks.data != "unreadable")
@@ -139,8 +136,8 @@ def review_study(
         parent=membership.parent,
         settings=settings,
         members=members,
-        confirmed=last.members if last else None,
-        previous=read_settings(member.state, last.federation) if last else None,
+        confirmed=last_approval.members if last_approval else None,
+        previous=read_settings(member.state, last_approval.federation) if last_approval else None,
         checks=checks,
         balances=read_balances(member),
         payment=payment,
@@ -156,8 +153,19 @@ def review_study(
     )
 
 
+def _find_last_approval(member: Member, consortium: str, before: str) -> Approval | None:
+    """Return the member's latest approval in a consortium that precedes its decision on the study `before`."""
+    last_approval = None
+    for decision in list_approvals(member, consortium):
+        if decision.federation == before:
+            break
+        if decision.answer == "ready":
+            last_approval = decision
+    return last_approval
+
+
 def approve_study(member: Member, review: Review, approver: str, lifetime: int) -> Approval:
-    """Open the paying ledger if it is new, reserve the affordable rounds, and store an approval for `lifetime` s."""
+    """Open the paying ledger if it is new, reserve the rounds, and store an approval for `lifetime` seconds."""
     settings = review.settings
     payment = review.payment
     assert settings.study is not None, "only a study is approved"
@@ -181,7 +189,7 @@ def approve_study(member: Member, review: Review, approver: str, lifetime: int) 
 
 
 def confirm_reviewed_table(member: Member, review: Review, approver: str) -> None:
-    """Let the study's approval hold for the reviewed table; raises as `record_table_change` does."""
+    """Move the study's approval to the reviewed table; raises ConsentRefused or BudgetExceeded."""
     assert review.table.current is not None, "a missing table is a refusal"
     _open_new_ledger(member, review.payment)
     record_table_change(member, review.settings, review.table.current, approver)
@@ -238,6 +246,7 @@ def _plan_payment(
         raise FedbucketError(f"--other-budget does not apply: {settings.name} {reason}")
     if guarantee is None:
         return None
+
     dataset = dataset_for(client, guarantee)
     budget = grants.get(dataset)
     if other_epsilon is not None:  # δ is the client's own choice where it has made one
@@ -246,8 +255,28 @@ def _plan_payment(
     if budget is None:
         return None
     is_new = dataset not in grants and not any(member.state.list(keys.ledger(dataset)))
-    cost = estimate_cost(None if is_new else Ledger(member.state, dataset), budget, member.id, settings)
+    ledger = None if is_new else Ledger(member.state, dataset)
+    cost = estimate_cost(ledger, budget, member.id, settings)
     return Payment(dataset, budget, cost, is_other, is_new)
+
+
+def _check_terms(
+    member: Member, settings: FederationSettings, members: Members | None, payment: Payment | None
+) -> None:
+    """Raise ConsentRefused, LedgerError or UpgradeNeeded if the member's client would refuse the study."""
+    from fedbucket.client.consortium.terms import study_settings  # needs the extra "secure"
+
+    require_version(member.state, settings.name)
+    if members is None:
+        raise ConsentRefused("the member list that the study names was not published: ask the parent")
+    check_members(member, settings, members)
+    check_mechanism(member, settings)
+    objection = describe_other_person(select_table(member.client.settings, settings), settings)
+    if objection:
+        raise ConsentRefused(f"{objection}: use --decline data")
+    if payment is not None or settings.guarantee is None:
+        budget = payment.budget if payment else None
+        study_settings(member, settings, "", budget)  # called only for its checks, which need no task
 
 
 def _list_refusals(
@@ -257,25 +286,16 @@ def _list_refusals(
     checks: LocalChecks | None,
     payment: Payment | None,
 ) -> list[str]:
-    from fedbucket.client.consortium.terms import study_settings  # needs the extra "secure"
-
     refusals = []
     try:
-        require_version(member.state, settings.name)
-        if members is None:
-            raise ConsentRefused("the member list that the study names was not published: ask the parent")
-        check_members(member, settings, members)
-        check_mechanism(member, settings)
-        objection = describe_other_person(select_table(member.client.settings, settings), settings)
-        if objection:
-            raise ConsentRefused(f"{objection}: use --decline data")
-        if payment is not None or settings.guarantee is None:
-            study_settings(member, settings, "", payment.budget if payment else None)
+        _check_terms(member, settings, members, payment)
     except (ConsentRefused, LedgerError, UpgradeNeeded) as error:
         refusals.append(str(error))
     if settings.guarantee is not None:
         uncharged = find_uncharged(member, must_reach=member.membership(settings.name).name)
-        refusals += filter(None, [describe_uncharged(uncharged)])
+        missing_charges = describe_uncharged(uncharged)
+        if missing_charges:
+            refusals.append(missing_charges)
     if checks is not None and checks.task_problem:
         refusals.append(checks.task_problem)
     if checks is not None and checks.data == "unfit":

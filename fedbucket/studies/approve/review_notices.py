@@ -25,17 +25,16 @@ _NOT_IN_FUNCTIONS = Notice(
 def list_review_notices(review: Review) -> tuple[Notice, ...]:
     """Return the notices of the study's settings, of this member's position, and of its data."""
     weights = review.checks.weights if review.checks else None
-    return without_repeats(
-        [
-            *list_study_notices(review.settings, total=review.total, weights=weights),
-            *warn_of_custom_code(review.settings),
-            *([_NOT_IN_FUNCTIONS] if review.settings.is_external and review.is_deployed else []),
-            *_list_table_notices(review),
-            *_list_budget_notices(review),
-            *_list_changes(review),
-            *(review.checks.notices if review.checks else ()),
-        ]
-    )
+    notices = list(list_study_notices(review.settings, total=review.total, weights=weights))
+    notices += warn_of_custom_code(review.settings)
+    if review.settings.is_external and review.is_deployed:
+        notices.append(_NOT_IN_FUNCTIONS)
+    notices += _list_table_notices(review)
+    notices += _list_budget_notices(review)
+    notices += _list_changes(review)
+    if review.checks:
+        notices += review.checks.notices
+    return without_repeats(notices)
 
 
 def warn_of_custom_code(settings: FederationSettings) -> list[Notice]:
@@ -52,7 +51,7 @@ def warn_of_custom_code(settings: FederationSettings) -> list[Notice]:
 
 
 def describe_member_changes(review: Review, most: int) -> str:
-    """Return how the member list differs from the last confirmed one, with `most` names per change; empty if not."""
+    """Describe how the member list differs from the last confirmed one, with up to `most` names per kind of change."""
     if review.members is None or review.confirmed is None:
         return ""
     now = review.members.signing_keys
@@ -60,7 +59,7 @@ def describe_member_changes(review: Review, most: int) -> str:
     groups = {
         "joined": [client for client in now if client not in before],
         "left": [client for client in before if client not in now],
-        "another signing key": [client for client in now if before.get(client, now[client]) != now[client]],
+        "another signing key": [client for client in now if client in before and before[client] != now[client]],
     }
     return "; ".join(f"{change}: {some(names, most)}" for change, names in groups.items() if names)
 
@@ -73,7 +72,9 @@ def _list_table_notices(review: Review) -> Iterator[Notice]:
     changed = describe_changes(table, settings.name)
     if changed:
         yield Notice("table-changed", changed)
-    person = table.person or (settings.table.person if settings.table else None)
+    person = table.person
+    if not person and settings.table:
+        person = settings.table.person
     if person and settings.guarantee is not None and settings.guarantee.unit == "example":
         yield Notice("repeated-identifier", f"ε protects one row, although a person ({person!r}) may have several.")
 
@@ -107,15 +108,19 @@ def _list_changes(review: Review) -> Iterator[Notice]:
 def _list_charged_weakenings(review: Review) -> list[str]:
     """Return how the study protects less than the last approved one, with each ε as the ledger charges it."""
     previous = review.previous
-    weakenings = list_weakenings(previous, review.settings) if previous else []
-    if not weakenings or previous is None or previous.guarantee is None or review.total is None:
+    if previous is None:
+        return []
+    weakenings = list_weakenings(previous, review.settings)
+    if not weakenings or previous.guarantee is None or review.total is None:
         return weakenings
+
     before = compute_total_epsilon(review.client, previous, review.total.delta)
     earlier = _as_charged(previous, before)
     later = _as_charged(review.settings, review.total)
     weakenings = list_weakenings(earlier, later)
     if earlier.guarantee and later.guarantee and earlier.guarantee.in_words == later.guarantee.in_words:
-        return [each.replace(f" ({later.guarantee.in_words})", "") for each in weakenings]  # the cost states these
+        unit_and_delta = f" ({later.guarantee.in_words})"  # the review's line on the cost already states these
+        return [line.replace(unit_and_delta, "") for line in weakenings]
     return weakenings
 
 

@@ -14,8 +14,8 @@ from fedbucket.studies.approve.review_notices import list_review_notices, warn_o
 from fedbucket.studies.approve.review_text import describe_decision, format_time, list_sections
 from fedbucket.studies.approve.study_text import describe_coordinator, describe_study
 
-_POINTS = {2700: 9.5, 3700: 8.5}  # the largest type that fits so many characters on A4 or Letter
-_SMALLEST_POINTS = 7.5
+_FONT_SIZES = {2700: 9.5, 3700: 8.5}  # number of characters: the largest size, in points, that fits A4 or Letter
+_SMALLEST_FONT_SIZE = 7.5
 _ANNEX = ("Columns", "Settings", "Labels")
 _DRAFT = Notice(
     "draft",
@@ -28,11 +28,13 @@ Sections = Mapping[str, Sequence[str | Notice]]
 
 def write_sheet(path: Path, review: Review, now: float) -> None:
     """Write the sheet as one HTML file. It has every notice, but nothing that was counted in the local data."""
-    refusals = [Notice("refusal", f"It cannot be approved: {refusal}") for refusal in review.refusals]
+    decision: list[str | Notice] = [describe_decision(review)]
+    if review.approval is None:
+        decision += [Notice("refusal", f"It cannot be approved: {refusal}") for refusal in review.refusals]
     sections: Sections = {
         "Warnings": without_repeats(map(_without_findings, list_review_notices(review))),
         **list_sections(review, brief=True),
-        "Decision": [describe_decision(review), *(refusals if review.approval is None else ())],
+        "Decision": decision,
     }
     _write(path, review.settings, review.client, sections, now)
 
@@ -57,10 +59,19 @@ def _without_findings(notice: Notice) -> Notice:
     return notice
 
 
+def _choose_font_size(sections: Sections) -> float:
+    characters = 0
+    for paragraphs in sections.values():
+        characters += sum(len(str(paragraph)) for paragraph in paragraphs)
+    for most_characters, font_size in _FONT_SIZES.items():
+        if characters <= most_characters:
+            return font_size
+    return _SMALLEST_FONT_SIZE
+
+
 def _write(path: Path, settings: FederationSettings, client: str | None, sections: Sections, now: float) -> None:
     from fedbucket.reports.render.html import fill  # imports Jinja
 
-    length = sum(len(str(paragraph)) for paragraphs in sections.values() for paragraph in paragraphs)
     complete = describe_study(settings, brief=False)
     page = fill(
         "approval.html",
@@ -68,7 +79,7 @@ def _write(path: Path, settings: FederationSettings, client: str | None, section
         client=client,
         sections={heading: paragraphs for heading, paragraphs in sections.items() if paragraphs},
         annex={heading: complete[heading] for heading in _ANNEX if complete[heading]},
-        points=next((points for most, points in _POINTS.items() if length <= most), _SMALLEST_POINTS),
+        points=_choose_font_size(sections),
         digest=settings.sha256,
         written=format_time(now),
         version=__version__,

@@ -36,7 +36,7 @@ _LETTERS_PER_WORD = 12  # bounds a text that has no spaces
 
 
 class Line(NamedTuple):
-    """A statement whose start is emphasised, with remarks in smaller type."""
+    """A statement: its emphasised start (`key`), the `rest` of it, and `notes` in smaller type."""
 
     key: str
     rest: str = ""
@@ -49,13 +49,13 @@ class Line(NamedTuple):
 
 @dataclass(frozen=True)
 class Summary:
-    """What decides on a study.
+    """The facts that matter most for the decision on a study.
 
     Attributes:
-        kind: such as "Baseline table".
+        kind: the kind of study, such as "Baseline table".
         purpose, coordinator: the coordinator's words, shortened and in quotation marks.
-        notices: all of them, whole. No limit on length applies.
-        facts: by heading.
+        notices: every warning and note. They are never shortened.
+        facts: the summary's lines, by heading.
     """
 
     kind: str
@@ -67,7 +67,10 @@ class Summary:
     @property
     def danger(self) -> Notice | None:
         """The notice of a study without differential privacy, which comes before all else."""
-        return next((notice for notice in self.notices if notice.code in _WITHOUT_DP), None)
+        for notice in self.notices:
+            if notice.code in _WITHOUT_DP:
+                return notice
+        return None
 
     @property
     def warnings(self) -> tuple[Notice, ...]:
@@ -81,10 +84,13 @@ def summarize_study(settings: FederationSettings, notices: Sequence[Notice] | No
         notices = list_study_notices(settings)
     study = settings.study
     assert study is not None, "only a study is reviewed"
+    coordinator = study.coordinator
+    if coordinator:
+        coordinator = f"“{shorten(coordinator, _NAME_WORDS)}”"
     return Summary(
         kind=name_kind(settings),
         purpose=f"“{shorten(study.purpose, _PURPOSE_WORDS)}”",
-        coordinator=study.coordinator and f"“{shorten(study.coordinator, _NAME_WORDS)}”",
+        coordinator=coordinator,
         notices=without_repeats([*notices, *warn_of_custom_code(settings)]),
         facts={
             ASKED: _describe_question(settings),
@@ -112,10 +118,13 @@ def name_kind(settings: FederationSettings) -> str:
 
 
 def shorten(text: str, most_words: int) -> str:
-    """Return a text on one line, with an ellipsis after so many words."""
+    """Return a text on one line, cut with an ellipsis after `most_words` words."""
     words = text.split()
-    kept = " ".join(words[:most_words])[: most_words * _LETTERS_PER_WORD]
-    return kept if kept == " ".join(words) else f"{kept}…"
+    most_letters = most_words * _LETTERS_PER_WORD
+    line = " ".join(words[:most_words])
+    if len(words) <= most_words and len(line) <= most_letters:
+        return line
+    return f"{line[:most_letters]}…"
 
 
 def _describe_question(settings: FederationSettings) -> Line:
@@ -197,11 +206,16 @@ def _describe_table(review: Review) -> Line:
 
 def _describe_cost(review: Review, payment: Payment, guarantee: str) -> Line:
     cost = payment.cost
-    balance = next((each for each in review.balances if each.dataset == payment.dataset), None)
-    notes = (guarantee, *(_list_caveats(balance) if balance else ()))
+    ledger_title = repr(payment.dataset)
+    notes: tuple[str, ...] = (guarantee,)
+    for balance in review.balances:
+        if balance.dataset == payment.dataset:
+            ledger_title = balance.title
+            notes += tuple(_list_caveats(balance))
     budget = "the budget"
     if payment.is_other or len(review.balances) > 1 or review.settings.is_external:
-        budget += f" of {balance.title if balance else repr(payment.dataset)}"
+        budget += f" of {ledger_title}"
+
     if cost.share is None or cost.share_after is None:
         key = f"The total rises to ε = {format_spent(cost.after)}"
         return Line(key, f" from {format_spent(cost.committed)}; {budget} is {payment.budget.epsilon:g}.", notes)
@@ -237,4 +251,6 @@ def _describe_fit(review: Review) -> Line:
     warnings = list_warning_texts(checks.notices)
     if warnings:
         return Line(f"Yes, with {count(len(warnings), 'warning')}.", tone="warn")
-    return Line("Yes.", " The task passed a trial on them." if checks.preflight == "passed" else "", tone="good")
+    if checks.preflight == "passed":
+        return Line("Yes.", " The task passed a trial on them.", tone="good")
+    return Line("Yes.", tone="good")

@@ -1,5 +1,6 @@
 """A review in words. The terminal and the sheet for the data protection officer show the same sections."""
 
+import sys
 from collections.abc import Iterator
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -27,7 +28,8 @@ _DATA = {
 _OFFER_ANOTHER = (
     "If the study is about another table, offer that: `fedbucket offer client.toml --table {name} --data PATH`."
 )
-_SHEET_CHANGES, _SHEET_VALUE = 6, 40  # changes and characters of a value that fit one page
+_SHEET_CHANGES = 6  # the most changes that the one-page sheet lists
+_SHEET_VALUE = 40  # the most characters of a changed value on the sheet
 
 
 def list_sections(review: Review, brief: bool = False) -> dict[str, list[str]]:
@@ -66,12 +68,13 @@ def _describe_data(review: Review, brief: bool) -> list[str]:
 
 
 def describe_budget(review: Review) -> Iterator[str]:
-    """Yield the balance of every ledger, and what the study would make of the one that pays."""
+    """Yield the balance of every ledger, and the study's effect on the ledger that pays."""
     guarantee = review.settings.guarantee
     payment = review.payment
     for balance in review.balances:
         yield f"Ledger {balance.title}: {balance}."
-    if not review.balances and (uncovered := describe_without_dp(review.without_dp)):
+    uncovered = describe_without_dp(review.without_dp)
+    if uncovered and not review.balances:  # a balance states this itself
         yield f"{sentence(uncovered)}."
     if guarantee is None:
         yield "No budget limits what this study reveals. The ledger only notes that it took place."
@@ -79,8 +82,9 @@ def describe_budget(review: Review) -> Iterator[str]:
     if payment is None:
         return
     if payment.is_other:
+        adjective = "new" if payment.is_new else "separate"
         yield (
-            f"The {'new' if payment.is_new else 'separate'} ledger {payment.dataset!r} pays. The ε of different units "
+            f"The {adjective} ledger {payment.dataset!r} pays. The ε of different units "
             "cannot be added up, although they may concern the same people."
         )
     if review.has_finished:
@@ -106,16 +110,16 @@ def describe_decision(review: Review) -> str:
     when = f"by {approval.approver} on {format_time(approval.decided_at)}"
     if approval.answer != "ready":
         return f"{sentence(review.decision)} {when}."
-    part = ""
+    extent = ""
     if approval.rounds:
-        part = f" for the first {approval.rounds} of {review.settings.total_rounds} rounds"
-    since = ""
+        extent = f" for the first {approval.rounds} of {review.settings.total_rounds} rounds"
+    ending = ""
     if review.decision != "approved":
-        since = f" The approval has ended: {review.decision}."
+        ending = f" The approval has ended: {review.decision}."
     revocation = review.revocation
     if revocation is not None:
-        since = f" Withdrawn by {revocation.approver} on {format_time(revocation.decided_at)}."
-    return f"Approved{part} {when}, valid until {format_time(approval.expires_at)}.{since}"
+        ending = f" Withdrawn by {revocation.approver} on {format_time(revocation.decided_at)}."
+    return f"Approved{extent} {when}, valid until {format_time(approval.expires_at)}.{ending}"
 
 
 def format_time(seconds: float) -> str:
@@ -124,10 +128,13 @@ def format_time(seconds: float) -> str:
 
 
 def review_json(review: Review) -> dict[str, Any]:
-    """Return what `approve --json` prints."""
+    """Return the output of `approve --json`."""
     settings = review.settings
     payment = review.payment
     approval = review.approval
+    cost = None
+    if payment:
+        cost = {"dataset": payment.dataset, "budget": payment.budget.model_dump(), **asdict(payment.cost)}
     return {
         "client": review.client,
         "federation": settings.name,
@@ -147,9 +154,9 @@ def review_json(review: Review) -> dict[str, Any]:
         "studies_without_dp": list(review.without_dp),
         "warnings": list(kind_of(settings).describe().warnings),
         "notices": [notice.to_json() for notice in list_review_notices(review)],
-        "charged": review.total and review.total._asdict(),
+        "charged": review.total._asdict() if review.total else None,
         "working_files_deleted_by": "client prune" if review.is_deployed else "client run",
-        "cost": payment and {"dataset": payment.dataset, "budget": payment.budget.model_dump(), **asdict(payment.cost)},
+        "cost": cost,
         "settings_sha256": settings.sha256,
         "settings": settings.model_dump(mode="json"),
     }
@@ -159,36 +166,35 @@ def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
     settings = review.settings
     members = review.members
     if settings.protects_persons:
-        counted = "persons"
+        units = "persons"
     else:
-        counted = "rows" if settings.table else "examples"
-    shown = sorted(settings.roster, key=lambda client: client != review.client)
-    clients = [f"{client} ({settings.declared(client).examples})" for client in shown]
-    if brief:
-        most = SHEET_NAMES // 2
-    else:
-        most = len(clients) + len(members.members if members else ())
-    yield f"Clients, with their declared {counted}: {some(clients, most)}."
+        units = "rows" if settings.table else "examples"
+    roster = sorted(settings.roster, key=lambda client: client != review.client)  # this member first
+    clients = [f"{client} ({settings.declared(client).examples})" for client in roster]
+    most_names = SHEET_NAMES // 2 if brief else sys.maxsize
+    yield f"Clients, with their declared {units}: {some(clients, most_names)}."
     coordinator = describe_coordinator(settings.study.coordinator if settings.study else None)
     yield f"{coordinator} It receives the updates in {review.parent}. Every member can read the models."
     if members is None:
         return
     others = [client for client in members.signing_keys if settings.entry(client) is None]
     if others:
-        yield f"Members outside this study: {some(others, most)}."
+        yield f"Members outside this study: {some(others, most_names)}."
     if not review.needs_fingerprint:
         yield f"Member list {members.fingerprint}: unchanged since it was confirmed."
         return
-    changes = describe_member_changes(review, most)
+    changes = describe_member_changes(review, most_names)
     if review.approval and review.approval.members:
         status = "confirmed with this approval"
     else:
         status = "not yet confirmed"
-    yield f"Member list {members.fingerprint}: {status}" + (f" ({changes})." if changes else ".")
+    if changes:
+        status += f" ({changes})"
+    yield f"Member list {members.fingerprint}: {status}."
 
 
 def _describe_working_files(review: Review) -> list[str]:
-    """Return when the member deletes what it derives from its rows; nothing for a study that stores none of that."""
+    """Return a sentence on when the member deletes its embeddings or checkpoints; none if the study has neither."""
     table = review.settings.table
     has_embeddings = table is not None and table.encoder is not None
     if review.settings.uses_sums and not has_embeddings:
@@ -211,9 +217,10 @@ def _describe_changes(review: Review, brief: bool) -> list[str]:
         return [f"Since {previous.name}: none."]
     if not brief:
         return [f"Since {previous.name}:", *map(str, changes)]
-    shown = " ".join(f"{change.sentence}." for change in changes[:_SHEET_CHANGES])
-    more = len(changes) - _SHEET_CHANGES
-    return [f"Since {previous.name}: {shown}" + (f" And {more} more." if more > 0 else "")]
+    sentences = [f"{change.sentence}." for change in changes[:_SHEET_CHANGES]]
+    if len(changes) > _SHEET_CHANGES:
+        sentences.append(f"And {len(changes) - _SHEET_CHANGES} more.")
+    return [f"Since {previous.name}: " + " ".join(sentences)]
 
 
 def _find_changes(review: Review) -> dict[str, tuple[Any, Any]]:

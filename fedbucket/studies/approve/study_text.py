@@ -60,14 +60,20 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
         code = "each member's" if settings.is_external else "the task's"
         yield f"No schema is declared: {code} code decides what is read."
         return
-    names = [repr(name) if brief else f"{name!r} ({table.columns[name].kind})" for name in table.features]
-    names += map(repr, table.embedded)
-    yield f"Target {table.target!r}. Inputs: {some(names, SHEET_NAMES if brief else len(names)) or 'none'}."
+    if brief:
+        names = [repr(name) for name in table.features]
+    else:
+        names = [f"{name!r} ({table.columns[name].kind})" for name in table.features]
+    names += [repr(name) for name in table.embedded]
+    most_names = SHEET_NAMES if brief else len(names)
+    inputs = some(names, most_names) or "none"
+    yield f"Target {table.target!r}. Inputs: {inputs}."
     if table.include:
         yield f"Inclusion criteria: {describe_criteria(table.include)}. Other rows are not used."
     survival = table.survival
     if survival is not None:
-        grid = some([f"{time:g}" for time in survival.grid], SHEET_NAMES // 3 if brief else len(survival.grid))
+        most_times = SHEET_NAMES // 3 if brief else len(survival.grid)
+        grid = some([f"{time:g}" for time in survival.grid], most_times)
         groups = f", by {survival.group!r}" if survival.group else ""
         yield f"Events are counted over the time {survival.time!r}, up to {grid}{groups}."
     if table.baseline is not None and table.baseline.by is not None and table.model == "statistics":
@@ -126,10 +132,10 @@ def _describe_retention(settings: FederationSettings) -> Iterator[str]:
         "The parent keeps the updates until it deletes them: no time limit is enforced, so agree on one. The parent "
         "and every member can keep the models and results indefinitely."
     )
-    key = ""
+    text = "A member keeps its decision and ledger permanently, and a copy of its updates until it prunes them."
     if settings.secure_aggregation:
-        key = " It deletes its masking key when the study or its approval ends."
-    yield f"A member keeps its decision and ledger permanently, and a copy of its updates until it prunes them.{key}"
+        text += " It deletes its masking key when the study or its approval ends."
+    yield text
 
 
 def _list_settings(settings: FederationSettings) -> Iterator[str]:
@@ -137,10 +143,11 @@ def _list_settings(settings: FederationSettings) -> Iterator[str]:
     if settings.table is not None:
         settings = settings.model_copy(update={"table": settings.table.without_labels()})
     content = settings.model_dump(mode="json", exclude={"name", "client", "study"}, exclude_none=True)
-    for unused in _ONLY_FOR_TASKS if settings.uses_sums else ():
-        content.pop(unused, None)
+    if settings.uses_sums:
+        content = {name: value for name, value in content.items() if name not in _ONLY_FOR_TASKS}
     if settings.is_external and not settings.protects_examples:
         content["train"] = settings.train.model_dump(mode="json", include={"untrained", "tied"})
+
     columns = content.get("table", {}).pop("columns", {})
     sections = {name: section for name, section in content.items() if isinstance(section, dict)}
     yield _format_values({name: value for name, value in content.items() if name not in sections})
@@ -163,7 +170,8 @@ def _describe_labels(settings: FederationSettings) -> Iterator[str]:
     for name, column in table.columns.items():
         words = column.model_dump(include={"label", "unit"})
         if words:
-            yield f"{name!r} has " + " and ".join(f"the {setting} “{text}”" for setting, text in words.items()) + "."
+            labels = " and ".join(f"the {setting} “{text}”" for setting, text in words.items())
+            yield f"{name!r} has {labels}."
 
 
 def _format_values(values: Mapping[str, Any]) -> str:

@@ -1,8 +1,10 @@
-"""Made-up rows, and the global models that a hostile parent could publish to a table learner."""
+"""Synthetic rows, and the global models that a hostile parent could publish to a table learner."""
 
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.learners.sums.learner import State, SumLearner, Total
 from fedbucket.protocol.settings import Category, Date, Table
@@ -10,31 +12,40 @@ from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
 _EXTREMES = np.array([0.0, -0.0, 5e-324, 1e-300, 1e-9, 1e9, -1e15, 1e300, -1e300, np.finfo(np.float64).max])
-_UNSOUND = np.array([np.nan, np.inf, -np.inf, *_EXTREMES])
-_SOME_DAY = 738_000.0
+_HOSTILE_VALUES = np.array([np.nan, np.inf, -np.inf, *_EXTREMES])
+_RECENT_DAY = 738_000.0  # the ordinal of a date in 2021
+_EXPONENTS = [-300, -12, -2, 1, 2, 4, 8, 17, 150, 300]  # a hostile tensor is scaled by 10 to one of these powers
 
 
 def made_up_rows(table: Table, count: int, generator: np.random.Generator, extreme: float = 0.0) -> Columns:
     """Return random rows of a schema.
 
     Args:
-        extreme: the share of numeric cells with extreme values. As many inputs again are missing.
+        extreme: the share of numeric cells with extreme values, and also the share of missing numeric inputs.
     """
-    values = {}
+    values: dict[str, NDArray[Any]] = {}
     for name, column in table.columns.items():
+        is_input = name != table.target
         if isinstance(column, Category):
-            values[name] = generator.integers(len(column.levels) + (name != table.target), size=count, dtype=np.int32)
+            codes = len(column.levels)
+            if is_input:
+                codes += 1  # for a value that is not a listed level
+            values[name] = generator.integers(codes, size=count, dtype=np.int32)
             continue
-        usual = generator.normal(50, 20, count) + _SOME_DAY * isinstance(column, Date)
+        numbers = generator.normal(50, 20, count)
+        if isinstance(column, Date):
+            numbers += _RECENT_DAY
         draws = generator.random(count)
-        usual = np.where(draws < extreme, generator.choice(_EXTREMES, count), usual)
-        values[name] = np.where((draws > 1 - extreme) & (name != table.target), np.nan, usual)
+        numbers = np.where(draws < extreme, generator.choice(_EXTREMES, count), numbers)
+        if is_input:
+            numbers[draws > 1 - extreme] = np.nan
+        values[name] = numbers
+
     if table.encoder is not None:
         shape = (count, table.encoder.width)
         is_extreme = generator.random((count, 1)) < extreme
-        values[table.encoder.column] = np.where(
-            is_extreme, generator.choice(_UNSOUND, shape), generator.normal(size=shape)
-        )
+        hostile_embeddings = generator.choice(_HOSTILE_VALUES, shape)
+        values[table.encoder.column] = np.where(is_extreme, hostile_embeddings, generator.normal(size=shape))
     return Columns(values, np.ones(count))
 
 
@@ -44,26 +55,30 @@ def honest_states(learner: SumLearner, rows: Columns) -> Iterator[State]:
     split = Split(rows, rows)
     for round_ in range(len(learner.plan)):
         yield state
-        state = learner.advance(round_, state, Total(learner.row_sum(round_, state, split), 0.0))
+        exact_sum = learner.row_sum(round_, state, split)
+        state = learner.advance(round_, state, Total(exact_sum, noise_sd=0.0))
 
 
 def hostile_state(state: State, generator: np.random.Generator) -> State:
     """Return a global model in which some tensors are scaled, shuffled, random or not finite."""
-    touched = generator.choice([0.15, 0.5, 1.0])
-    return {
-        name: _spoil(tensor, generator) if generator.random() < touched else tensor for name, tensor in state.items()
-    }
+    spoiled_share = generator.choice([0.15, 0.5, 1.0])
+    hostile = dict(state)
+    for name, tensor in state.items():
+        if generator.random() < spoiled_share:
+            hostile[name] = _spoil(tensor, generator)
+    return hostile
 
 
 def _spoil(tensor: Floats, generator: np.random.Generator) -> Floats:
-    scale = generator.choice([-1.0, 1.0]) * 10.0 ** generator.choice([-300, -12, -2, 1, 2, 4, 8, 17, 150, 300])
+    sign = generator.choice([-1.0, 1.0])
+    scale = sign * 10.0 ** generator.choice(_EXPONENTS)
     with np.errstate(over="ignore"):
-        ways = [
+        variants = [
             tensor * scale,
             generator.permutation(tensor.ravel()).reshape(tensor.shape),
             generator.normal(size=tensor.shape) * scale,
-            np.full(tensor.shape, generator.choice(_UNSOUND)),
-            np.where(generator.random(tensor.shape) < 0.3, generator.choice(_UNSOUND, tensor.shape), tensor),
+            np.full(tensor.shape, generator.choice(_HOSTILE_VALUES)),
+            np.where(generator.random(tensor.shape) < 0.3, generator.choice(_HOSTILE_VALUES, tensor.shape), tensor),
         ]
-    spoiled: Floats = ways[generator.integers(len(ways))]
+    spoiled: Floats = variants[generator.integers(len(variants))]
     return spoiled

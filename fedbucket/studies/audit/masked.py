@@ -1,9 +1,11 @@
-"""The worst sum that a parent can read of a federation whose clients share their noise, in two neighbouring worlds.
+"""Audit the least noisy sum that a parent can read under secure aggregation.
 
-One round is played through the production handlers, masks and all. Of its clients only so many add noise as are in
-every sum that can be read; the others are with the parent, which subtracts what they sent. For unit example each weight
-has a canary of its own, at the very limit of what one example may move. The noise of weights is independent, so that a
-round of d weights plays d times. A whole client is clipped, and plays once a round.
+One masked round runs through the production handlers. Only as many clients add noise as every readable sum is
+guaranteed to contain. The others stand for clients that collude with the parent, which could subtract their noise.
+
+If ε protects an example, each weight has its own canary, as large as one example's largest effect. The weights' noise
+is independent, so a round with d weights gives d trials. If ε protects a client, the whole update is clipped, and a
+round gives one trial.
 """
 
 from collections.abc import Mapping
@@ -32,62 +34,71 @@ from fedbucket.studies.audit.players import player
 
 
 def audit_sum(mechanism: Mechanism, client: str, trials: int, confidence: float, normals: Source) -> AuditResult:
-    """Return the lower bound on ε that canaries of `client` give in the sum, after so many trials in each world."""
+    """Return the lower bound on ε from `trials` sums with a canary from `client`, and as many without it."""
     weights = trials if mechanism.privacy.unit == "example" else 1
-    with_canary, without = (
-        np.concatenate([_played(mechanism, client, weights, present, normals) for _ in range(0, trials, weights)])
-        for present in (True, False)
-    )
-    return audited_epsilon(with_canary, without, mechanism.privacy.delta, confidence)
+
+    def collect_scores(*, present: bool) -> NDArray[np.float64]:
+        rounds = [_run_round(mechanism, client, weights, present, normals) for _ in range(trials // weights)]
+        return np.concatenate(rounds)
+
+    with_canary = collect_scores(present=True)
+    without_canary = collect_scores(present=False)
+    return audited_epsilon(with_canary, without_canary, mechanism.privacy.delta, confidence)
 
 
-def _played(mechanism: Mechanism, client: str, weights: int, present: bool, normals: Source) -> NDArray[np.float64]:
-    """Return what a round adds to each weight."""
+def _run_round(mechanism: Mechanism, client: str, weights: int, present: bool, normals: Source) -> NDArray[np.float64]:
+    """Run one round from a model of `weights` zeros, with or without the canary, and return the new model."""
     assert mechanism.canary_norm is not None, "there is a single release to try"
     secrets = {name: X25519PrivateKey.generate() for name in mechanism.settings.roster}
     settings = _with_keys(mechanism.settings, secrets)
-    parent = _begun(settings, weights)
-    if mechanism.privacy.adjacency == "replace-one":
-        absent = -mechanism.canary_norm
+    parent = _start_parent(settings, weights)
+    if present:
+        canary = mechanism.canary_norm
+    elif mechanism.privacy.adjacency == "replace-one":
+        canary = -mechanism.canary_norm
     else:
-        absent = 0.0
-    canary = np.full(weights, mechanism.canary_norm if present else absent)
-    honest = _honest(settings, client)
-    clients = [
-        _player(
-            settings, name, secrets[name], parent, canary * (name == client), normals if name in honest else np.zeros
-        )
-        for name in settings.roster
-    ]
-    for each in clients:
-        update = client_rounds.train(each, settings.name, 0)
+        canary = 0.0
+
+    honest_clients = _choose_honest_clients(settings, client)
+    participants = []
+    for name in settings.roster:
+        difference = np.full(weights, canary if name == client else 0.0)
+        noise: Source = normals if name in honest_clients else np.zeros
+        participants.append(_make_client(settings, name, secrets[name], parent, difference, noise))
+
+    for participant in participants:
+        update = client_rounds.train(participant, settings.name, 0)
         assert update is not None, "the round is open"
         parent_rounds.record(parent, update)
     parent_rounds.aggregate(parent, settings.name, 0, "cohort")
-    for each in clients:
-        client_rounds.unmask(each, settings.name, 0)
+    for participant in participants:
+        client_rounds.unmask(participant, settings.name, 0)
     parent_rounds.aggregate(parent, settings.name, 0, "sum")
-    made: NDArray[np.float64] = layout.load(parent.store.read(str(keys.Model(settings.name, 1)), limit=ANY_SIZE))[
-        "weights"
-    ]
-    return made
+
+    model = parent.store.read(str(keys.Model(settings.name, 1)), limit=ANY_SIZE)
+    new_weights: NDArray[np.float64] = layout.load(model)["weights"]
+    return new_weights
 
 
-def _honest(settings: FederationSettings, client: str) -> set[str]:
-    """Return the clients whose noise is in the worst sum: h of them, and never more than an honest cohort leaves."""
+def _choose_honest_clients(settings: FederationSettings, client: str) -> set[str]:
+    """Return `client` and the others whose noise is in the least noisy sum.
+
+    Their number is the claimed one, but at most a quorum less the colluding clients, so that a false claim is caught.
+    """
     others = [name for name in settings.roster if name != client]
-    most = settings.round.quorum - secure_aggregation(settings).colluding
-    return {client, *others[: min(noises(settings), most) - 1]}
+    honest_in_quorum = settings.round.quorum - secure_aggregation(settings).colluding
+    count = min(noises(settings), honest_in_quorum)
+    return {client, *others[: count - 1]}
 
 
-def _begun(settings: FederationSettings, weights: int) -> Parent:
+def _start_parent(settings: FederationSettings, weights: int) -> Parent:
     store = MemoryStore(lambda: 0.0)
     model = layout.dump({"weights": np.zeros(weights)}, {"federation": settings.name, "round": "0"})
     parent_rounds.start(store, settings, model)
     return Parent(store, lambda _: store, time_limit=0)
 
 
-def _player(
+def _make_client(
     settings: FederationSettings,
     client: str,
     key: X25519PrivateKey,

@@ -1,15 +1,17 @@
-"""`fedbucket privacy audit`: two neighbouring worlds, and what uploads through the production path tell of them.
+"""Audit one round of a task: how well can the parent distinguish two neighbouring data sets by their uploads?
 
-Canaries: in one world the canary is the difference that is released, in the other there is none (or its opposite,
-where the unit is replaced). This tries the noise, at the very limit that the claim has for one unit.
+Each test is a *game*: a function that runs a round on one of the two data sets, and returns the attacker's score.
 
-Training, for unit example: a client trains on neighbouring data, one row less or another, from weights that a hostile
-parent would choose (`learners.neural.audit_probes`). This tries the limit itself: whether a row moves what is released
-by no more than is claimed. The weights are those, of many, under which the worlds lie furthest apart. The
-general path has a game of its own, with models that try to remember a row.
+The canary game tests the noise. One data set gives an update of the largest norm that one unit can cause (the canary).
+The other gives zero or, under replace-one, the opposite update.
 
-The update is read back from the parent bucket, as the parent would read it. Its score is its inner product with the
-difference of the worlds, which is their likelihood ratio.
+The training games test that bound on the norm, if ε protects an example. A client trains on data sets that differ in
+one row, from weights that a hostile parent could choose (`learners.neural.privacy.audit_probes`). Of many such weights,
+the game uses those under which the two updates differ most. The general gradient path has its own game, with models
+that try to remember a row.
+
+Every update takes the production path, and is read back from the parent bucket. Its score is its inner product with
+the difference of the two noiseless updates. For Gaussian noise, that is the likelihood-ratio test.
 """
 
 import logging
@@ -44,12 +46,12 @@ from fedbucket.studies.audit.result import Audited
 
 log = logging.getLogger(__name__)
 
-_DIMENSION = 64  # the guarantee does not depend on it; small is fast
-_ROWS = 128  # of the data that probes are trained on
-_GENERAL_ROWS = 32  # on the general path, which takes longer per row
-_PROBES = 24  # tried before the game
-_TRAININGS = 100  # in each world, at least: fewer could refute little at a confidence of 99.99 %
-_BEYOND = 10.0  # a canary that is clipped is sent this many times as long
+_DIMENSION = 64  # weights in the canary game; the guarantee does not depend on their number
+_ROWS = 128  # rows that a probe is trained on
+_GENERAL_ROWS = 32  # the same on the general path, which takes longer per row
+_PROBES = 24  # hostile models that are tried before the training game
+_TRAININGS = 100  # the fewest runs per data set: fewer could refute little at a confidence of 99.99%
+_OVERSIZE_FACTOR = 10.0  # a canary that must be clipped is this many times too long
 
 
 def audit_round(
@@ -58,10 +60,10 @@ def audit_round(
     """Audit one round of a client of the federation.
 
     Args:
-        trials: runs in each of the two worlds with a canary; a tenth of them, but at least 100, train.
-        confidence: with which all bounds hold together; half of the rest goes to the canaries.
-        normals: where the mechanism's noise comes from.
-        uniforms: where training's own secrets come from.
+        trials: runs of the canary game per data set. A training game has a tenth as many, but at least 100.
+        confidence: the probability that all lower bounds hold together.
+        normals: the source of the mechanism's noise.
+        uniforms: the source of the training's secret randomness.
 
     Raises:
         SettingsError: the federation has no mechanism, or no such client.
@@ -69,49 +71,53 @@ def audit_round(
     mechanism = mechanism_of(settings, client)
     if mechanism is None:
         raise SettingsError(settings.name, ['privacy.mechanism: expected one that adds noise, got "none"'])
-    each = (1 + confidence) / 2
+    # Bonferroni: the canary game gets half of the error probability, and each training game a quarter.
+    canary_confidence = (1 + confidence) / 2
+    training_confidence = (1 + canary_confidence) / 2
     delta = mechanism.privacy.delta
-    found = None
-    single = mechanism.canary_norm is not None
-    if not single:
+
+    canary_bound = None
+    has_single_release = mechanism.canary_norm is not None
+    if not has_single_release:
         log.info("the steps sample their examples: there is no single release to test with canaries")
     elif settings.secure_aggregation is None:
-        found = audit(_canaries(mechanism, client, normals), trials, delta, each)
+        canary_bound = audit(_canary_game(mechanism, client, normals), trials, delta, canary_confidence)
     else:
-        from fedbucket.studies.audit.masked import audit_sum  # here and not above: few federations need its library
+        from fedbucket.studies.audit.masked import audit_sum  # needs the extra "secure"
 
-        found = audit_sum(mechanism, client, trials, each, normals)
-    trained = None
-    general = None
+        canary_bound = audit_sum(mechanism, client, trials, canary_confidence, normals)
+
+    training_bound = None
+    general_bound = None
     trainings = max(_TRAININGS, trials // 10)
     if _trains_networks(mechanism):
         with one_thread():
-            hostile = list(probes(_ROWS, _PROBES, seed=int(uniforms(1)[0] * 2.0**53)))
-            games = (
-                _training(mechanism, client, chosen, normals, uniforms)
-                for chosen in (hostile, list(stateful_probes(_GENERAL_ROWS)))
-            )
-            trained, general = (audit(game, trainings, delta, (1 + each) / 2, gaussian=single) for game in games)
-    claimed = epsilon([mechanism.event], delta)
-    alone = epsilon_without_masks([mechanism.event], delta)
+            seed = int(uniforms(1)[0] * 2.0**53)
+            layer_probes = list(probes(_ROWS, _PROBES, seed=seed))
+            general_probes = list(stateful_probes(_GENERAL_ROWS))
+            game = _training_game(mechanism, client, layer_probes, normals, uniforms)
+            training_bound = audit(game, trainings, delta, training_confidence, gaussian=has_single_release)
+            game = _training_game(mechanism, client, general_probes, normals, uniforms)
+            general_bound = audit(game, trainings, delta, training_confidence, gaussian=has_single_release)
+
     return Audited(
-        mechanism.privacy.unit,
-        mechanism.privacy.adjacency,
-        delta,
-        claimed,
-        confidence,
-        found,
-        trained,
-        trainings,
-        alone,
-        trained_general=general,
+        unit=mechanism.privacy.unit,
+        adjacency=mechanism.privacy.adjacency,
+        delta=delta,
+        claimed=epsilon([mechanism.event], delta),
+        confidence=confidence,
+        found=canary_bound,
+        trained=training_bound,
+        trainings=trainings,
+        if_masks_fail=epsilon_without_masks([mechanism.event], delta),
+        trained_general=general_bound,
     )
 
 
-def _canaries(mechanism: Mechanism, client: str, normals: Source) -> Callable[[bool], float]:
+def _canary_game(mechanism: Mechanism, client: str, normals: Source) -> Callable[[bool], float]:
     assert mechanism.canary_norm is not None, "there is a single release to try"
     canary = np.zeros(_DIMENSION)
-    canary[0] = _length(mechanism, mechanism.canary_norm)
+    canary[0] = _canary_length(mechanism, mechanism.canary_norm)
     if mechanism.privacy.adjacency == "replace-one":
         absent = -canary
     else:
@@ -120,50 +126,55 @@ def _canaries(mechanism: Mechanism, client: str, normals: Source) -> Callable[[b
 
     def play(present: bool) -> float:
         learned = Learned({"weights": canary if present else absent})
-        return float(_upload(mechanism, client, model, lambda _: learned, normals)["weights"] @ canary)
+        upload = _upload(mechanism, client, model, lambda _: learned, normals)
+        return float(upload["weights"] @ canary)
 
     return play
 
 
-def _length(mechanism: Mechanism, norm: float) -> float:
-    """Return the norm of the canary: the most that one unit can move, or far more where clipping is to hold it."""
+def _canary_length(mechanism: Mechanism, norm: float) -> float:
+    """Return the canary's norm: one unit's largest effect or, to test the clipping of a whole update, far more."""
     if mechanism.privacy.unit == "client":
-        return _BEYOND * norm
+        return _OVERSIZE_FACTOR * norm
     return norm
 
 
 def _trains_networks(mechanism: Mechanism) -> bool:
-    """Return whether any model can be trained. Several steps with noise on their result take one convex model only."""
+    """Return whether the training games apply. Several steps with noise only at the end need a convex model."""
     one_step = mechanism.settings.train.local_epochs == 1 or mechanism.canary_norm is None
     return mechanism.privacy.unit == "example" and one_step
 
 
-def _training(
-    mechanism: Mechanism, client: str, chosen: list[Probe], normals: Source, uniforms: Source
+def _training_game(
+    mechanism: Mechanism, client: str, candidates: list[Probe], normals: Source, uniforms: Source
 ) -> Callable[[bool], float]:
-    """Return the game under the probe that separates the two worlds most, as an attacker finds it beforehand."""
-    mechanism = _on_few_rows(mechanism, client, len(chosen[0].inputs))
-    worlds = [_World(mechanism, client, probe, normals, uniforms) for probe in chosen]
-    found = max(worlds, key=lambda world: np.linalg.norm(world.apart))
-    return lambda present: float(found.released(present) @ found.apart)
+    """Return the game under the probe that separates the two data sets most, which an attacker would choose."""
+    mechanism = _on_few_rows(mechanism, client, len(candidates[0].inputs))
+    pairs = [_NeighbouringData(mechanism, client, probe, normals, uniforms) for probe in candidates]
+    worst_pair = max(pairs, key=lambda pair: np.linalg.norm(pair.difference))
+
+    def play(present: bool) -> float:
+        return float(worst_pair.release_update(present) @ worst_pair.difference)
+
+    return play
 
 
 def _on_few_rows(mechanism: Mechanism, client: str, rows: int) -> Mechanism:
-    """Return the mechanism as it is for a client with few rows: z, and so what is claimed, does not depend on them."""
+    """Return the mechanism for clients with `rows` rows. The noise multiplier, and so the claim, stay the same."""
     roster = tuple(entry.model_copy(update={"examples": rows, "key": None}) for entry in mechanism.settings.client)
-    # Masks change nothing of what is learned, and one update is all that training is tried by.
+    # A training game reads a single update, and masks do not affect training.
     settings = mechanism.settings.model_copy(update={"client": roster, "secure_aggregation": None})
-    found = mechanism_of(FederationSettings.from_bytes(settings.to_bytes(), settings.name), client)
-    assert found is not None, "the federation has a mechanism"
-    return found
+    small_mechanism = mechanism_of(FederationSettings.from_bytes(settings.to_bytes(), settings.name), client)
+    assert small_mechanism is not None, "the federation has a mechanism"
+    return small_mechanism
 
 
-class _World:
+class _NeighbouringData:
     """A probe, and the two neighbouring data sets on which it is trained.
 
     Attributes:
-        apart: the difference of what is learned in the two worlds, flat; 0 where a weight is so large that an upload
-            rounds it off.
+        difference: the difference of the two noiseless updates, as a vector. It is 0 where a weight is so large that
+            its rounding error exceeds the noise.
     """
 
     def __init__(self, mechanism: Mechanism, client: str, probe: Probe, normals: Source, uniforms: Source) -> None:
@@ -171,51 +182,54 @@ class _World:
         self._client = client
         self._normals = normals
         self._model = arrays_of(list_floating(probe.model))
-        own = client_settings(mechanism, client)
-        learns = {
-            source: {
-                present: LocalTraining(own, Path(), source, uniforms, load=partial(_given, task))
-                for present, task in neighbours(probe, mechanism.privacy.adjacency).items()
-            }
-            for source in (normals, np.zeros)  # the latter for `apart`, which is without noise
-        }
-        self._learns = learns[normals]
-        self._noiseless = learns[np.zeros]
-        spacing = np.spacing(np.abs(_flat(self._model, self._model)))
-        seen = spacing < (mechanism.noise_sd(spacing.size) or _noise_of_a_step(mechanism))
-        self.apart = np.where(seen, self._learned(True) - self._learned(False), 0.0)
+        settings = client_settings(mechanism, client)
 
-    def released(self, present: bool) -> NDArray[np.float64]:
-        """Return what an upload adds to the model, flat."""
-        uploaded = _upload(self._mechanism, self._client, self._model, self._learns[present], self._normals)
-        return _flat(uploaded, self._model) - _flat(self._model, self._model)
+        def make_trainings(noise: Source) -> dict[bool, LocalTraining]:
+            trainings = {}
+            for present, task in neighbours(probe, mechanism.privacy.adjacency).items():
+                trainings[present] = LocalTraining(settings, Path(), noise, uniforms, load=partial(_return_task, task))
+            return trainings
 
-    def _learned(self, present: bool) -> NDArray[np.float64]:
+        self._noisy = make_trainings(normals)
+        self._noiseless = make_trainings(np.zeros)
+
+        spacing = np.spacing(np.abs(_flatten(self._model, self._model)))
+        noise_sd = mechanism.noise_sd(spacing.size) or _noise_of_a_step(mechanism)
+        difference = self._train_without_noise(present=True) - self._train_without_noise(present=False)
+        self.difference = np.where(spacing < noise_sd, difference, 0.0)
+
+    def release_update(self, present: bool) -> NDArray[np.float64]:
+        """Return the uploaded weights minus the model's, as a vector, with or without the extra row."""
+        uploaded = _upload(self._mechanism, self._client, self._model, self._noisy[present], self._normals)
+        return _flatten(uploaded, self._model) - _flatten(self._model, self._model)
+
+    def _train_without_noise(self, present: bool) -> NDArray[np.float64]:
         settings = self._mechanism.settings
         model = layout.dump(self._model, {})
         agreement = client_settings(self._mechanism, self._client).agreement[0]
         assignment = Assignment(agreement, settings, 0, model, self._mechanism.whole_step, NO_CHECKPOINTS)
-        return _flat(self._noiseless[present](assignment).difference, self._model)
+        return _flatten(self._noiseless[present](assignment).difference, self._model)
 
 
 def _noise_of_a_step(mechanism: Mechanism) -> float:
-    """Return the sd that one whole step of DP-SGD would add to each weight."""
+    """Return the standard deviation of the noise that one full-batch step of DP-SGD would add to each weight."""
     noise = mechanism.sensitivity * mechanism.event.noise_multiplier
     return mechanism.settings.train.learning_rate * noise / mechanism.entry.examples
 
 
-def _given(task: Task, *_: object) -> Task:
+def _return_task(task: Task, *_: object) -> Task:
     return task
 
 
-def _flat(tensors: Mapping[str, NDArray[Any]], like: Mapping[str, NDArray[Any]]) -> NDArray[np.float64]:
+def _flatten(tensors: Mapping[str, NDArray[Any]], like: Mapping[str, NDArray[Any]]) -> NDArray[np.float64]:
+    """Return the tensors as one vector, in the order of the names in `like`."""
     return np.concatenate([tensors[name].ravel().astype(np.float64) for name in like])
 
 
 def _upload(
     mechanism: Mechanism, client: str, model: Mapping[str, NDArray[Any]], learn: Learn, normals: Source
 ) -> dict[str, NDArray[Any]]:
-    """Return what the parent reads of one round in which the client learned from `model`."""
+    """Run one round of a client from `model`, and return its upload as the parent reads it."""
     settings = mechanism.settings
     parent = MemoryStore(lambda: 0.0)
     parent_rounds.start(parent, settings, layout.dump(model, {"federation": settings.name, "round": "0"}))

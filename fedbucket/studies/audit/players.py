@@ -1,4 +1,4 @@
-"""The clients with which an audit plays: they take part through the production handlers, with buckets in memory."""
+"""The simulated clients of an audit. They use the production handlers, with buckets in memory."""
 
 from fedbucket.client.assignment import Learn
 from fedbucket.client.checkpoints import Pace
@@ -12,7 +12,7 @@ from fedbucket.protocol.stores.memory import MemoryStore
 
 
 def client_settings(mechanism: Mechanism, client: str) -> ClientSettings:
-    """Return settings under which `client` grants what the federation asks for."""
+    """Return a client's settings with an agreement and a budget that admit the federation."""
     privacy = mechanism.privacy
     agreement = Agreement(
         federation=mechanism.settings.name,
@@ -28,7 +28,7 @@ def client_settings(mechanism: Mechanism, client: str) -> ClientSettings:
 
 
 def player(mechanism: Mechanism, client: str, parent: Store, learn: Learn, normals: Source) -> Client:
-    """Return a client with an account of its own, whose updates go to the bucket `parent`."""
+    """Return a client with a new privacy ledger, whose updates go to the bucket `parent`."""
     state = MemoryStore(lambda: 0.0)
     Ledger(state, "data").open(mechanism.privacy.unit, mechanism.privacy.adjacency, bytes(32))
     return Client(

@@ -1,5 +1,6 @@
 """The result of auditing one round."""
 
+import math
 from dataclasses import dataclass
 
 from fedbucket.client.privacy.audit import AuditResult
@@ -7,18 +8,18 @@ from fedbucket.client.privacy.audit import AuditResult
 
 @dataclass(frozen=True)
 class Audited:
-    """What one round claims, and what canaries could tell.
+    """The claimed ε of one round, and the empirical lower bounds on it.
 
     Attributes:
-        claimed: ε of one round at δ.
-        if_masks_fail: the same then, where clients share their noise.
-        confidence: with which all bounds hold together.
-        found: the lower bound that canaries give; None where there is no single release that they could try.
-        trained: the lower bound that training on neighbouring data gives; None where that was not tried.
-        trainings: in each of the two worlds.
-        round: for a table model with a plan, the round's number and kind.
-        largest_move: for such a round, the most that one unit moved its sum, relative to the claimed bound.
-        trained_general: as `trained`, for models that take the general path.
+        claimed: the round's ε at `delta`.
+        confidence: the probability that all lower bounds hold together.
+        found: the lower bound from canaries; None if a round has several releases, as under DP-SGD.
+        trained: the lower bound from training on neighbouring data; None if that was not tried.
+        trainings: the number of training runs on each of the two data sets.
+        if_masks_fail: the round's ε if secure aggregation fails; None unless the clients share their noise.
+        round: for a table model that is fitted from sums, the round's number and kind.
+        largest_move: for such a round, one unit's largest effect on the sum, relative to the claimed bound.
+        trained_general: the lower bound from training models that take the general gradient path.
     """
 
     unit: str
@@ -36,8 +37,8 @@ class Audited:
 
     @property
     def kept(self) -> bool:
-        """Whether the audit leaves the claim standing."""
-        if self.largest_move is not None and not self.largest_move <= 1:
+        """Whether the audit is consistent with the claim."""
+        if self.largest_move is not None and (self.largest_move > 1 or math.isnan(self.largest_move)):
             return False
         results = (self.found, self.trained, self.trained_general)
         return all(result is None or result.epsilon <= self.claimed for result in results)

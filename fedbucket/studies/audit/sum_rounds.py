@@ -1,14 +1,14 @@
 """The audit of a table model that is fitted from bounded sums, in one round of each kind.
 
-Canaries test the noise: every element of a sum is at the bound in one world and zero in the other. Elements have
-independent noise, so one release plays as many games as it has elements. With secure aggregation the score is the
-total of as many clients' shares as any readable total contains, each rounded as a masked update is.
+Canaries test the noise: every element of a sum is at the bound in one data set and zero in its neighbour. Elements
+have independent noise, so each is one trial. With secure aggregation the score is the total of as many clients' shares
+as any readable total contains, each rounded as a masked update is.
 
-Made-up neighbouring data test the bound itself, under the global models of a hostile parent.
+Synthetic neighbouring data test the bound itself, under the global models of a hostile parent.
 """
 
 import math
-from collections.abc import Mapping
+from typing import NamedTuple
 
 import numpy as np
 
@@ -28,9 +28,16 @@ from fedbucket.studies.audit.result import Audited
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, person_weights
 from fedbucket.tables.rows.encoding import Floats
 
-_ROWS = 200  # that both worlds share
-_PROBES = 40  # global models tried in each round
-_GAMES = 100  # in each world, with the data that moved the sum most
+_ROWS = 200  # rows that both neighbouring data sets have
+_PROBES = 40  # hostile global models that are tried in each round
+_GAMES = 100  # releases per data set, for the pair of data sets whose sums differ most
+
+
+class _NeighbouringSums(NamedTuple):
+    """A round's sum without and with one more row or person."""
+
+    without_unit: Floats
+    with_unit: Floats
 
 
 def audit_plan(
@@ -39,8 +46,8 @@ def audit_plan(
     """Audit the first round of each kind and size, and the last round.
 
     Args:
-        trials: canaries in each world.
-        confidence: with which all bounds hold together.
+        trials: the number of trials with a canary, and of those without.
+        confidence: the probability that all lower bounds hold together.
 
     Raises:
         SettingsError: the federation has no mechanism, or no such client.
@@ -48,77 +55,102 @@ def audit_plan(
     if mechanism_of(settings, client) is None:
         raise SettingsError(settings.name, ['privacy.mechanism: expected one that adds noise, got "none"'])
     learner = learner_of(settings).for_site(client)
-    generator = np.random.default_rng(int(uniforms(1)[0] * 2.0**53))
-    first = {(planned.kind, planned.size): round_ for round_, planned in reversed([*enumerate(learner.plan)])}
-    rounds = {*first.values(), len(learner.plan) - 1}
+    seed = int(uniforms(1)[0] * 2.0**53)
+    generator = np.random.default_rng(seed)
+    rounds = _choose_rounds(learner)
     rows = made_up_rows(learner.study.table, _ROWS, generator)
-    each = 1 - (1 - confidence) / 2 / len(rounds)
-    found = []
+    confidence_per_bound = 1 - (1 - confidence) / 2 / len(rounds)  # Bonferroni, for two bounds per round
+
+    audits = []
     for round_, state in enumerate(honest_states(learner, rows)):
-        if round_ in rounds:
-            mechanism = mechanism_of(settings, client, round_)
-            assert isinstance(mechanism, SumMechanism), "every planned round has this mechanism"
-            worlds = _furthest_worlds(learner, round_, state, rows, generator, settings.protects_persons)
-            found.append(_audit_round(mechanism, round_, worlds, trials, (confidence, each), normals))
-    return found
+        if round_ not in rounds:
+            continue
+        mechanism = mechanism_of(settings, client, round_)
+        assert isinstance(mechanism, SumMechanism), "every planned round has this mechanism"
+        sums = _find_furthest_sums(learner, round_, state, rows, generator, settings.protects_persons)
+        audits.append(_audit_round(mechanism, round_, sums, trials, confidence, confidence_per_bound, normals))
+    return audits
+
+
+def _choose_rounds(learner: SumLearner) -> set[int]:
+    first_rounds: dict[tuple[str, int], int] = {}
+    for round_, planned in enumerate(learner.plan):
+        first_rounds.setdefault((planned.kind, planned.size), round_)
+    last_round = len(learner.plan) - 1
+    return {*first_rounds.values(), last_round}
 
 
 def _audit_round(
     mechanism: SumMechanism,
     round_: int,
-    worlds: Mapping[bool, Floats],
+    sums: _NeighbouringSums,
     trials: int,
-    confidences: tuple[float, float],
+    confidence: float,
+    confidence_per_bound: float,
     normals: Source,
 ) -> Audited:
-    """Return the audit of one round. `confidences` are that of the whole audit and that of one bound."""
     privacy = mechanism.privacy
     size = mechanism.planned.size
-    apart = worlds[True] - worlds[False]
+    difference = sums.with_unit - sums.without_unit
 
-    def canaries(value: float) -> Floats:
-        releases = [_released(mechanism, np.full(size, value), normals) for _ in range(math.ceil(trials / size))]
+    def release_canaries(value: float) -> Floats:
+        releases = [_release(mechanism, np.full(size, value), normals) for _ in range(math.ceil(trials / size))]
         return np.concatenate(releases)[:trials]
 
     def play(present: bool) -> float:
-        return float(_released(mechanism, worlds[present], normals) @ apart)
+        exact_sum = sums.with_unit if present else sums.without_unit
+        return float(_release(mechanism, exact_sum, normals) @ difference)
 
-    absent = -1.0 if privacy.adjacency == "replace-one" else 0.0
+    with_canary = release_canaries(1.0)
+    without_canary = release_canaries(-1.0 if privacy.adjacency == "replace-one" else 0.0)
     return Audited(
-        privacy.unit,
-        privacy.adjacency,
-        privacy.delta,
+        unit=privacy.unit,
+        adjacency=privacy.adjacency,
+        delta=privacy.delta,
         claimed=epsilon(mechanism.events, privacy.delta),
-        confidence=confidences[0],
-        found=audited_epsilon(canaries(1.0), canaries(absent), privacy.delta, confidences[1]),
-        trained=audit(play, _GAMES, privacy.delta, confidences[1]),
+        confidence=confidence,
+        found=audited_epsilon(with_canary, without_canary, privacy.delta, confidence_per_bound),
+        trained=audit(play, _GAMES, privacy.delta, confidence_per_bound),
         trainings=_GAMES,
         if_masks_fail=epsilon_without_masks(mechanism.events, privacy.delta),
         round=(round_, mechanism.planned.kind),
-        largest_move=float(np.linalg.norm(apart)),
+        largest_move=float(np.linalg.norm(difference)),
     )
 
 
-def _released(mechanism: SumMechanism, values: Floats, normals: Source) -> Floats:
-    """Return the most that the parent can read of a client's sum."""
+def _release(mechanism: SumMechanism, values: Floats, normals: Source) -> Floats:
+    """Return the least noisy version of a client's sum that the parent can read."""
     if mechanism.settings.secure_aggregation is None:
-        return mechanism.release({SUM: values}, normals)[0][SUM]
+        release, _ = mechanism.release({SUM: values}, normals)
+        return release[SUM]
+
     step = sum_fixed_point(mechanism.settings, mechanism.planned).step
-    shares = (
-        mechanism.release_share({SUM: values * (index == 0)}, normals)[0][SUM]
-        for index in range(mechanism.event.shared_by)
-    )
-    return step * sum((np.floor(share / step + 0.5) for share in shares), np.zeros(len(values)))
+    total_steps = np.zeros(len(values))
+    for client in range(mechanism.event.shared_by):
+        client_sum = values if client == 0 else np.zeros(len(values))  # the other clients add only their noise
+        share, _ = mechanism.release_share({SUM: client_sum}, normals)
+        total_steps += np.floor(share[SUM] / step + 0.5)
+    return step * total_steps
 
 
-def _furthest_worlds(
+def _find_furthest_sums(
     learner: SumLearner, round_: int, honest: State, rows: Columns, generator: np.random.Generator, per_person: bool
-) -> Mapping[bool, Floats]:
-    """Return the sums with and without one more unit, for the model and the unit that move the sum most."""
-    tried = []
-    for state in (honest, *(hostile_state(honest, generator) for _ in range(_PROBES))):
-        count = int(generator.choice([1, 5, 100])) if per_person else 1
-        unit = made_up_rows(learner.study.table, count, generator, extreme=0.2)
-        more = join_columns([Columns(unit.values, person_weights(np.zeros(count, np.int64))), rows])
-        tried.append({each is more: learner.row_sum(round_, state, Split(each, each)) for each in (rows, more)})
-    return max(tried, key=lambda sums: np.nan_to_num(np.linalg.norm(sums[True] - sums[False]), nan=np.inf))
+) -> _NeighbouringSums:
+    """Try the honest global model and hostile ones, each with an extra unit, and return the sums that differ most."""
+    hostile_states = [hostile_state(honest, generator) for _ in range(_PROBES)]
+    candidates = []
+    for state in [honest, *hostile_states]:
+        unit_rows = int(generator.choice([1, 5, 100])) if per_person else 1
+        unit = made_up_rows(learner.study.table, unit_rows, generator, extreme=0.2)
+        weights = person_weights(np.zeros(unit_rows, np.int64))  # all its rows belong to one person
+        more_rows = join_columns([Columns(unit.values, weights), rows])
+        without_unit = learner.row_sum(round_, state, Split(rows, rows))
+        with_unit = learner.row_sum(round_, state, Split(more_rows, more_rows))
+        candidates.append(_NeighbouringSums(without_unit, with_unit))
+    return max(candidates, key=_distance)
+
+
+def _distance(sums: _NeighbouringSums) -> float:
+    """Return the distance between two sums. NaN counts as the largest, so that the audit reports it."""
+    distance = np.linalg.norm(sums.with_unit - sums.without_unit)
+    return float(np.nan_to_num(distance, nan=np.inf))

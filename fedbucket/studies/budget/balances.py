@@ -32,7 +32,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.studies.budget.budget_text import format_left
 from fedbucket.studies.members.member_access import study_store
 
-_MOST_STUDIES = 100  # that are counted
+_MOST_STUDIES = 100  # `count_further_studies` stops counting here
 
 
 @dataclass(frozen=True)
@@ -45,9 +45,12 @@ class FurtherStudies:
     def __str__(self) -> str:
         if self.count == _MOST_STUDIES:
             amount = f"at least {self.count}"
+        elif self.count == 0:
+            amount = "no"
         else:
-            amount = self.count or "no"
-        return f"the budget allows {amount} more stud{'y' if self.count < 2 else 'ies'} like {self.like}"
+            amount = str(self.count)
+        noun = "study" if self.count < 2 else "studies"
+        return f"the budget allows {amount} more {noun} like {self.like}"
 
 
 @dataclass(frozen=True)
@@ -55,8 +58,8 @@ class StudyCost:
     """What one study has spent of a ledger, together with what it has reserved.
 
     Attributes:
-        epsilon: of this study alone; None if it has steps of DP-SGD, whose ε takes long to compute.
-        share: of the budget; None if the ledger has steps of DP-SGD.
+        epsilon: the ε of this study alone; None if it has steps of DP-SGD, whose ε takes long to compute.
+        share: its share of the budget; None if the ledger has steps of DP-SGD.
     """
 
     federation: str
@@ -66,7 +69,7 @@ class StudyCost:
 
 @dataclass(frozen=True)
 class Balance:
-    """One ledger. Each ε is for the budget's unit and δ.
+    """The balance of one privacy ledger. Each ε is for the budget's unit and δ.
 
     Attributes:
         committed: the ε once all reserved rounds are charged too.
@@ -74,10 +77,10 @@ class Balance:
         charged_rounds: by federation, how many rounds were charged.
         largest_next: the largest ε of one more study with Gaussian noise; None if the ledger has DP-SGD steps.
         without_dp: the federations and studies that used the same data without differential privacy.
-        true_bound: what `spent` understates; None if it does not.
+        true_bound: the larger, valid ε if an outdated hold-out rule makes `spent` too small; otherwise None.
         tables: the member's own names of the tables that it covers.
         spent_share, committed_share: `spent` and `committed` as shares of the budget; None with steps of DP-SGD.
-        costs: of each study, in the order of their first charges. Their shares add up to `committed_share`.
+        costs: each study's cost, in the order of the first charges. Their shares add up to `committed_share`.
         open_metrics: the private federations and studies that also shared metrics without noise.
     """
 
@@ -127,11 +130,12 @@ class Balance:
         """The ledger's name, with its tables unless that is only the default one."""
         if set(self.tables) <= {DEFAULT_TABLE}:
             return repr(self.dataset)
-        return f"{self.dataset!r} ({'table' if len(self.tables) == 1 else 'tables'} {', '.join(self.tables)})"
+        noun = "table" if len(self.tables) == 1 else "tables"
+        return f"{self.dataset!r} ({noun} {', '.join(self.tables)})"
 
     @property
     def caveats(self) -> list[str]:
-        """What the total leaves out. Whoever shows the total shows these too."""
+        """The disclosures that the total does not cover. Every output of the total must show them too."""
         caveats = (self.true_bound, describe_without_dp(self.without_dp), describe_open_metrics(self.open_metrics))
         return [str(caveat) for caveat in caveats if caveat]
 
@@ -148,7 +152,7 @@ class Balance:
         return text
 
     def describe_remainder(self) -> str:
-        """Return what is left. Studies compose to less than the sum of their ε, so it is no plain difference."""
+        """Describe the remaining budget. It exceeds a plain difference, since ε composes to less than its sum."""
         if self.largest_next is None or self.committed_share is None:
             return f"ε can still grow by {max(0.0, self.budget.epsilon - self.committed):.3g}"
         if not self.largest_next:
@@ -160,7 +164,7 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
     """Return the balance of a ledger; raises LedgerError if it is missing, damaged or of another unit.
 
     Args:
-        without_dp: as in `Balance`; None for those that private state shows for `dataset`.
+        without_dp: the studies that used these data without differential privacy; None reads them from `state`.
     """
     chain = Ledger(state, dataset).chain()
     refuse_other_unit(chain.genesis, "the budget", budget)
@@ -171,17 +175,19 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
     spent = epsilon(events, budget.delta)
     committed = epsilon(all_events, budget.delta) if reserved else spent
     committed_share = share_of_events(all_events, budget)
+    if without_dp is None:
+        without_dp = list_without_dp(state, dataset)
     return Balance(
-        dataset,
-        budget,
-        spent,
-        epsilon_without_masks(events, budget.delta),
-        committed,
-        dict(Counter(charge.federation for charge in reserved)),
-        dict(Counter(charge.federation for charge in charges)),
-        _largest_next(all_events, committed, budget),
-        tuple(list_without_dp(state, dataset) if without_dp is None else without_dp),
-        find_true_bound(state, chain, budget.delta),
+        dataset=dataset,
+        budget=budget,
+        spent=spent,
+        spent_if_masks_fail=epsilon_without_masks(events, budget.delta),
+        committed=committed,
+        reserved_rounds=dict(Counter(charge.federation for charge in reserved)),
+        charged_rounds=dict(Counter(charge.federation for charge in charges)),
+        largest_next=_largest_next(all_events, committed, budget),
+        without_dp=tuple(without_dp),
+        true_bound=find_true_bound(state, chain, budget.delta),
         spent_share=None if committed_share is None else share_of_events(events, budget),
         committed_share=committed_share,
         open_metrics=tuple(list_open_metrics(state, chain)),
@@ -193,11 +199,11 @@ def _list_costs(charges: Sequence[Charge], budget: Budget, has_shares: bool) -> 
     by_study: defaultdict[str, list[Charge]] = defaultdict(list)
     for charge in charges:
         by_study[charge.federation].append(charge)
-    for study, own in by_study.items():
-        events = events_of(own)
+    for study, study_charges in by_study.items():
+        events = events_of(study_charges)
         share = share_of_events(events, budget)
-        alone = None if share is None else epsilon(events, budget.delta)
-        yield StudyCost(study, alone, share if has_shares else None)
+        study_epsilon = None if share is None else epsilon(events, budget.delta)
+        yield StudyCost(study, study_epsilon, share if has_shares else None)
 
 
 def read_balances(member: Member) -> list[Balance]:
@@ -211,29 +217,36 @@ def read_balances(member: Member) -> list[Balance]:
 
 
 def list_ledger_tables(client: ClientSettings, dataset: str, budget: Budget) -> tuple[str, ...]:
-    """Return the names of the tables whose studies of this budget's unit the ledger `dataset` pays for."""
+    """Return the names of the tables that the ledger `dataset` pays for, in studies with this budget's unit."""
     return tuple(name for name in client.list_tables() if dataset_for(client.with_table(name), budget) == dataset)
 
 
 def list_studies_without_dp(member: Member, tables: Sequence[str] = ()) -> list[str]:
-    """Return what a member's data have served without differential privacy: as recorded, or by its approvals.
+    """Return the studies that used a member's data without differential privacy, by its records and its approvals.
 
     Args:
-        tables: count only the persons of these tables, that is, every table of their ledgers. By default all count.
+        tables: if given, only these tables and the other tables of their ledgers count.
     """
     client = member.client.settings
     ledgers = {client.with_table(name).dataset for name in tables or client.list_tables()}
-    names = {name for ledger in ledgers for name in list_without_dp(member.state, ledger)}
+    names: set[str] = set()
+    for ledger in ledgers:
+        names.update(list_without_dp(member.state, ledger))
     for approval in _list_all_approvals(member):
-        if _has_started_without_dp(member, approval):
-            bound = find_bound_table(member, approval.federation)
-            if not tables or (bound.ledger if bound else client.dataset) in ledgers:
-                names.add(approval.federation)
+        if not _has_started_without_dp(member, approval):
+            continue
+        bound = find_bound_table(member, approval.federation)
+        ledger = bound.ledger if bound else client.dataset
+        if not tables or ledger in ledgers:
+            names.add(approval.federation)
     return sorted(names)
 
 
 def _list_all_approvals(member: Member) -> list[Approval]:
-    return [approval for each in member.client.settings.consortium for approval in list_approvals(member, each.name)]
+    approvals: list[Approval] = []
+    for membership in member.client.settings.consortium:
+        approvals += list_approvals(member, membership.name)
+    return approvals
 
 
 def _has_started_without_dp(member: Member, approval: Approval) -> bool:
@@ -244,9 +257,9 @@ def _has_started_without_dp(member: Member, approval: Approval) -> bool:
 
 
 def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | None:
-    """Return how many more studies like the newest one that a ledger could pay for fit in its budget.
+    """Return how many more studies like a ledger's newest one fit in its budget; None if the ledger has no study.
 
-    Those that are reserved are already counted as spent. Returns None if no such study is known.
+    Reserved rounds count as spent.
     """
     client = member.client.settings
     settings = _find_newest_study(member, balance.dataset)
@@ -254,15 +267,17 @@ def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | 
         return None
     chain = Ledger(member.state, balance.dataset).chain()
     committed = events_of([*chain.charges.values(), *chain.reserved_charges()])
-    one = events_of(charge_for(spending, chain.last) for spending in plan_spending(client.id, settings))
+    study_events = events_of(charge_for(spending, chain.last) for spending in plan_spending(client.id, settings))
 
     def epsilon_after(studies: int) -> float:
-        return epsilon([*committed, *one * studies], balance.budget.delta)
+        return epsilon(committed + study_events * studies, balance.budget.delta)
 
-    most = 1
-    while most < _MOST_STUDIES and epsilon_after(most) <= balance.budget.epsilon:
-        most = min(2 * most, _MOST_STUDIES)
-    return FurtherStudies(settings.name, bisect_right(range(1, most + 1), balance.budget.epsilon, key=epsilon_after))
+    # Accounting is slow, so find an upper limit by doubling, and then bisect.
+    limit = 1
+    while limit < _MOST_STUDIES and epsilon_after(limit) <= balance.budget.epsilon:
+        limit = min(2 * limit, _MOST_STUDIES)
+    affordable = bisect_right(range(1, limit + 1), balance.budget.epsilon, key=epsilon_after)
+    return FurtherStudies(settings.name, affordable)
 
 
 def _find_newest_study(member: Member, dataset: str) -> FederationSettings | None:
@@ -270,11 +285,13 @@ def _find_newest_study(member: Member, dataset: str) -> FederationSettings | Non
     client = member.client.settings
     proposals = []
     for membership in client.consortium:
-        with suppress(FedbucketError, OSError):  # the list of studies reports it
+        with suppress(FedbucketError, OSError):  # the list of studies reports an unreachable bucket
             store = study_store(member, membership.name)
             for name in list_studies(store, membership.name):
                 with suppress(UpgradeNeeded):
-                    proposals.append((store.stat(proposal_key(name)).created, name, read_settings(store, name)))
+                    created = store.stat(proposal_key(name)).created
+                    proposals.append((created, name, read_settings(store, name)))
+
     for _, _, settings in sorted(proposals, reverse=True):
         table = find_table_name(client, settings)
         if table is None or settings.guarantee is None or settings.entry(client.id) is None:
@@ -287,23 +304,30 @@ def _find_newest_study(member: Member, dataset: str) -> FederationSettings | Non
 def list_grants(member: Member) -> dict[str, Budget]:
     """Return the budget of each ledger: those of client.toml first, then the newest that approvers granted per unit."""
     client = member.client.settings
-    tables = map(client.with_table, client.list_tables())
-    own = {table.dataset: table.budget for table in tables if table.budget}
-    others = {}
-    for approval in sorted(_list_all_approvals(member), key=lambda each: each.decided_at):
-        if approval.other_budget is not None:
-            bound = find_bound_table(member, approval.federation)
-            others[bound.ledger if bound else dataset_for(client, approval.other_budget)] = approval.other_budget
-    return own | others | own
+    tables = [client.with_table(name) for name in client.list_tables()]
+    budgets = {table.dataset: table.budget for table in tables if table.budget}
+    configured_ledgers = set(budgets)
+    for approval in sorted(_list_all_approvals(member), key=lambda approval: approval.decided_at):
+        if approval.other_budget is None:
+            continue
+        bound = find_bound_table(member, approval.federation)
+        ledger = bound.ledger if bound else dataset_for(client, approval.other_budget)
+        if ledger not in configured_ledgers:
+            budgets[ledger] = approval.other_budget
+    return budgets
 
 
 def _largest_next(events: list[PrivacyEvent], committed: float, budget: Budget) -> float | None:
-    """Gaussian mechanisms compose by adding μ² (Dong, Roth and Su, 2019). Rounded down to two decimals."""
+    """Return the largest ε of one more Gaussian study, rounded down to two decimals; None after other mechanisms.
+
+    Gaussian mechanisms compose by adding μ² (Dong, Roth and Su, 2019).
+    """
     if not all(isinstance(event, GaussianRelease) for event in events):
         return None
     if not committed:
         return budget.epsilon
-    left = gaussian_mu(budget.epsilon, budget.delta) ** 2 - gaussian_mu(committed, budget.delta) ** 2
-    if left > 0:
-        return math.floor(100 * gaussian_epsilon(math.sqrt(left), budget.delta)) / 100
-    return 0.0
+    mu_squared = gaussian_mu(budget.epsilon, budget.delta) ** 2 - gaussian_mu(committed, budget.delta) ** 2
+    if mu_squared <= 0:
+        return 0.0
+    largest = gaussian_epsilon(math.sqrt(mu_squared), budget.delta)
+    return math.floor(100 * largest) / 100

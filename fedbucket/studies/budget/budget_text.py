@@ -27,8 +27,8 @@ def format_epsilon(epsilon: float | str, terms: Budget | Guarantee) -> str:
         format_epsilon(2.0, guarantee) == "ε = 2 per person, δ = 1e-5"
     """
     value = epsilon if isinstance(epsilon, str) else short(epsilon)
-    replaced = " (replace-one)" if terms.adjacency == "replace-one" else ""
-    return f"ε = {value} per {_UNITS[terms.unit]}{replaced}, δ = {short(terms.delta)}"
+    adjacency = " (replace-one)" if terms.adjacency == "replace-one" else ""
+    return f"ε = {value} per {_UNITS[terms.unit]}{adjacency}, δ = {short(terms.delta)}"
 
 
 def describe_total_epsilon(total: TotalEpsilon, guarantee: Guarantee) -> str:
@@ -41,12 +41,14 @@ def describe_total_epsilon(total: TotalEpsilon, guarantee: Guarantee) -> str:
 
 def describe_typical_studies(budget: Budget, committed_share: float = 0.0) -> str:
     """Return how many studies of each kind a budget, or what is left of it, pays for at their default ε."""
+    share_left = max(0.0, 1 - committed_share)
     amounts = []
     for kind, epsilon in _TYPICAL.items():
         share = share_of_epsilon(epsilon, _TYPICAL_DELTA, budget)
-        number = math.floor(max(0.0, 1 - committed_share) / share) if share else 0
+        number = math.floor(share_left / share) if share else 0
         if number:
-            amounts.append(f"{number:,} {kind}{'s' * (number > 1)} (ε = {epsilon:g})")
+            noun = kind if number == 1 else f"{kind}s"
+            amounts.append(f"{number:,} {noun} (ε = {epsilon:g})")
     subject = "The rest" if committed_share else "The whole budget"
     if not amounts:
         return f"{subject} does not pay for a baseline table at its default ε = {STATISTICS_EPSILON:g}."

@@ -1,4 +1,4 @@
-"""Finds and restores the charges that a member's ledger has lost, for example with a restored backup."""
+"""Find and restore the charges that a member's ledger has lost, for example with a restored backup."""
 
 import os
 from contextlib import suppress
@@ -20,7 +20,7 @@ def find_uncharged(member: Member, must_reach: str | None = None) -> list[Unchar
     """Return the studies whose charges are missing. For a relayed member, these are what its function has found.
 
     Args:
-        must_reach: a consortium whose bucket must answer; None for all.
+        must_reach: the consortium whose bucket must be reachable; None for all of them, and "" for none.
     """
     for membership in member.client.settings.consortium:
         try:
@@ -40,8 +40,8 @@ def describe_missing_charges(member: Member) -> str | None:
 def ask_to_restore(studies: list[Uncharged]) -> str:
     """Return the question that a person answers before `restore_charges`."""
     listed = "; ".join(
-        f"{each.federation} ({each.approved_rounds} rounds approved, {len(each.uploaded_rounds)} updates found)"
-        for each in studies
+        f"{study.federation} ({study.approved_rounds} rounds approved, {len(study.uploaded_rounds)} updates found)"
+        for study in studies
     )
     return f"Charge the whole approved cost of {listed}, and leave any that still runs? This cannot be undone."
 
@@ -61,21 +61,28 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
             f"({study.settings_sha256}), so its cost is unknown. Restore a newer backup, or treat the budget as spent"
         )
     dataset = _find_paying_ledger(member, settings)
+
+    # Withdraw first: a lost round may already have been released, and must not be answered again.
     revocation = Revocation(federation=settings.name, approver=approver, decided_at=int(member.clock()))
-    with suppress(AlreadyExists):  # first: a released round may be among the lost ones, and must not be answered again
+    with suppress(AlreadyExists):
         member.approvals.create(str(keys.Revocation(settings.name)), revocation.to_bytes())
+
     ledger = Ledger(member.state, dataset, member.client.entries)
     if dataset != member.client.settings.dataset and not any(member.state.list(keys.ledger(dataset))):
         ledger.open(guarantee.unit, guarantee.adjacency, os.urandom(32))  # it was opened after the backup
     spendings = plan_spending(member.id, settings, ledger.chain())[: study.approved_rounds]
-    # The study counts as missing until the rounds of its evidence are charged, so these come last.
-    for spending in sorted(spendings, key=lambda each: each.round in (study.uploaded_rounds or (0,))):
+    # `compare_ledger` detects the loss by the rounds that have an upload, or else by round 0. These are charged last,
+    # so that an interrupted restoration is still detected.
+    evidence_rounds = study.uploaded_rounds or (0,)
+    first = [spending for spending in spendings if spending.round not in evidence_rounds]
+    last = [spending for spending in spendings if spending.round in evidence_rounds]
+    for spending in first + last:
         ledger.restore(spending)
     free_reservations(member)
 
 
 def _find_paying_ledger(member: Member, settings: FederationSettings) -> str:
-    """Return the ledger that the approval bound or, if the backup lacks that too, that of the table which answers."""
+    """Return the ledger recorded at the approval. If the backup lacks that record, return the current table's."""
     bound = find_bound_table(member, settings.name)
     if bound:
         return bound.ledger

@@ -17,8 +17,9 @@ from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.tables.rows.holdout import HELD_OUT
 from fedbucket.wording import count, percent, series, some
 
-_TOLERATED = 0.1  # share by which a declared size may differ
-_SMALLEST_STEP = 10  # to which `join` rounds it up
+_SIZE_TOLERANCE = 0.1  # the share by which a declared size may differ from the true size
+_ROUNDING_STEP = 10  # `join` rounds a declared size up to at least a multiple of this
+_SHOWN_STRAYS = 3  # examples of invalid cells per column
 
 
 def check_table(
@@ -31,14 +32,16 @@ def check_table(
     """Return the findings on a table.
 
     Args:
-        site: tries the task's encoding of rows, and counts the rows of an exact sum; None skips that.
+        site: used to try the task's encoding of rows, and to count the rows of an exact sum. None skips both.
         size: the warning of `judge_size`.
     """
     checked = fitness.checked
     table = settings.table
     entry = settings.entry(client.id)
     assert table is not None, "only a table has a schema"
-    requirements = site.list_missing_requirements() if site else []  # only a note: rounds may run elsewhere
+    notes = [*_describe_copies(checked, table), *_describe_quartiles(checked, table), *fitness.notes]
+    if site:
+        notes += site.list_missing_requirements()  # only notes, because the rounds may run on another machine
     findings = TableFindings(
         client.id,
         settings,
@@ -47,29 +50,35 @@ def check_table(
         client.min_rows,
         declared=entry.examples if entry else None,
         as_declared=entry is None or _is_as_declared(entry, checked, settings),
-        notes=[*_describe_copies(checked, table), *_describe_quartiles(checked, table), *fitness.notes, *requirements],
+        notes=notes,
         input_notices=[size] if size else [],
     )
     if site is None or fitness.problems or checked.missing_columns:
         return findings
-    usable = site.count_summed_rows()
-    unusable = site.count_unusable_held_out()
-    return replace(
+
+    usable_rows = site.count_summed_rows()
+    unusable_held_out = site.count_unusable_held_out()
+    counts = {"trained": checked.trained + unusable_held_out, "held_out": checked.held_out - unusable_held_out}
+    findings = replace(
         findings,
-        checked=checked.model_copy(
-            update={"trained": checked.trained + unusable, "held_out": checked.held_out - unusable}
-        ),
-        usable_rows=usable,
+        checked=checked.model_copy(update=counts),
+        usable_rows=usable_rows,
         unreadable_files=site.list_unreadable_files(),
-        cells=site.list_cells() if usable and settings.sends_exact_sums else [],
-        input_notices=[*findings.input_notices, *site.list_input_warnings()],
-        row_dependence=site.find_row_dependence() if checked.trained else None,
     )
+    if usable_rows and settings.sends_exact_sums:
+        findings = replace(findings, cells=site.list_cells())
+    findings = replace(findings, input_notices=[*findings.input_notices, *site.list_input_warnings()])
+    if checked.trained:
+        findings = replace(findings, row_dependence=site.find_row_dependence())
+    return findings
 
 
 def _is_as_declared(entry: ClientEntry, checked: Checked, settings: FederationSettings) -> bool:
+    """Return whether the declared size suits the table, by any of the ways in which a size can be declared."""
+    if not settings.may_train_on(entry.id, checked.trained):
+        return False
     trained, held_out = count_units(checked, settings)
-    return settings.may_train_on(entry.id, checked.trained) and (
+    return (
         settings.is_within_offer(entry.id, trained)
         or _declares_whole_table(entry.examples, checked, settings)
         or _declares_persons(entry, checked, settings)
@@ -81,11 +90,14 @@ def _declares_whole_table(declared: int, checked: Checked, settings: FederationS
     """Return whether a member's declared size suits its table before the inclusion criteria, as `join` counts it."""
     if settings.study is None or settings.table is None or settings.protects_persons:
         return False
-    rows = checked.rows
+    labelled_rows = checked.rows
     target = checked.columns.get(settings.table.target)
-    labelled = rows - target.missing if target else rows
-    fewest = (1 - _TOLERATED) * (labelled - labelled // HELD_OUT)
-    return fewest <= declared <= max((1 + _TOLERATED) * rows, rows + _SMALLEST_STEP)
+    if target:
+        labelled_rows -= target.missing
+    training_rows = labelled_rows - labelled_rows // HELD_OUT
+    smallest = (1 - _SIZE_TOLERANCE) * training_rows
+    largest = max((1 + _SIZE_TOLERANCE) * checked.rows, checked.rows + _ROUNDING_STEP)
+    return smallest <= declared <= largest
 
 
 def _declares_persons(entry: ClientEntry | None, checked: Checked, settings: FederationSettings) -> bool:
@@ -111,29 +123,39 @@ def _describe_copies(checked: Checked, table: Table) -> Iterator[str]:
 
 def _describe_quartiles(checked: Checked, table: Table) -> Iterator[str]:
     for name, quartiles in checked.quartiles.items():
-        if isinstance(column := table.columns[name], Numeric):
-            plausible = ""
-            if column.plausible:
-                plausible = "the plausible range is {:g} to {:g}".format(*column.plausible)
-            values = series([f"{each:.4g}" for each in quartiles])
-            expected = plausible or "the agreed unit is"
-            unit = f" “{column.unit}”" if column.unit else ""
-            yield f"{name!r} has the quartiles {values}; {expected}{unit}"
+        column = table.columns[name]
+        if not isinstance(column, Numeric):
+            continue
+        if column.plausible:
+            low, high = column.plausible
+            expectation = f"the plausible range is {low:g} to {high:g}"
+        else:
+            expectation = "the agreed unit is"
+        if column.unit:
+            expectation += f" “{column.unit}”"
+        values = series([f"{quartile:.4g}" for quartile in quartiles])
+        yield f"{name!r} has the quartiles {values}; {expectation}"
 
 
 def describe_findings(findings: TableFindings, source: str) -> Iterator[str]:
     """Yield one line per finding, and then the verdict."""
     yield from describe_counts(findings, source)
-    for notice in filter(None, [findings.row_dependence, *findings.notices]):
-        yield from (notice.line, *notice.snippet_lines)
-    yield from (f"problem: {problem}" for problem in findings.problems)
+    notices = findings.notices
+    if findings.row_dependence:
+        notices = [findings.row_dependence, *notices]
+    for notice in notices:
+        yield notice.line
+        yield from notice.snippet_lines
+    for problem in findings.problems:
+        yield f"problem: {problem}"
     yield NOT_NOISED
     yield describe_verdict(findings.fits, source, findings.settings.name)
 
 
 def describe_verdict(fits: bool, source: str, federation: str) -> str:
     """Return the last line of a check."""
-    return f"{source} {'fits' if fits else 'does not fit'} what was agreed for {federation}; nothing was sent"
+    verdict = "fits" if fits else "does not fit"
+    return f"{source} {verdict} what was agreed for {federation}; nothing was sent"
 
 
 def describe_counts(findings: TableFindings, source: str) -> Iterator[str]:
@@ -145,18 +167,15 @@ def describe_counts(findings: TableFindings, source: str) -> Iterator[str]:
     if checked.unknown_columns:
         yield f"ignored, because they are not in the schema: {some(checked.unknown_columns)}"
     if not checked.missing_columns:
-        rows = checked.rows
-        trained = checked.trained
-        held_out = checked.held_out
-        yield f"{rows} rows: {trained} to train on, {held_out} held out for evaluation"
+        yield f"{checked.rows} rows: {checked.trained} to train on, {checked.held_out} held out for evaluation"
         yield from _describe_rows(findings)
         yield from _describe_minimum(findings)
     if findings.invalid_columns:
         invalid = some(findings.invalid_columns)
         yield f"most cells do not match the schema in {invalid}: check their unit, spelling and format"
-    lines = checked.skipped_lines
-    if lines:
-        yield f"left out as malformed: {count(len(lines), 'line')} ({some([str(line) for line in lines])})"
+    if checked.skipped_lines:
+        line_numbers = [str(line) for line in checked.skipped_lines]
+        yield f"left out as malformed: {count(len(line_numbers), 'line')} ({some(line_numbers)})"
     yield from (f"note: {note}" for note in findings.notes)
     if findings.fitness.proposed:
         yield f"detected, and written to client.toml by --fix:\n\n{format_declaration(findings.fitness.proposed)}"
@@ -172,8 +191,8 @@ def _describe_minimum(findings: TableFindings) -> Iterator[str]:
     covered = f"exact sums would cover {count(findings.usable_rows or 0, 'row')}"
     if findings.summed_persons:
         covered += f" of {count(findings.summed_persons, 'person')}"
-    if findings.cells[1:]:
-        covered += f" (the smallest cell: {findings.cells[1]})"
+    if findings.smallest_cell is not None:
+        covered += f" (the smallest cell: {findings.smallest_cell})"
     if findings.small_cells or any(notice.code == "small-crossed-cell" for notice in findings.notices):
         yield covered
     elif min_rows is None:
@@ -202,10 +221,9 @@ def _describe_rows(findings: TableFindings) -> Iterator[str]:
     if classes:
         yield f"classes: {series(classes)}"
     if guarantee is not None and guarantee.unit == "person":
-        most = max(checked.people.values(), default=0)
+        most_rows = max(checked.people.values(), default=0)
         persons = checked.trained_persons
-        declared = findings.declared
-        yield f"{persons} persons to train on ({declared} declared), up to {most} rows each"
+        yield f"{persons} persons to train on ({findings.declared} declared), up to {most_rows} rows each"
         yield f"ε = {guarantee.epsilon:g} covers all rows of a person together ({guarantee.in_words})"
         return
     if not findings.as_declared and findings.usable_rows != 0:
@@ -221,10 +239,14 @@ def _describe_invalid_cells(checked: Checked) -> Iterator[str]:
     for name, column in checked.columns.items():
         counts = column.model_dump()
         shares = [f"{percent(counts[kind] / rows)} {label}" for kind, label in labels.items() if counts[kind]]
-        if shares:
-            strays = ", ".join(map(repr, list(checked.strays.get(name, ()))[:3]))
-            examples = f" (such as {strays})" if strays else ""
-            yield f"{name}: {series(shares)}{examples}"
+        if not shares:
+            continue
+        line = f"{name}: {series(shares)}"
+        strays = list(checked.strays.get(name, ()))
+        if strays:
+            examples = ", ".join(repr(cell) for cell in strays[:_SHOWN_STRAYS])
+            line += f" (such as {examples})"
+        yield line
 
 
 def _describe_repeated_rows(findings: TableFindings) -> Iterator[str]:

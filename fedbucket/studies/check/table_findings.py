@@ -1,4 +1,4 @@
-"""What a check has found in a client's table, and the verdict and the notices that follow from it."""
+"""The findings of a check of a client's table, with the verdict and the notices that follow from them."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -16,17 +16,18 @@ from fedbucket.tables.checks.fitness import Fitness
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.wording import sentence, some
 
-_GROWN = 1.5  # times the size on a card, which counts only the four fifths that are trained on
+# A table has outgrown its card at this multiple of the card's size, which counts only the training rows (four fifths).
+_OUTGROWN_FACTOR = 1.5
 
 
 @dataclass(frozen=True)
 class TableFindings:
-    """What a check found in a client's table. It has no noise, so it must stay with the client.
+    """The findings on a client's table. They have no noise, so they must stay with the client.
 
     Attributes:
         checked: the counts. A held-out row that the evaluation cannot use counts with those to train on.
         usable_rows: how many rows enter a sum; None if they were not counted.
-        cells: of an exact study, all summed rows and then each cell, the smallest first.
+        cells: for an exact study, the cell of all summed rows, followed by the other cells, the smallest first.
         declared, as_declared: the client's declared size, and whether it suits the table.
         row_dependence: how the task lets one row affect others.
     """
@@ -54,7 +55,14 @@ class TableFindings:
     @property
     def invalid_columns(self) -> list[str]:
         """The columns in which most cells do not match the schema."""
-        return [name for name, each in self.checked.columns.items() if each.is_mostly_unfit(self.checked.rows)]
+        return [name for name, column in self.checked.columns.items() if column.is_mostly_unfit(self.checked.rows)]
+
+    @property
+    def smallest_cell(self) -> Cell | None:
+        """The smallest group of rows that an exact sum covers; None if all sums cover all rows."""
+        if len(self.cells) < 2:
+            return None
+        return self.cells[1]
 
     @property
     def small_cells(self) -> list[Cell]:
@@ -82,16 +90,16 @@ class TableFindings:
         settings = self.settings
         fitness = self.fitness
         counts = self.fitness.checked
-        is_verdict = fitness.warnings is not None
+        is_private_check = fitness.warnings is not None  # only `judge_table` sets that field
         is_unfit = bool(fitness.problems)
-        if self.table.version == 1 and not is_verdict:  # an unknown category is no problem: it is encoded as "other"
+        if self.table.version == 1 and not is_private_check:  # version 1 encodes an unknown category as "other"
             is_unfit = any(self.table.columns[name].kind != "category" for name in self.invalid_columns)
         if is_unfit or counts.missing_columns or self.row_dependence or self.small_cells:
             return False
         if self.declared is not None and not settings.may_train_on(self.client, counts.trained):
             return False
         sends_empty_sums = settings.uses_sums and (counts.rows > 0 or settings.guarantee is not None)
-        return counts.trained > 0 or is_verdict or sends_empty_sums
+        return counts.trained > 0 or is_private_check or sends_empty_sums
 
     @property
     def epsilon_of_most_rows(self) -> float | None:
@@ -104,31 +112,27 @@ class TableFindings:
 
     @property
     def notices(self) -> list[Notice]:
-        """What a person must know although it is no reason for a refusal."""
-        doubts = [
-            Notice("data-doubt", "Some of the data are not as agreed.", sentence(text))
-            for text in self.fitness.warnings or ()
-        ]
-        if self.usable_rows is None:
-            incomplete = 0
-        else:
-            incomplete = max(self.checked.trained - self.usable_rows, 0)
-        is_empty = self.usable_rows == 0 or (self.fits and not self.checked.trained)
-        return [
-            *doubts,
-            *map(_warn_of_duration, self.checked.raw_durations),
-            *self.input_notices,
-            *warn_of_many(self.table, [self.checked], incomplete),
-            *([NO_USABLE_ROWS] if is_empty else []),
-            *_warn_of_growth(self),
-            *_warn_of_crossed_cells(self),
-        ]
+        """The warnings that a person must see, but which are no reason to refuse the table."""
+        notices = self.fitness.notices
+        notices += [_warn_of_duration(column) for column in self.checked.raw_durations]
+        notices += self.input_notices
+
+        incomplete_rows = 0
+        if self.usable_rows is not None:
+            incomplete_rows = max(self.checked.trained - self.usable_rows, 0)
+        notices += warn_of_many(self.table, [self.checked], incomplete_rows)
+        if self.usable_rows == 0 or (self.fits and not self.checked.trained):
+            notices.append(NO_USABLE_ROWS)
+
+        notices += _warn_of_growth(self)
+        notices += _warn_of_crossed_cells(self)
+        return notices
 
     def to_json(self) -> dict[str, Any]:
-        """Return what `check --json` prints."""
+        """Return the output of `check --json`."""
         guarantee = self.settings.guarantee
         proposed = self.fitness.proposed
-        smallest = self.cells[1] if self.cells[1:] else None
+        smallest = self.smallest_cell
         return {
             "client": self.client,
             "federation": self.settings.name,
@@ -141,22 +145,22 @@ class TableFindings:
             "unreadable_files": self.unreadable_files,
             "rows_in_exact_sums": self.usable_rows if self.settings.sends_exact_sums else None,
             "persons_in_exact_sums": self.summed_persons,
-            "smallest_cell": smallest and {"name": smallest.name, "size": smallest.size, "unit": smallest.unit},
+            "smallest_cell": _format_cell(smallest) if smallest else None,
             "cells_below_min_rows": [str(cell) for cell in self.small_cells],
             "min_rows": self.min_rows,
             "declared": self.declared,
             "as_declared": self.as_declared,
-            "unit": guarantee and guarantee.unit,
+            "unit": guarantee.unit if guarantee else None,
             "strange_columns": self.invalid_columns,
             "problems": self.fitness.problems,
             "warnings": list_warning_texts(self.notices),
             "notices": [notice.to_json() for notice in self.notices],
             "notes": self.notes,
-            "proposed_file": proposed and format_declaration(proposed),
-            "rows_bear_on_each_other": self.row_dependence and str(self.row_dependence),
+            "proposed_file": format_declaration(proposed) if proposed else None,
+            "rows_bear_on_each_other": str(self.row_dependence) if self.row_dependence else None,
             "warning": NOT_NOISED,
-            "privacy": guarantee and guarantee.in_words,
-            "epsilon": guarantee and guarantee.epsilon,
+            "privacy": guarantee.in_words if guarantee else None,
+            "epsilon": guarantee.epsilon if guarantee else None,
             "epsilon_of_most_rows": self.epsilon_of_most_rows,
         }
 
@@ -172,6 +176,10 @@ def count_units(checked: Checked, settings: FederationSettings) -> tuple[int, in
     return (checked.trained, checked.held_out)
 
 
+def _format_cell(cell: Cell) -> dict[str, Any]:
+    return {"name": cell.name, "size": cell.size, "unit": cell.unit}
+
+
 def _warn_of_duration(name: str) -> Notice:
     return Notice(
         "data-doubt",
@@ -182,7 +190,10 @@ def _warn_of_duration(name: str) -> Notice:
 
 
 def _warn_of_growth(findings: TableFindings) -> Iterator[Notice]:
-    """Yield a notice if a member's table is larger than its study expects. The parent sets that size: never refuse."""
+    """Yield a notice if a member's table is larger than its study expects.
+
+    This must not be a refusal: the parent chooses the expected size, and could use refusals to find the true size.
+    """
     settings = findings.settings
     declared = findings.declared
     if settings.study is None or declared is None:
@@ -192,19 +203,21 @@ def _warn_of_growth(findings: TableFindings) -> Iterator[Notice]:
         has_grown = size > declared
         command = f"offer client.toml --table {settings.study.table}"
     else:
-        has_grown = not findings.as_declared and size > _GROWN * declared
+        has_grown = not findings.as_declared and size > _OUTGROWN_FACTOR * declared
         command = "join"
     if has_grown:
+        units = "persons" if settings.protects_persons else "rows"
         yield Notice(
             "outgrown-offer",
             "The table has outgrown its declared size, so the study may be paid for and give no result.",
-            f"It has {size:,} {'persons' if settings.protects_persons else 'rows'}, and {declared:,} are declared.",
+            f"It has {size:,} {units}, and {declared:,} are declared.",
             f"Run `fedbucket {command}` again, and ask for a new study.",
         )
 
 
 def _warn_of_crossed_cells(findings: TableFindings) -> Iterator[Notice]:
-    small = [str(cell) for cell in findings.cells if not cell.is_binding and cell.size < (findings.min_rows or 0)]
+    min_rows = findings.min_rows or 0
+    small = [str(cell) for cell in findings.cells if not cell.is_binding and cell.size < min_rows]
     if small and not findings.small_cells:
         yield Notice(
             "small-crossed-cell",

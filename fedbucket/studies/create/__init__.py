@@ -1,4 +1,4 @@
-"""`fedbucket new`: a federation folder that runs as it is, to be changed into one's own."""
+"""`fedbucket new`: write a runnable federation folder with synthetic data, as a starting point for the user's own."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -16,10 +16,10 @@ from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE, TEST_SE
 
 DEFAULT_SITES = 3
 MOST_SITES = len(ascii_lowercase)
-_SIZES = (200, 150, 100)  # of the sites, in turn
+_SIZES = (200, 150, 100)  # the sites' relative sizes, repeated if there are more than three sites
 _FEWEST_ROWS = 40
-_SMALLEST_EPSILON = 1e-3  # for which noise can be calibrated
-_DECLARED = "          # declared: the weight in the average; at least the rows to train on"
+_SMALLEST_EPSILON = 1e-3  # noise cannot be calibrated for a smaller ε
+_EXAMPLES_COMMENT = "          # declared: the weight in the average; at least the rows to train on"
 _FEATURES = 8
 _TEST_ROWS = 400
 
@@ -32,10 +32,10 @@ def new_federation(
     sites: int = DEFAULT_SITES,
     sampling_probability: float | None = None,
 ) -> list[Path]:
-    """Write a federation folder at `path`, named for its last part, and return its files.
+    """Write a federation folder at `path`, and return its files. The federation gets the folder's name.
 
     Args:
-        template: another kind of data than tables.
+        template: an entry of `TEMPLATES`; None for a small PyTorch model of tables.
         epsilon: for one example, with δ = 1e-5; None for no differential privacy. From three sites on, it comes with
             secure aggregation.
         mechanism: "ornstein-uhlenbeck" or "dp-sgd"; None for the template's default.
@@ -53,41 +53,56 @@ def new_federation(
         raise SettingsError(str(path), ["already exists; expected a new folder"])
     if epsilon is not None and epsilon < _SMALLEST_EPSILON:
         raise SettingsError("--epsilon", [f"expected at least {_SMALLEST_EPSILON:g}, got {epsilon:g}"])
-    private = None if epsilon is None else _find_private_settings(template)
-    sizes = _share_rows(sites, private.scale if private else 1)
-    texts = _format_settings(path.name, sizes, template)
-    if epsilon is not None and private is not None:
-        private_keys, public_keys = generate_keys(list(sizes)) if sites >= FEWEST_MASKED else ({}, {})
-        private = private._replace(mechanism=mechanism or private.mechanism)
+
+    if epsilon is None:
+        sizes = _share_rows(sites, scale=1)
+        texts = _format_settings(path.name, sizes, template)
+    else:
+        private = _find_private_settings(template)
+        if mechanism:
+            private = private._replace(mechanism=mechanism)
+        sizes = _share_rows(sites, private.scale)
+        texts = _format_settings(path.name, sizes, template)
+        private_keys: dict[str, str] = {}
+        public_keys: dict[str, str] = {}
+        if sites >= FEWEST_MASKED:
+            private_keys, public_keys = generate_keys(list(sizes))
         texts |= protect_task(texts, epsilon, private, public_keys, sampling_probability)
         write_keys(path / "clients", private_keys)
-    files = {name: text.encode() for name, text in texts.items()} | dict(_make_data(template, sizes))
+
+    files = {name: text.encode() for name, text in texts.items()}
+    files.update(_make_data(template, sizes))
     for name, content in files.items():
         (path / name).parent.mkdir(parents=True, exist_ok=True)
         (path / name).write_bytes(content)
-    return [*(path / name for name in files), *sorted(path.glob("clients/*.key"))]
+    key_files = sorted(path.glob("clients/*.key"))
+    return [path / name for name in files] + key_files
 
 
 def _share_rows(sites: int, scale: int) -> dict[str, int]:
     """Return each site's number of examples. Their total hardly depends on the number of sites."""
     weights = list(islice(cycle(_SIZES), sites))
-    rows = [max(_FEWEST_ROWS, scale * sum(_SIZES) * weight // sum(weights)) for weight in weights]
-    return {f"hospital-{letter}": each for letter, each in zip(ascii_lowercase[:sites], rows, strict=True)}
+    total_rows = scale * sum(_SIZES)
+    sizes = {}
+    for letter, weight in zip(ascii_lowercase[:sites], weights, strict=True):
+        sizes[f"hospital-{letter}"] = max(_FEWEST_ROWS, total_rows * weight // sum(weights))
+    return sizes
 
 
 def _format_settings(name: str, sizes: Mapping[str, int], template: Kind | None) -> dict[str, str]:
     """Return the task and all settings without privacy, by file name."""
     entries = [f'[[client]]\nid = "{client}"\nexamples = {rows}' for client, rows in sizes.items()]
-    roster = "\n\n".join([entries[0] + _DECLARED, *entries[1:]]) + "\n"
-    settings = fill("federation.toml", name=name, quorum=str(len(sizes) // 2 + 1), clients=roster)
+    entries[0] += _EXAMPLES_COMMENT
+    roster = "\n\n".join(entries) + "\n"
+    majority = len(sizes) // 2 + 1
+    settings = fill("federation.toml", name=name, quorum=str(majority), clients=roster)
     texts = {"federation.toml": settings, "local.toml": fill("local.toml")}
     texts |= {f"clients/{client}.toml": fill("client.toml", name=name, client=client) for client in sizes}
     if template is None:
         return texts | {"task.py": fill("task.py")}
     for setting, value in {"rounds": str(template.rounds), **template.train}.items():
-        texts["federation.toml"] = re.sub(
-            rf"(?m)^{setting} = [^ \n]+", f"{setting} = {value}", texts["federation.toml"]
-        )
+        settings = re.sub(rf"(?m)^{setting} = [^ \n]+", f"{setting} = {value}", settings)
+    texts["federation.toml"] = settings
     texts = {file: text.replace(".csv", f".{template.suffix}") for file, text in texts.items()}
     return texts | {"task.py": fill(template.task)}
 
@@ -103,7 +118,8 @@ def _find_private_settings(template: Kind | None) -> PrivateSettings:
 def _make_data(template: Kind | None, sizes: Mapping[str, int]) -> Iterator[tuple[str, bytes]]:
     """Yield the files of each site's synthetic examples, and of the test set."""
     if template is None:
-        yield from ((f"data/{name}.csv", rows.encode()) for name, rows in _made_up_rows(sizes).items())
+        for name, text in _make_default_tables(sizes).items():
+            yield f"data/{name}.csv", text.encode()
         return
     random = np.random.default_rng(0)
     for client, (name, rows) in enumerate(sizes.items()):
@@ -112,23 +128,27 @@ def _make_data(template: Kind | None, sizes: Mapping[str, int]) -> Iterator[tupl
 
 
 def fill(template: str, /, **values: str) -> str:
-    """Return the text of a file of this folder, with `values` in the places that bear their names."""
-    return Template((resources(__package__) / template).read_text(encoding="utf-8")).substitute(values)
+    """Return the text of a template file in this folder, with each `$name` replaced by its entry in `values`."""
+    text = (resources(__package__) / template).read_text(encoding="utf-8")
+    return Template(text).substitute(values)
 
 
-def _made_up_rows(sizes: Mapping[str, int]) -> dict[str, str]:
+def _make_default_tables(sizes: Mapping[str, int]) -> dict[str, str]:
+    """Return a CSV text for each site and for "test", with two classes that a hyperplane roughly separates."""
     random = np.random.default_rng(0)
-    plane = random.normal(size=_FEATURES)
+    hyperplane = random.normal(size=_FEATURES)
+    feature_names = [f"feature_{number}" for number in range(_FEATURES)]
     tables = {}
     for number, (name, count) in enumerate({**sizes, "test": _TEST_ROWS}.items()):
         inputs = random.normal(size=(count, _FEATURES))
         if name != "test":
-            inputs[:, number % _FEATURES] += 1.5  # each hospital sees other patients
-        classes = (inputs @ plane + 0.5 * random.normal(size=count) > 0).astype(int)
-        header = ",".join([*(f"feature_{number}" for number in range(_FEATURES)), "class"])
-        rows = [
-            ",".join([*(f"{value:.4f}" for value in row), str(label)])
-            for row, label in zip(inputs, classes, strict=True)
-        ]
-        tables[name] = "\n".join([header, *rows]) + "\n"
+            inputs[:, number % _FEATURES] += 1.5  # each hospital sees different patients
+        scores = inputs @ hyperplane + 0.5 * random.normal(size=count)
+        labels = (scores > 0).astype(int)
+
+        lines = [",".join([*feature_names, "class"])]
+        for row, label in zip(inputs, labels, strict=True):
+            cells = [f"{value:.4f}" for value in row]
+            lines.append(",".join([*cells, str(label)]))
+        tables[name] = "\n".join(lines) + "\n"
     return tables

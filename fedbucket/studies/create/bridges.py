@@ -1,4 +1,4 @@
-"""`fedbucket bridge`: tasks that run what was written for another framework."""
+"""`fedbucket bridge`: generate a task that runs code written for another framework."""
 
 import json
 import logging
@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_toml
 from fedbucket.protocol.visible import visible
 from fedbucket.studies.create import fill
@@ -29,18 +30,21 @@ def flower_task(app: str, project: Path) -> str:
         project: the app's pyproject.toml, whose run config the task hands to the app.
 
     Raises:
-        SettingsError: these are not what a Flower app has.
+        SettingsError: `app` is not of that form, or `project` does not exist.
     """
     names = re.fullmatch(r"([\w.]+):(\w+)", app)
     if not names:
         raise SettingsError(app or "MODULE:APP", ["expected MODULE:APP, such as quickstart.client_app:app"])
     if not project.exists():
         raise SettingsError(str(project), ["is not in this folder: run the command in the folder of the Flower app"])
+    module_name, app_name = names.groups()
     section = read_toml(project).get("tool", {}).get("flwr", {}).get("app", {})
-    run_config = dict(_flat(section.get("config", {})))
-    server = str(section.get("components", {}).get("serverapp", "")).partition(":")[0]
-    client = parse_module(names[1])
-    train_config = infer_train_config(client, parse_module(server), run_config)
+    run_config = dict(_flatten(section.get("config", {})))
+    server_app = str(section.get("components", {}).get("serverapp", ""))
+    server_module, _, _ = server_app.partition(":")
+
+    client = parse_module(module_name)
+    train_config = infer_train_config(client, parse_module(server_module), run_config)
     if train_config:
         log.warning(
             "TRAIN_CONFIG in the task was inferred; compare it with your ServerApp: %s", json.dumps(train_config)
@@ -48,22 +52,33 @@ def flower_task(app: str, project: Path) -> str:
     missing = list_missing_keys(client, run_config | train_config)
     if missing:
         keys = visible(", ".join(missing))
-        log.warning("warning: the app reads %s from the server's config: add values to TRAIN_CONFIG in the task", keys)
+        notice = Notice(
+            "task-requirements",
+            f"the app reads {keys} from the server's config: add values to TRAIN_CONFIG in the task",
+        )
+        log.warning("%s", notice.line)
+
     if uses_numpy_client(client):
         template = "flower_numpy_task.py"
     else:
         template = "flower_task.py"
-    return fill(template, module=names[1], app=names[2], config=_toml(run_config), train_config=_toml(train_config))
+    return fill(
+        template,
+        module=module_name,
+        app=app_name,
+        config=_format_toml(run_config),
+        train_config=_format_toml(train_config),
+    )
 
 
-def _toml(config: Mapping[str, Any]) -> str:
+def _format_toml(config: Mapping[str, Any]) -> str:
     return "\n".join(f"{json.dumps(name)} = {json.dumps(value)}" for name, value in config.items())
 
 
-def _flat(config: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield each setting with the names of all tables around it, as Flower joins them: data.path."""
+def _flatten(config: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield each nested setting under its dotted name, such as `data.path`, as Flower does."""
     for name, value in config.items():
         if isinstance(value, dict):
-            yield from _flat(value, f"{before}{name}.")
+            yield from _flatten(value, f"{prefix}{name}.")
         else:
-            yield f"{before}{name}", value
+            yield f"{prefix}{name}", value

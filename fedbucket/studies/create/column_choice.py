@@ -11,31 +11,50 @@ from fedbucket.tables.schema.persons import find_persons
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import some
 
+# What surrounds a column's name in an option: log(x), x:y, x=LEVEL, x >= 18, x in …, x is …
 _SEPARATORS = re.compile(r"^log\(|\)$|[:=<>!]| (?:not )?in | is ")
 
 
 def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
     """Leave out the columns that only name the site or are not in `scope.columns`, unless an option refers to them."""
-    named = _find_named(sites.names, request, scope)
-    for name in [name for name in sites.names if name not in named and sites.names_site(name)]:
+    referenced = _find_referenced_columns(sites.names, request, scope)
+    site_columns = [name for name in sites.names if name not in referenced and sites.names_site(name)]
+    for name in site_columns:
         sites.leave_out(name, "only names the site")
     refuse_formula("target", scope.target or "", sites.names)
+
     columns = request.only_inputs or scope.columns
     if columns is None:
         return
-    kept = {match_name(name, sites.names) for name in columns}
-    for name in sorted(kept - set(sites.names)):
-        refuse_formula("columns", name, sites.names)
-        raise RequestError("columns", f"expected some of the columns {some(sites.names, 10)}, got {name!r}")
-    persons = find_persons(sites, sites.names) if scope.person is None else None
-    kept |= named | ({persons.column} if persons else set())
-    for name in [name for name in sites.names if name not in kept]:
-        sites.leave_out(name, "is not among the inputs")
+    inputs = {match_name(name, sites.names) for name in columns}
+    unknown = sorted(inputs - set(sites.names))
+    if unknown:
+        refuse_formula("columns", unknown[0], sites.names)
+        raise RequestError("columns", f"expected some of the columns {some(sites.names, 10)}, got {unknown[0]!r}")
+
+    needed_columns = inputs | referenced
+    if scope.person is None:
+        persons = find_persons(sites, sites.names)
+        if persons:
+            needed_columns.add(persons.column)
+    for name in list(sites.names):
+        if name not in needed_columns:
+            sites.leave_out(name, "is not among the inputs")
 
 
-def _find_named(names: Collection[str], request: ModelRequest, scope: Scope) -> set[str]:
-    """Return the columns in any option, also within a term, a criterion, or COLUMN=LEVEL."""
-    values = [scope.target, scope.person, scope.include, scope.columns, *vars(request).values()]
-    texts = [text for value in values for text in (value if isinstance(value, list | tuple) else [value])]
-    parts = {part for text in texts if isinstance(text, str) for part in (text, *_SEPARATORS.split(text))}
-    return {match_name(part.strip(), names) for part in parts} & set(names)
+def _find_referenced_columns(names: Collection[str], request: ModelRequest, scope: Scope) -> set[str]:
+    """Return the columns that any option refers to, also within a term, a criterion, or COLUMN=LEVEL."""
+    options = [scope.target, scope.person, scope.include, scope.columns, *vars(request).values()]
+    values: list[object] = []
+    for option in options:
+        if isinstance(option, list | tuple):
+            values.extend(option)
+        else:
+            values.append(option)
+
+    candidates = set()
+    for value in values:
+        if isinstance(value, str):
+            candidates.add(value)
+            candidates.update(_SEPARATORS.split(value))
+    return {match_name(candidate.strip(), names) for candidate in candidates} & set(names)

@@ -13,44 +13,47 @@ _QUORUM = 2
 
 
 def deployed_federation(path: Path, cards: Path) -> Path:
-    """Write federation.toml in a new folder `path`, named for its last part, and return it.
+    """Write federation.toml into the new folder `path`, and return that file. The federation gets the folder's name.
 
     Args:
-        cards: the folder of the clients' cards, each under the client's id: hospital-a.json. They make the roster, with
-            every client's inbox.
+        cards: a folder with one card per client, named after the client's id, such as hospital-a.json. The cards
+            give the roster and each client's inbox.
 
     Raises:
-        SettingsError: the folder exists, its name cannot be a federation's, or a card is none, or is another client's.
+        SettingsError: the folder exists, its name is invalid, or a card is invalid or has another client's name.
     """
     check_identifier(path.name)
     if path.exists():
         raise SettingsError(str(path), ["already exists; expected a new folder"])
-    found = {card.stem: _inbox(card) for card in sorted(cards.glob("*.json"))}
-    if not found:
+    inboxes = {card.stem: _read_inbox(card) for card in sorted(cards.glob("*.json"))}
+    if not inboxes:
         raise SettingsError(str(cards), ["expected the clients' cards, each under the client's id: hospital-a.json"])
-    clients = "\n".join(_entry(client, inbox) for client, inbox in found.items())
-    text = fill("federation.toml", name=path.name, quorum=str(min(_QUORUM, len(found))), clients=clients)
+    clients = "\n".join(_format_entry(client, inbox) for client, inbox in inboxes.items())
+    text = fill("federation.toml", name=path.name, quorum=str(min(_QUORUM, len(inboxes))), clients=clients)
     validate(FederationSettings, tomllib.loads(text), str(cards))
     path.mkdir(parents=True)
     (path / "federation.toml").write_text(text, encoding="utf-8")
     return path / "federation.toml"
 
 
-def _inbox(card: Path) -> str | None:
-    """Return the bucket for a client's tickets; None where its card names none."""
+def _read_inbox(card: Path) -> str | None:
+    """Return the bucket for a client's tickets; None if its card names none."""
     try:
-        found: dict[str, Any] = json.loads(card.read_bytes())
-        inbox, client = found["inbox"], found.get("client", card.stem)
+        fields: dict[str, Any] = json.loads(card.read_bytes())
+        inbox = fields["inbox"]
+        client = fields.get("client", card.stem)
         bucket = None if inbox is None else str(inbox["bucket"])
     except (ValueError, LookupError, TypeError, AttributeError) as error:
-        said = "expected a client's card, which `terraform output -json cards` prints in the client's folder"
-        raise SettingsError(str(card), [said]) from error
+        problem = "expected a client's card, which `terraform output -json cards` prints in the client's folder"
+        raise SettingsError(str(card), [problem]) from error
     if client != card.stem:
         raise SettingsError(str(card), [f"is the card of {client}: rename the file to {client}.json"])
     return bucket
 
 
-def _entry(client: str, inbox: str | None) -> str:
+def _format_entry(client: str, inbox: str | None) -> str:
     lines = ["[[client]]", f"id = {json.dumps(client)}"]
     lines.append("examples = 100          # ask the client: its weight in the average; at least its rows to train on")
-    return "\n".join([*lines, *([f"inbox = {json.dumps(inbox)}"] if inbox else []), ""])
+    if inbox:
+        lines.append(f"inbox = {json.dumps(inbox)}")
+    return "\n".join(lines) + "\n"

@@ -68,7 +68,7 @@ delta = 1e-5
 
 @dataclass(frozen=True)
 class ExternalRequest:
-    """What to create.
+    """The options of `new --weights`.
 
     Attributes:
         weights: a safetensors or .npz file with the initial weights, or the content of a safetensors file.
@@ -107,22 +107,9 @@ def write_external_federation(path: Path, request: ExternalRequest) -> Federatio
         check_identifier(name)
     if path.exists():
         raise SettingsError(str(path), ["already exists; expected a new folder"])
-    can_mask = len(request.examples) >= FEWEST_MASKED
-    if request.masked and not can_mask:
-        raise SettingsError("secure aggregation", [f"needs {FEWEST_MASKED} clients, got {len(request.examples)}"])
-    is_masked = request.masked
-    if is_masked is None:
-        is_masked = can_mask and request.epsilon is not None
-    initial = request.weights
-    if not isinstance(initial, bytes):
-        weights = given_weights(initial)
-        if request.epsilon is not None:  # only noise separates the names of a tied weight
-            request = replace(request, tied=group_tied_names(find_shared_memory(weights)))
-        if request.unit == "example":
-            base = read_base(initial.read_bytes())
-        else:
-            base = {}
-        initial = layout.dump(weights, base)  # without the user's other metadata
+    is_masked = _choose_masks(request)
+    initial, request = _read_initial_weights(request)
+
     (path / "clients").mkdir(parents=True)
     try:
         if is_masked:
@@ -140,6 +127,30 @@ def write_external_federation(path: Path, request: ExternalRequest) -> Federatio
         shutil.rmtree(path)
         raise
     return settings
+
+
+def _choose_masks(request: ExternalRequest) -> bool:
+    """Return whether to use secure aggregation; raises SettingsError if it is requested for too few clients."""
+    can_mask = len(request.examples) >= FEWEST_MASKED
+    if request.masked is None:
+        return can_mask and request.epsilon is not None
+    if request.masked and not can_mask:
+        raise SettingsError("secure aggregation", [f"needs {FEWEST_MASKED} clients, got {len(request.examples)}"])
+    return request.masked
+
+
+def _read_initial_weights(request: ExternalRequest) -> tuple[bytes, ExternalRequest]:
+    """Return the content of the initial weights' file, and the request with the tied weights that the file records."""
+    source = request.weights
+    if isinstance(source, bytes):
+        return source, request
+    weights = given_weights(source)
+    if request.epsilon is not None:  # without noise, the copies of a tied weight stay equal anyway
+        request = replace(request, tied=group_tied_names(find_shared_memory(weights)))
+    metadata = {}  # the user's other metadata is dropped
+    if request.unit == "example":
+        metadata = read_base(source.read_bytes())
+    return layout.dump(weights, metadata), request
 
 
 def draft_settings(name: str, request: ExternalRequest) -> FederationSettings:
@@ -197,7 +208,7 @@ def _format_federation(name: str, request: ExternalRequest, public_keys: Mapping
 
 def _format_client(settings: FederationSettings, client: str) -> str:
     guarantee = settings.guarantee
-    unmasked = epsilon_if_masks_fail(settings)
+    unmasked_epsilon = epsilon_if_masks_fail(settings)
     budget = _BUDGET.format(**guarantee.model_dump()) if guarantee else ""
     mechanism = settings.privacy.mechanism
     text = _CLIENT.format(client=client, budget=budget, name=settings.name, trainer=EXTERNAL, mechanism=mechanism)
@@ -205,8 +216,8 @@ def _format_client(settings: FederationSettings, client: str) -> str:
         text += f"max_epsilon = {guarantee.epsilon}\n"
     if settings.metrics.share == "open":
         text += "share_metrics = true\n"
-    if unmasked is not None:
-        text += f"max_epsilon_if_masks_fail = {float(math.ceil(unmasked))}\n"
+    if unmasked_epsilon is not None:
+        text += f"max_epsilon_if_masks_fail = {float(math.ceil(unmasked_epsilon))}\n"
     if settings.secure_aggregation is not None:
         text += f'key = "{client}.key"                  # for secure aggregation, in this federation only\n'
     return text

@@ -1,4 +1,4 @@
-"""What the source of a Flower app shows without running it: its API, and the config that its server sends."""
+"""Inspect a Flower app's source without running it, to find its API and the config that its server sends."""
 
 import ast
 import re
@@ -10,7 +10,7 @@ from typing import Any
 
 _ROUND_KEYS = {"server-round", "server_round", "current_round"}  # the task sends these itself
 _SYNONYMS = {"lr": "learningrate", "epochs": "localepochs", "numepochs": "localepochs"}
-_MOST_STEPS = 5  # from a name to its value
+_MOST_STEPS = 5  # assignments that are followed from a name to its value
 
 
 def parse_module(module: str) -> ast.Module:
@@ -26,61 +26,96 @@ def parse_module(module: str) -> ast.Module:
 def uses_numpy_client(client: ast.Module) -> bool:
     """Return whether an app is built from a client class, and not from functions of the message API."""
     nodes = list(ast.walk(client))
-    decorators = [each for node in nodes if isinstance(node, ast.FunctionDef) for each in node.decorator_list]
-    if any(isinstance(each, ast.Call) and _last_name(each.func) == "train" for each in decorators):
+    if any(_is_train_function(node) for node in nodes):
         return False
-    apps = [node for node in nodes if isinstance(node, ast.Call) and _last_name(node.func) == "ClientApp"]
-    has_client_fn = any(app.args or "client_fn" in [each.arg for each in app.keywords] for app in apps)
-    return has_client_fn or any(_last_name(node) in {"NumPyClient", "to_client"} for node in nodes)
+    if any(_passes_client_fn(node) for node in nodes):
+        return True
+    return any(_last_name(node) in {"NumPyClient", "to_client"} for node in nodes)
+
+
+def _is_train_function(node: ast.AST) -> bool:
+    """Return whether a node is a function with a decorator such as `@app.train()`."""
+    if not isinstance(node, ast.FunctionDef):
+        return False
+    calls = [decorator for decorator in node.decorator_list if isinstance(decorator, ast.Call)]
+    return any(_last_name(call.func) == "train" for call in calls)
+
+
+def _passes_client_fn(node: ast.AST) -> bool:
+    """Return whether a node is the call `ClientApp(client_fn)`."""
+    if not isinstance(node, ast.Call) or _last_name(node.func) != "ClientApp":
+        return False
+    return bool(node.args) or any(keyword.arg == "client_fn" for keyword in node.keywords)
 
 
 def infer_train_config(client: ast.Module, server: ast.Module, run_config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what the server would send besides the run config.
+    """Return the settings that the server would send besides the run config.
 
     A value comes from the server's source, where it is a constant or an entry of the run config. A key that the server
     does not show gets the entry with the same meaning, as "lr" gets "learning-rate".
     """
-    sent = dict(_list_sent(server))
-    by_meaning = {_meaning(name): value for name, value in run_config.items()}
-    strings = sorted({text for node in ast.walk(client) if (text := _string(node)) is not None})
-    guessed = {
-        key: by_meaning[_meaning(key)]
-        for key in strings
-        if key not in run_config and key not in sent and _meaning(key) in by_meaning
-    }
-    resolved = {key: _resolve(value, server, run_config) for key, value in sent.items()}
-    return guessed | {key: value for key, value in resolved.items() if value is not None}
+    sent_entries = dict(_list_sent_entries(server))
+    normalized_config = {_normalize_key(name): value for name, value in run_config.items()}
+    constants = {_string_constant(node) for node in ast.walk(client)}
+    client_strings = sorted(text for text in constants if text is not None)
+
+    train_config = {}
+    for key in client_strings:
+        if key in run_config or key in sent_entries:
+            continue
+        if _normalize_key(key) in normalized_config:
+            train_config[key] = normalized_config[_normalize_key(key)]
+    for key, expression in sent_entries.items():
+        value = _resolve(expression, server, run_config)
+        if value is not None:
+            train_config[key] = value
+    return train_config
 
 
 def list_missing_keys(client: ast.Module, config: Mapping[str, Any]) -> list[str]:
     """Return the keys that the app reads from the server's config, and that `config` lacks."""
-    keys = {
-        key
-        for node in ast.walk(client)
-        if isinstance(node, ast.Subscript) and _last_name(node.value) == "config" and (key := _string(node.slice))
-    }
+    keys = set()
+    for node in ast.walk(client):
+        if isinstance(node, ast.Subscript) and _last_name(node.value) == "config":
+            key = _string_constant(node.slice)
+            if key:
+                keys.add(key)
     return sorted(keys - config.keys() - _ROUND_KEYS)
 
 
-def _list_sent(server: ast.Module) -> Iterator[tuple[str, ast.expr]]:
+def _list_sent_entries(server: ast.Module) -> Iterator[tuple[str, ast.expr]]:
     """Yield the entries of the dicts in a strategy's `train_config` or `on_fit_config_fn`."""
     for node in ast.walk(server):
         if not isinstance(node, ast.keyword) or node.arg not in {"train_config", "on_fit_config_fn"}:
             continue
-        names = [each.id for each in ast.walk(node.value) if isinstance(each, ast.Name)]
-        for place in (node.value, *(each for name in names for each in _list_definitions(name, server))):
-            for entries in (each for each in ast.walk(place) if isinstance(each, ast.Dict)):
-                pairs = zip(map(_string, entries.keys), entries.values, strict=True)
-                yield from ((key, value) for key, value in pairs if key is not None)
+        # The dict is either in the argument itself, or in the definition of a name that the argument uses.
+        yield from _list_dict_entries(node.value)
+        names = [child.id for child in ast.walk(node.value) if isinstance(child, ast.Name)]
+        for name in names:
+            for definition in _list_definitions(name, server):
+                yield from _list_dict_entries(definition)
+
+
+def _list_dict_entries(tree: ast.AST) -> Iterator[tuple[str, ast.expr]]:
+    """Yield the entries with constant string keys of all dict literals in a tree."""
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.Dict):
+            continue
+        for key_node, value in zip(node.keys, node.values, strict=True):
+            key = _string_constant(key_node)
+            if key is not None:
+                yield key, value
 
 
 def _list_definitions(name: str, tree: ast.Module) -> Iterator[ast.AST]:
+    """Yield each function of that name, each value assigned to the name, and each augmented assignment to it."""
     for node in ast.walk(tree):
         match node:
             case ast.FunctionDef() if node.name == name:
                 yield node
             case ast.Assign([ast.Name(target)], value) | ast.AnnAssign(ast.Name(target), _, ast.expr() as value):
-                yield from [value] * (target == name)
+                if target == name:
+                    yield value
             case ast.AugAssign(ast.Name(target)) if target == name:
                 yield node
 
@@ -95,19 +130,20 @@ def _resolve(node: ast.AST, server: ast.Module, run_config: Mapping[str, Any], s
         case ast.Call(ast.Name("float" | "int" as cast), [argument]):
             number = _resolve(argument, server, run_config, steps)
             if isinstance(number, int | float):
-                return {"float": float, "int": int}[cast](number)
-            return None
-        case ast.Name(name) if steps and len(definitions := list(_list_definitions(name, server))) == 1:
-            return _resolve(definitions[0], server, run_config, steps - 1)
+                return float(number) if cast == "float" else int(number)
+        case ast.Name(name) if steps > 0:
+            definitions = list(_list_definitions(name, server))
+            if len(definitions) == 1:
+                return _resolve(definitions[0], server, run_config, steps - 1)
     return None
 
 
-def _meaning(key: str) -> str:
+def _normalize_key(key: str) -> str:
     letters = re.sub("[-_]", "", key.lower())
     return _SYNONYMS.get(letters, letters)
 
 
-def _string(node: ast.AST | None) -> str | None:
+def _string_constant(node: ast.AST | None) -> str | None:
     if isinstance(node, ast.Constant) and isinstance(node.value, str):
         return node.value
     return None
@@ -119,5 +155,5 @@ def _last_name(node: ast.AST) -> str | None:
         case ast.Name(name) | ast.Attribute(_, name):
             return name
         case ast.Subscript(_, key):
-            return _string(key)
+            return _string_constant(key)
     return None

@@ -1,4 +1,4 @@
-"""What `new` must say about tables that are too large to hold."""
+"""The notices of `new` about tables that are too large for memory."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -18,12 +18,15 @@ def note_sampling(proposal: Proposal, sites: Sites, checked: Mapping[str, Checke
     table = proposal.table
     sampled = [name for name in sites.names if sites.is_sampled(name)]
     if proposal.unknown and table.target in sampled:
-        proposal = replace(proposal, unknown=sum(each.columns[table.target].missing for each in checked.values()))
+        missing_targets = sum(site.columns[table.target].missing for site in checked.values())
+        proposal = replace(proposal, unknown=missing_targets)
+
     choices = ["the time grid"] if table.survival else []
     if table.is_regression:
         choices.append("the reference levels")
     if sampled:
-        choices.append(f"how to read {some([*map(repr, sampled)])}")
+        columns = some([repr(name) for name in sampled])
+        choices.append(f"how to read {columns}")
     if not sites.is_large or not choices:
         return proposal
     notice = Notice(
@@ -36,10 +39,10 @@ def note_sampling(proposal: Proposal, sites: Sites, checked: Mapping[str, Checke
 
 def judge_sizes(proposal: Proposal, settings: FederationSettings, sources: Mapping[str, Source]) -> Proposal:
     """Return the proposal with a warning if a large table must stay in memory; raises LimitExceeded if it cannot."""
-    notices = [
-        judge_size(
-            source, settings, ClientSettings.model_construct(id=client, data=source, person=proposal.table.person)
-        )
-        for client, source in sources.items()
-    ]
-    return replace(proposal, notices=(*proposal.notices, *without_repeats(filter(None, notices))))
+    notices = []
+    for client, source in sources.items():
+        client_settings = ClientSettings.model_construct(id=client, data=source, person=proposal.table.person)
+        notice = judge_size(source, settings, client_settings)
+        if notice:
+            notices.append(notice)
+    return replace(proposal, notices=(*proposal.notices, *without_repeats(notices)))

@@ -1,4 +1,4 @@
-"""Which rows of its files a proposed study would leave out."""
+"""Warn of the rows that a proposed study would leave out."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -17,7 +17,9 @@ from fedbucket.wording import count, some
 
 
 def note_left_out_rows(proposal: Proposal, sources: Mapping[str, Source], checked: Mapping[str, Checked]) -> Proposal:
-    """Return the proposal with its sites without rows, and its warnings of exclusions over all sites or else at each.
+    """Return the proposal with warnings of excluded rows, and with the list of the sites that have no usable row.
+
+    Exclusions are judged over all sites together. Only if that gives no warning is each site judged on its own.
 
     Raises:
         TaskError: no site has a usable row.
@@ -26,39 +28,43 @@ def note_left_out_rows(proposal: Proposal, sources: Mapping[str, Source], checke
     kind = kind_named(proposal.table.model)
     pooled = OutcomeLosses(table)
     losses = {client: OutcomeLosses(table) for client in sources}
-    empty = [client for client, each in checked.items() if not each.trained]
+    empty_sites = [client for client, site in checked.items() if not site.trained]
     if issubclass(kind, SumKind) and kind.needs_complete_rows and table.encoder is None:
         for client, source in sources.items():
             for rows in stream_rows(source, table):
                 usable = kind.usable_rows(table, rows)
                 pooled.add(rows, usable)
                 losses[client].add(rows, usable)
-        empty = [client for client, each in losses.items() if not each.usable]
-    if len(empty) == len(sources):
+        empty_sites = [client for client, site in losses.items() if not site.usable]
+    if len(empty_sites) == len(sources):
         included = " that meet the inclusion criteria" if table.include else ""
         inputs = "all inputs and " if table.is_regression else ""
         needed = f"{inputs}a value in {table.target!r}{included}"
-        raise TaskError(f"{', '.join(map(str, sources.values()))}: expected rows with {needed}, got none to train on")
+        files = ", ".join(str(source) for source in sources.values())
+        raise TaskError(f"{files}: expected rows with {needed}, got none to train on")
+
     notices = [*pooled.warn(), *warn_of_many(table, list(checked.values()), pooled.lost)]
     if not notices:
-        for client, own in losses.items():
+        for client, site_losses in losses.items():
             where = f" at {client}"
-            notices += [*own.warn(where), *warn_of_many(table, [checked[client]], own.lost, where)]
+            notices += [*site_losses.warn(where), *warn_of_many(table, [checked[client]], site_losses.lost, where)]
     notices += _warn_of_targets(proposal, checked, has_warned=bool(notices))
-    return replace(proposal, without_rows=empty, notices=(*proposal.notices, *notices))
+    return replace(proposal, without_rows=empty_sites, notices=(*proposal.notices, *notices))
 
 
 def _warn_of_targets(proposal: Proposal, checked: Mapping[str, Checked], has_warned: bool) -> Iterator[Notice]:
     """Yield warnings of rows without a usable target or exposure, however few, and of negative amounts."""
     table = proposal.table
-    lost = sum(site.without_target for site in checked.values())
-    if lost and proposal.rare:
+    unusable_rows = sum(site.without_target for site in checked.values())
+    if unusable_rows and proposal.rare:
         classes = some([repr(level) for level in proposal.rare])
-        sentence = f"The study leaves out {count(lost, 'row')} whose {table.target!r} is missing or rare ({classes})."
+        sentence = (
+            f"The study leaves out {count(unusable_rows, 'row')} whose {table.target!r} is missing or rare ({classes})."
+        )
         yield Notice("rows-left-out", sentence, remedy="To keep rare classes, merge them.")
-    elif lost and not has_warned:
+    elif unusable_rows and not has_warned:
         needed = " or ".join(repr(name) for name in (table.outcome, table.person) if name)
-        yield Notice("rows-left-out", f"The study leaves out {count(lost, 'row')} without a usable {needed}.")
+        yield Notice("rows-left-out", f"The study leaves out {count(unusable_rows, 'row')} without a usable {needed}.")
     excluded = sum(site.excluded for site in checked.values())
     if excluded and table.exposure_column is not None:
         others = ", or outside the criteria" if len(table.include) > 1 else ""

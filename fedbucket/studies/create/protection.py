@@ -14,16 +14,21 @@ from fedbucket.studies.create import fill
 from fedbucket.wording import short
 
 DEFAULT_EPSILON = MODEL_EPSILON
-IF_MASKS_FAIL = 4  # times ε: the limit that an agreement proposes
+IF_MASKS_FAIL = 4  # the proposed `max_epsilon_if_masks_fail`, as a multiple of ε
 
 
 def format_privacy(epsilon: float | None, unit: str, mechanism: str = MECHANISM) -> str:
     """Return the `[privacy]` section for an ε at δ = 1e-5; None is no differential privacy."""
     if epsilon is None:
         return '[privacy]\nmechanism = "none"      # no differential privacy: updates can disclose individuals\n'
-    head = f"[privacy]               # differential privacy for each {unit}, over all rounds together"
-    lines = [f'mechanism = "{mechanism}"', f'unit = "{unit}"', f"epsilon = {epsilon}", f"delta = {short(DELTA)}"]
-    return "\n".join([head, *lines, f"clip_norm = {CLIP_NORM}", ""])
+    return (
+        f"[privacy]               # differential privacy for each {unit}, over all rounds together\n"
+        f'mechanism = "{mechanism}"\n'
+        f'unit = "{unit}"\n'
+        f"epsilon = {epsilon}\n"
+        f"delta = {short(DELTA)}\n"
+        f"clip_norm = {CLIP_NORM}\n"
+    )
 
 
 def format_masks(is_optional: bool, fallback_quorum: int | None) -> str:
@@ -40,7 +45,9 @@ def format_masks(is_optional: bool, fallback_quorum: int | None) -> str:
 def limit_unmasked_epsilon(settings: FederationSettings) -> float:
     """Return a `max_epsilon_if_masks_fail` that admits a private federation."""
     assert settings.guarantee is not None, "only a private federation has an ε"
-    return float(max(IF_MASKS_FAIL * settings.guarantee.epsilon, math.ceil(epsilon_if_masks_fail(settings) or 0)))
+    usual_limit = IF_MASKS_FAIL * settings.guarantee.epsilon
+    needed_limit = math.ceil(epsilon_if_masks_fail(settings) or 0)
+    return float(max(usual_limit, needed_limit))
 
 
 def format_client(settings: FederationSettings, client: str, data: str) -> str:
@@ -65,14 +72,21 @@ def format_client(settings: FederationSettings, client: str, data: str) -> str:
 
 def list_held_keys(folder: Path, settings: FederationSettings) -> list[str]:
     """Return the clients whose private masking keys are in `folder`, where `new` wrote them."""
-    files = {entry.id: folder / f"{entry.id}.key" for entry in settings.client if entry.key}
-    texts = {client: file.read_text("ascii", "replace") for client, file in files.items() if os.access(file, os.R_OK)}
-    if not texts:
+    key_texts = {}
+    for entry in settings.client:
+        file = folder / f"{entry.id}.key"
+        if entry.key and os.access(file, os.R_OK):
+            key_texts[entry.id] = file.read_text(encoding="ascii", errors="replace")
+    if not key_texts:
         return []
     from fedbucket.client.masking.private_key import parse_key, public_line  # needs the extra "secure"
 
-    keys = {client: parse_key(text) for client, text in texts.items()}
-    return [client for client, key in keys.items() if key and public_line(key) == settings.declared(client).key]
+    clients = []
+    for client, text in key_texts.items():
+        key = parse_key(text)
+        if key and public_line(key) == settings.declared(client).key:
+            clients.append(client)
+    return clients
 
 
 def create_keys(folder: Path, clients: Sequence[str]) -> dict[str, str]:
@@ -94,10 +108,11 @@ def generate_keys(clients: Sequence[str]) -> tuple[dict[str, str], dict[str, str
 
 
 def write_keys(folder: Path, private_keys: Mapping[str, str]) -> list[Path]:
-    """Write each client's key into `folder`, for its owner alone, and return the files."""
+    """Write each client's key into `folder`, readable only by the user, and return the files."""
     folder.mkdir(parents=True, exist_ok=True)
     files = {folder / f"{client}.key": key for client, key in private_keys.items()}
     for path, key in files.items():
-        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with os.fdopen(descriptor, "w") as file:
             file.write(key)
     return list(files)

@@ -10,15 +10,15 @@ from fedbucket.protocol.settings.sampling import calibrate_rounds
 
 FEWEST_SAMPLED = 10_000  # declared examples; below this, full batches are cheap and sampling costs accuracy
 _SHARES = (0.1, 0.2, 0.3, 0.5)
-_FEWEST_PASSES = 10  # over the data, in all rounds together
-_LARGEST_RISE = 1.5  # of the ε if secure aggregation fails
+_FEWEST_PASSES = 10  # expected passes over the data, in all rounds together
+_LARGEST_RISE = 1.5  # the factor by which sampling may raise the ε that holds if secure aggregation fails
 
 
 def add_sampling(text: str, share: float | None) -> str:
     """Return the federation.toml of a full-batch study with sampled rounds; raises SettingsError.
 
     Args:
-        share: of the examples in each round; 1 for no sampling, and None for `propose_share`.
+        share: the share of the examples in each round; 1 for no sampling, and None to use `propose_share`.
     """
     settings = validate(FederationSettings, tomllib.loads(text), "federation.toml")
     if share is None:
@@ -32,7 +32,8 @@ def add_sampling(text: str, share: float | None) -> str:
         "# Computed. If you change ε, the share, the rounds or who must answer, delete the rest of this section.",
         *(f"{name} = {value}" for name, value in calibrate_rounds(settings, share).items()),
     ]
-    section_end = text.index("\n\n", text.index("\n[privacy]"))
+    section_start = text.index("\n[privacy]")
+    section_end = text.index("\n\n", section_start)
     return "\n".join([text[:section_end], *lines]) + text[section_end:]
 
 
@@ -41,12 +42,12 @@ def propose_share(settings: FederationSettings) -> float:
     examples = sum(entry.examples for entry in settings.client)
     if examples < FEWEST_SAMPLED or find_spec("dp_accounting") is None:
         return 1.0
-    unsampled = epsilon_if_masks_fail(settings)
+    unsampled_epsilon = epsilon_if_masks_fail(settings)
     for share in _SHARES:
         if share * settings.rounds < _FEWEST_PASSES:
             continue
-        if unsampled is None:
+        if unsampled_epsilon is None:
             return share
-        if calibrate_rounds(settings, share)["epsilon_if_masks_fail"] <= _LARGEST_RISE * unsampled:
+        if calibrate_rounds(settings, share)["epsilon_if_masks_fail"] <= _LARGEST_RISE * unsampled_epsilon:
             return share
     return 1.0

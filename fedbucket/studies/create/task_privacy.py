@@ -1,4 +1,4 @@
-"""Makes a task template private: its training settings, secure aggregation, and each client's budget and agreement."""
+"""Make a task template private: its training settings, secure aggregation, and each client's budget and agreement."""
 
 import re
 import tomllib
@@ -50,8 +50,9 @@ def protect_task(
     """Return the federation.toml and the clients' files among `texts`, with differential privacy at this ε.
 
     Args:
-        public_keys: by client, for secure aggregation; empty for none.
-        share: of the examples in each step; None for the default.
+        texts: the content of the template's files, by file name.
+        public_keys: each client's public masking key; empty for no secure aggregation.
+        share: the share of the examples in each step; None for the default.
     """
     if share is not None:
         private = private._replace(sampling_probability=share)
@@ -63,16 +64,17 @@ def protect_task(
     if epsilon_if_masks_fail(settings) is not None:
         limit = limit_unmasked_epsilon(settings)
         terms += f"\nmax_epsilon_if_masks_fail = {limit}    # the most if the parent ever saw this client's own updates"
-    protected = {"federation.toml": federation}
+
+    private_texts = {"federation.toml": federation}
+    budget = _BUDGET.format(epsilon=epsilon)
     for client in settings.roster:
-        key = f'\nkey = "{client}.key"              # for secure aggregation, in this federation only'
-        text = texts[f"clients/{client}.toml"].replace(
-            "[[agreement]]", _BUDGET.format(epsilon=epsilon) + "[[agreement]]"
-        )
-        protected[f"clients/{client}.toml"] = text.replace(
-            'mechanisms = ["none"]', terms + (key if public_keys else "")
-        )
-    return protected
+        client_terms = terms
+        if public_keys:
+            client_terms += f'\nkey = "{client}.key"              # for secure aggregation, in this federation only'
+        file_name = f"clients/{client}.toml"
+        text = texts[file_name].replace("[[agreement]]", budget + "[[agreement]]")
+        private_texts[file_name] = text.replace('mechanisms = ["none"]', client_terms)
+    return private_texts
 
 
 def _protect_federation(text: str, epsilon: float, private: PrivateSettings, public_keys: Mapping[str, str]) -> str:

@@ -1,8 +1,9 @@
-"""`fedbucket new --template`: a federation of another kind of data, with made-up examples to run it on."""
+"""The templates of `fedbucket new --template`, with synthetic examples to run them on."""
 
 import csv
 import io
-from collections.abc import Callable, Iterator, Mapping
+import re
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -22,9 +23,9 @@ class PrivateSettings(NamedTuple):
     """A template's settings under differential privacy, with a clip norm of 1. See `benchmarks.templates`.
 
     Attributes:
-        rounds, learning_rate, sampling_probability: of DP-SGD, with plain SGD.
+        rounds, learning_rate, sampling_probability: the settings for DP-SGD, which uses plain SGD.
         scale: how many times as many examples the clients get: a model trained from scratch needs more under noise.
-        mechanism: the default.
+        mechanism: the template's default mechanism.
         server_rate: FedAdam's learning rate, where a round is one full-batch step.
     """
 
@@ -37,16 +38,16 @@ class PrivateSettings(NamedTuple):
 
 
 class Kind(NamedTuple):
-    """What differs from the federation that `fedbucket new` writes without a template.
+    """A template: its task, its synthetic data and its settings.
 
     Attributes:
-        task: the file of this folder that becomes task.py.
-        suffix: of the data files.
-        make: makes one.
-        rounds: of the federation.
-        train: the settings of local training.
-        needs: what else is to be installed, as a command; None for nothing.
-        private: what differs under differential privacy; None if the task cannot protect single examples.
+        task: the file in this folder that becomes task.py.
+        suffix: the suffix of the data files.
+        make: the function that generates one data file.
+        rounds: the number of rounds without privacy.
+        train: the settings of local training, as TOML values.
+        needs: the command that installs the task's further dependencies; None if it has none.
+        private: the settings under differential privacy; None if the task cannot protect single examples.
     """
 
     task: str
@@ -60,25 +61,27 @@ class Kind(NamedTuple):
 
 def images(random: np.random.Generator, count: int, client: int) -> bytes:
     """Return an archive of images of four shapes, in noise; each client has more of one shape."""
-    labels = random.choice(4, count, p=_more_of(4, client))
-    drawn = np.stack([_drawn(random, int(label)) for label in labels])
+    labels = random.choice(4, count, p=_class_shares(4, client))
+    pixels = np.stack([_draw_shape(random, int(label)) for label in labels])
     archive = io.BytesIO()
-    np.savez_compressed(archive, images=drawn, labels=labels)
+    np.savez_compressed(archive, images=pixels, labels=labels)
     return archive.getvalue()
 
 
-def _drawn(random: np.random.Generator, label: int) -> NDArray[np.uint8]:
-    down, right = np.mgrid[:_SIZE, :_SIZE] - random.integers(9, 19, (2, 1, 1))
-    size = random.integers(4, 9)
-    near = np.maximum(abs(down), abs(right)) <= size
-    shape = (
-        down**2 + right**2 <= size**2,
-        near,
-        near & (np.minimum(abs(down), abs(right)) <= 1),
-        near & (down % 3 == 0),
-    )[label]
-    found: NDArray[np.uint8] = np.clip(150 * shape + random.normal(60, 30, shape.shape), 0, 255).astype(np.uint8)
-    return found
+def _draw_shape(random: np.random.Generator, label: int) -> NDArray[np.uint8]:
+    centre = random.integers(9, 19, (2, 1, 1))
+    y, x = np.mgrid[:_SIZE, :_SIZE] - centre
+    radius = random.integers(4, 9)
+
+    disc = y**2 + x**2 <= radius**2
+    square = np.maximum(abs(y), abs(x)) <= radius
+    cross = square & (np.minimum(abs(y), abs(x)) <= 1)
+    stripes = square & (y % 3 == 0)
+    mask = (disc, square, cross, stripes)[label]
+
+    background = random.normal(60, 30, mask.shape)
+    image: NDArray[np.uint8] = np.clip(150 * mask + background, 0, 255).astype(np.uint8)
+    return image
 
 
 _SENTENCES = {
@@ -105,59 +108,77 @@ def texts(random: np.random.Generator, count: int, client: int) -> bytes:
     table = io.StringIO(newline="")
     writer = csv.writer(table, lineterminator="\n")
     writer.writerow(["text", "label"])
-    for label in random.choice(list(_SENTENCES), count, p=_more_of(3, client)):
-        writer.writerow(["".join(_said(random, str(label))), label])
+    for label in random.choice(list(_SENTENCES), count, p=_class_shares(3, client)):
+        writer.writerow([_draw_sentence(random, str(label)), label])
     return table.getvalue().encode()
 
 
-def _said(random: np.random.Generator, label: str) -> Iterator[str]:
-    """Yield one sentence, each choice in braces made."""
-    sentence = str(random.choice(_SENTENCES[label]))
-    for part in sentence.replace("}", "{").split("{"):
-        yield str(random.choice(part.split("|")))
+def _draw_sentence(random: np.random.Generator, label: str) -> str:
+    """Return a random sentence on a subject, with one alternative chosen from each {a|b}."""
+    pattern = str(random.choice(_SENTENCES[label]))
+    sentence = ""
+    for part in re.split("[{}]", pattern):
+        sentence += str(random.choice(part.split("|")))
+    return sentence
 
 
 def numbers(random: np.random.Generator, count: int, client: int) -> bytes:
     """Return a CSV of eight features and a class that depends linearly on them; each client has one feature shifted."""
     inputs = random.normal(size=(count, _FEATURES))
-    inputs[:, client % _FEATURES] += 1.5 * (client != TEST_SET)
-    classes = inputs @ np.linspace(-1, 1, _FEATURES) + 0.5 * random.normal(size=count) > 0
-    header = ",".join([*(f"feature_{number}" for number in range(_FEATURES)), "class"])
+    if client != TEST_SET:
+        inputs[:, client % _FEATURES] += 1.5
+    scores = inputs @ np.linspace(-1, 1, _FEATURES) + 0.5 * random.normal(size=count)
+    rows = np.column_stack([inputs, scores > 0])
+    feature_names = [f"feature_{number}" for number in range(_FEATURES)]
+    header = ",".join([*feature_names, "class"])
     table = io.BytesIO()
-    np.savetxt(table, np.column_stack([inputs, classes]), "%.4g", ",", header=header, comments="")
+    np.savetxt(table, rows, fmt="%.4g", delimiter=",", header=header, comments="")
     return table.getvalue()
 
 
-def _more_of(kinds: int, client: int) -> NDArray[np.float64]:
-    shares = np.ones(kinds)
+def _class_shares(classes: int, client: int) -> NDArray[np.float64]:
+    """Return the classes' probabilities. At a client, one class is four times as likely as each other class."""
+    weights = np.ones(classes)
     if client != TEST_SET:
-        shares[client % kinds] = 4
-    found: NDArray[np.float64] = shares / shares.sum()
-    return found
+        weights[client % classes] = 4
+    shares: NDArray[np.float64] = weights / weights.sum()
+    return shares
 
 
-PRIVATE_WITHOUT_TEMPLATE = PrivateSettings(10, 1.0, 0.25)
+PRIVATE_WITHOUT_TEMPLATE = PrivateSettings(rounds=10, learning_rate=1.0, sampling_probability=0.25)
 _ADAM = {"optimizer": '"adam"', "local_epochs": "2", "batch_size": "32"}
 TEMPLATES: Mapping[str, Kind] = {
     "image": Kind(
-        "image_task.py",
-        "npz",
-        images,
-        10,
-        _ADAM | {"learning_rate": "0.003"},
-        private=PrivateSettings(10, 1.0, 0.03125, 10),
+        task="image_task.py",
+        suffix="npz",
+        make=images,
+        rounds=10,
+        train=_ADAM | {"learning_rate": "0.003"},
+        private=PrivateSettings(rounds=10, learning_rate=1.0, sampling_probability=0.03125, scale=10),
     ),
     "text": Kind(
-        "text_task.py", "csv", texts, 10, _ADAM | {"learning_rate": "0.003"}, private=PrivateSettings(10, 1.0, 0.25, 5)
+        task="text_task.py",
+        suffix="csv",
+        make=texts,
+        rounds=10,
+        train=_ADAM | {"learning_rate": "0.003"},
+        private=PrivateSettings(rounds=10, learning_rate=1.0, sampling_probability=0.25, scale=5),
     ),
     "lora-text": Kind(
-        "lora_text_task.py",
-        "csv",
-        texts,
-        5,
-        _ADAM | {"learning_rate": "0.01", "local_epochs": "1"},
-        "pip install transformers peft",
-        PrivateSettings(3, 2.0, 0.25),
+        task="lora_text_task.py",
+        suffix="csv",
+        make=texts,
+        rounds=5,
+        train=_ADAM | {"learning_rate": "0.01", "local_epochs": "1"},
+        needs="pip install transformers peft",
+        private=PrivateSettings(rounds=3, learning_rate=2.0, sampling_probability=0.25),
     ),
-    "sklearn": Kind("sklearn_task.py", "csv", numbers, 10, {"learning_rate": "0.01"}, "pip install scikit-learn"),
+    "sklearn": Kind(
+        task="sklearn_task.py",
+        suffix="csv",
+        make=numbers,
+        rounds=10,
+        train={"learning_rate": "0.01"},
+        needs="pip install scikit-learn",
+    ),
 }

@@ -1,5 +1,6 @@
 """`fedbucket new --from`: write a federation with one client per data file, ready to run on this machine."""
 
+import math
 import shutil
 import tomllib
 from collections import Counter
@@ -42,7 +43,8 @@ from fedbucket.tables.schema.width import refuse_wide_table
 from fedbucket.wording import count
 
 _QUORUM = 2
-_RATES = {"classification": 4.0, "regression": 0.75}  # these steps do not overshoot on rows of norm at most 1
+_LEARNING_RATES = {"classification": 4.0, "regression": 0.75}  # these do not overshoot on rows of norm at most 1
+_LOCAL_FILES = ("clients/", "local.toml")  # needed only for a run on this machine
 
 
 @dataclass(frozen=True)
@@ -50,7 +52,7 @@ class Trial:
     """A federation's folder that is not written yet.
 
     Attributes:
-        files: their content, by their paths in the folder.
+        files: the content of each file, by its path in the folder.
         private_keys: each client's masking key.
         rows: the size of each client's table.
         sites_per_person: the most sites that one person is at. Identifiers of separate files are not compared.
@@ -73,9 +75,10 @@ class Trial:
     def write(self) -> list[Path]:
         """Create the folder, and return its files; raises SettingsError if it exists."""
         _require_new(self.folder)
-        written = [*_write_files(self.folder, self.files), *write_keys(self.folder / "clients", self.private_keys)]
+        paths = _write_files(self.folder, self.files)
+        paths += write_keys(self.folder / "clients", self.private_keys)
         try:
-            return written + self.sites.write_rows(self.folder)
+            return paths + self.sites.write_rows(self.folder)
         except BaseException:  # such as a full disk; a study would run on the truncated tables
             shutil.rmtree(self.folder, ignore_errors=True)
             raise
@@ -83,8 +86,8 @@ class Trial:
     def write_draft(self) -> list[Path]:
         """Create the folder with only what `fedbucket start` reads; raises SettingsError if it exists."""
         _require_new(self.folder)
-        shared = {name: each for name, each in self.files.items() if not name.startswith(("clients/", "local.toml"))}
-        return _write_files(self.folder, shared)
+        draft_files = {name: content for name, content in self.files.items() if not name.startswith(_LOCAL_FILES)}
+        return _write_files(self.folder, draft_files)
 
 
 def federation_from(
@@ -98,7 +101,7 @@ def federation_from(
     epsilon: float | None = DEFAULT_EPSILON,
     encoder: ModelRequest | None = None,
 ) -> tuple[list[Path], Proposal]:
-    """Write a federation folder at `path`, named for its last part, and return its files and what was proposed.
+    """Write a federation folder at `path`, and return its files and the proposal. The federation gets its name.
 
     The data are not copied. Only the proposed schema and each client's declared number of rows come from them.
 
@@ -116,7 +119,8 @@ def federation_from(
         TaskError: a file is no table, or there is nothing to learn from it.
     """
     request = encoder or regression or PredictionRequest(model)
-    epsilon = epsilon if request.wants_privacy else None
+    if not request.wants_privacy:
+        epsilon = None
     return write_federation(path, files, request, Scope(target, person, include), epsilon)
 
 
@@ -144,40 +148,49 @@ def draft_trial(
     check_identifier(path.name)
     _require_new(path)
     if isinstance(files, OneTable) and request.reads_images and not getattr(request, "text", None):
-        raise RequestError("site" if files.site else "sites", "images are not divided: give one folder per site")
-    chosen = request.only_inputs or scope.columns
-    refuse_wide_table("the inputs", len(chosen or ()))
-    uses_all_columns = chosen is None and not request.reads_images
-    found = find_sites(files, scope.person, uses_all_columns)
-    clients = {name: name if found.ids else str(table) for name, table in found.tables.items()}
-    with open_tables(found.tables, uses_all_columns) as sites:
+        option = "site" if files.site else "sites"
+        raise RequestError(option, "images are not divided: give one folder per site")
+    input_columns = request.only_inputs or scope.columns
+    refuse_wide_table("the inputs", len(input_columns or ()))
+    uses_all_columns = input_columns is None and not request.reads_images
+    trial_sites = find_sites(files, scope.person, uses_all_columns)
+
+    # Propose the study from the data.
+    with open_tables(trial_sites.tables, uses_all_columns) as sites:
         proposal = _propose(sites, request, scope.matched_with(sites.names))
-        sources = dict(zip(clients, sites.sources, strict=True))
+        sources = dict(zip(trial_sites.tables, sites.sources, strict=True))
         checked = {client: _check_site(client, source, proposal.table) for client, source in sources.items()}
         proposal = note_left_out_rows(proposal, sources, checked)
-        persons = proposal.persons if found.ids else None
-        if persons:
-            sites_per_person = count_sites_per_person(sites.sources, persons.column)
-        else:
-            sites_per_person = 1
+        sites_per_person = 1
+        if trial_sites.ids and proposal.persons:
+            sites_per_person = count_sites_per_person(sites.sources, proposal.persons.column)
         proposal, federation, private_keys = _draft_federation(
-            path, proposal, request, scope, epsilon, masked, clients, checked
+            path, proposal, request, scope, epsilon=epsilon, masked=masked, clients=trial_sites.labels, checked=checked
         )
         settings = validate(FederationSettings, tomllib.loads(federation), str(path / "federation.toml"))
-        proposal = judge_sizes(note_sampling(proposal, sites, checked), settings, sources)
-    contents = {
+        proposal = note_sampling(proposal, sites, checked)
+        proposal = judge_sizes(proposal, settings, sources)
+
+    # Format the folder's files.
+    texts = {
         "federation.toml": federation,
-        "local.toml": _format_local(proposal.table, found.rows_without_site, sites_per_person),
+        "local.toml": _format_local(proposal.table, trial_sites.rows_without_site, sites_per_person),
     }
     for client, source in sources.items():
         proposal, declaration = _declare_file(proposal, client, source, checked[client])
-        data = toml_value(found.locate(client, path))
-        if sites.is_large and proposal.table.person:  # blocks by person need the site's own declaration
+        data = toml_value(trial_sites.locate(client, path))
+        if sites.is_large and proposal.table.person:  # a large table is streamed by the site's own `person` column
             data += f"\nperson = {toml_value(proposal.table.person)}"
-        contents[f"clients/{client}.toml"] = format_client(settings, client, data) + declaration
-    encoded = {name: text.encode() for name, text in contents.items()} | request.files
-    rows = {client: each.rows for client, each in checked.items()}
-    return Trial(path, proposal, encoded, private_keys, found, rows, sites_per_person)
+        texts[f"clients/{client}.toml"] = format_client(settings, client, data) + declaration
+    return Trial(
+        folder=path,
+        proposal=proposal,
+        files={name: text.encode() for name, text in texts.items()} | request.files,
+        private_keys=private_keys,
+        sites=trial_sites,
+        rows={client: counts.rows for client, counts in checked.items()},
+        sites_per_person=sites_per_person,
+    )
 
 
 def _draft_federation(
@@ -190,25 +203,38 @@ def _draft_federation(
     clients: Mapping[str, str],
     checked: Mapping[str, Checked],
 ) -> tuple[Proposal, str, Mapping[str, str]]:
-    """Return the proposal as it suits the roster, its federation.toml, and the clients' private masking keys."""
+    """Return the proposal adapted to the roster, its federation.toml, and the clients' private masking keys.
+
+    Args:
+        clients: the name of each client's table in errors, by the client's id.
+    """
     model = proposal.table.model
-    epsilon = (epsilon or choose_epsilon(model)) if scope.is_private else None
-    unit = choose_unit(scope.is_private and bool(proposal.table.person), model)
+    if not scope.is_private:
+        epsilon = None
+    elif not epsilon:
+        epsilon = choose_epsilon(model)
+    protects_persons = scope.is_private and bool(proposal.table.person)
+    unit = choose_unit(protects_persons, model)
     examples = {name: declared_examples(file, checked[name], proposal.table, unit) for name, file in clients.items()}
     table = request.adapt_to_roster(proposal.table, examples, scope.is_private)
     proposal = _doubt_copies(replace(proposal, table=table), checked)
-    is_masked = _choose_masks(masked, len(clients), table)
-    private_keys, public_keys = generate_keys(list(clients)) if is_masked else ({}, {})
-    rounds = request.count_rounds(table, scope.is_private)
+
     protection = format_privacy(epsilon, unit)
-    if is_masked:
+    private_keys: dict[str, str] = {}
+    public_keys: dict[str, str] = {}
+    if _choose_masks(masked, len(clients), table):
+        private_keys, public_keys = generate_keys(list(clients))
         if kind_named(model).keeps_full_quorum:
             fallback_quorum = None
         else:
             fallback_quorum = _choose_quorum(table, len(clients))
-        protection += format_masks(masked is None, fallback_quorum)
+        protection += format_masks(is_optional=masked is None, fallback_quorum=fallback_quorum)
+
+    rounds = request.count_rounds(table, scope.is_private)
     federation = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
     settings = validate(FederationSettings, tomllib.loads(federation), str(path / "federation.toml"))
+
+    # If the noise would be too large for the proposed model, use a simpler one.
     fallback = request.drop_unaffordable(settings, table.model_dump(), request.expect_event_rate(proposal))
     if fallback is not None:
         table, notice = fallback
@@ -220,28 +246,35 @@ def _draft_federation(
 def _doubt_copies(proposal: Proposal, checked: Mapping[str, Checked]) -> Proposal:
     doubtful = dict(proposal.doubtful)
     for name, doubt in _describe_copies(checked, proposal.table).items():
-        doubtful[name] = f"{doubtful[name]}. It also {doubt}" if name in doubtful else doubt
+        if name in doubtful:
+            doubtful[name] += f". It also {doubt}"
+        else:
+            doubtful[name] = doubt
     return replace(proposal, doubtful=doubtful)
 
 
 def _declare_file(proposal: Proposal, client: str, source: Source, checked: Checked) -> tuple[Proposal, str]:
     """Return the proposal with a doubt about each column that a client loses, and that client's `[file]` section."""
     table = proposal.table
-    # Risks in another unit are never accepted unasked: those below 1 would count as they are.
-    lost = [name for name, _ in list_losses(checked, table) if name != table.risk_column]
+    # A loss in a column of risks is never accepted by default: percentages below 1 would be read as probabilities.
+    lost_columns = [name for name, _ in list_losses(checked, table) if name != table.risk_column]
     doubt = f"loses a class or most of its values at {client}, whose client.toml accepts that"
-    declaration = format_declaration(_complete_declaration(source, table, lost))
-    doubted = replace(proposal, doubtful=dict.fromkeys(lost, doubt) | dict(proposal.doubtful))
-    return doubted, declaration and f"\n# How this file is written.\n{declaration}"
+    doubtful = dict.fromkeys(lost_columns, doubt) | dict(proposal.doubtful)
+    declaration = format_declaration(_complete_declaration(source, table, lost_columns))
+    if declaration:
+        declaration = f"\n# How this file is written.\n{declaration}"
+    return replace(proposal, doubtful=doubtful), declaration
 
 
 def _format_local(table: Table, rows_without_site: int, sites_per_person: int) -> str:
-    heading, *others = fill("table-additive-local.toml" if table.uses_sums else "table-local.toml").split("\n")
-    if rows_without_site:
-        others.insert(0, f"rows_without_site = {rows_without_site}  # left out when the table was divided")
+    template = "table-additive-local.toml" if table.uses_sums else "table-local.toml"
+    heading, *body = fill(template).split("\n")
+    lines = [heading]
     if sites_per_person > 1:
-        others.insert(0, f"sites_per_person = {sites_per_person}    # the most sites that have the same identifier")
-    return "\n".join([heading, *others])
+        lines.append(f"sites_per_person = {sites_per_person}    # the most sites that have the same identifier")
+    if rows_without_site:
+        lines.append(f"rows_without_site = {rows_without_site}  # left out when the table was divided")
+    return "\n".join(lines + body)
 
 
 def _choose_masks(masked: bool | None, clients: int, table: Table) -> bool:
@@ -270,24 +303,33 @@ def _write_files(folder: Path, contents: Mapping[str, bytes]) -> list[Path]:
     return [folder / name for name in contents]
 
 
+def _refuse_image_folders(sites: Sites) -> None:
+    for file in sites.files:
+        path = Path(file)
+        if path.is_dir() and has_images(path):
+            raise TaskError(f"{path}: expected tables, got images: add --images, or move them out of the folder")
+
+
 def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> Proposal:
     """Return the kind's proposal, with the criteria, the labels, the newest method and the rule for held-out rows."""
-    folders = [] if request.reads_images else [Path(file) for file in sites.files if Path(file).is_dir()]
-    for folder in filter(has_images, folders):
-        raise TaskError(f"{folder}: expected tables, got images: add --images, or move them out of the folder")
+    if not request.reads_images:
+        _refuse_image_folders(sites)
     narrow_columns(sites, request, scope)
     proposal = request.propose_from_files(sites, scope)
     if scope.task not in (None, proposal.table.task):
         raise RequestError("task", f"this kind of study reads {proposal.table.target!r} for a {proposal.table.task}")
+
     table = proposal.table.model_copy(update=choose_methods(proposal.table.model, proposal.table.version))
     if scope.include and not table.uses_sums:
         raise RequestError("include", f"the {table.model} model takes no criteria: choose another, or filter the files")
-    requested = with_criteria(table, scope.include or ()).include
-    table = table.model_copy(update={"include": table.include | requested})  # a validated model brings its own
+    criteria = with_criteria(table, scope.include or ()).include
+    table = table.model_copy(update={"include": table.include | criteria})  # a validation keeps its model's criteria
     if scope.target is None and not request.names_outcome:
         table = table.model_copy(update={"outcome_required": False})
-    labelled = add_labels(table, scope, sites.names)
-    return replace(proposal, table=labelled, doubtful={**proposal.doubtful, **describe_changed_units(table, labelled)})
+
+    labelled_table = add_labels(table, scope, sites.names)
+    doubtful = {**proposal.doubtful, **describe_changed_units(table, labelled_table)}
+    return replace(proposal, table=labelled_table, doubtful=doubtful)
 
 
 def _check_site(client: str, source: Source, table: Table) -> Checked:
@@ -297,9 +339,9 @@ def _check_site(client: str, source: Source, table: Table) -> Checked:
 
 def _describe_copies(checked: Mapping[str, Checked], table: Table) -> dict[str, str]:
     """Return a doubt about an encoder's column if its texts or images repeat, within a site or between sites."""
-    within = sum(each.copies for each in checked.values())
-    holders = Counter(content for each in checked.values() for content in each.contents)
-    between = holders.total() - len(holders)
+    within = sum(site.copies for site in checked.values())
+    sites_per_content = Counter(content for site in checked.values() for content in site.contents)
+    between = sites_per_content.total() - len(sites_per_content)
     if table.encoder is None or not (within or between):
         return {}
     copies = count(within + between, "identical copy", "identical copies")
@@ -317,8 +359,12 @@ def _format_federation(
     protection: str,
     public_keys: Mapping[str, str],
 ) -> str:
-    """Return the federation.toml for clients that declare so many examples. With keys, it has secure aggregation."""
+    """Return the federation.toml. `examples` are the declared sizes, and `public_keys` is empty without masks."""
     table = proposal.table
+    if public_keys:
+        quorum = len(examples)
+    else:
+        quorum = _choose_quorum(table, len(examples))
     entries = []
     for client, declared in examples.items():
         key = f'key = "{public_keys[client]}"\n' if public_keys else ""
@@ -329,8 +375,8 @@ def _format_federation(
         rounds=str(rounds),
         deadline=DEADLINE,
         privacy=protection,
-        quorum=str(len(examples) if public_keys else _choose_quorum(table, len(examples))),
-        learning_rate=str(_RATES[table.task]),
+        quorum=str(quorum),
+        learning_rate=str(_LEARNING_RATES[table.task]),
         table=section(table, proposal.ignored),
         clients="\n".join(entries),
     )
@@ -347,21 +393,23 @@ def _choose_template(table: Table) -> str:
 
 
 def _complete_declaration(source: Source, table: Table, accepted: Sequence[str]) -> FileFormat:
-    """Return a file's declaration for the columns that are used, accepting the losses in some."""
-    columns = {name: own for name, own in source.declared.columns.items() if name in table.columns}
+    """Return a file's declaration for the columns in use, with `accept = true` for the columns in `accepted`."""
+    columns = {name: column for name, column in source.declared.columns.items() if name in table.columns}
     columns |= {name: source.declared.column(name).model_copy(update={"accept": True}) for name in accepted}
     return source.declared.model_copy(update={"columns": columns})
 
 
 def declared_examples(file: Path | str, checked: Checked, table: Table, unit: str) -> int:
-    """Return how many rows or persons to declare: those to train on, rounded up to tens and to two digits.
+    """Return how many rows or persons to declare: those to train on, rounded up to tens and to two significant digits.
 
-    A site without any still answers with sums. It declares all its rows, so that the number does not give it away.
+    In a study of sums, a site without training rows still answers. It declares all its rows, to hide that it has none.
     """
     rows = checked.trained_persons if unit == "person" else checked.trained
-    rows = rows or checked.rows * table.uses_sums
+    if not rows and table.uses_sums:
+        rows = checked.rows
     if not rows:
         included = " that meet the inclusion criteria" if table.include else ""
         raise TaskError(f"{file}: expected rows with a value in {table.target!r}{included}, got none to train on")
-    step = int("1" + "0" * max(1, len(str(rows)) - 2))
-    return -(-rows // step) * step
+    digits = len(str(rows))
+    step: int = 10 ** max(1, digits - 2)
+    return math.ceil(rows / step) * step

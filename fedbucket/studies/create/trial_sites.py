@@ -22,11 +22,12 @@ from fedbucket.wording import make_id
 
 DATA_FOLDER = "data"
 _DEALING_SEED = 0  # the same table always gives the same sites
+_FILE_SUFFIXES = re.compile(r"(\.\w+)?(\.(gz|bz2|xz|zip))?$")  # such as .csv or .csv.gz
 
 
 @dataclass(frozen=True)
 class HeldTable:
-    """A table that has no lasting file yet."""
+    """A table in memory or in a scratch file, which is not yet written to the study's folder."""
 
     content: bytes | ScratchTable = field(repr=False)
     suffix: str = ".parquet"
@@ -38,7 +39,12 @@ TableSource = Path | str | HeldTable
 
 @dataclass(frozen=True)
 class OneTable:
-    """The rows of all sites: with the column `site` that names them, or to be dealt out to so many `sites`."""
+    """One table with the rows of all sites.
+
+    Attributes:
+        site: the column that names each row's site.
+        sites: instead of `site`, the number of sites among which the rows are divided at random.
+    """
 
     table: TableSource
     site: str | None = None
@@ -53,7 +59,7 @@ class TrialSites:
     """Each site's table, by the id of its client.
 
     Attributes:
-        ids: by the name that the user gave a site. It is empty for files, whose names give the ids.
+        ids: each client's id, by the name that the user gave the site. It is empty if file names gave the ids.
     """
 
     tables: Mapping[str, TableSource]
@@ -61,14 +67,23 @@ class TrialSites:
     rows_without_site: int = 0
 
     @property
+    def labels(self) -> dict[str, str]:
+        """The name of each client's table in errors: its file if the user gave files, and otherwise the client's id."""
+        if self.ids:
+            return {client: client for client in self.tables}
+        return {client: str(table) for client, table in self.tables.items()}
+
+    @property
     def held_rows(self) -> dict[str, bytes | ScratchTable]:
         """The tables that have no file yet, by their names in a study's `DATA_FOLDER`."""
-        return {
-            client + each.suffix: each.content for client, each in self.tables.items() if isinstance(each, HeldTable)
-        }
+        contents = {}
+        for client, table in self.tables.items():
+            if isinstance(table, HeldTable):
+                contents[client + table.suffix] = table.content
+        return contents
 
     def write_rows(self, folder: Path) -> list[Path]:
-        """Write `held_rows` into a study's folder, for their owner alone, and return the files."""
+        """Write `held_rows` into a study's folder, readable only by the user, and return the files."""
         files = {folder / DATA_FOLDER / name: content for name, content in self.held_rows.items()}
         if files:
             (folder / DATA_FOLDER).mkdir(0o700)
@@ -95,10 +110,11 @@ class TrialSites:
 
 
 def find_sites(data: SiteData, person: str | None, uses_all_columns: bool = False) -> TrialSites:
-    """Return the sites of files, of named tables, or of one table. `person` is as in `Scope`.
+    """Return the sites of a list of files, of named tables, or of one table.
 
     Args:
-        uses_all_columns: as for `open_tables`.
+        person: the column that identifies a person; None looks for one, and "" takes none.
+        uses_all_columns: whether a proposal will consider all columns, in which case a very wide table is refused.
     """
     if isinstance(data, OneTable):
         return _divide(data, person, uses_all_columns)
@@ -109,10 +125,10 @@ def find_sites(data: SiteData, person: str | None, uses_all_columns: bool = Fals
 
 @contextmanager
 def open_tables(tables: Mapping[str, TableSource], uses_all_columns: bool = False) -> Iterator[Sites]:
-    """Yield the tables as local files. Copies last only for the block, and its errors name the site instead.
+    """Yield the tables as local files. Temporary copies are deleted afterwards, so errors name the site instead.
 
     Args:
-        uses_all_columns: whether a proposal will consider them all. Too many are then refused before a row is read.
+        uses_all_columns: whether a proposal will consider all columns, in which case a very wide table is refused.
     """
     with private_scratch() as scratch:
         try:
@@ -121,10 +137,10 @@ def open_tables(tables: Mapping[str, TableSource], uses_all_columns: bool = Fals
                 refuse_wide_headers(files)
             yield Sites(files)
         except FedbucketError as error:
-            staged = re.compile(re.escape(f"{scratch}{os.sep}") + r"([\w -]+)\.(?:csv|parquet)")
-            error.args = (staged.sub(r"\1", str(error)),)
+            scratch_file = re.compile(re.escape(f"{scratch}{os.sep}") + r"([\w -]+)\.(?:csv|parquet)")
+            error.args = (scratch_file.sub(r"\1", str(error)),)
             if isinstance(error, RequestError):
-                error.problem = staged.sub(r"\1", error.problem)
+                error.problem = scratch_file.sub(r"\1", error.problem)
             raise
 
 
@@ -152,41 +168,52 @@ def _divide(data: OneTable, person: str | None, uses_all_columns: bool) -> Trial
         if data.sites is None:
             division = divide_by_column(whole, str(data.site))
         else:
-            division = deal_at_random(whole, data.sites, person, np.random.default_rng(_DEALING_SEED).permutation)
-    parts = {name: HeldTable(each, division.suffix, division.declared) for name, each in division.contents.items()}
+            shuffle = np.random.default_rng(_DEALING_SEED).permutation
+            division = deal_at_random(whole, data.sites, person, shuffle)
+    parts = {name: HeldTable(rows, division.suffix, division.declared) for name, rows in division.contents.items()}
     return _name_sites(parts, division.rows_without_site)
 
 
 def _name_sites(tables: Mapping[str, TableSource], rows_without_site: int = 0) -> TrialSites:
     _refuse_repeats([table for table in tables.values() if not isinstance(table, HeldTable)])
-    wanted = [make_id(name) for name in tables]
-    # An id that several names suggest, as "A+" and "A-" do, would make `at_site` take one site for another.
-    ids = dict(
-        zip(tables, _make_unique([each if wanted.count(each) == 1 else "" for each in wanted], wanted), strict=True)
-    )
+    suggested_ids = [make_id(name) for name in tables]
+    # No site gets an id that several names suggest, as "A+" and "A-" do: `at_site` would take one site for another.
+    unambiguous_ids = [client if suggested_ids.count(client) == 1 else "" for client in suggested_ids]
+    unique_ids = _make_unique(unambiguous_ids, reserved=suggested_ids)
+    ids = dict(zip(tables, unique_ids, strict=True))
     return TrialSites({ids[name]: table for name, table in tables.items()}, ids, rows_without_site)
 
 
 def _name_files(files: Sequence[Path | str]) -> dict[str, Path | str]:
-    """Return the files by the ids of their clients: their own names or, where those are equal, their folders'."""
+    """Return the files by client id. An id comes from the file's name or, if several share it, from its folder."""
     _refuse_repeats(files)
     paths = [_resolve(file) for file in files]
-    stems = [make_id(re.sub(r"(\.\w+)?(\.(gz|bz2|xz|zip))?$", "", Path(file).name)) for file in files]
-    wanted = []
+    stems = [make_id(_FILE_SUFFIXES.sub("", Path(file).name)) for file in files]
+    suggested_ids = []
     for path, stem in zip(paths, stems, strict=True):
-        folders = (part for part in reversed(path.parent.parts) if not all(part in each.parts for each in paths))
-        wanted.append(stem if stems.count(stem) == 1 else make_id(next(folders, "")))
-    return dict(zip(_make_unique(wanted), files, strict=True))
+        if stems.count(stem) == 1:
+            suggested_ids.append(stem)
+        else:
+            suggested_ids.append(make_id(_find_distinct_folder(path, paths)))
+    return dict(zip(_make_unique(suggested_ids), files, strict=True))
 
 
-def _make_unique(wanted: Sequence[str], reserved: Sequence[str] = ()) -> list[str]:
-    """Return the ids, with a numbered one for each that is empty or taken. No numbered one is in `reserved`."""
+def _find_distinct_folder(path: PurePosixPath, paths: Sequence[PurePosixPath]) -> str:
+    """Return the innermost folder of `path` that not all `paths` share; "" if there is none."""
+    for folder in reversed(path.parent.parts):
+        if any(folder not in other.parts for other in paths):
+            return folder
+    return ""
+
+
+def _make_unique(suggested_ids: Sequence[str], reserved: Sequence[str] = ()) -> list[str]:
+    """Return the ids, with each empty or repeated id replaced by one like `site-3` that is not in `reserved`."""
     ids: list[str] = []
-    for number, client in enumerate(wanted, start=1):
-        while not client or client in ids:
+    for number, client in enumerate(suggested_ids, start=1):
+        if not client or client in ids:
+            while f"site-{number}" in ids or f"site-{number}" in reserved:
+                number += len(suggested_ids)
             client = f"site-{number}"
-            number = number + len(wanted)
-            client = "" if client in reserved else client
         ids.append(client)
     return ids
 

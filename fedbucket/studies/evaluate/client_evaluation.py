@@ -18,7 +18,8 @@ from fedbucket.protocol.stores import ANY_SIZE, Store
 
 def can_evaluate(settings: FederationSettings) -> bool:
     """Return whether a federation gives a model that scores rows."""
-    return kind_of(settings).has_model and not (settings.table is not None and settings.table.has_only_curves)
+    has_only_curves = settings.table is not None and settings.table.has_only_curves
+    return kind_of(settings).has_model and not has_only_curves
 
 
 def evaluate_global_model(
@@ -48,6 +49,7 @@ def evaluate_global_model(
     newest = newest_model(parent, federation) or 0
     if not newest or not kind.is_fitted(parent, newest):
         raise NotFound(f"{federation} in {parent.url}: no round has fitted the model yet, so nothing was learned")
+
     site = open_agreed_site(settings, SiteAccess(client, folder, cache))
     model = site.open_model(parent.read(str(keys.Model(federation, newest)), limit=ANY_SIZE))
     if settings.uses_sums and settings.table is not None and not settings.table.holds_out_rows:
@@ -57,24 +59,28 @@ def evaluate_global_model(
         return ClientEvaluation(
             federation=federation, round=newest, federated=in_sample, alone=None, constant=None, held_out=False
         )
+
     federated = site.score(model)
     by_site = {client.id: site.check_calibration(model)}
     notices = warn_of_miscalibration(by_site, kind.calibration_remedy, with_figures=True)
-    local_model = site.fit_baseline() if federated else None
-    local_only = None if local_model is None else site.score(local_model)
+    local_only = None
+    if federated:
+        local_model = site.fit_baseline()
+        if local_model is not None:
+            local_only = site.score(local_model)
     if federated is None or local_only is None:
         raise TaskError(
             f"{client.data}: expected training rows and held-out rows, which the evaluation needs. A task returns them "
             "for the split 'validation'; for a table, run `fedbucket check` on this client"
         )
-    own = site.find_own_models()
+    local_models = site.find_own_models()
     return ClientEvaluation(
         federation=federation,
         round=newest,
         federated=federated,
         alone=local_only,
-        alone_boosting=site.score_predictor(own.boosting) if own else None,
-        best_alone=site.score_predictor(own.better) if own else None,
+        alone_boosting=site.score_predictor(local_models.boosting) if local_models else None,
+        best_alone=site.score_predictor(local_models.better) if local_models else None,
         constant=site.score_constant(),
         notices=(*notices, *warn_of_samples({client.id: site.sampled_share})),
     )

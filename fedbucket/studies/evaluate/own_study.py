@@ -1,4 +1,4 @@
-"""Opens a study for a member's own work with its model, which sends nothing and charges nothing."""
+"""Open a study for a member's local work with its model, which sends nothing and charges nothing."""
 
 from pathlib import Path
 
@@ -24,18 +24,26 @@ def open_study(path: Path, study: str) -> tuple[Store, ClientSettings]:
     require_newest_model(store, study)
     settings = read_settings(store, study)
     approval = find_approval(member, study)
-    if settings.study and settings.study.task_sha256 and (approval is None or approval.answer != "ready"):
+    has_custom_task = settings.study is not None and bool(settings.study.task_sha256)
+    is_approved = approval is not None and approval.answer == "ready"
+    if has_custom_task and not is_approved:
         raise ConsentRefused(f"{member.id} has not approved {study}, so its task is not run")
     task = find_task(Installed(tasks=dict(member.list_tasks()), has_torch=True), settings)
-    other = None  # nothing is charged, so the study's own ε can stand in for another unit's budget
-    stated = settings.guarantee
-    if stated is not None:
-        other = Budget(unit=stated.unit, adjacency=stated.adjacency, epsilon=stated.epsilon, delta=stated.delta)
-    return store, study_settings(member, settings, task, other)
+    budget = None  # nothing is charged, so the study's own ε can stand in for another unit's budget
+    guarantee = settings.guarantee
+    if guarantee is not None:
+        budget = Budget(
+            unit=guarantee.unit, adjacency=guarantee.adjacency, epsilon=guarantee.epsilon, delta=guarantee.delta
+        )
+    return store, study_settings(member, settings, task, budget)
 
 
 def open_agreed_study(path: Path, name: str) -> tuple[Store, ClientSettings]:
-    """Return the same for a study or a deployed federation; raises ConsentRefused unless the client agrees to it."""
+    """Return the bucket and the client's settings for a study or a stand-alone federation.
+
+    Raises:
+        ConsentRefused: the client has not agreed to it.
+    """
     if consortium_of(name):
         store, client = open_study(path, name)
     else:

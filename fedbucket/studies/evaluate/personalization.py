@@ -3,6 +3,7 @@
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from fedbucket.deployment.runtime.sites import open_agreed_site
 from fedbucket.files import replacing
@@ -10,7 +11,7 @@ from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.personalization import Personalized, dump_personalized
 from fedbucket.learners.results.comparison import BEST_ALONE
 from fedbucket.learners.results.scores import Scores
-from fedbucket.learners.site import SiteAccess
+from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import FedbucketError, InvalidTensorFile, NotFound, SettingsError, TaskError
 from fedbucket.protocol.model_file import PERSONALIZED
@@ -30,7 +31,8 @@ class Personalization:
 
     Attributes:
         file: the model as a safetensors file.
-        scores: of "federated", "personalized" and, for a table, "best_alone" on the held-out rows; empty without any.
+        scores: the held-out scores of "federated", "personalized" and, for a table, "best_alone". It is empty if the
+            site has no held-out rows.
         refitted: the model in `file`, if that was fitted again with the held-out rows.
         sampled_share: the share of the site's rows that it was fitted on, which is below 1 for a large table.
     """
@@ -43,7 +45,7 @@ class Personalization:
 
     @property
     def notices(self) -> list[Notice]:
-        """What a person must know about the fit."""
+        """The warnings about the fit."""
         if self.sampled_share == 1:
             return []
         sentence = f"The table is large, so the model was personalised on a sample of {percent(self.sampled_share)}."
@@ -61,7 +63,7 @@ class Personalization:
         return f"The saved model was then fitted again on all {self.refitted.rows:,} {rows}: {self.refitted.strength}."
 
     def save(self, path: Path) -> None:
-        """Write the file, for its owner alone."""
+        """Write the file, readable only by the user."""
         path.parent.mkdir(parents=True, exist_ok=True)
         with replacing(path, is_private=True) as draft:
             draft.write_bytes(self.file)
@@ -80,7 +82,7 @@ def personalize(
     Args:
         folder: the base of the task's and the data's relative paths.
         cache: a folder for data that are downloaded from a bucket.
-        holdout_key: as in `SiteAccess`.
+        holdout_key: the key that selects the held-out rows; None for the study's key.
 
     Raises:
         ConsentRefused: the client has no agreement on this federation.
@@ -89,19 +91,29 @@ def personalize(
     refuse_unless_personalizable(settings)
     site = open_agreed_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key))
     personalized, model = site.personalize(global_model)
-    after = site.score(model)
-    refitted = site.refit_personalized(global_model) if after else None
+    personalized_scores = site.score(model)
+    if not personalized_scores:  # there are no held-out rows
+        file = dump_personalized(personalized, global_model, client.id, site.schema)
+        return Personalization(personalized, file, scores={}, sampled_share=site.sampled_share)
+
+    refitted = site.refit_personalized(global_model)
     file = dump_personalized(refitted or personalized, global_model, client.id, site.schema)
-    before = site.score(site.open_model(global_model)) if after else None
-    if before and after:
-        scores = {"federated": before, "personalized": after}
-    else:
-        scores = {}
-    own = site.find_own_models() if scores else None
-    best_alone = site.score_predictor(own.better) if own else None
-    if best_alone is not None:
-        scores[BEST_ALONE] = best_alone
+    scores = _compare_models(site, global_model, personalized_scores)
     return Personalization(personalized, file, scores, refitted, site.sampled_share)
+
+
+def _compare_models(site: Site[Any], global_model: bytes, personalized_scores: Scores) -> dict[str, Scores]:
+    """Return the held-out scores of the global model, the personalised one and the best local-only one."""
+    federated_scores = site.score(site.open_model(global_model))
+    if not federated_scores:
+        return {}
+    scores = {"federated": federated_scores, "personalized": personalized_scores}
+    local_models = site.find_own_models()
+    if local_models:
+        local_scores = site.score_predictor(local_models.better)
+        if local_scores is not None:
+            scores[BEST_ALONE] = local_scores
+    return scores
 
 
 def refuse_unless_personalizable(settings: FederationSettings) -> None:

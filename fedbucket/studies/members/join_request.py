@@ -22,7 +22,7 @@ from fedbucket.tables.detect.file_section import place_headings
 
 @dataclass(frozen=True)
 class JoinRequest:
-    """What a member asks for, by the names of its settings. None keeps what its client.toml has."""
+    """The options of `join`, named like the settings in client.toml. None keeps the file's value."""
 
     id: str | None = None
     data: str | None = None
@@ -37,30 +37,32 @@ class JoinRequest:
 
 def draft_member(path: Path, invitation: Invitation, request: JoinRequest, index: LedgerIndex) -> Draft:
     """Return the client.toml at `path`, or a new one, with the requested table; raises SettingsError, LedgerError."""
-    draft = joining.draft_client(path, request.id, None if path.exists() else request.data)
+    first_data = None if path.exists() else request.data  # in an existing file, other data become another table
+    draft = joining.draft_client(path, request.id, first_data)
     before = draft.settings
     draft = table_drafts.choose_table(draft, invitation.consortium, None, request.data, request.dataset)
-    if before.consortium and before.state is not None and before.list_tables() != draft.settings.list_tables():
+    has_joined = bool(before.consortium) and before.state is not None
+    if has_joined and before.list_tables() != draft.settings.list_tables():
         refuse_forgetting(open_member(path), draft, index)
     draft = draft.with_table_values({"person": request.person})
     draft = joining.add_budget(draft, invitation, request.budget, request.delta, request.unit)
-    given = {"min_rows": request.min_rows, "encoder": request.encoder}
-    return draft.with_values({name: value for name, value in given.items() if value})
+    options = {"min_rows": request.min_rows, "encoder": request.encoder}
+    return draft.with_values({name: value for name, value in options.items() if value})
 
 
 def require_fit(draft: Draft, fitness: Fitness) -> None:
-    """Raise SettingsError if the table does not fit. A new table's settings are written, for its declarations."""
+    """Raise SettingsError if the table does not fit. A new table's settings are written first, for the user to edit."""
     problems = fitness.problems or [f"{name!r} is missing" for name in fitness.checked.missing_columns]
     if not problems:
         return
     if not draft.path.exists() or draft.table not in read_client(draft.path).list_tables():
         draft.write()
     remedy = f"the data do not fit the invitation's schema. Fix them or {draft.path}, and rerun. No card was written"
-    raise SettingsError(draft.own.data, [place_headings(each, draft.table) for each in (*problems, remedy)])
+    raise SettingsError(draft.own.data, [place_headings(line, draft.table) for line in (*problems, remedy)])
 
 
 def count_for_card(data: str, checked: Checked, table: Table, guarantee: Guarantee | None) -> int:
-    """Return the rows or persons to declare. Under privacy, a table without rows declares as many as one with one."""
+    """Return the rows or persons to declare. Under privacy, an empty table is declared as if it had one row."""
     if guarantee is None:
         return declared_examples(data, checked, table, "example")
     per_person = bool(table.person) and guarantee.unit == "person"
@@ -69,15 +71,16 @@ def count_for_card(data: str, checked: Checked, table: Table, guarantee: Guarant
 
 
 def list_table_changes(draft: Draft, consortium: str) -> Iterator[Notice]:
-    """Yield which table the consortium gets if it is new, and which approved studies that stops."""
-    before = read_client(draft.path) if draft.path.exists() else None
-    if before is None or before.state is None:
+    """Yield a notice if the consortium gets a new table, and one for each approved study that the change stops."""
+    if not draft.path.exists():
+        return
+    before = read_client(draft.path)
+    if before.state is None:
         return
     if draft.table not in before.list_tables():
         yield Notice(
             "new-table", f"{consortium} gets the new table {draft.table!r}: {draft.own.data}.", "The others stay."
         )
     if before.consortium and before.list_tables() != draft.settings.list_tables():
-        yield from (
-            Notice("table-changed", text) for text in list_stopped_studies(open_member(draft.path), draft.settings)
-        )
+        for text in list_stopped_studies(open_member(draft.path), draft.settings):
+            yield Notice("table-changed", text)

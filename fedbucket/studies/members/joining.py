@@ -52,7 +52,7 @@ class Draft:
 
     @property
     def folder(self) -> Path:
-        """What the paths in the settings are relative to."""
+        """The folder that the paths in the settings are relative to."""
         return self.path.resolve().parent
 
     @property
@@ -75,18 +75,19 @@ class Draft:
 
     def with_table_values(self, values: Mapping[str, Any]) -> "Draft":
         """Return the draft whose table has these settings; None changes nothing. A new table gets its section."""
-        given = {name: value for name, value in values.items() if value is not None}
+        changes = {name: value for name, value in values.items() if value is not None}
         if self.table == DEFAULT_TABLE:
-            return self.with_values(given)
+            return self.with_values(changes)
         document: Any = tomlkit.parse(self.text)
-        section = document.setdefault("tables", tomlkit.table(is_super_table=True)).setdefault(self.table, {})
-        if given.get("dataset", section.get("dataset")) != section.get("dataset"):
+        tables = document.setdefault("tables", tomlkit.table(is_super_table=True))
+        section = tables.setdefault(self.table, {})
+        if "dataset" in changes and changes["dataset"] != section.get("dataset"):
             section.pop("budget", None)  # it belongs to the earlier ledger
-        section.update(given)
+        section.update(changes)
         return replace(self, text=tomlkit.dumps(document))
 
     def write(self) -> None:
-        """Write the file in one step."""
+        """Write the file atomically."""
         self.folder.mkdir(parents=True, exist_ok=True)
         with replacing(self.path) as file:
             file.write_bytes(self.text.encode())
@@ -98,19 +99,23 @@ def draft_client(path: Path, client: str | None, data: str | None) -> Draft:
     Args:
         data: a path relative to the working directory, a bucket URL, or any text that a task understands.
     """
-    existing = read_client(path) if path.exists() else None
-    if existing is None and (client is None or data is None):
-        raise SettingsError(
-            str(path), ["does not exist: give --id and --data to create it, or name yours with --client"]
-        )
-    if existing is not None and existing.state is not None:
-        _refuse_change(path, "id", existing.id, client)
-    draft = Draft(path, path.read_bytes().decode("utf-8-sig") if existing else _HEADING)
-    return draft.with_table_values({"id": client, "data": data and locate_data(draft, data)})
+    if path.exists():
+        existing = read_client(path)
+        if existing.state is not None:
+            _refuse_change(path, "id", existing.id, client)
+        draft = Draft(path, path.read_bytes().decode("utf-8-sig"))
+    elif client is None or data is None:
+        problem = "does not exist: give --id and --data to create it, or name yours with --client"
+        raise SettingsError(str(path), [problem])
+    else:
+        draft = Draft(path, _HEADING)
+    if data:
+        data = locate_data(draft, data)
+    return draft.with_table_values({"id": client, "data": data})
 
 
 def locate_data(draft: Draft, data: str) -> str:
-    """Return the setting for data that a person has named: a relative path starts at the draft's folder."""
+    """Return the value of the setting `data`. A relative path is rewritten to start at the draft's folder."""
     if not in_bucket(data) and Path(data).exists() and not Path(data).is_absolute():
         return os.path.relpath(Path(data).resolve(), draft.folder)
     return data
@@ -122,47 +127,56 @@ def add_budget(
     """Return the draft with a budget, by default in the invitation's unit and δ. A budget in use is never changed."""
     settings = draft.own
     guarantee = invitation.guarantee
-    given = {"epsilon": epsilon, "delta": delta, "unit": unit}
+    options = {"epsilon": epsilon, "delta": delta, "unit": unit}
     if settings.budget is not None and settings.state is not None:
-        for name, value in given.items():
+        for name, value in options.items():
             _refuse_change(draft.path, f"budget.{name}", getattr(settings.budget, name), value)
         return draft
     if epsilon is None and settings.budget is None:
         if guarantee is None and delta is None and unit is None:
             return draft
-        proposed = ""
+        hint = ""
         if guarantee:
-            proposed = f" The draft study costs ε = {guarantee.epsilon:g} ({guarantee.in_words})."
-        raise SettingsError(
-            "--budget", [f"is missing: the ε that all studies together may spend on these data.{proposed}"]
-        )
-    usual = settings.budget or guarantee
-    if usual:
-        budget = usual.model_dump(include={"unit", "adjacency", "epsilon", "delta"})
+            hint = f" The draft study costs ε = {guarantee.epsilon:g} ({guarantee.in_words})."
+        raise SettingsError("--budget", [f"is missing: the ε that all studies together may spend on these data.{hint}"])
+
+    defaults = settings.budget or guarantee
+    if defaults:
+        budget = defaults.model_dump(include={"unit", "adjacency", "epsilon", "delta"})
     else:
         budget = dict(_DEFAULT_BUDGET)
-    if usual is None or unit not in (None, usual.unit):
+    if defaults is None or unit not in (None, defaults.unit):
         budget["adjacency"] = "replace-one" if unit == "client" else "add-or-remove"
-    values = {"budget": budget | {name: value for name, value in given.items() if value is not None}}
-    is_shared = settings.dataset == draft.settings.dataset
-    if is_shared:
+    budget |= {name: value for name, value in options.items() if value is not None}
+    values = {"budget": budget}
+    shares_default_ledger = settings.dataset == draft.settings.dataset
+    if shares_default_ledger:
         return draft.with_values(values)
     return draft.with_table_values(values)
 
 
 def add_stores(draft: Draft, given: Mapping[str, str | None]) -> Draft:
-    """Return the draft with its buckets: those it has, those `given` by setting, or folders in private/ID beside it."""
+    """Return the draft with all its private buckets. Those that it lacks default to folders in private/ID beside it.
+
+    Args:
+        given: a URL or a path by the setting's name. It must not contradict the draft.
+    """
     settings = draft.settings
-    values = {}
+    urls = {}
+    for name, folder in _STORES.items():
+        if not getattr(settings, name):
+            urls[name] = (draft.folder / "private" / settings.id / folder).as_uri()
     for name, url in given.items():
-        if url is not None:
-            values[name] = url if "://" in url else Path(url).resolve().as_uri()
-            current = getattr(settings, name)
-            if current is not None:
-                _refuse_change(draft.path, name, current, values[name])
-    defaults = {name: (draft.folder / "private" / settings.id / folder).as_uri() for name, folder in _STORES.items()}
-    draft = draft.with_values({name: url for name, url in defaults.items() if not getattr(settings, name)} | values)
-    if len({getattr(draft.settings, name).rstrip("/") for name in _STORES}) < len(_STORES):
+        if url is None:
+            continue
+        urls[name] = url if "://" in url else Path(url).resolve().as_uri()
+        current_url = getattr(settings, name)
+        if current_url is not None:
+            _refuse_change(draft.path, name, current_url, urls[name])
+
+    draft = draft.with_values(urls)
+    distinct_urls = {getattr(draft.settings, name).rstrip("/") for name in _STORES}
+    if len(distinct_urls) < len(_STORES):
         raise SettingsError(str(draft.path), ["state, approvals and masking_keys: expected three different buckets"])
     return draft
 
@@ -179,37 +193,52 @@ def add_membership(draft: Draft, invitation: Invitation, *, relayed: bool = Fals
             )
             raise SettingsError(str(draft.path), [problem])
         return draft
-    membership = {"name": name, "id": invitation.id, "parent": invitation.parent}
-    section = tomlkit.dumps({"consortium": [membership | {"relayed": True} if relayed else membership]})
-    joining = replace(draft, text=f"{draft.text.rstrip()}\n\n{section}")
+
+    membership: dict[str, Any] = {"name": name, "id": invitation.id, "parent": invitation.parent}
+    if relayed:
+        membership["relayed"] = True
+    section = tomlkit.dumps({"consortium": [membership]})
+    new_draft = replace(draft, text=f"{draft.text.rstrip()}\n\n{section}")
     try:
-        tomlkit.parse(joining.text)
+        tomlkit.parse(new_draft.text)
     except TOMLKitError as error:
         raise SettingsError(str(draft.path), ["consortium: expected [[consortium]] sections, not a list"]) from error
-    return joining
+    return new_draft
 
 
 def require_privacy(draft: Draft, consortium: str, is_required: bool | None) -> Draft:
-    """Return the draft whose membership accepts only mechanisms with a guarantee, or any; None changes nothing."""
+    """Return the draft whose membership requires differential privacy, or does not; None changes nothing."""
     if is_required is None:
         return draft
     document = tomlkit.parse(draft.text)
-    sections: Any = document["consortium"]
-    membership = next(section for section in sections if section["name"] == consortium)
+    membership = find_membership_section(document, consortium)
     if not is_required:
         membership.pop("mechanisms", None)
     elif "none" in membership.get("mechanisms", ["none"]):  # a narrower choice is kept
-        names = (get_args(guarantee.model_fields["mechanism"].annotation)[0] for guarantee in MECHANISMS)
-        membership["mechanisms"] = sorted(names)
+        membership["mechanisms"] = _list_private_mechanisms()
     return replace(draft, text=tomlkit.dumps(document))
+
+
+def find_membership_section(document: Any, consortium: str) -> Any:
+    """Return a consortium's `[[consortium]]` section in a parsed client.toml."""
+    return next(section for section in document["consortium"] if section["name"] == consortium)
+
+
+def _list_private_mechanisms() -> list[str]:
+    """Return the values of `privacy.mechanism` that give a guarantee."""
+    names = []
+    for settings_class in MECHANISMS:
+        literal_type = settings_class.model_fields["mechanism"].annotation
+        names.append(get_args(literal_type)[0])
+    return sorted(names)
 
 
 def limit_fallback(draft: Draft, consortium: str, epsilon: float | None) -> Draft:
     """Return the draft whose membership has this `max_epsilon_if_masks_fail`; None changes nothing."""
     if epsilon is None:
         return draft
-    document: Any = tomlkit.parse(draft.text)
-    membership = next(section for section in document["consortium"] if section["name"] == consortium)
+    document = tomlkit.parse(draft.text)
+    membership = find_membership_section(document, consortium)
     membership["max_epsilon_if_masks_fail"] = epsilon
     return replace(draft, text=tomlkit.dumps(document))
 
@@ -230,7 +259,8 @@ def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Dr
     """Return the draft with the detected `[file]` section, and how its data fit the schema. Nothing is sent.
 
     Args:
-        is_private: whether the draft has differential privacy. The parent sees a refusal, so `judge_table` decides.
+        is_private: whether the study has differential privacy. The parent can see a refusal, so the check then uses
+            `judge_table`, whose verdict cannot be aimed at one person.
     """
     settings = draft.own
     if in_bucket(settings.data):
@@ -244,7 +274,8 @@ def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Dr
         for _ in range(2):  # another encoding can reveal more columns
             if fitness.proposed is not None:
                 draft = replace(draft, text=update_declaration(draft.text, fitness.proposed, draft.table))
-                fitness = judge(source := Source.of(source, fitness.proposed), table)
+                source = Source.of(source, fitness.proposed)
+                fitness = judge(source, table)
     return draft, fitness
 
 
@@ -262,7 +293,10 @@ def estimate_examples(checked: Checked, table: Table, per_person: bool) -> int:
     if not table.holds_out_rows:
         return count
     trained = count - count // HELD_OUT
-    margin = 0 if table.uses_sums else math.ceil(2 * math.sqrt(count))  # five standard deviations: more rows stop it
+    if table.uses_sums:
+        return trained
+    # A client with more training rows than it declared must stop, so add five standard deviations of the random split.
+    margin = math.ceil(2 * math.sqrt(count))
     return min(count, trained + margin)
 
 
@@ -288,7 +322,7 @@ def open_ledger(
     elif not is_disjoint:
         _refuse_second_budget(state, index.find(marks))
     if is_new:
-        make_private(index.folder)  # first: an index that cannot be written must not leave a ledger behind
+        make_private(index.folder)  # fail before the ledger exists if the index cannot be written
         require_create_only(state, "", random_bytes(6).hex())
         ledger.open(settings.budget.unit, settings.budget.adjacency, random_bytes(32))
     index.record(marks, IndexedLedger(client=str(draft.path.resolve()), state=settings.state, dataset=settings.dataset))
@@ -301,9 +335,13 @@ def has_ledger(state: Store, dataset: str) -> bool:
 
 
 def create_folders(settings: ClientSettings) -> None:
-    """Create those of the client's private buckets that are local folders, for their owner alone."""
+    """Create those of the client's private buckets that are local folders, readable only by the user."""
     for name in _STORES:
-        if (url := getattr(settings, name)).startswith("file://") and isinstance(store := open_state(url), FileStore):
+        url = getattr(settings, name)
+        if not url.startswith("file://"):
+            continue
+        store = open_state(url)
+        if isinstance(store, FileStore):
             make_private(store.root)
 
 
@@ -322,7 +360,8 @@ def sign_card(
     key = create_signing_key(state, invitation.consortium, random_bytes)
     member = MemberEntry(id=settings.id, signing_key=verifying_key(key), examples=examples, inbox=settings.inbox)
     card = Card(consortium=invitation.consortium, id=invitation.id, member=member, cloud=cloud)
-    return card.model_copy(update={"signature": key.sign(covered_bytes(card.to_bytes(), "signature")).hex()})
+    signature = key.sign(covered_bytes(card.to_bytes(), "signature"))
+    return card.model_copy(update={"signature": signature.hex()})
 
 
 def _refuse_second_budget(state: Store, indexed: list[IndexedLedger]) -> None:
@@ -343,7 +382,7 @@ def _refuse_second_budget(state: Store, indexed: list[IndexedLedger]) -> None:
     )
 
 
-def _refuse_change(path: Path, name: str, current: object, given: object) -> None:
-    if given is not None and given != current:
-        problem = f"{name}: is {current}, got {given}. `join` keeps it: leave the option out, or edit the file"
+def _refuse_change(path: Path, name: str, current: object, requested: object) -> None:
+    if requested is not None and requested != current:
+        problem = f"{name}: is {current}, got {requested}. `join` keeps it: leave the option out, or edit the file"
         raise SettingsError(str(path), [problem])

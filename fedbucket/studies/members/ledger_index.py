@@ -24,19 +24,27 @@ class IndexedLedger(Document):
 
 @dataclass(frozen=True)
 class LedgerIndex:
-    """One file per mark of a data set, in `folder`."""
+    """The index: one file in `folder` per mark of a data set. A mark is a digest from `data_marks`."""
 
     folder: Path
 
     @classmethod
     def of_user(cls, environment: Mapping[str, str]) -> Self:
         """Return the index in the user's XDG state directory."""
-        return cls(Path(environment.get("XDG_STATE_HOME") or Path.home() / ".local/state") / "fedbucket/ledgers")
+        state_home = environment.get("XDG_STATE_HOME") or Path.home() / ".local/state"
+        return cls(Path(state_home) / "fedbucket/ledgers")
 
     def find(self, marks: list[str]) -> list[IndexedLedger]:
         """Return the ledgers of the data sets with any of these marks."""
-        paths = [path for mark in marks if (path := self.folder / f"{mark}.json").exists()]
-        return list(dict.fromkeys(IndexedLedger.from_bytes(path.read_bytes(), str(path)) for path in paths))
+        ledgers = []
+        for mark in marks:
+            path = self.folder / f"{mark}.json"
+            if not path.exists():
+                continue
+            ledger = IndexedLedger.from_bytes(path.read_bytes(), str(path))
+            if ledger not in ledgers:
+                ledgers.append(ledger)
+        return ledgers
 
     def record(self, marks: list[str], ledger: IndexedLedger) -> None:
         """Record the ledger of the data set with these marks."""
@@ -47,14 +55,18 @@ class LedgerIndex:
 
 
 def data_marks(folder: Path, data: str) -> list[str]:
-    """Return digests of a data set's location, which survives growth, and of a file's bytes, which survive a copy.
+    """Return the digests by which a data set is recognised.
+
+    The digest of its location still matches after the data have grown. That of a file's bytes matches a copy.
 
     Args:
         data: the client's setting, which is relative to `folder` if it is a path.
     """
+    if "://" in data:
+        return [sha256(data.encode())]
     path = (folder / data).resolve()
-    if "://" in data or not path.exists():
-        return [sha256(data.encode())] if "://" in data else []  # other text means something only to the task
+    if not path.exists():
+        return []  # neither a URL nor a path: only the task understands the text
     marks = [sha256(bytes(path))]
     if path.is_file():
         with path.open("rb") as file:

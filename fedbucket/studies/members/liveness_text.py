@@ -1,4 +1,4 @@
-"""What `start`, `status` and the console say about parties that are silent or too old."""
+"""The texts of `start`, `status` and the console about parties that are silent or run an old version."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -11,6 +11,8 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.versions import FIRST_VERSION, is_older
 from fedbucket.wording import series, some
+
+_NEVER = "never"
 
 
 def list_unable_to_decline(store: Store, settings: FederationSettings, liveness: Liveness) -> list[str]:
@@ -39,9 +41,9 @@ def list_side_effect_warnings(store: Store, settings: FederationSettings, livene
         reason = f"this one needs {liveness.required_version}, even if it is left out"
     else:
         unknown = liveness.select_members(lambda party: party.version is None)
-        newer = None
-        if unknown:
-            newer = find_newer_study(store, keys.consortium_of(settings.name) or "")
+        if not unknown:
+            return []
+        newer = find_newer_study(store, keys.consortium_of(settings.name) or "")
         if newer is None:
             return []
         reason = f"{newer} needs a later version"
@@ -54,32 +56,46 @@ def list_side_effect_warnings(store: Store, settings: FederationSettings, livene
 def describe_last_seen(liveness: Liveness) -> str:
     """Return when each member was last seen, the longest silence first."""
     by_age: defaultdict[str, list[str]] = defaultdict(list)
-    for client, presence in sorted(liveness.members.items(), key=lambda item: -_age(item[1])):
-        by_age[describe_age(presence)].append(client)
-    unseen = by_age.pop(describe_age(Presence()), [])
+    members = liveness.members
+    for client in sorted(members, key=lambda client: _age(members[client]), reverse=True):
+        by_age[describe_age(members[client])].append(client)
+    unseen = by_age.pop(_NEVER, [])
     if not by_age:
         return "no member has sent a sign of life yet"
-    *earlier, (latest, others) = by_age.items()
-    parts = [f"no sign of life yet from {series(unseen)}"] if unseen else []
-    parts += [f"{series(clients)} {age}" for age, clients in earlier]
-    named = "all others" if parts else "all"
-    return "; ".join([*parts, f"{named if len(others) > 2 else series(others)} {latest}"])
+
+    latest_age, latest_clients = by_age.popitem()
+    parts = []
+    if unseen:
+        parts.append(f"no sign of life yet from {series(unseen)}")
+    for age, clients in by_age.items():
+        parts.append(f"{series(clients)} {age}")
+    if len(latest_clients) <= 2:
+        parts.append(f"{series(latest_clients)} {latest_age}")
+    elif parts:
+        parts.append(f"all others {latest_age}")
+    else:
+        parts.append(f"all {latest_age}")
+    return "; ".join(parts)
 
 
 def describe_age(presence: Presence) -> str:
     """Return when a party was last seen, such as "3 days ago"."""
     seconds = presence.last_seen
     if seconds is None:
-        return "never"
+        return _NEVER
     if seconds < INTERVAL:
         return "within the last hour"
-    unit, length = ("hour", INTERVAL) if seconds < 2 * DAY else ("day", DAY)
-    amount = int(seconds // length)
-    return f"{amount} {unit}{'s' * (amount > 1)} ago"
+    if seconds < 2 * DAY:
+        amount = int(seconds // INTERVAL)
+        unit = "hour" if amount == 1 else "hours"
+    else:
+        amount = int(seconds // DAY)
+        unit = "days"
+    return f"{amount} {unit} ago"
 
 
 def format_presences(liveness: Liveness) -> Iterator[str]:
-    """Yield a line for each member and for the parent, with its last heartbeat and version; one if all agree."""
+    """Yield each party's last heartbeat and version, or a single line if these are the same for all parties."""
     parties = [*liveness.members.items(), ("the parent", liveness.parent)]
     texts = {name: _describe_presence(presence) for name, presence in parties}
     if len(set(texts.values())) == 1:

@@ -1,4 +1,4 @@
-"""A member of a consortium as a person at a terminal reaches it, which may be less than its functions can."""
+"""Open a consortium's member for a person's commands. A person may have fewer permissions than its functions."""
 
 import logging
 import time
@@ -31,16 +31,17 @@ def open_member(path: Path) -> Member:
         raise SettingsError(str(path), ["consortium: is missing: run `fedbucket join` with the parent's invitation"])
     if client.settings.approvals is None:
         raise SettingsError(str(path), ["approvals: is missing: a member of a consortium needs a bucket for it"])
+    folder = path.resolve().parent
     return Member(
         client=client,
         approvals=open_store(client.settings.approvals, client.settings.identity),
         masking_keys=MemoryStore(time.time),
         clock=time.time,
-        folder=path.resolve().parent,
-        list_tasks=partial(list_approvable_files, path.resolve().parent),
+        folder=folder,
+        list_tasks=partial(list_approvable_files, folder),
         has_torch=find_spec("torch") is not None,
         has_encoders=has_encoder_libraries(),
-        is_array_task=lambda task: not task_needs_torch(path.resolve().parent / task),
+        is_array_task=lambda task: not task_needs_torch(folder / task),
     )
 
 
@@ -58,20 +59,22 @@ def is_waiting(store: Store, study: str) -> bool:
 
 def has_finished(member: Member, study: str) -> bool:
     """Return whether a study has ended for all clients."""
-    return exists(member.state, str(keys.Closed(study))) or exists(
-        study_store(member, study), str(keys.Finished(study))
-    )
+    if exists(member.state, str(keys.Closed(study))):
+        return True
+    return exists(study_store(member, study), str(keys.Finished(study)))
 
 
 def refresh_study(member: Member, study: str) -> FederationSettings:
-    """Return the settings in private state, which the client will act on. Unless it is relayed, copy them first.
+    """Return a study's settings from private state, which are those that the client will act on.
+
+    They are first copied from the parent bucket, unless the member is relayed and its function does that.
 
     Raises:
         UpgradeNeeded: this version cannot read them.
     """
     if member.membership(study).relayed:
         return copies.read_copied_proposal(member, study)
-    logging.disable(logging.WARNING)  # the first copy logs a request to run the command that is running
+    logging.disable(logging.WARNING)  # the first copy logs "run `fedbucket approve`", which the user is doing
     try:
         settings = copies.copy_proposal(member, study)
     except UpgradeNeeded:
@@ -114,28 +117,28 @@ def erase_ended_studies(member: Member) -> None:
 
 
 def relay_decision(path: Path, member: Member, study: str) -> str | None:
-    """Send a stored decision or withdrawal to the parent now; return why not, if it is left to the client's next poll.
+    """Send a stored decision or withdrawal to the parent. Return None if it was sent, and otherwise who will send it.
 
-    A member with deployed functions leaves it to them, because only they may use its key store.
+    If the member has deployed functions, they send it, because only they may use the member's key store.
     """
     from fedbucket.client.consortium import relay  # needs the extra "secure"
 
     if is_deployed(member, study):
         return "the function does that at its next sweep"
     try:
-        acting = member_of(member.client, path.resolve().parent, str(path))
-        relay.clean_up(acting)
-        erase_ended_studies(acting)
+        member_with_keys = member_of(member.client, path.resolve().parent, str(path))
+        relay.clean_up(member_with_keys)
+        erase_ended_studies(member_with_keys)
         if _awaits_encoder(member, study):
             return "`fedbucket client run` does that at its next poll, once it has loaded the encoder"
-        relay.prepare_study(acting, study)
+        relay.prepare_study(member_with_keys, study)
     except (FedbucketError, OSError) as error:
         return f"`fedbucket client run` retries at its next poll ({error})"
     return None
 
 
 def _awaits_encoder(member: Member, study: str) -> bool:
-    """Return whether an approval needs an encoder. Only the process that answers the rounds can tell if it has that."""
+    """Return whether an approved study needs an encoder, which only the process that trains can try to load."""
     return not has_ended(member, study) and runs_encoder(copies.read_copied_proposal(member, study))
 
 

@@ -32,7 +32,7 @@ class MemberLoop:
     """A member's part in all studies of its consortiums, including those that start later.
 
     Args:
-        participate: returns what answers the rounds of one study, given that study's client.
+        participate: given a study's client, creates the `Participation` that answers the study's rounds.
 
     Attributes:
         statuses: the exit status of each study that has ended while this object polled.
@@ -42,7 +42,7 @@ class MemberLoop:
         self._member = member
         self._participate = participate
         self._running: dict[str, Participation] = {}
-        self._errors: dict[str, str] = {}
+        self._logged_errors: dict[str, str] = {}
         self._problems: dict[str, Problem] = {}
         self._is_closed: dict[str, bool] = {}
         self._decided: set[str] = set()
@@ -53,16 +53,19 @@ class MemberLoop:
         self.statuses: dict[str, int] = {}
 
     def poll(self) -> int:
-        """Do what is due in every study; return the worst exit status of this poll."""
+        """Do the pending work of every study, and return the worst exit status of this poll."""
         self.send_heartbeats()
-        if self._is_clean:
-            cleaned = AS_INTENDED
-        else:
-            cleaned = self._guarded("clean-up", self._clean_up)
-        names = [membership.name for membership in self._member.client.settings.consortium]
-        status = _worst([cleaned, *(self._guarded(name, partial(self._poll_consortium, name)) for name in names)])
-        # Only a study that is not closed can have a key or a reservation.
-        self._is_clean = not status and all(self._is_closed.values()) and not self._has_leftovers
+        statuses = []
+        if not self._is_clean:
+            statuses.append(self._run_step("clean-up", self._clean_up))
+        for membership in self._member.client.settings.consortium:
+            name = membership.name
+            statuses.append(self._run_step(name, partial(self._poll_consortium, name)))
+        status = _worst_status(statuses)
+
+        # Once all studies are closed, no key or reservation can appear, so later polls skip the clean-up.
+        all_closed = all(self._is_closed.values())
+        self._is_clean = status == AS_INTENDED and all_closed and not self._has_leftovers
         return status
 
     def send_heartbeats(self) -> None:
@@ -71,15 +74,19 @@ class MemberLoop:
 
     def take_progress(self) -> bool:
         """Return whether a study was proposed, decided on here, answered or ended since the last call."""
-        progress = [self._has_progressed, *(each.take_progress() for each in self._running.values())]
+        has_progressed = self._has_progressed
         self._has_progressed = False
-        return any(progress)
+        for participation in self._running.values():
+            if participation.take_progress():  # resets its flag too
+                has_progressed = True
+        return has_progressed
 
     @property
     def problems(self) -> list[Problem]:
         """The current errors, of the consortiums and of the studies that have not ended."""
-        of_rounds = (problem for participation in self._running.values() for problem in participation.problems)
-        problems = (*self._problems.values(), *of_rounds)
+        problems = list(self._problems.values())
+        for participation in self._running.values():
+            problems += participation.problems
         return [problem for problem in problems if not self._is_closed.get(problem.subject)]
 
     def retry(self) -> None:
@@ -103,17 +110,19 @@ class MemberLoop:
         return AS_INTENDED
 
     def _poll_consortium(self, consortium: str) -> int:
-        listed = list_studies(self._member.open_parent(consortium), consortium)
-        offered = self._guarded(f"offers to {consortium}", partial(self._send_offers, consortium))
-        for name in listed:
+        studies = list_studies(self._member.open_parent(consortium), consortium)
+        statuses = [self._run_step(f"offers to {consortium}", partial(self._send_offers, consortium))]
+        for name in studies:
             if name not in self._is_closed:
                 self._is_closed[name] = exists(self._member.state, str(keys.Closed(name)))
                 self._has_progressed = True
-        studies = [name for name in listed if not self._is_closed[name]]
-        return _worst([offered, *(self._guarded(name, partial(self._poll_study, name)) for name in studies)])
+        for name in studies:
+            if not self._is_closed[name]:
+                statuses.append(self._run_step(name, partial(self._poll_study, name)))
+        return _worst_status(statuses)
 
     def _send_offers(self, consortium: str) -> int:
-        """Send what `fedbucket offer` could not. The parent bucket is only asked when the stored offers change."""
+        """Send the offers that `fedbucket offer` could not send. The parent bucket is used only when they change."""
         if self._member.membership(consortium).tables or consortium not in self._sent_offers:
             offers = list_own_offers(self._member, consortium)
             if offers != self._sent_offers.get(consortium):
@@ -125,33 +134,37 @@ class MemberLoop:
         finished = find(self._member.open_parent(federation), str(keys.Finished(federation)), Finished)
         if finished is None:
             return self._take_part(federation)
-        status = self._guarded(federation, lambda: self._take_part(federation))  # reports the ending, saves the model
+
+        # A last step reports the ending and saves the model.
+        status = self._run_step(federation, lambda: self._take_part(federation))
         self._is_closed[federation] = relay.close_if_finished(self._member, federation)
         erase_ended_studies(self._member)
         self._has_progressed = True
         participation = self._running.pop(federation, None)
         if participation is not None:
             participation.evaluate_ended()
-        self.statuses[federation] = _worst([status, self._ending_status(finished, federation)])
+        self.statuses[federation] = _worst_status([status, self._ending_status(finished, federation)])
         return self.statuses[federation]
 
     def _take_part(self, federation: str) -> int:
         client = relay.prepare_study(self._member, federation, partial(self._note_decision, federation))
         if client is None:
             return AS_INTENDED
-        if federation not in self._running or self._running[federation].settings != client.settings:  # a moved task
-            self._running[federation] = self._participate(client)
-        participation = self._running[federation]
+        participation = self._running.get(federation)
+        if participation is None or participation.settings != client.settings:  # they change if the task file moves
+            participation = self._participate(client)
+            self._running[federation] = participation
         if participation.has_refused:
             return FAILED
         return participation.once()
 
     def _note_decision(self, federation: str) -> None:
-        self._has_progressed |= federation not in self._decided
-        self._decided.add(federation)
+        if federation not in self._decided:
+            self._decided.add(federation)
+            self._has_progressed = True
 
     def _ending_status(self, finished: Finished, federation: str) -> int:
-        """Return how a study ended for this client. One that it did not approve, or left, is not its failure."""
+        """Return this client's exit status for a finished study. It is 0 if the client did not approve, or left."""
         approval = find_approval(self._member, federation)
         if approval is None or approval.answer != "ready":
             return AS_INTENDED
@@ -164,27 +177,28 @@ class MemberLoop:
             return FAILED
         return public_outcome(parent, settings, finished.round, finished.reason, [self._member.id]).exit_status
 
-    def _guarded(self, name: str, step: Callable[[], int]) -> int:
-        """Run a step. An error is logged, once until it changes, and the next poll retries."""
+    def _run_step(self, name: str, step: Callable[[], int]) -> int:
+        """Run a step and return its exit status. An error is logged once until it changes; the next poll retries."""
         self._problems.pop(name, None)
         try:
             status = step()
         except UpgradeNeeded as error:  # no failure: the member serves its other studies
-            if self._errors.get(name) != str(error):
+            if self._logged_errors.get(name) != str(error):
                 log.warning("%s", visible(str(error)))
-            self._errors[name] = str(error)
+            self._logged_errors[name] = str(error)
             return AS_INTENDED
         except FedbucketError as error:
             message = f"{type(error).__name__}: {visible(str(error))}"
-            if self._errors.get(name) != message:
+            if self._logged_errors.get(name) != message:
                 log.error("%s: %s; retrying at every poll", name, message)
-            self._errors[name] = message
+            self._logged_errors[name] = message
             self._problems[name] = Problem(subject=name, message=str(error), retry_at=0.0)
             return FAILED
-        self._errors.pop(name, None)
+        self._logged_errors.pop(name, None)
         return status
 
 
-def _worst(statuses: list[int]) -> int:
+def _worst_status(statuses: list[int]) -> int:
     """Return the status that matters most: a failure, then an update that was not averaged, then a pause."""
-    return min(filter(None, statuses), default=AS_INTENDED)
+    problems = [status for status in statuses if status != AS_INTENDED]
+    return min(problems, default=AS_INTENDED)  # among these, a smaller number is worse

@@ -32,9 +32,9 @@ def create_consortium(store: Store, members: Members) -> None:
 
 def name_coordinator(members: Members, organisation: str | None) -> Members:
     """Return the member list with the parent's organisation; None keeps the list's. Raises SettingsError."""
-    content = members.model_dump(mode="json") | {"coordinator": organisation}
     if organisation is None:
         return members
+    content = members.model_dump(mode="json") | {"coordinator": organisation}
     return validate(Members, content, "--coordinator")
 
 
@@ -75,20 +75,24 @@ def change_members(
     """
     entries = {member.id: member for member in current.members}
     ids = [card.member.id for card in cards]
-    problems = [problem for card in cards if (problem := _refuse_card(current, card, replaced))]
-    problems += [
-        f"{client}: expected one card, got {ids.count(client)} that differ"
-        for client in sorted(set(ids))
-        if len({card.member for card in cards if card.member.id == client}) > 1
-    ]
+    problems = []
+    for card in cards:
+        problem = _find_card_problem(current, card, replaced)
+        if problem:
+            problems.append(problem)
+    for client in sorted(set(ids)):
+        distinct_cards = {card.member for card in cards if card.member.id == client}
+        if len(distinct_cards) > 1:
+            problems.append(f"{client}: expected one card, got {ids.count(client)} that differ")
     problems += [f"--remove {client}: is not a member" for client in removed if client not in entries]
     problems += [f"--remove {client}: its card is given too" for client in removed if client in ids]
     problems += [f"--replace {client}: expected its new card" for client in replaced if client not in ids]
     if problems:
         raise SettingsError(current.consortium, [*problems, "nothing was changed"])
+
     entries |= {card.member.id: card.member for card in cards}
-    kept = [entry.model_dump() for client, entry in sorted(entries.items()) if client not in removed]
-    return validate(Members, current.model_dump() | {"members": kept}, current.consortium)
+    members = [entry.model_dump() for client, entry in sorted(entries.items()) if client not in removed]
+    return validate(Members, current.model_dump() | {"members": members}, current.consortium)
 
 
 def publish_members(store: Store, current: Members, changed: Members) -> None:
@@ -97,30 +101,33 @@ def publish_members(store: Store, current: Members, changed: Members) -> None:
         return
     number = list_member_lists(store, current.consortium)[-1].number
     if read_members(store, current.consortium) != current:
-        raise _changed_meanwhile(current)
+        raise _race_error(current)
     _publish(store, changed, number + 1)
 
 
 def describe_changes(current: Members, changed: Members) -> list[str]:
     """Return one line for each member of either list."""
-    before, after = ({member.id: member for member in each.members} for each in (current, changed))
-    return [f"{client}: {_describe(before.get(client), after.get(client))}" for client in sorted(before | after)]
+    before = {member.id: member for member in current.members}
+    after = {member.id: member for member in changed.members}
+    return [f"{client}: {_describe_change(before.get(client), after.get(client))}" for client in sorted(before | after)]
 
 
-def _describe(before: MemberEntry | None, after: MemberEntry | None) -> str:
+def _describe_change(before: MemberEntry | None, after: MemberEntry | None) -> str:
     if after is None:
         return "removed"
     if before is None:
         change = "admitted"
     elif before.signing_key != after.signing_key:
         change = "new signing key"
+    elif before == after:
+        change = "unchanged"
     else:
-        change = "unchanged" if before == after else "updated"
+        change = "updated"
     inbox = f"inbox {after.inbox}" if after.inbox else "no inbox"
     return f"{change} ({after.examples or 'no'} declared examples, {inbox})"
 
 
-def _refuse_card(current: Members, card: Card, replaced: Collection[str]) -> str | None:
+def _find_card_problem(current: Members, card: Card, replaced: Collection[str]) -> str | None:
     client = card.member.id
     key = card.member.signing_key
     if (card.consortium, card.id) != (current.consortium, current.id):
@@ -129,7 +136,8 @@ def _refuse_card(current: Members, card: Card, replaced: Collection[str]) -> str
         else:
             other = "of the same name"
         return f"{client}: its card is for another consortium, {other}: send it this consortium's invitation"
-    if current.signing_keys.get(client, key) != key and client not in replaced:
+    has_new_key = client in current.signing_keys and current.signing_keys[client] != key
+    if has_new_key and client not in replaced:
         return (
             f"{client}: is a member with another signing key. Confirm with its people that the card is theirs, then "
             f"add --replace {client}"
@@ -141,8 +149,8 @@ def _publish(store: Store, members: Members, number: int) -> None:
     try:
         store.create(str(keys.Members(members.consortium, number)), members.to_bytes())
     except AlreadyExists as error:
-        raise _changed_meanwhile(members) from error
+        raise _race_error(members) from error
 
 
-def _changed_meanwhile(members: Members) -> SettingsError:
+def _race_error(members: Members) -> SettingsError:
     return SettingsError(members.consortium, ["another command has just changed the member list: rerun this one"])

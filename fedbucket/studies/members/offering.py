@@ -1,4 +1,4 @@
-"""The steps of `fedbucket offer` below the command: the table's layout, size, budget and ledger."""
+"""The steps of `fedbucket offer`: find the table's layout and size, and set its budget and ledger."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -37,19 +37,23 @@ class Size:
 
     def round_up(self) -> "Size":
         """Return the sizes that an offer declares by default."""
-        return Size(round_up_size(self.examples), None if self.persons is None else round_up_size(self.persons))
+        persons = None if self.persons is None else round_up_size(self.persons)
+        return Size(round_up_size(self.examples), persons)
 
     def __str__(self) -> str:
-        return f"{self.examples:,} rows" + ("" if self.persons is None else f" of {self.persons:,} persons")
+        if self.persons is None:
+            return f"{self.examples:,} rows"
+        return f"{self.examples:,} rows of {self.persons:,} persons"
 
 
 @dataclass(frozen=True)
 class TableOffer:
-    """What a member asks for. None keeps what its client.toml has.
+    """The options of `offer`. None keeps the value in client.toml.
 
     Attributes:
         label: the name by which studies ask for the table.
-        dataset, budget: the name of its ledger, and the ε of a new one.
+        dataset: the name of the table's privacy ledger.
+        budget: the ε that a new ledger may spend.
         is_disjoint: whether a person has confirmed that none of its persons is in another table.
     """
 
@@ -63,27 +67,29 @@ class TableOffer:
 
 
 def draft_offer(member: Member, draft: Draft, offer: TableOffer, index: LedgerIndex) -> Draft:
-    """Return the draft in which the table answers to its label; raises LedgerError or SettingsError."""
-    dataset = offer.dataset or (offer.label if offer.is_disjoint else None)
+    """Return the draft in which the table is offered under its label; raises LedgerError or SettingsError."""
+    dataset = offer.dataset or None
+    if dataset is None and offer.is_disjoint:
+        dataset = offer.label
     draft = table_drafts.choose_table(draft, offer.consortium, offer.label, offer.data, dataset)
     refuse_forgetting(member, draft, index)
-    draft = add_table_budget(draft.with_table_values({"person": offer.person}), offer.budget)
+    draft = draft.with_table_values({"person": offer.person})
+    draft = add_table_budget(draft, offer.budget)
     draft = table_drafts.assign_table(draft, offer.consortium, offer.label)
     _check_ledger(member, draft, offer.is_disjoint)
     return draft
 
 
 def list_offer_notices(member: Member, draft: Draft, index: LedgerIndex) -> Iterator[Notice]:
-    """Yield what a person should know about the table's ledger before confirming."""
-    own = draft.own
-    for other in index.find(data_marks(draft.folder, own.data)):
-        if (other.state, other.dataset) != (member.client.settings.state, own.dataset):
+    """Yield the warnings about the table's ledger that a person should see before confirming."""
+    settings = draft.own
+    for other in index.find(data_marks(draft.folder, settings.data)):
+        if (other.state, other.dataset) != (member.client.settings.state, settings.dataset):
             yield Notice("other-ledger", f"These data also have the ledger {other.dataset!r} of {other.client}.")
-    undeclared = None
-    if joining.has_ledger(member.state, own.dataset):
-        undeclared = describe_undeclared_person(member, own)
-    if undeclared:
-        yield Notice("other-ledger", sentence(undeclared))
+    if joining.has_ledger(member.state, settings.dataset):
+        warning = describe_undeclared_person(member, settings)
+        if warning:
+            yield Notice("other-ledger", sentence(warning))
 
 
 def store_offer(
@@ -110,7 +116,7 @@ def require_offered(member: Member, consortium: str, label: str) -> None:
 
 
 def retract_offer(member: Member, draft: Draft, consortium: str, label: str) -> Draft:
-    """Store that no table answers to a label, and return the draft that was written."""
+    """Withdraw the offer under a label, and return the draft that was written."""
     draft = table_drafts.unassign_table(draft, consortium, label)
     draft.write()
     record_offer(member, consortium, label, None, None)
@@ -118,68 +124,80 @@ def retract_offer(member: Member, draft: Draft, consortium: str, label: str) -> 
 
 
 def choose_consortium(client: ClientSettings, wanted: str | None, source: str) -> str:
-    """Return the consortium that is meant; raises SettingsError unless exactly one fits."""
+    """Return the consortium `wanted`, or the client's only one; raises SettingsError if there is no such one."""
     joined = [membership.name for membership in client.consortium]
-    if wanted in joined or (wanted is None and len(joined) == 1):
-        return wanted or joined[0]
+    if wanted is None and len(joined) == 1:
+        return joined[0]
+    if wanted is not None and wanted in joined:
+        return wanted
     raise SettingsError(source, [f"expected --consortium with one of those that it has joined: {', '.join(joined)}"])
 
 
 def add_table_budget(draft: Draft, epsilon: float | None) -> Draft:
     """Return the draft in which a table's own ledger has a budget, with the unit and δ of the member's."""
-    own = draft.own
-    usual = draft.settings.budget
-    if own.budget is not None and epsilon in (None, own.budget.epsilon):
+    table = draft.own
+    member_budget = draft.settings.budget
+    if table.budget is not None and epsilon in (None, table.budget.epsilon):
         return draft
-    if own.budget is not None:
-        problem = f"the ledger {own.dataset!r} has the budget ε = {own.budget.epsilon:g}: leave the option out, or edit"
-        raise SettingsError("--budget", [f"{problem} {draft.path}"])
-    if usual is None and epsilon is not None:
+    if table.budget is not None:
+        problem = f"the ledger {table.dataset!r} has the budget ε = {table.budget.epsilon:g}"
+        raise SettingsError("--budget", [f"{problem}: leave the option out, or edit {draft.path}"])
+    if member_budget is None and epsilon is not None:
         raise SettingsError("--budget", [f"{draft.path} has no [budget]: set one with `fedbucket join --budget`"])
-    if usual is None:
+    if member_budget is None:
         return draft
     if epsilon is None:
-        raise SettingsError("--budget", [f"is missing: the ε that all studies together may spend on {own.dataset!r}"])
-    return draft.with_table_values({"budget": usual.model_dump() | {"epsilon": epsilon}})
+        raise SettingsError("--budget", [f"is missing: the ε that all studies together may spend on {table.dataset!r}"])
+    return draft.with_table_values({"budget": member_budget.model_dump() | {"epsilon": epsilon}})
 
 
 def measure_table(draft: Draft) -> tuple[Draft, Size]:
-    """Return the draft with the table's detected layout, and the table's exact size. No schema has a part in it.
+    """Return the draft with the table's detected layout, and the table's exact size. Neither depends on a schema.
 
     Raises:
         SettingsError: the declared person column is not in the table.
         FedbucketError, OSError: the table cannot be read.
     """
-    own = draft.own
-    if not in_bucket(own.data):
-        (draft.folder / own.data).stat()
-    with private_scratch(choose_download_scratch(own)) as cache:
-        located = client_source(draft.folder, own, cache)
-        given = Source.of(located, declaration_of(located))
-        source, survey = survey_rows(detect_header(given), lambda each: _list_unique_names(each)[:1])
-        size = Size(survey.rows, None if own.person is None else _count_persons(source, own.person))
-    if source.declared.model_dump() == given.declared.model_dump():
+    settings = draft.own
+    if not in_bucket(settings.data):
+        (draft.folder / settings.data).stat()  # raises if the file is missing
+    with private_scratch(choose_download_scratch(settings)) as cache:
+        file = client_source(draft.folder, settings, cache)
+        declared_source = Source.of(file, declaration_of(file))
+        source, survey = survey_rows(detect_header(declared_source), _choose_one_column)
+        persons = None
+        if settings.person is not None:
+            persons = _count_persons(source, settings.person)
+
+    size = Size(survey.rows, persons)
+    if source.declared.model_dump() == declared_source.declared.model_dump():
         return draft, size
     return replace(draft, text=update_declaration(draft.text, source.declared, draft.table)), size
 
 
 def describe_undeclared_person(member: Member, own: ClientSettings) -> str | None:
-    """Return a warning if the table's ledger would refuse studies by its person column."""
+    """Return a warning if the ledger would refuse studies by the person column of `own`'s selected table."""
     if own.person is None or own.budget is None:
         return None
-    charges = Ledger(member.state, own.dataset).chain().charges.values()
-    first = next((charge.person for charge in charges), None)
-    if first is None or name_key(first) in list_same_persons(own):
+    charges = list(Ledger(member.state, own.dataset).chain().charges.values())
+    if not charges:
+        return None
+    column = charges[0].person  # the first charge fixes a ledger's person column
+    if column is None or name_key(column) in list_same_persons(own):
         return None
     return (
-        f"the ledger {own.dataset!r} identifies a person by {first!r}, and refuses studies by {own.person!r}. If both "
-        f'identify the same persons, declare person = "{first}" for the table that has it'
+        f"the ledger {own.dataset!r} identifies a person by {column!r}, and refuses studies by {own.person!r}. If both "
+        f'identify the same persons, declare person = "{column}" for the table that has it'
     )
 
 
-def _list_unique_names(source: Source) -> list[str]:
+def _choose_one_column(source: Source) -> list[str]:
+    """Return the first column with a unique name, in a list. One column is enough to count the rows."""
     names = read_names(source)
-    return [name for name, places in locate_columns(names, names, source.declared).items() if len(places) == 1]
+    for name, positions in locate_columns(names, names, source.declared).items():
+        if len(positions) == 1:
+            return [name]
+    return []
 
 
 def _count_persons(source: Source, person: str) -> int:
@@ -190,21 +208,23 @@ def _count_persons(source: Source, person: str) -> int:
 
 
 def _check_ledger(member: Member, draft: Draft, is_disjoint: bool) -> None:
-    """Raise LedgerError unless a table gets a ledger of its own exactly if its persons are declared disjoint."""
-    own = draft.own
-    sharing = [name for name, table in draft.settings.list_tables().items() if table.dataset == own.dataset]
-    if is_disjoint and sharing != [draft.table]:
-        raise LedgerError(f"another table has the ledger {own.dataset!r}: name the new one with --dataset")
-    known = {table.dataset for table in member.client.settings.list_tables().values()}
-    if not is_disjoint and own.dataset not in known and not joining.has_ledger(member.state, own.dataset):
+    """Raise LedgerError if a disjoint table would share a ledger, or if any other table would get a new one."""
+    dataset = draft.own.dataset
+    if is_disjoint:
+        ledger_tables = [name for name, table in draft.settings.list_tables().items() if table.dataset == dataset]
+        if ledger_tables != [draft.table]:
+            raise LedgerError(f"another table has the ledger {dataset!r}: name the new one with --dataset")
+        return
+    declared_ledgers = {table.dataset for table in member.client.settings.list_tables().values()}
+    if dataset not in declared_ledgers and not joining.has_ledger(member.state, dataset):
         raise LedgerError(
-            f"there is no ledger {own.dataset!r}. Add --new-ledger only if none of this table's persons is, or will "
+            f"there is no ledger {dataset!r}. Add --new-ledger only if none of this table's persons is, or will "
             "be, in your other tables. Nothing was changed"
         )
 
 
 def choose_size(draft: Draft, examples: int | None, persons: int | None) -> tuple[Draft, Size, str]:
-    """Return the draft with the detected layout, the size to declare, and what was found in the table."""
+    """Return the draft with the detected layout, the size to declare, and the table's exact size in words."""
     try:
         draft, exact = measure_table(draft)
     except SettingsError:

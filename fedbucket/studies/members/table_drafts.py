@@ -3,10 +3,8 @@
 Neither command changes a table that anything else uses: another consortium, another offer or an agreement.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection
 from dataclasses import replace
-from itertools import count
-from typing import Any
 
 import tomlkit
 
@@ -14,52 +12,66 @@ from fedbucket.client.consortium.bindings import is_same_source
 from fedbucket.protocol.errors import LedgerError, SettingsError
 from fedbucket.protocol.settings import ClientSettings
 from fedbucket.protocol.settings.client import DEFAULT_TABLE
-from fedbucket.studies.members.joining import Draft, locate_data
+from fedbucket.studies.members.joining import Draft, find_membership_section, locate_data
 
-_LONGEST_STEM = 58  # characters of a table's name before a number, of at most 63
+_LONGEST_STEM = 58  # a table's name has at most 63 characters, and this leaves room for a number
 
 
 def choose_table(draft: Draft, consortium: str, label: str | None, data: str | None, dataset: str | None) -> Draft:
-    """Return the draft about the table with these data and this ledger, which is added or changed if need be.
+    """Return the draft with the table selected that has these data and this ledger. It is added or changed if needed.
 
     Args:
-        label: the name that studies give; None for the studies that name no table.
-        data, dataset: as a person has given them; None keeps those of the table that answers now.
+        label: the name by which studies ask for the table; None for the studies that name no table.
+        data, dataset: the options --data and --dataset; None keeps the value of the label's current table.
 
     Raises:
-        SettingsError: no table answers yet, and there are no `data`.
+        SettingsError: the label has no table yet, and `data` is None.
         LedgerError: these data would get a second ledger.
     """
     settings = draft.settings
-    source = data and locate_data(draft, data)
     tables = settings.list_tables()
     current = _find_current(settings, consortium, label)
-    if source is None:
-        current = current or (label if label in tables else None)
+    if data is not None:
+        source = locate_data(draft, data) if data else ""
+    else:
+        if not current and label in tables:
+            current = label
         if current is None:
             raise SettingsError("--data", [f"is missing: {draft.path} has no table {label!r} yet"])
         source = tables[current].data
-    same = [name for name, table in tables.items() if is_same_source(draft.folder, table.data, source)]
-    for name in sorted(same, key=lambda name: name != current):
-        if dataset in (None, tables[name].dataset):
-            return replace(draft, table=name)
-    is_free = current is not None and not _is_used_elsewhere(settings, current, (consortium, label), dataset)
-    if same and not (is_free and same == [current]):
+
+    # 1. Select a table that already has these data and this ledger, preferably the current one.
+    with_same_data = [name for name, table in tables.items() if is_same_source(draft.folder, table.data, source)]
+    matches = [name for name in with_same_data if dataset in (None, tables[name].dataset)]
+    if current is not None and current in matches:
+        return replace(draft, table=current)
+    if matches:
+        return replace(draft, table=matches[0])
+
+    # 2. Change the current table, if nothing else uses it and no other table has these data.
+    is_in_other_table = any(name != current for name in with_same_data)
+    use = (consortium, label)
+    if current is not None and not is_in_other_table and not _is_used_elsewhere(settings, current, use, dataset):
+        return replace(draft, table=current).with_table_values({"data": source, "dataset": dataset})
+
+    # 3. Add a table, unless these data already have another ledger.
+    if with_same_data:
+        name = with_same_data[0]
         raise LedgerError(
-            f"{source} is the table {same[0]!r}, whose ledger is {tables[same[0]].dataset!r}. Another ledger would "
+            f"{source} is the table {name!r}, whose ledger is {tables[name].dataset!r}. Another ledger would "
             "grant a second budget for the same persons. Nothing was changed"
         )
-    if current is not None and is_free:
-        return replace(draft, table=current).with_table_values({"data": source, "dataset": dataset})
     ledger = dataset or tables[current or DEFAULT_TABLE].dataset
-    added = replace(draft, table=next(name for name in _list_names(label or consortium) if name not in tables))
-    return added.with_table_values({"data": source, "dataset": None if ledger == settings.dataset else ledger})
+    if ledger == settings.dataset:
+        ledger = None  # the default needs no setting
+    new_name = _choose_free_name(label or consortium, tables)
+    return replace(draft, table=new_name).with_table_values({"data": source, "dataset": ledger})
 
 
 def assign_table(draft: Draft, consortium: str, label: str | None) -> Draft:
     """Return the draft whose table answers a consortium's studies with this label, or those without one."""
     document = tomlkit.parse(draft.text)
-    membership = _find_section(document, consortium)
+    membership = find_membership_section(document, consortium)
     if label is not None:
         if "tables" not in membership:
             membership["tables"] = tomlkit.inline_table()
@@ -74,59 +86,80 @@ def assign_table(draft: Draft, consortium: str, label: str | None) -> Draft:
 def unassign_table(draft: Draft, consortium: str, label: str) -> Draft:
     """Return the draft in which no table answers to a label. The table itself stays."""
     document = tomlkit.parse(draft.text)
-    _find_section(document, consortium).get("tables", {}).pop(label, None)
+    find_membership_section(document, consortium).get("tables", {}).pop(label, None)
     return replace(draft, text=tomlkit.dumps(document))
 
 
 def ask_about_persons(before: ClientSettings | None, draft: Draft) -> str | None:
-    """Return what a new person column declares about the other tables of its ledger; None if nothing."""
-    own = draft.own
+    """Return the question whether a new person column matches those of its ledger's other tables; None if none do."""
+    selected = draft.own
+    if selected.person is None:
+        return None
     tables = draft.settings.list_tables()
     earlier = before.list_tables().get(draft.table) if before else None
-    if own.person is None or (earlier is not None and (earlier.person, earlier.dataset) == (own.person, own.dataset)):
+    if earlier is not None and earlier.person == selected.person and earlier.dataset == selected.dataset:
         return None
     others = [
         f"{table.person!r} in the table {name!r}"
         for name, table in tables.items()
-        if name != draft.table and table.dataset == own.dataset and table.person is not None
+        if name != draft.table and table.dataset == selected.dataset and table.person is not None
     ]
     if not others:
         return None
     return (
-        f"The tables share the ledger {own.dataset!r}. Does {own.person!r} identify the same persons as "
+        f"The tables share the ledger {selected.dataset!r}. Does {selected.person!r} identify the same persons as "
         f"{' and '.join(others)}, each by one value?"
     )
 
 
 def _find_current(settings: ClientSettings, consortium: str, label: str | None) -> str | None:
+    """Return the name of the table that answers a label now; None if the label is not offered."""
     membership = settings.membership_of(consortium)
+    if membership is None:
+        return DEFAULT_TABLE if label is None else None
     if label is None:
-        return (membership and membership.default_table) or DEFAULT_TABLE
-    if membership:
-        return membership.tables.get(label)
-    return None
+        return membership.default_table or DEFAULT_TABLE
+    return membership.tables.get(label)
 
 
 def _is_used_elsewhere(settings: ClientSettings, name: str, use: tuple[str, str | None], dataset: str | None) -> bool:
-    """Return whether changing a table would affect more than one use of it, or another table's ledger."""
+    """Return whether changing the table `name` would affect another use of it, or another table's budget.
+
+    Args:
+        use: the consortium and the label for which the table is changed.
+        dataset: the table's new ledger; None if that stays.
+    """
     if settings.state is None and not settings.consortium:  # a trial's settings, under which nothing was approved
         return False
-    uses = {(each.name, None): each.default_table or DEFAULT_TABLE for each in settings.consortium}
-    offered = {(each.name, label): own for each in settings.consortium for label, own in each.tables.items()}
-    if any(own == name and other != use for other, own in (*uses.items(), *offered.items())):
+    if any(other_use != use for other_use in _list_uses(settings, name)):
         return True
     if name == DEFAULT_TABLE and any(agreement.parent for agreement in settings.agreement):
         return True
+
+    ledger = settings.with_table(name).dataset
+    if dataset in (None, ledger):
+        return False
     ledgers = [table.dataset for table in settings.list_tables().values()]
-    own_ledger = settings.with_table(name).dataset
     holds_budget = name == DEFAULT_TABLE or settings.tables[name].budget is not None
-    return dataset not in (None, own_ledger) and holds_budget and ledgers.count(own_ledger) > 1
+    return holds_budget and ledgers.count(ledger) > 1
 
 
-def _list_names(wanted: str) -> Iterator[str]:
-    yield wanted
-    yield from (f"{wanted[:_LONGEST_STEM]}-{number}" for number in count(2))
+def _list_uses(settings: ClientSettings, name: str) -> list[tuple[str, str | None]]:
+    """Return each consortium and label that a table answers. The label of a default table is None."""
+    uses: list[tuple[str, str | None]] = []
+    for membership in settings.consortium:
+        if (membership.default_table or DEFAULT_TABLE) == name:
+            uses.append((membership.name, None))
+        for label, table in membership.tables.items():
+            if table == name:
+                uses.append((membership.name, label))
+    return uses
 
 
-def _find_section(document: Any, consortium: str) -> Any:
-    return next(section for section in document["consortium"] if section["name"] == consortium)
+def _choose_free_name(stem: str, taken_names: Collection[str]) -> str:
+    name = stem
+    number = 1
+    while name in taken_names:
+        number += 1
+        name = f"{stem[:_LONGEST_STEM]}-{number}"
+    return name

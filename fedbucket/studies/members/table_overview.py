@@ -1,5 +1,6 @@
 """A member's tables, with their ledgers and the consortiums to which each is offered."""
 
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -21,7 +22,7 @@ class MemberTable:
     """One table of a member.
 
     Attributes:
-        name: the member's own; "default" for `data`.
+        name: the table's name in client.toml; "default" for the top-level setting `data`.
         person: its declared person column.
         default_in: the consortiums in which it answers the studies that name no table.
         offers: under which labels, and with which declared sizes, it is offered.
@@ -44,20 +45,21 @@ class MemberTable:
 def list_member_tables(member: Member) -> list[MemberTable]:
     """Return a member's tables, the default one first. Only its own buckets are read, and no table."""
     client = member.client.settings
-    offers = [
-        (membership.tables.get(offer.table), offer)
-        for membership in client.consortium
-        for offer in list_own_offers(member, membership.name)
-        if offer.examples is not None
-    ]
+    offers_by_table = defaultdict(list)
+    consortiums_by_default_table = defaultdict(list)
+    for membership in client.consortium:
+        consortiums_by_default_table[membership.default_table or DEFAULT_TABLE].append(membership.name)
+        for offer in list_own_offers(member, membership.name):
+            if offer.examples is not None:  # otherwise it was retracted
+                offers_by_table[membership.tables.get(offer.table)].append(offer)
     return [
         MemberTable(
             name=name,
             source=table.data,
             ledger=table.dataset or client.dataset,
             person=table.person,
-            default_in=tuple(each.name for each in client.consortium if (each.default_table or DEFAULT_TABLE) == name),
-            offers=tuple(offer for own_name, offer in offers if own_name == name),
+            default_in=tuple(consortiums_by_default_table[name]),
+            offers=tuple(offers_by_table[name]),
         )
         for name, table in client.list_tables().items()
     ]
@@ -81,5 +83,7 @@ def list_stopped_studies(member: Member, changed: ClientSettings | None = None) 
                 continue
             with suppress(UpgradeNeeded):
                 review = review_table(member, read_settings(member.state, name), with_query=False)
-                sentences += [f"{name}: {text}" for text in [describe_changes(review, name)] if text]
+                changes = describe_changes(review, name)
+                if changes:
+                    sentences.append(f"{name}: {changes}")
     return sentences

@@ -48,13 +48,14 @@ def review_table(member: Member, settings: FederationSettings, *, with_query: bo
     """
     label = settings.study.table if settings.study else None
     name = find_table_name(member.client.settings, settings)
-    current = _observe(member, settings, with_query) if name else None
-    person = member.client.settings.with_table(name).person if name else None
     if name:
-        renamed = _list_renamed(member.client.settings.with_table(name), settings)
+        client = member.client.settings.with_table(name)
+        current = _observe(member, settings, with_query)
+        review = TableReview(label, current, client.person, renamed=_list_renamed(client, settings))
     else:
-        renamed = {}
-    review = TableReview(label, current, person, renamed=renamed)
+        current = None
+        review = TableReview(label, current)
+
     approval = find_approval(member, settings.name)
     if approval is None or approval.answer != "ready":
         return review
@@ -83,8 +84,12 @@ def _find_other_person(client: ClientSettings, settings: FederationSettings) -> 
 def _list_renamed(client: ClientSettings, settings: FederationSettings) -> dict[str, str]:
     if client.file is None or settings.table is None:
         return {}
-    own_names = {name: client.file.column(name).name for name in settings.table.read_columns}
-    return {name: own for name, own in own_names.items() if own and own != name}
+    renamed = {}
+    for name in settings.table.read_columns:
+        name_in_file = client.file.column(name).name
+        if name_in_file and name_in_file != name:
+            renamed[name] = name_in_file
+    return renamed
 
 
 def describe_table(review: TableReview) -> Iterator[str]:
@@ -96,7 +101,7 @@ def describe_table(review: TableReview) -> Iterator[str]:
     if table is not None:
         yield _name_table(review, table)
     if review.renamed:
-        pairs = (f"{name!r} from {own!r}" for name, own in review.renamed.items())
+        pairs = (f"{name!r} from {name_in_file!r}" for name, name_in_file in review.renamed.items())
         yield f"As client.toml declares, it reads {', '.join(pairs)}."
 
 
@@ -113,18 +118,21 @@ def describe_changes(review: TableReview, study: str) -> str | None:
 
 def table_json(review: TableReview) -> dict[str, Any]:
     """Return the field `table` of `approve --json`."""
-    tables = {"current": review.current, "approved": review.approved}
-    return asdict(review) | {name: table and table.model_dump() for name, table in tables.items()}
+    fields = asdict(review)
+    if review.current:
+        fields["current"] = review.current.model_dump()
+    if review.approved:
+        fields["approved"] = review.approved.model_dump()
+    return fields
 
 
 def _name_table(review: TableReview, table: BoundTable) -> str:
     if table.name == DEFAULT_TABLE:
-        own = "Your default table"
+        title = "Your default table"
     else:
-        own = f"Your table {table.name!r}"
-    asked = ""
+        title = f"Your table {table.name!r}"
     if review.label not in (None, table.name):
-        asked = f", offered as {review.label!r}"
+        title += f", offered as {review.label!r}"
     facts = [table.source]
     if table.sheet:
         facts.append(f"sheet {table.sheet!r}")
@@ -132,7 +140,7 @@ def _name_table(review: TableReview, table: BoundTable) -> str:
         facts.append(bindings.describe_query(table))
     if review.person:
         facts.append(f"with persons by {review.person!r}")
-    return f"{own}{asked}: {', '.join(facts)}; ledger {table.ledger!r}. An approval holds for this table only."
+    return f"{title}: {', '.join(facts)}; ledger {table.ledger!r}. An approval holds for this table only."
 
 
 def _observe(member: Member, settings: FederationSettings, with_query: bool) -> BoundTable:

@@ -1,4 +1,4 @@
-"""Spending follows the data: a table that has had a release keeps its ledger."""
+"""Refuse to move a table that has had a release to another ledger, which would forget what it has spent."""
 
 import filecmp
 from collections.abc import Iterator
@@ -27,37 +27,44 @@ class _Use(NamedTuple):
 
 def refuse_forgetting(member: Member, draft: Draft, index: LedgerIndex) -> None:
     """Raise LedgerError if the draft puts a used table, or a copy of it, under a ledger that lacks its studies."""
-    own = draft.own
+    table = draft.own
     before = member.client.settings.list_tables().get(draft.table)
-    if before is not None and (before.dataset, before.data) == (own.dataset, own.data):
+    if before is not None and (before.dataset, before.data) == (table.dataset, table.data):
         return
-    indexed = [
-        each.dataset
-        for each in index.find(data_marks(draft.folder, own.data))
-        if each.state == member.client.settings.state
-    ]
+
+    # The ledgers that the user's index knows for these data. They identify a file that was moved.
+    indexed_ledgers: set[str] = set()
+    for entry in index.find(data_marks(draft.folder, table.data)):
+        if entry.state == member.client.settings.state:
+            indexed_ledgers.update(list_unit_ledgers(entry.dataset))
+
+    new_file = draft.folder / table.data
     for use in _list_uses(member):
-        if use.ledger in list_unit_ledgers(own.dataset):
+        if use.ledger in list_unit_ledgers(table.dataset):
             continue
-        earlier = member.folder / use.source
-        now = draft.folder / own.data
-        is_copy = earlier.is_file() and now.is_file() and filecmp.cmp(earlier, now, shallow=False)
-        is_moved = not earlier.exists() and any(use.ledger in list_unit_ledgers(each) for each in indexed)
-        if use.table == draft.table or is_same_source(member.folder, use.source, own.data) or is_copy or is_moved:
+        old_file = member.folder / use.source
+        is_copy = old_file.is_file() and new_file.is_file() and filecmp.cmp(old_file, new_file, shallow=False)
+        is_moved = not old_file.exists() and use.ledger in indexed_ledgers
+        if use.table == draft.table or is_same_source(member.folder, use.source, table.data) or is_copy or is_moved:
             raise LedgerError(
                 f"the table {use.table!r} ({use.source}) has answered {use.federation}, so these data keep the ledger "
-                f"{use.ledger!r}: {own.dataset!r} would forget what they have spent. Leave out --new-ledger and "
+                f"{use.ledger!r}: {table.dataset!r} would forget what they have spent. Leave out --new-ledger and "
                 "--dataset. For further studies, raise that ledger's budget. Nothing was changed"
             )
 
 
 def _list_uses(member: Member) -> Iterator[_Use]:
     client = member.client.settings
-    chains = read_chains(member.state, member.client.entries)
-    used = {(charge.federation, chain.genesis.dataset) for chain in chains for charge in chain.charges.values()}
-    for dataset in {client.with_table(name).dataset for name in client.list_tables()}:
-        used.update((name, dataset) for name in list_without_dp(member.state, dataset))
-    for name, ledger in sorted(used):
+    releases = set()  # pairs of a federation and its ledger
+    for chain in read_chains(member.state, member.client.entries):
+        for charge in chain.charges.values():
+            releases.add((charge.federation, chain.genesis.dataset))
+    datasets = {client.with_table(name).dataset for name in client.list_tables()}
+    for dataset in datasets:
+        for name in list_without_dp(member.state, dataset):
+            releases.add((name, dataset))
+
+    for name, ledger in sorted(releases):
         bound = None
         if keys.consortium_of(name):
             bound = find_bound_table(member, name)

@@ -61,11 +61,12 @@ class Study:
         result: how it ended and what went wrong, or why it cannot be read.
         charged_rounds: in a client's overview, the rounds for which its ledger was charged.
         budget_warning: in a client's overview, why its budget cannot finish the federation.
-        decision, rejected: in a client's overview, as in `OwnPart`.
+        decision: in a member's overview, its decision on the study.
+        rejected: in a client's overview, the code with which its update was rejected, by round from 0.
         table: the name by which a study asks for an offered table.
         own_table: in a member's overview, its own name of the table that answers; None if it offers none.
         table_warning: in a member's overview, how the table has changed since its approval, and what to do.
-        terms_warning: how many warnings the settings give, unless the study has an answer with its own.
+        terms_warning: the number of warnings about the settings, in words; None once the study has results.
     """
 
     federation: str
@@ -85,10 +86,10 @@ class Study:
 
 @dataclass(frozen=True)
 class StudyDetails:
-    """A federation's entry, with what it was made from. A part is None if it could not be read.
+    """A federation's entry in an overview, with its sources. A source is None if it could not be read.
 
     Attributes:
-        findings: of a finished study.
+        findings: the results of a finished study.
         proposed_at: seconds since 1970, by the store's clock.
         upgrade: the error of a study that needs a later version.
     """
@@ -107,16 +108,16 @@ class StudyDetails:
 
 
 ReadDetails = Callable[[Store, str, str | None], StudyDetails]
-"""`read_details`, or the same with a memory."""
+"""The type of `read_details`, which a caller may replace by a cached version."""
 
 
 @dataclass(frozen=True)
 class OwnPart:
-    """What concerns one client in a federation.
+    """One client's decision and rejected updates in a federation.
 
     Attributes:
-        decision: its own on a study, as `read_own_decision` returns it; None for a stand-alone federation.
-        rejected: by round, from 0, the code with which its update was rejected.
+        decision: its decision on a study (see `read_own_decision`); None for a stand-alone federation.
+        rejected: the code with which its update was rejected, by round from 0.
     """
 
     client: str
@@ -132,10 +133,10 @@ def list_bucket_studies(store: Store) -> list[Study]:
 def read_client_overview(path: Path) -> tuple[list[Study], list[Balance]]:
     """Return a client's federations and studies, and the balance of each of its ledgers."""
     balances = read_own_balances(path)
-    found = list_agreed_federations(path)
+    studies = list_agreed_federations(path)
     if read_client(path).consortium:
-        found += list_member_studies(open_member(path), balances)
-    return [details.study for details in found], balances
+        studies += list_member_studies(open_member(path), balances)
+    return [details.study for details in studies], balances
 
 
 def read_own_balances(path: Path) -> list[Balance]:
@@ -159,7 +160,7 @@ def list_agreed_federations(path: Path) -> list[StudyDetails]:
 
 
 def read_without_dp(path: Path) -> list[str]:
-    """Return what a client's data have served without differential privacy. It needs no budget and no consortium."""
+    """Return the studies that used a client's data without differential privacy, even if it has no budget."""
     client = read_client(path)
     if client.consortium:
         return list_studies_without_dp(open_member(path))
@@ -174,8 +175,9 @@ def read_study(store: Store, name: str) -> Study:
 
 
 def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
-    """Return what `read_study` does, with its sources, and with the rejected updates of `client` if one is given."""
-    settings = proposed_at = None
+    """Return a federation's entry with its sources, and with the rejected updates of `client` if one is given."""
+    settings = None
+    proposed_at = None
     try:
         if consortium_of(name) is None and newest_model(store, name) is None:
             return StudyDetails(Study(name, "not started"))
@@ -183,15 +185,17 @@ def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
         settings = read_settings(store, name)
         status = status_of(store, name, None)
         findings = _read_findings(store, settings, status)
-        rejected = _read_codes(store, name, client) if client else {}
+        rejected = _read_rejection_codes(store, name, client) if client else {}
     except FedbucketError as error:
         upgrade = error if isinstance(error, UpgradeNeeded) else None
-        return StudyDetails(Study(name, "unreadable", result=str(error)), settings, None, None, proposed_at, upgrade)
+        study = Study(name, "unreadable", result=str(error))
+        return StudyDetails(study, settings, proposed_at=proposed_at, upgrade=upgrade)
+
     table = settings.study.table if settings.study else None
     result = _describe_result(status, findings)
-    study = Study(name, _state(status), status.round, status.rounds, result, rejected=rejected, table=table)
+    study = Study(name, _find_state(status), status.round, status.rounds, result, rejected=rejected, table=table)
     if findings is None:
-        study = replace(study, terms_warning=_mark_terms(store, settings))
+        study = replace(study, terms_warning=_count_setting_warnings(store, settings))
     return StudyDetails(study, settings, status, findings, proposed_at)
 
 
@@ -206,16 +210,19 @@ def _read_agreed_federation(
         details = read_details(open_store(agreement.parent, client.identity), name, client.id)
         if ledger is None:
             return details
-        study, settings, (genesis, charges) = details.study, details.settings, ledger
-        paid = [charge.round for charge in charges if charge.federation == name]
+        study = details.study
+        settings = details.settings
+        genesis, charges = ledger
+        paid_rounds = [charge.round for charge in charges if charge.federation == name]
         warning = None
         if study.state == "running" and settings is not None and settings.guarantee is not None:
             refuse_other_unit(genesis, f"the federation {name}", settings.guarantee)
-            first = max([study.round or 0, *(round_ + 1 for round_ in paid)])
-            warning = describe_shortfall(client, settings, genesis, charges, first)
+            first_unpaid = max(paid_rounds, default=-1) + 1
+            next_round = max(study.round or 0, first_unpaid)
+            warning = describe_shortfall(client, settings, genesis, charges, next_round)
     except FedbucketError as error:
         return StudyDetails(Study(name, "unreadable", result=str(error)))
-    return replace(details, study=replace(study, charged_rounds=len(paid), budget_warning=warning))
+    return replace(details, study=replace(study, charged_rounds=len(paid_rounds), budget_warning=warning))
 
 
 def list_member_studies(
@@ -230,33 +237,37 @@ def list_member_studies(
         except (FedbucketError, OSError) as error:
             studies.append(StudyDetails(Study(membership.name, "unreadable", result=str(error))))
             continue
-        found = (read(store, name, member.id) for name in names)
-        own = (details for details in found if _concerns(details, member.id))
-        studies += (replace(details, study=_add_own_part(member, store, details, balances)) for details in own)
+        for name in names:
+            details = read(store, name, member.id)
+            if _concerns(details, member.id):
+                study = _add_own_part(member, store, details, balances)
+                studies.append(replace(details, study=study))
     return studies
 
 
 def read_own_part(path: Path, store: Store, name: str) -> OwnPart:
-    """Return the part of the client.toml at `path` in the federation `name` of `store`."""
+    """Return the decision and the rejected updates in the federation `name` of the client whose settings are `path`."""
     client = read_client(path).id
     decision = None
     if consortium_of(name):
         decision = read_own_decision(open_member(path), name)
-    return OwnPart(client, decision, _read_codes(store, name, client))
+    return OwnPart(client, decision, _read_rejection_codes(store, name, client))
 
 
 def describe_own_part(place: str, store: Store, name: str) -> list[str]:
     """Return `read_own_part` as lines; none unless `place` is a client.toml."""
     if not is_client_file(place):
         return []
-    own = read_own_part(Path(place), store, name)
-    decision = [f"your decision: {own.decision}"] if own.decision else []
-    return decision + describe_rejections(own.rejected)
+    part = read_own_part(Path(place), store, name)
+    decision = [f"your decision: {part.decision}"] if part.decision else []
+    return decision + describe_rejections(part.rejected)
 
 
 def describe_rejections(codes: Mapping[int, str]) -> list[str]:
     """Return one sentence per rejection code. Rounds count from 1, as progress does."""
-    rounds = {code: [round_ + 1 for round_ in codes if codes[round_] == code] for code in codes.values()}
+    rounds: dict[str, list[int]] = {}
+    for round_, code in codes.items():
+        rounds.setdefault(code, []).append(round_ + 1)
     return [f"your update was rejected in round {ranges(numbers)}: {code}" for code, numbers in rounds.items()]
 
 
@@ -273,7 +284,7 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
         state = _read_newer_state(store, name)
         decision = read_own_decision(member, name)
         advice = ""
-        if (state, decision) == ("waiting", "undecided"):
+        if state == "waiting" and decision == "undecided":
             advice = ", or run `fedbucket approve --decline`"
         return Study(name, state, result=f"{details.upgrade}{advice}", decision=decision)
     if details.settings is None:
@@ -281,14 +292,16 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
     try:
         approval = find_approval(member, name)
         is_open = approval is not None and study.state in {"waiting", "running"}
-        is_partial = approval is not None and approval.rounds and is_open
+        budget_warning = None
+        if is_open and approval is not None and approval.rounds:
+            budget_warning = f"only {approval.rounds} rounds are reserved"
         table = review_table(member, details.settings, with_query=is_open)
         answering = table.approved or table.current
         return replace(
             study,
             decision=read_own_decision(member, name),
             charged_rounds=sum(balance.charged_rounds.get(name, 0) for balance in balances),
-            budget_warning=f"only {approval.rounds} rounds are reserved" if approval and is_partial else None,
+            budget_warning=budget_warning,
             own_table=answering.name if answering else None,
             table_warning=describe_changes(table, name) if is_open else None,
         )
@@ -308,11 +321,11 @@ def _read_newer_state(store: Store, name: str) -> State:
     return "running"
 
 
-def _read_codes(store: Store, name: str, client: str) -> dict[int, str]:
+def _read_rejection_codes(store: Store, name: str, client: str) -> dict[int, str]:
     return {round_: str(code) for round_, code in read_rejections(store, name, client).items()}
 
 
-def _mark_terms(store: Store, settings: FederationSettings) -> str | None:
+def _count_setting_warnings(store: Store, settings: FederationSettings) -> str | None:
     if settings.study is None:
         return None
     try:
@@ -333,19 +346,29 @@ def _read_findings(store: Store, settings: FederationSettings, status: Status) -
 
 def _describe_result(status: Status, findings: StudyResult | None) -> str | None:
     """Return how a study ended, its answer with the number of warnings that qualify it, and who took no part."""
-    parts = ["; ".join(list_exceptions(status.decisions, status.missing))]
-    if findings is not None and findings.answer is not None:
-        marks = "; ".join(mark_notices(findings.notices))
-        parts.insert(0, one_line(str(findings.answer)).removesuffix(".") + (f" ({marks})" if marks else ""))
-    elif findings is not None:
-        parts.insert(0, sentence("; ".join(mark_notices(findings.notices))))
     outcome = status.outcome
+    sentences = []
     if outcome:
-        parts = [ending(outcome.rounds, outcome.reason), *parts, outcome.warning or ""]
-    return ". ".join(filter(None, parts)) or None
+        sentences.append(ending(outcome.rounds, outcome.reason))
+    if findings is not None:
+        sentences.append(_describe_answer(findings))
+    sentences.append("; ".join(list_exceptions(status.decisions, status.missing)))
+    if outcome and outcome.warning:
+        sentences.append(outcome.warning)
+    return ". ".join(text for text in sentences if text) or None
 
 
-def _state(status: Status) -> State:
+def _describe_answer(findings: StudyResult) -> str:
+    marks = "; ".join(mark_notices(findings.notices))
+    if findings.answer is None:
+        return sentence(marks)
+    answer = one_line(str(findings.answer)).removesuffix(".")
+    if not marks:
+        return answer
+    return f"{answer} ({marks})"
+
+
+def _find_state(status: Status) -> State:
     if status.outcome is None:
         if status.stopping:
             return "stopping"
@@ -356,5 +379,6 @@ def _state(status: Status) -> State:
         return "unapproved"
     if status.finished == "stopped":
         return "stopped"
-    has_model = replace(status.outcome, never_averaged={}).exit_status == AS_INTENDED and status.outcome.learned
+    outcome = replace(status.outcome, never_averaged={})  # a client that was never averaged is no failure of the study
+    has_model = outcome.exit_status == AS_INTENDED and status.outcome.learned
     return "finished" if has_model else "failed"

@@ -17,7 +17,7 @@ _Cost = tuple[Guarantee, float]  # a study's guarantee, and the share of it that
 
 @dataclass(frozen=True)
 class Total:
-    """A lower bound of what a member that has answered every round of some studies has spent, for one unit.
+    """A lower bound on the ε, for one unit, that a member has spent if it answered every round of some studies.
 
     Attributes:
         terms: the guarantee whose unit and δ apply.
@@ -28,7 +28,8 @@ class Total:
     studies: int
 
     def __str__(self) -> str:
-        return format_epsilon(f"{math.floor(10 * self.epsilon + 1e-6) / 10:.1f}", self.terms)
+        tenths = math.floor(10 * self.epsilon + 1e-6)  # round a lower bound down, but not 1.9999999 to 1.9
+        return format_epsilon(f"{tenths / 10:.1f}", self.terms)
 
 
 @dataclass(frozen=True)
@@ -54,8 +55,10 @@ def sum_spending(studies: Iterable[StudyDetails], proposed: FederationSettings |
     """
     costs: defaultdict[str | None, list[_Cost]] = defaultdict(list)
     without_dp: defaultdict[str | None, list[str]] = defaultdict(list)
-    started = [(each.settings, _count_spent_rounds(each)) for each in studies if _has_started(each)]
-    for settings, rounds in [*started, (proposed, proposed.total_rounds if proposed else 0)]:
+    started = [(details.settings, _count_spent_rounds(details)) for details in studies if _has_started(details)]
+    if proposed:
+        started.append((proposed, proposed.total_rounds))
+    for settings, rounds in started:
         if settings is None or settings.study is None:
             continue
         if settings.guarantee is None:
@@ -63,38 +66,43 @@ def sum_spending(studies: Iterable[StudyDetails], proposed: FederationSettings |
         elif rounds:
             costs[settings.study.table].append((settings.guarantee, spent_share(settings, range(rounds))))
     tables = sorted(costs.keys() | without_dp.keys(), key=lambda table: table or "")
-    return [TableSpending(table, _add_by_unit(costs[table]), tuple(without_dp[table])) for table in tables]
+    return [TableSpending(table, _compose_by_unit(costs[table]), tuple(without_dp[table])) for table in tables]
 
 
 def _has_started(details: StudyDetails) -> bool:
     status = details.status
-    return status is not None and not status.waiting and (_count_spent_rounds(details) > 0 or not status.finished)
+    if status is None or status.waiting:
+        return False
+    return not status.finished or _count_spent_rounds(details) > 0
 
 
 def _count_spent_rounds(details: StudyDetails) -> int:
     assert details.status is not None, "only a readable study is counted"
-    return max(0, details.status.round - (details.status.finished in DISCARDING))
+    if details.status.finished in DISCARDING:  # its last round was closed without updates
+        return max(0, details.status.round - 1)
+    return details.status.round
 
 
-def _add_by_unit(costs: Sequence[_Cost]) -> tuple[Total, ...]:
+def _compose_by_unit(costs: Sequence[_Cost]) -> tuple[Total, ...]:
     by_unit: defaultdict[tuple[str, str], list[_Cost]] = defaultdict(list)
     for guarantee, share in costs:
         by_unit[guarantee.unit, guarantee.adjacency].append((guarantee, share))
-    return tuple(map(_add, by_unit.values()))
+    return tuple(map(_compose, by_unit.values()))
 
 
-def _add(costs: Sequence[_Cost]) -> Total:
+def _compose(costs: Sequence[_Cost]) -> Total:
     """Gaussian studies compose by μ². Of studies with DP-SGD, which have no μ, only the largest complete one counts."""
     terms = max((guarantee for guarantee, _ in costs), key=lambda guarantee: guarantee.delta)
-    squares = 0.0
-    others = [0.0]
+    mu_squared = 0.0
+    other_epsilons = [0.0]
     for guarantee, share in costs:
-        if guarantee.epsilon_after(1.0) is not None:
-            squares += share * gaussian_mu(guarantee.epsilon, guarantee.delta) ** 2
+        is_gaussian = guarantee.epsilon_after(1.0) is not None
+        if is_gaussian:
+            mu_squared += share * gaussian_mu(guarantee.epsilon, guarantee.delta) ** 2
         elif share == 1 and guarantee.delta == terms.delta:
-            others.append(guarantee.epsilon)
-    if squares:
-        composed = gaussian_epsilon(math.sqrt(squares), terms.delta)
+            other_epsilons.append(guarantee.epsilon)
+    if mu_squared:
+        composed = gaussian_epsilon(math.sqrt(mu_squared), terms.delta)
     else:
         composed = 0.0
-    return Total(max(composed, *others), terms, len(costs))
+    return Total(max(composed, *other_epsilons), terms, len(costs))

@@ -1,10 +1,11 @@
 """A federation's status in words."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from fedbucket.aggregator import inspection
 from fedbucket.aggregator.public_view import LIMITED
 from fedbucket.aggregator.study_view import COPIED
+from fedbucket.protocol.consortium.heartbeats import DAY
 from fedbucket.protocol.endings import ending
 from fedbucket.reports.content.decisions import describe_standing, list_exceptions
 from fedbucket.studies.members.liveness_text import format_presences, list_liveness_warnings
@@ -12,7 +13,7 @@ from fedbucket.wording import duration, some
 
 _STOPPING = "A stop was requested: clients start no new release, and the final model follows."
 _AWAITED = {"decision": "decision", "heartbeat": "next sign of life", "update": "update", "shares": "unmasking shares"}
-OVERDUE = 120  # seconds: twice the longest pause of `parent run`
+OVERDUE = 120  # seconds after which the parent's next step is overdue: twice the longest pause of `parent run`
 
 
 def describe_blockers(found: inspection.Status) -> Iterator[str]:
@@ -41,72 +42,90 @@ def describe_blockers(found: inspection.Status) -> Iterator[str]:
 
 def list_notes(found: inspection.Status, with_blockers: bool = True) -> list[str]:
     """Return whom the federation waits for, whether it is being stopped, and what the reader cannot see."""
-    notes = [*describe_blockers(found)] if with_blockers else []
+    notes: list[str] = []
+    if with_blockers:
+        notes += describe_blockers(found)
     if found.liveness is not None:
         notes += [notice.line for notice in list_liveness_warnings(found.liveness, found.waiting)]
-    return notes + [_STOPPING] * found.stopping + [COPIED if found.copied else LIMITED] * found.limited
+    if found.stopping:
+        notes.append(_STOPPING)
+    if found.limited:
+        notes.append(COPIED if found.copied else LIMITED)
+    return notes
 
 
 def status_table(found: inspection.Status, by_state: bool = False) -> str:
-    """Return the open round as lines, one a client or one a state, or how it all ended."""
-    void = ""
-    if found.last_void:
-        void = f"round {found.round}/{found.rounds} was void: {found.last_void}\n"
-    notes = list_notes(found, with_blockers=not by_state)
-    if found.liveness is not None and not by_state:
-        notes = [*format_presences(found.liveness), *notes]
+    """Format a federation's status: its approvals, its open round, or its ending.
+
+    Args:
+        found: the status.
+        by_state: whether to give one line per state of the answers, instead of one per client.
+    """
+    lines: list[str] = []
     if found.waiting:
-        return "\n".join([*_approvals(found, by_state), *notes])
-    exceptions = list_exceptions(found.decisions, found.missing)
-    return "\n".join([void + _rounds(found, _states if by_state else _clients), *exceptions, *notes])
-
-
-def _approvals(found: inspection.Status, by_state: bool) -> Iterable[str]:
-    approved = sum(standing.state == "approved" for standing in found.decisions)
-    if found.limited:
-        tally = f"needs {found.quorum}"
+        lines += _format_approvals(found, by_state)
     else:
-        tally = f"{approved} approved, needs {found.quorum}"
-    waited = f"for {format_wait(found.age)}, at most {format_wait(found.deadline)}"
-    yield f"{found.federation}: waiting for approvals {waited}; {tally}"
+        if found.last_void:
+            lines.append(f"round {found.round}/{found.rounds} was void: {found.last_void}")
+        lines += _format_round(found, by_state)
+        lines += list_exceptions(found.decisions, found.missing)
+    if found.liveness is not None and not by_state:
+        lines += format_presences(found.liveness)
+    lines += list_notes(found, with_blockers=not by_state)
+    return "\n".join(lines)
+
+
+def _format_approvals(status: inspection.Status, by_state: bool) -> Iterable[str]:
+    approved = sum(standing.state == "approved" for standing in status.decisions)
+    if status.limited:
+        tally = f"needs {status.quorum}"
+    else:
+        tally = f"{approved} approved, needs {status.quorum}"
+    waited = f"for {format_wait(status.age)}, at most {format_wait(status.deadline)}"
+    yield f"{status.federation}: waiting for approvals {waited}; {tally}"
     if by_state:
-        yield from (f"  {line}" for line in list_exceptions(found.decisions))
+        yield from (f"  {line}" for line in list_exceptions(status.decisions))
         return
-    width = max((len(standing.client) for standing in found.decisions), default=0)
-    yield from (f"  {standing.client:<{width}}  {describe_standing(standing)}" for standing in found.decisions)
+    width = max((len(standing.client) for standing in status.decisions), default=0)
+    yield from (f"  {standing.client:<{width}}  {describe_standing(standing)}" for standing in status.decisions)
 
 
 def format_wait(seconds: float) -> str:
-    """Return a duration, in days from two on."""
-    if seconds >= 2 * 86400:
-        return f"{seconds / 86400:.0f} days"
+    """Format a duration, in days if it is at least two days."""
+    if seconds >= 2 * DAY:
+        return f"{seconds / DAY:.0f} days"
     return duration(seconds)
 
 
-def _rounds(found: inspection.Status, table: Callable[[Sequence[inspection.AnswerStatus]], Iterable[str]]) -> str:
-    if found.outcome:
-        told = f"{found.federation}: {ending(found.outcome.rounds, found.outcome.reason)}"
-        if found.outcome.warning:
-            return f"{found.outcome.warning}\n{told}"
-        return told
-    if found.copied:
-        return "\n".join(
-            [f"{found.federation}: round {found.round + 1}/{found.rounds} or later", *table(found.answers)]
-        )
-    head = (
-        f"{found.federation}: round {found.round + 1}/{found.rounds}, open for {duration(found.age)}, "
-        f"deadline {duration(found.deadline)}, quorum {found.quorum}"
-    ) + ("" if found.limited else f" of {len(found.answers)}")
-    return "\n".join([head, *table(found.answers)])
+def _format_round(status: inspection.Status, by_state: bool) -> Iterator[str]:
+    outcome = status.outcome
+    if outcome:
+        if outcome.warning:
+            yield outcome.warning
+        yield f"{status.federation}: {ending(outcome.rounds, outcome.reason)}"
+        return
+
+    heading = f"{status.federation}: round {status.round + 1}/{status.rounds}"
+    if status.copied:
+        heading += " or later"
+    else:
+        heading += f", open for {duration(status.age)}, deadline {duration(status.deadline)}, quorum {status.quorum}"
+        if not status.limited:
+            heading += f" of {len(status.answers)}"
+    yield heading
+    if by_state:
+        yield from _format_by_state(status.answers)
+    else:
+        yield from _format_by_client(status.answers)
 
 
-def _clients(answers: Sequence[inspection.AnswerStatus]) -> Iterable[str]:
+def _format_by_client(answers: Sequence[inspection.AnswerStatus]) -> Iterable[str]:
     width = max((len(answer.client) for answer in answers), default=0)
-    return (f"  {answer.client:<{width}}  {_told(answer)}" for answer in answers)
+    return (f"  {answer.client:<{width}}  {_describe_answer(answer)}" for answer in answers)
 
 
-def _states(answers: Sequence[inspection.AnswerStatus]) -> Iterable[str]:
-    """Say how many clients are in each state, and who; what may need a person comes first."""
+def _format_by_state(answers: Sequence[inspection.AnswerStatus]) -> Iterable[str]:
+    """Yield the number and the names of the clients in each state, starting with the states that need attention."""
     for state in ("rejected", "withdrawn", "late", "waiting", "uploaded", "accepted"):
         clients = [answer.client for answer in answers if answer.state == state]
         if clients:
@@ -118,7 +137,7 @@ def name_state(state: str) -> str:
     return "skipped" if state == "withdrawn" else state
 
 
-def _told(answer: inspection.AnswerStatus) -> str:
+def _describe_answer(answer: inspection.AnswerStatus) -> str:
     state = name_state(answer.state)
     if answer.since is None:
         if answer.detail:
@@ -128,4 +147,7 @@ def _told(answer: inspection.AnswerStatus) -> str:
         since = f"for {duration(answer.since)}"
     else:
         since = f"{duration(answer.since)} ago"
-    return f"{state:<9}  {since}{f'  {answer.detail}' if answer.detail else ''}"
+    text = f"{state:<9}  {since}"
+    if answer.detail:
+        text += f"  {answer.detail}"
+    return text

@@ -16,10 +16,13 @@ def ask_to_stop(name: str) -> str:
 
 
 def stop_federation(store: Store, name: str, url: str) -> str | None:
-    """Request the stop and commit the final model; return why not, if the caller may only request it.
+    """Request a stop, and commit the final model.
 
     Args:
-        url: that of `store`.
+        url: the URL of `store`.
+
+    Returns:
+        None, or the error if the caller has permission to request the stop but not to commit the model.
     """
     request_stop(store, read_settings(store, name))
     try:

@@ -5,7 +5,7 @@ import tomllib
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from fedbucket.protocol.settings import FederationSettings, by_path
+from fedbucket.protocol.settings import FederationSettings, Table, by_path
 from fedbucket.protocol.settings.tables.models import REPORTS
 
 _NAMES = {
@@ -30,6 +30,7 @@ _NAMES = {
     "table.survival.grid": "The time grid",
 }
 _SHOWN_ELSEWHERE = {"name", "study.members_sha256", "study.purpose"}
+_MODEL_PARTS = {"pairs": "pairwise interactions", "site_effects": "an effect per site"}
 
 
 class Change(NamedTuple):
@@ -45,25 +46,30 @@ class Change(NamedTuple):
 
 
 def parse_value(written: str) -> Any:
-    """Return a setting's new value, which is TOML, or else text that needs no quotes, or a number like .1."""
+    """Parse the value in `--set NAME=VALUE`: TOML, a number like .1, or else a string without quotes."""
     try:
         return tomllib.loads(f"value = {written}")["value"]
     except tomllib.TOMLDecodeError:
-        if written[:1] == "." and written[1:].isdecimal():
+        if written.startswith(".") and written[1:].isdecimal():
             return float(f"0{written}")
         return written
 
 
 def find_changes(earlier: FederationSettings, later: FederationSettings) -> dict[str, tuple[Any, Any]]:
-    """Return the old and the new value of each setting that differs, by its path."""
-    old, new = (by_path(settings.model_dump(mode="json")) for settings in (earlier, later))
-    paths = sorted((old.keys() | new.keys()) - _SHOWN_ELSEWHERE, key=lambda path: (path.startswith("client."), path))
-    repeats_id = {path for path in paths if path.startswith("client.") and path.endswith(".id")}
-    return {
-        path: (old.get(path), new.get(path))
-        for path in paths
-        if old.get(path) != new.get(path) and path not in repeats_id
-    }
+    """Return the old and the new value of each setting that differs, by its path. The roster's settings come last."""
+    old = by_path(earlier.model_dump(mode="json"))
+    new = by_path(later.model_dump(mode="json"))
+    general_changes = {}
+    roster_changes = {}
+    for path in sorted(old.keys() | new.keys()):
+        if path in _SHOWN_ELSEWHERE or old.get(path) == new.get(path):
+            continue
+        values = (old.get(path), new.get(path))
+        if not path.startswith("client."):
+            general_changes[path] = values
+        elif not path.endswith(".id"):  # the path already contains the id
+            roster_changes[path] = values
+    return general_changes | roster_changes
 
 
 def describe_changes(
@@ -72,57 +78,101 @@ def describe_changes(
     """Return every difference.
 
     Args:
-        longest: characters after which a value is cut in a sentence.
+        longest: the number of characters after which a value is cut in a sentence.
     """
-    whole = dict(_describe_parts(earlier, later))
-    changes = [Change(sentence) for sentence in whole.values()]
+    # A part that was added, removed or replaced as a whole gets one sentence, and its settings get none.
+    parts = dict(_describe_parties_and_protection(earlier, later))
+    parts.update(_describe_analysis(earlier.table, later.table))
+    parts.update(_describe_columns(earlier.table, later.table))
+    changes = [Change(sentence) for sentence in parts.values()]
+
+    part_prefixes = tuple(f"{part}." for part in parts)
     for path, (old, new) in find_changes(earlier, later).items():
-        if path not in whole and not path.startswith(tuple(f"{part}." for part in whole)):
-            setting = f"{path}: {_as_json(old)} → {_as_json(new)}"
-            changes.append(Change(f"{_name(path)} {_describe_step(old, new, longest)}", setting))
+        if path in parts or path.startswith(part_prefixes):
+            continue
+        sentence = f"{_name_setting(path)} {_describe_step(old, new, longest)}"
+        changes.append(Change(sentence, setting=f"{path}: {_as_json(old)} → {_as_json(new)}"))
     return changes
 
 
-def _describe_parts(earlier: FederationSettings, later: FederationSettings) -> Iterator[tuple[str, str]]:
-    """Yield the path and a sentence for each part that was added, removed or replaced as a whole."""
+def _describe_parties_and_protection(
+    earlier: FederationSettings, later: FederationSettings
+) -> Iterator[tuple[str, str]]:
+    """Yield a path and a sentence for a new purpose, a changed roster, and protection that is turned on or off."""
     if earlier.study and later.study and earlier.study.purpose != later.study.purpose:
         yield "study.purpose", "The purpose is new"
-    for client in sorted({*earlier.roster} ^ {*later.roster}):
-        yield f"client.{client}", f"{client} is {'added' if client in later.roster else 'left out'}"
-    if (earlier.secure_aggregation is None) != (later.secure_aggregation is None):
-        yield "secure_aggregation", f"Secure aggregation is now {'on' if later.secure_aggregation else 'off'}"
-    if (earlier.guarantee is None) != (later.guarantee is None):
-        yield "privacy", f"Differential privacy is now {'on' if later.guarantee else 'off'}"
-    validations = [each.table and each.table.validation for each in (earlier, later)]
-    if (validations[0] is None) != (validations[1] is None):
-        yield "table.validation", f"It {'now' if validations[1] else 'no longer'} validates given predictions"
-    if later.table and later.table.model in REPORTS and earlier.table and earlier.table.model not in REPORTS:
+    for client in sorted(set(earlier.roster).symmetric_difference(later.roster)):
+        change = "added" if client in later.roster else "left out"
+        yield f"client.{client}", f"{client} is {change}"
+    if later.secure_aggregation and not earlier.secure_aggregation:
+        yield "secure_aggregation", "Secure aggregation is now on"
+    if earlier.secure_aggregation and not later.secure_aggregation:
+        yield "secure_aggregation", "Secure aggregation is now off"
+    if later.guarantee and not earlier.guarantee:
+        yield "privacy", "Differential privacy is now on"
+    if earlier.guarantee and not later.guarantee:
+        yield "privacy", "Differential privacy is now off"
+
+
+def _describe_analysis(earlier: Table | None, later: Table | None) -> Iterator[tuple[str, str]]:
+    """Yield a path and a sentence for each part of the analysis that is turned on or off."""
+    switch = _describe_switch(earlier, later, "validation")
+    if switch:
+        yield "table.validation", f"It {switch} validates given predictions"
+    if earlier and later and earlier.model not in REPORTS and later.model in REPORTS:
         yield "rounds", "Nothing is fitted"
-    if later.table and later.table.per_site and not (earlier.table and earlier.table.per_site):
+    if _describe_switch(earlier, later, "per_site") == "now":
         yield "table.per_site", "Each site's own figures are now published"
-    for setting, part in (("pairs", "pairwise interactions"), ("site_effects", "an effect per site")):
-        had, has = (bool(getattr(each.table, setting, False)) for each in (earlier, later))
-        if had != has:
-            yield f"table.{setting}", f"It {'now' if has else 'no longer'} asks for {part}"
-    before, after = (each.table.columns if each.table else {} for each in (earlier, later))
-    for name in sorted(before.keys() ^ after.keys()):
-        yield f"table.columns.{name}", f"The column {name!r} is {'now' if name in after else 'no longer'} read"
-    old, new = (each.table.include if each.table else {} for each in (earlier, later))
-    for name in sorted(old.keys() | new.keys()):
-        if name not in new:
-            yield f"table.include.{name}", f"Rows no longer need {old[name].describe(name)}"
-        elif old.get(name) != new[name]:
-            yield f"table.include.{name}", f"Rows now need {new[name].describe(name)}"
+    for setting, part in _MODEL_PARTS.items():
+        switch = _describe_switch(earlier, later, setting)
+        if switch:
+            yield f"table.{setting}", f"It {switch} asks for {part}"
 
 
-def _name(path: str) -> str:
-    owner, _, last = path.rpartition(".")
-    words = last.replace("_", " ")
+def _describe_switch(earlier: Table | None, later: Table | None, setting: str) -> str | None:
+    """Return "now" if a table's setting was turned on, "no longer" if it was turned off, and otherwise None."""
+    was_on = getattr(earlier, setting, None)
+    is_on = getattr(later, setting, None)
+    if is_on and not was_on:
+        return "now"
+    if was_on and not is_on:
+        return "no longer"
+    return None
+
+
+def _describe_columns(earlier: Table | None, later: Table | None) -> Iterator[tuple[str, str]]:
+    """Yield a path and a sentence for each added or removed column, and for each changed inclusion criterion."""
+    old_columns = earlier.columns if earlier else {}
+    new_columns = later.columns if later else {}
+    for name in sorted(set(old_columns).symmetric_difference(new_columns)):
+        switch = "now" if name in new_columns else "no longer"
+        yield f"table.columns.{name}", f"The column {name!r} is {switch} read"
+
+    old_criteria = earlier.include if earlier else {}
+    new_criteria = later.include if later else {}
+    for name in sorted(old_criteria.keys() | new_criteria.keys()):
+        if name not in new_criteria:
+            yield f"table.include.{name}", f"Rows no longer need {old_criteria[name].describe(name)}"
+        elif old_criteria.get(name) != new_criteria[name]:
+            yield f"table.include.{name}", f"Rows now need {new_criteria[name].describe(name)}"
+
+
+def _name_setting(path: str) -> str:
+    """Return a setting as the subject of a sentence."""
+    if path in _NAMES:
+        return _NAMES[path]
+    section, _, setting = path.rpartition(".")
+    words = setting.replace("_", " ")
     if path.startswith("client."):
-        return f"The {'declared number of ' * last.endswith('examples')}{words} of {owner.removeprefix('client.')}"
+        client = section.removeprefix("client.")
+        if setting.endswith("examples"):
+            return f"The declared number of {words} of {client}"
+        return f"The {words} of {client}"
     if path.startswith("table.columns."):
-        return f"For the column {owner.removeprefix('table.columns.')!r}, the setting “{words}”"
-    return _NAMES.get(path, f"The {owner.rpartition('.')[2].replace('_', ' ')} setting “{words}”")
+        column = section.removeprefix("table.columns.")
+        return f"For the column {column!r}, the setting “{words}”"
+    section_words = section.split(".")[-1].replace("_", " ")
+    return f"The {section_words} setting “{words}”"
 
 
 def _describe_step(old: Any, new: Any, longest: int | None) -> str:
@@ -132,12 +182,13 @@ def _describe_step(old: Any, new: Any, longest: int | None) -> str:
             return f"{text[:longest]}…"
         return text
 
-    if old is None or new is None:
-        if old is None:
-            return f"is now {show(new)}"
+    if old is None:
+        return f"is now {show(new)}"
+    if new is None:
         return "is no longer set"
-    are_numbers = type(old) in (int, float) and type(new) in (int, float)
-    verb = ("rises" if new > old else "falls") if are_numbers else "changes"
+    verb = "changes"
+    if type(old) in (int, float) and type(new) in (int, float):  # `isinstance` would accept Booleans
+        verb = "rises" if new > old else "falls"
     return f"{verb} from {show(old)} to {show(new)}"
 
 

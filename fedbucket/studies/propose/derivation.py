@@ -32,12 +32,12 @@ class Derivation:
 
     @property
     def changes(self) -> list[Change]:
-        """What differs."""
+        """The differences from the earlier study."""
         return describe_changes(self.earlier, self.plan.settings)
 
     @property
     def weakening(self) -> Notice | None:
-        """How its protection is weaker; None if it is not."""
+        """A warning of weaker protection than the earlier study's; None if it is not weaker."""
         settings = self.plan.settings
         weakenings = list_weakenings(self.earlier, settings)
         if not weakenings:
@@ -51,9 +51,8 @@ class Derivation:
         """Raise FedbucketError if the protection is weaker, unless that is allowed."""
         if self.weakening is not None and not allow_weaker:
             lines = [str(self.weakening), *_explain_shared_noise(self.earlier, self.plan.settings)]
-            raise FedbucketError(
-                "\n".join([*lines, "Nothing was published. To propose it anyway, add --allow-weaker."])
-            )
+            lines.append("Nothing was published. To propose it anyway, add --allow-weaker.")
+            raise FedbucketError("\n".join(lines))
 
 
 def read_study(store: Store, members: Members, study: str) -> FederationSettings:
@@ -62,8 +61,10 @@ def read_study(store: Store, members: Members, study: str) -> FederationSettings
         name = study
     else:
         name = keys.study_name(members.consortium, study)
-    if name not in (studies := list_studies(store, members.consortium)):
-        raise SettingsError("STUDY", [f"{name} is not a study in {store.url}; it has {', '.join(studies) or 'none'}"])
+    studies = list_studies(store, members.consortium)
+    if name not in studies:
+        known_studies = ", ".join(studies) or "none"
+        raise SettingsError("STUDY", [f"{name} is not a study in {store.url}; it has {known_studies}"])
     return read_settings(store, name)
 
 
@@ -73,7 +74,8 @@ def read_final_model(store: Store, members: Members, study: str) -> FittedModel:
     finished = find(store, str(keys.Finished(earlier.name)), Finished)
     if finished is None:
         raise RunStopped(f"{earlier.name} has not finished, so it has no final model: see `fedbucket status`")
-    return FittedModel(store.read(str(keys.Model(earlier.name, finished.round)), limit=ANY_SIZE), earlier.roster)
+    content = store.read(str(keys.Model(earlier.name, finished.round)), limit=ANY_SIZE)
+    return FittedModel(content, earlier.roster)
 
 
 def derive_study(store: Store, members: Members, study: str, request: StudyRequest) -> Derivation:
@@ -87,11 +89,13 @@ def derive_study(store: Store, members: Members, study: str, request: StudyReque
 
 
 def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
-    """Yield why more clients raise the ε that remains without masks, and how to keep it."""
+    """Yield why more clients raise the ε that holds if secure aggregation fails, and how to keep the earlier one."""
     before = epsilon_if_masks_fail(earlier)
     after = epsilon_if_masks_fail(derived)
     guarantee = derived.guarantee
-    if guarantee is None or before is None or after is None or after <= before or noises(derived) <= noises(earlier):
+    if guarantee is None or before is None or after is None:
+        return
+    if after <= before or noises(derived) <= noises(earlier):
         return
     yield (
         f"The noise is now shared by {noises(derived)} clients instead of {noises(earlier)}, so each adds less. The "
@@ -102,9 +106,10 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
         yield "To keep the earlier fallback, lower privacy.epsilon or raise privacy.sampling_probability with --set."
     else:
         mu = gaussian_mu(before, guarantee.delta) / math.sqrt(noises(derived))
-        kept = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100
-        if kept:
-            yield f"To keep the earlier fallback, at the cost of more noise, add --set privacy.epsilon={kept:g}."
+        epsilon = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100
+        if epsilon:
+            yield f"To keep the earlier fallback, at the cost of more noise, add --set privacy.epsilon={epsilon:g}."
     added = [client for client in derived.roster if client not in earlier.roster]
     if added:
-        yield f"To keep the earlier roster, add {' '.join(f'--without {client}' for client in added)}."
+        flags = " ".join(f"--without {client}" for client in added)
+        yield f"To keep the earlier roster, add {flags}."

@@ -22,7 +22,8 @@ def _describe_facts(settings: FederationSettings) -> Iterator[str]:
         yield f"{role} {name!r}: {_describe_column(column)}{_quote_labels(column)}"
     encoder = table.encoder
     if encoder is not None:
-        size = f"{encoder.size} {'pixels' if encoder.reads == 'image' else 'tokens'}"
+        unit = "pixels" if encoder.reads == "image" else "tokens"
+        size = f"{encoder.size} {unit}"
         yield f"column {encoder.column!r}: {encoder.reads}s, read at {size} by the encoder {encoder.name!r}"
     if table.person is not None:
         yield f"the name of the person column, {table.person!r}, but none of its values"
@@ -32,18 +33,21 @@ def _describe_facts(settings: FederationSettings) -> Iterator[str]:
         yield f"inclusion criteria: {describe_criteria(table.include)}"
     if table.ignore:
         yield f"the names of the ignored columns: {', '.join(map(repr, table.ignore))}"
-    counted = "persons" if settings.protects_persons else "rows"
-    yield f"declared {counted}: {', '.join(f'{entry.id} {entry.examples}' for entry in settings.client)}"
+    units = "persons" if settings.protects_persons else "rows"
+    sizes = ", ".join(f"{entry.id} {entry.examples}" for entry in settings.client)
+    yield f"declared {units}: {sizes}"
 
 
 def _describe_column(column: Numeric | Category | Date) -> str:
     if isinstance(column, Category):
         return f"categories {', '.join(map(repr, column.levels))}"
-    extent = ""
+    text: str = column.kind
     if column.range:
-        extent = f" from {column.range[0]} to {column.range[1]}"
-    missing = ", with missing values" if column.missing is not None else ""
-    return f"{column.kind}{extent}{missing}"
+        low, high = column.range
+        text += f" from {low} to {high}"
+    if column.missing is not None:
+        text += ", with missing values"
+    return text
 
 
 def _quote_labels(column: Numeric | Category | Date) -> str:

@@ -1,4 +1,4 @@
-"""What a new study leaves out, so that parties with an older version can take part."""
+"""Leave optional features out of a new study, so that parties with an older version can take part."""
 
 import json
 from collections.abc import Callable, Collection, Sequence
@@ -21,9 +21,9 @@ class OptionalFeature(NamedTuple):
     """A default of new studies without which a study still answers its question.
 
     Attributes:
-        name: as the object of "leaves out".
+        name: its description, which completes the sentence "The study leaves out …".
         paths: its settings. If the coordinator sets one of them, the feature stays.
-        strip: takes it out of the content of any settings, in place. None deletes the `paths`.
+        strip: a function that removes the feature from the settings' JSON content, in place. None deletes `paths`.
     """
 
     name: str
@@ -32,18 +32,22 @@ class OptionalFeature(NamedTuple):
 
 
 def _fail_on_aliased_terms(content: dict[str, Any]) -> None:
+    """Choose the earlier method, which fails on a term that is collinear with the sites instead of withholding it."""
     table = content.get("table") or {}
     section = table.get("glm") or table.get("survival") or {}
     if section.get("version") == WITHHOLDING_VERSION:
-        section["version"] = choose_version(section.get("family"), content["privacy"]["mechanism"] != "none")
+        is_private = content["privacy"]["mechanism"] != "none"
+        section["version"] = choose_version(section.get("family"), is_private)
 
 
 def _use_last_output_as_event(content: dict[str, Any]) -> None:
+    """Remove `event_first`, and reverse the target's levels so that the predictions keep their order."""
     table = content.get("table") or {}
     if table.get("model") not in SUM_MODELS or table.get("validation"):
         return  # initial weights and a validated model depend on the order of the levels
     if table.pop("event_first", False):
-        table["columns"][table["target"]].get("levels", []).reverse()
+        target = table["columns"][table["target"]]
+        target.get("levels", []).reverse()
 
 
 OPTIONAL: Sequence[OptionalFeature] = (
@@ -63,9 +67,9 @@ OPTIONAL: Sequence[OptionalFeature] = (
 def suit_older_parties(
     settings: FederationSettings, liveness: Liveness, chosen: Collection[str]
 ) -> tuple[FederationSettings, list[Notice]]:
-    """Return the settings without the fewest optional features that the oldest party cannot run, and a notice of that.
+    """Remove as few optional features as let the oldest party run the study; return the settings and a notice.
 
-    They stay as they are if that party could not run the rest either. A party whose version is unknown changes nothing.
+    The settings stay as they are if no removal is enough. A party whose version is unknown changes nothing.
 
     Args:
         chosen: the paths of the settings that the coordinator has set.
@@ -75,7 +79,7 @@ def suit_older_parties(
     if not outdated:
         return settings, []
     oldest = min(outdated.values(), key=parse_version)
-    optional = [feature for feature in OPTIONAL if not set(feature.paths) & set(chosen)]
+    optional = [feature for feature in OPTIONAL if set(feature.paths).isdisjoint(chosen)]
     for size in range(1, len(optional) + 1):
         for features in combinations(optional, size):
             with suppress(SettingsError):  # another setting needs one of them
@@ -105,8 +109,9 @@ def _delete(content: dict[str, Any], path: str) -> None:
 
 def _describe(features: Sequence[OptionalFeature], outdated: dict[str, str], needed: str) -> Notice:
     parties = series([f"{name} ({version})" for name, version in outdated.items()])
+    names = series([feature.name for feature in features])
     return Notice(
         "old-party",
-        f"The study leaves out {series([feature.name for feature in features])}, which {parties} cannot run.",
+        f"The study leaves out {names}, which {parties} cannot run.",
         remedy=f"For the whole study, propose it once every party has fedbucket {needed}.",
     )

@@ -1,4 +1,4 @@
-"""The one way to prepare a study, for `new`, `start` and the console. Nothing is written or published here."""
+"""Prepare a study for `new`, `start` and the console. Nothing is written or published here."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -36,7 +36,8 @@ from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
 from fedbucket.tables.schema.proposal import Proposal
 from fedbucket.wording import some
 
-_TINY_SITE = 20  # rows
+_TINY_SITE = 20  # a site with fewer rows gets a warning
+_CONFIRMED_CODES = {"old-party", "silent-party", "task-requirements"}  # a party may be unable to run the study
 
 
 @dataclass(frozen=True)
@@ -85,13 +86,14 @@ class PreparedStudy:
     """A study, and all that its author is told before it is written or published.
 
     Attributes:
-        notices: every output shows all of them.
+        notices: its warnings and notes, all of which every output shows.
         precision: the expected width of its intervals, as a sentence.
-        notes: what was chosen for the author.
-        trial: the folder to write; only from files.
+        notes: the choices that were made for the author.
+        trial: the folder to write; None unless the study was prepared from files.
         model: the initial model to publish; empty for a trial, whose run computes it.
         derivation: its comparison with an earlier study.
-        liveness, unable: the state of a consortium's parties, and the members that could not even decline it.
+        liveness: the heartbeats and versions of a consortium's parties.
+        unable: the members whose version is probably too old even to decline the study.
     """
 
     settings: FederationSettings
@@ -106,9 +108,10 @@ class PreparedStudy:
 
     @property
     def needs_confirmation(self) -> bool:
-        """Whether a person who is present is asked first: it publishes a schema, or a party may be unable to run it."""
-        doubts = {"old-party", "silent-party", "task-requirements"} & {notice.code for notice in self.notices}
-        return bool(doubts or proposing.list_facts_to_confirm(self.settings))
+        """Whether to ask before publishing: the study reveals a schema, or a party may be unable to run it."""
+        if any(notice.code in _CONFIRMED_CODES for notice in self.notices):
+            return True
+        return bool(proposing.list_facts_to_confirm(self.settings))
 
     def with_notices(self, notices: Iterable[Notice]) -> "PreparedStudy":
         """Return the study with further notices."""
@@ -123,7 +126,8 @@ class PreparedStudy:
 def prepare_study(basis: FromFiles | FromSettings | FromDraft | FromStudy, request: StudyRequest) -> PreparedStudy:
     """Return the study that a request asks for, with the defaults of `learners.proposals.defaults`.
 
-    Of the request, files take `analysis`, `scope` and `masked`, settings take `task` and `init`, and both `event_rate`.
+    `FromFiles` uses only the request's `analysis`, `scope`, `masked` and `event_rate`. `FromSettings` uses only its
+    `task`, `init` and `event_rate`.
 
     Raises:
         RequestError: a field of the request does not fit. The error names it.
@@ -150,14 +154,13 @@ def _assess(settings: FederationSettings, event_rate: float | None) -> PreparedS
 
 def _warn_of_held_keys(settings: FederationSettings, file: Path) -> Iterator[Notice]:
     """Yield a warning if a table study is deployed with the keys that `new` made for its trial."""
-    if settings.table:
-        held = list_held_keys(file.parent / "clients", settings)
-    else:
-        held = []
-    if held:
+    if not settings.table:
+        return
+    clients = list_held_keys(file.parent / "clients", settings)
+    if clients:
         yield Notice(
             "held-keys",
-            f"The private masking keys of {some(held)} are on this machine.",
+            f"The private masking keys of {some(clients)} are on this machine.",
             "Secure aggregation hides nothing from whoever has them.",
             "Between organisations, each site runs `fedbucket keygen` and sends only its public key.",
         )
@@ -168,9 +171,11 @@ def _prepare_trial(basis: FromFiles, request: StudyRequest) -> PreparedStudy:
     scope = replace(request.scope, is_private=request.scope.is_private and analysis.wants_privacy)
     analysis.check(scope)
     trial = draft_trial(basis.folder, basis.files, analysis, scope, basis.epsilon, request.masked)
-    prepared = _assess(trial.settings, request.event_rate or analysis.expect_event_rate(trial.proposal))
+    event_rate = request.event_rate or analysis.expect_event_rate(trial.proposal)
+    prepared = _assess(trial.settings, event_rate)
     prepared = prepared.with_notices(_list_site_notices(trial))
-    return replace(prepared, trial=trial).with_notices(_list_file_notices(prepared.settings, trial.proposal))
+    prepared = prepared.with_notices(_list_file_notices(prepared.settings, trial.proposal))
+    return replace(prepared, trial=trial)
 
 
 def _list_site_notices(trial: Trial) -> Iterator[Notice]:
@@ -220,19 +225,28 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
         derivation = Derivation(basis.earlier, plan) if basis.earlier else None
         base = None
         file = basis.file
+
     liveness = read_liveness(basis.store, plan.settings, required_version(plan.settings))
-    settings, left_out = suit_older_parties(plan.settings, liveness, request.changes)
+    settings, version_notices = suit_older_parties(plan.settings, liveness, request.changes)
     plan = replace(plan, settings=settings)
-    derivation = derivation and replace(derivation, plan=plan)
-    prepared = replace(_assess(plan.settings, request.event_rate), notes=plan.notes, derivation=derivation)
-    prepared = prepared.with_notices([*plan.notices, *left_out])
+    if derivation is not None:
+        derivation = replace(derivation, plan=plan)
+
+    prepared = _assess(settings, request.event_rate)
+    prepared = replace(prepared, notes=plan.notes, derivation=derivation)
+    prepared = prepared.with_notices([*plan.notices, *version_notices])
     if derivation is not None and derivation.weakening is not None:
         prepared = prepared.with_notices([derivation.weakening])
     return _add_study_model(prepared, request, basis.store, base, file)
 
 
 def _find_init(settings: FederationSettings, request: StudyRequest, file: Path | None) -> Path | None:
-    return request.init or (kind_of(settings).find_init(file.parent) if file else None)
+    """Return the file of initial weights: the requested one, or else the one beside the settings' `file`."""
+    if request.init:
+        return request.init
+    if file is None:
+        return None
+    return kind_of(settings).find_init(file.parent)
 
 
 def _add_model(prepared: PreparedStudy, request: StudyRequest, file: Path | None) -> PreparedStudy:
@@ -262,13 +276,14 @@ def _add_study_model(
     assert settings.study is not None, "the plan has the section"
     if settings.study.task_sha256 is not None and request.task in BUILT_IN.values():
         raise RequestError("task", "these settings name a custom task; start from a federation.toml without it")
-    is_carried = base is not None and bool(init_file)
-    if _find_init(settings, request, file) or (request.task is not None and not is_carried):
+    inherits_init_file = base is not None and bool(init_file)
+    starts_from_task = request.task is not None and not inherits_init_file
+    if _find_init(settings, request, file) or starts_from_task:
         return _add_model(prepared, request, file)
-    pinned = None
+    init_content = None
     if request.analysis:
-        pinned = request.analysis.files.get(init_file or "")
-    model = proposing.default_model(store, settings, base, pinned)
+        init_content = request.analysis.files.get(init_file or "")
+    model = proposing.default_model(store, settings, base, init_content)
     if model is None:
         raise RequestError(
             "task", "is missing: the study's task module computes its initial weights. Use `fedbucket start … --task`"

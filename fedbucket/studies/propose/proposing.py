@@ -13,7 +13,7 @@ from fedbucket.studies.propose.disclosure import list_public_facts
 
 
 def list_facts_to_confirm(settings: FederationSettings) -> list[str]:
-    """Return what every party will see outside of ε; nothing for settings that `publish` refuses."""
+    """Return the facts that every party will see and no ε covers; none for settings that `publish` refuses."""
     if starting.describe_learned_columns(settings):
         return []
     return list(list_public_facts(settings))
@@ -41,8 +41,9 @@ def default_model(
 
 
 def _has_same_model(earlier: FederationSettings, later: FederationSettings) -> bool:
-    tables = [each.table and each.table.without_labels() for each in (earlier, later)]
-    return tables[0] == tables[1] and earlier.train.seed == later.train.seed
+    earlier_table = earlier.table.without_labels() if earlier.table else None
+    later_table = later.table.without_labels() if later.table else None
+    return earlier_table == later_table and earlier.train.seed == later.train.seed
 
 
 def publish(store: Store, settings: FederationSettings, model: bytes) -> list[str]:

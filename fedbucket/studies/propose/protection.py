@@ -8,14 +8,14 @@ from fedbucket.protocol.settings import FederationSettings, Guarantee
 from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
 from fedbucket.protocol.settings.tables.models import REGRESSIONS
 
-_UNITS = ("example", "person", "client")  # each protects all that the one before it does
-_ROUNDING = 1e-6  # relative: the ε if secure aggregation fails comes from a numerical inversion
+_UNITS = ("example", "person", "client")  # from the weakest protection to the strongest
+_ROUNDING = 1e-6  # a relative tolerance, since the ε if secure aggregation fails comes from a numerical inversion
 
 
 def list_weakenings(earlier: FederationSettings, derived: FederationSettings) -> list[str]:
     """Return one line for each way in which `derived` protects a client's data less than `earlier`.
 
-    A costlier kind of study at its default ε is none: a baseline table may follow a count, and a model may follow both.
+    A larger ε does not count if it is the default of a costlier kind of study, such as a model that follows a count.
     """
     comparable = _at_comparable_epsilon(earlier, derived)
     lines = [*_weaker_masks(earlier, derived), *_weaker_fallback(earlier, comparable, derived)]
@@ -27,21 +27,23 @@ def list_weakenings(earlier: FederationSettings, derived: FederationSettings) ->
         lines.append("metrics are shared without noise")
     if _reveals_sites(earlier, derived):
         lines.append("site effects reveal each site's size, outcome rate and input means")
-    persons = [each.table.person if each.table else None for each in (earlier, derived)]
-    if earlier.protects_persons and derived.protects_persons and persons[0] != persons[1]:
-        lines.append(f"a person is identified by {persons[1]!r} instead of {persons[0]!r}")
+    old_person = earlier.table.person if earlier.table else None
+    new_person = derived.table.person if derived.table else None
+    if earlier.protects_persons and derived.protects_persons and old_person != new_person:
+        lines.append(f"a person is identified by {new_person!r} instead of {old_person!r}")
     return lines
 
 
 def _at_comparable_epsilon(earlier: FederationSettings, derived: FederationSettings) -> FederationSettings:
-    """Return the earlier study with the ε of `derived`, if the other kind of study alone explains that it is larger."""
+    """Return `earlier`, with its ε raised to that of `derived` if a costlier kind of study explains the rise."""
     before = earlier.guarantee
     after = derived.guarantee
     if before is None or after is None or _default_epsilon(derived) <= _default_epsilon(earlier):
         return earlier
     if not before.epsilon < after.epsilon <= _default_epsilon(derived):
         return earlier
-    return earlier.model_copy(update={"privacy": before.model_copy(update={"epsilon": after.epsilon})})
+    raised_guarantee = before.model_copy(update={"epsilon": after.epsilon})
+    return earlier.model_copy(update={"privacy": raised_guarantee})
 
 
 def _default_epsilon(settings: FederationSettings) -> float:
@@ -56,18 +58,17 @@ def _has_site_effects(settings: FederationSettings) -> bool:
 
 
 def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> bool:
-    """Return whether new site effects show what secure aggregation would hide.
-
-    Noised ones are part of the default models, which may follow a count, another report or a study without noise.
-    A per-site regression has already shown each site's whole fit.
-    """
+    """Return whether new site effects show what secure aggregation would hide."""
     if not derived.secure_aggregation or not _has_site_effects(derived) or _has_site_effects(earlier):
         return False
     table = earlier.table
     if table is not None and table.per_site and table.model in REGRESSIONS:
-        return False
-    allows_noised = earlier.guarantee is None or (table is not None and table.entry.is_report)
-    return not (allows_noised and derived.guarantee is not None)
+        return False  # a per-site regression has already shown each site's whole fit
+    if derived.guarantee is None:
+        return True
+    # Private models have noised site effects by default. They weaken only an earlier private model that had none.
+    follows_report = table is not None and table.entry.is_report
+    return earlier.guarantee is not None and not follows_report
 
 
 def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsilon: float) -> Iterator[str]:
@@ -98,9 +99,11 @@ def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> I
 def _weaker_fallback(
     earlier: FederationSettings, comparable: FederationSettings, derived: FederationSettings
 ) -> Iterator[str]:
-    """Yield a larger ε if secure aggregation fails. Per-site results cannot have it, so they set no standard."""
+    """Yield a line if the ε that holds when secure aggregation fails has risen."""
+    if earlier.table is not None and earlier.table.per_site:
+        return  # a per-site study cannot use secure aggregation, so there is nothing to compare with
     new = epsilon_if_masks_fail(derived)
-    if new is None or derived.guarantee is None or (earlier.table is not None and earlier.table.per_site):
+    if new is None or derived.guarantee is None:
         return
     if earlier.guarantee is None or comparable.guarantee is None:
         return

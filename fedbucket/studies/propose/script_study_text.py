@@ -1,4 +1,4 @@
-"""What the author of a new study for scripts is shown, by `new --weights` and by `fedbucket.new_from_model`."""
+"""The summary of a new study for training scripts, shown by `new --weights` and `fedbucket.new_from_model`."""
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -29,10 +29,10 @@ def list_script_fields(
     Args:
         quorum_option: what the user writes before a quorum, such as "--quorum ".
     """
-    is_equal = len({entry.examples for entry in settings.client}) == 1
-    if settings.guarantee is not None and not settings.protects_examples:
-        is_equal = True
-    fields = {"Sites": f"{some(settings.roster, 6)}, weighted {'equally' if is_equal else 'by their examples'}"}
+    have_equal_sizes = len({entry.examples for entry in settings.client}) == 1
+    protects_sites = settings.guarantee is not None and not settings.protects_examples
+    weighting = "equally" if have_equal_sizes or protects_sites else "by their examples"
+    fields = {"Sites": f"{some(settings.roster, 6)}, weighted {weighting}"}
     if settings.secure_aggregation is not None:
         fields["Quorum"] = _describe_quorum(settings, quorum_option)
     tied = map_tied_names(settings, weights)
@@ -62,13 +62,14 @@ def list_script_notices(settings: FederationSettings, weights: Weights) -> list[
     if all(notice.detail != site_noise for notice in notices):
         notices.insert(0, Notice("excess-noise", site_noise))
     if list_variances(weights):
-        negative = "Noise can make the variances of batch normalisation negative."
-        notices.append(Notice("excess-noise", negative, remedy="Use group normalisation."))
+        sentence = "Noise can make the variances of batch normalisation negative."
+        notices.append(Notice("excess-noise", sentence, remedy="Use group normalisation."))
     return notices
 
 
 def _list_normalisation_notices(weights: Weights) -> Iterator[Notice]:
-    if any((weights[name] == 1).all() for name in list_variances(weights)):
+    has_initial_variances = any((weights[name] == 1).all() for name in list_variances(weights))
+    if has_initial_variances:
         yield Notice(
             "lost-state",
             "The model has untrained batch normalisation, whose statistics private training cannot learn.",

@@ -11,6 +11,7 @@ from fedbucket.files import private_scratch
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.plans import describe_plan
 from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.heartbeats import DAY
 from fedbucket.protocol.consortium.records import list_member_lists
 from fedbucket.protocol.errors import DifferentContent, FedbucketError, SettingsError
 from fedbucket.protocol.model_file import read_model_file
@@ -60,8 +61,9 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
         SettingsError: stop.tolerance is below the change that noise alone causes in the model.
     """
     if settings.uses_sums:
+        largest_client = max(settings.client, key=lambda entry: entry.examples)
         for round_ in range(settings.total_rounds):
-            mechanism_of(settings, max(settings.client, key=lambda entry: entry.examples).id, round_)
+            mechanism_of(settings, largest_client.id, round_)  # raises if the round's noise cannot be calibrated
         return describe_plan(settings)
     weights = layout.load(model)
     for client in settings.roster:
@@ -100,7 +102,7 @@ def describe_absences(settings: FederationSettings) -> str:
         return f"{absent}; otherwise the round is void."
     approvals = "Every client" if settings.secure_aggregation else "A quorum"
     return (
-        f"{absent}; otherwise the round waits, for up to {settings.study.wait / 86400:.3g} days. {approvals} must "
+        f"{absent}; otherwise the round waits, for up to {settings.study.wait / DAY:.3g} days. {approvals} must "
         "approve before anyone is charged."
     )
 
@@ -108,20 +110,26 @@ def describe_absences(settings: FederationSettings) -> str:
 def initial_model_from(store: Store, earlier: str, settings: FederationSettings) -> bytes:
     """Return the initial weights of an earlier study as global model 0 of this one."""
     model = store.read(str(keys.InitialModel(earlier)), limit=ANY_SIZE)
-    return layout.dump(layout.load(model), {**layout.layout_of(model).metadata, "federation": settings.name})
+    metadata = {**layout.layout_of(model).metadata, "federation": settings.name}
+    return layout.dump(layout.load(model), metadata)
 
 
 def first_model_carrying(
     store: Store, earlier: FederationSettings, settings: FederationSettings, carried: bytes | None
 ) -> bytes:
-    """Return global model 0 of a kind with an `init_file`: with this content, or else with the earlier study's."""
+    """Return global model 0 of a study whose model 0 embeds a file, such as the model that a validation scores.
+
+    Args:
+        carried: the content of that file; None takes it from the earlier study.
+    """
     if carried is None:
-        carried = kind_of(earlier).extract_init(store.read(str(keys.InitialModel(earlier.name)), limit=ANY_SIZE))
+        earlier_model = store.read(str(keys.InitialModel(earlier.name)), limit=ANY_SIZE)
+        carried = kind_of(earlier).extract_init(earlier_model)
     return first_model_with(settings, carried)
 
 
 def first_model_with(settings: FederationSettings, carried: bytes | None) -> bytes:
-    """Return global model 0 of a built-in model, with this content of its `init_file` if it has one."""
+    """Return global model 0 of a built-in model. `carried` is the content of its kind's `init_file`, if it has one."""
     if carried is None:
         return first_model(None, settings)
     with private_scratch() as folder:
@@ -154,11 +162,13 @@ def describe_differences(store: Store, settings: FederationSettings) -> str:
 
 def find_required_version(settings: FederationSettings, model: bytes) -> str:
     """Return the oldest version that reads a study's settings, and any model file that its initial model carries."""
-    carried = kind_of(settings).extract_init(model)
-    file = None
-    if carried:
-        file = read_model_file(carried, "the model to validate")
-    return required_version(settings, [file.table] if file else [])
+    tables = []
+    embedded_model = kind_of(settings).extract_init(model)
+    if embedded_model:
+        file = read_model_file(embedded_model, "the model to validate")
+        if file:
+            tables.append(file.table)
+    return required_version(settings, tables)
 
 
 def start(store: Store, settings: FederationSettings, model: bytes) -> list[str]:

@@ -1,4 +1,4 @@
-"""What a new study's author is told about it, in a terminal and in a notebook."""
+"""The summary of a new table study, for a terminal and for a notebook."""
 
 from collections.abc import Iterator
 
@@ -13,7 +13,7 @@ from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal
 from fedbucket.tables.schema.value_counts import MAX_LEVELS
 from fedbucket.wording import count, make_id, short, some
 
-_SHOWN = 6  # names in a line, and reasons for leaving out columns
+_MOST_LISTED = 6  # names in a line, and reasons for leaving out columns
 
 
 def describe_privacy(settings: FederationSettings) -> str:
@@ -24,12 +24,16 @@ def describe_privacy(settings: FederationSettings) -> str:
         return f"exact sums; secure aggregation is {masks}"
     if guarantee is None:
         return f"{NO_PRIVACY} Secure aggregation is {masks}."
-    unit = {"example": "row" if settings.table else "example", "client": "site"}.get(guarantee.unit)
-    unit = unit or Names(settings).noun
-    replaced = " (replace-one)" if guarantee.adjacency == "replace-one" else ""
-    text = (
-        f"ε = {guarantee.epsilon:g} per {unit}{replaced}, δ = {short(guarantee.delta)}; secure aggregation is {masks}"
-    )
+
+    if guarantee.unit == "client":
+        unit = "site"
+    elif guarantee.unit == "example":
+        unit = "row" if settings.table else "example"
+    else:
+        unit = Names(settings).noun
+    if guarantee.adjacency == "replace-one":
+        unit += " (replace-one)"
+    text = f"ε = {guarantee.epsilon:g} per {unit}, δ = {short(guarantee.delta)}; secure aggregation is {masks}"
     if settings.secure_aggregation and not settings.shares_noise:
         return f"{text} (ε is the same if it fails)"
     unmasked = epsilon_if_masks_fail(settings)
@@ -39,7 +43,7 @@ def describe_privacy(settings: FederationSettings) -> str:
 
 
 def describe_quorum(settings: FederationSettings) -> str:
-    """Return what follows the list of sites."""
+    """Return the remark on the quorum that is appended to the list of sites."""
     if settings.secure_aggregation:
         return "; all must answer each round"
     return ""
@@ -49,12 +53,14 @@ def list_fields(trial: Trial) -> dict[str, str]:
     """Return a table study's sites, inputs, rows and privacy, by their headings."""
     settings = trial.settings
     proposal = trial.proposal
-    names = {client: name for name, client in trial.sites.ids.items() if make_id(name) != client}
-    sites = [f"{client} ({names[client]})" if client in names else client for client in settings.roster]
     table = proposal.table
+    # A site's original name is shown too if its id does not resemble it.
+    labels = {client: f"{client} ({name})" for name, client in trial.sites.ids.items() if make_id(name) != client}
+    sites = [labels.get(client, client) for client in settings.roster]
+    inputs = list(table.columns) if table.model == "statistics" else table.inputs
     fields = {
-        "Sites": some(sites, _SHOWN) + describe_quorum(settings),
-        "Inputs": some(list(table.columns) if table.model == "statistics" else table.inputs, _SHOWN),
+        "Sites": some(sites, _MOST_LISTED) + describe_quorum(settings),
+        "Inputs": some(inputs, _MOST_LISTED),
         "Rows": describe_criteria(table.include),
         "Persons": _describe_persons(proposal) if settings.guarantee else "",
         "Privacy": describe_privacy(settings),
@@ -74,9 +80,8 @@ def _describe_persons(proposal: Proposal) -> str:
     identified = f"{persons.column!r} identifies {persons.count} persons"
     if proposal.table.person is None:
         return f"{identified} with one row each"
-    return (
-        f"{identified}, with {persons.rows / max(persons.count, 1):.3g} rows on average and up to {persons.most_rows}"
-    )
+    mean_rows = persons.rows / max(persons.count, 1)
+    return f"{identified}, with {mean_rows:.3g} rows on average and up to {persons.most_rows}"
 
 
 def _describe_unused_columns(proposal: Proposal) -> Iterator[str]:
@@ -85,9 +90,10 @@ def _describe_unused_columns(proposal: Proposal) -> Iterator[str]:
     for name, reason in proposal.ignored.items():
         by_reason.setdefault(reason, []).append(repr(name))
     groups = list(by_reason.items())
-    for reason, names in groups[:_SHOWN]:
-        yield f"{some(names, _SHOWN)}: {'it' if len(names) == 1 else 'each'} {reason}"
-    others = sum(len(names) for _, names in groups[_SHOWN:])
+    for reason, names in groups[:_MOST_LISTED]:
+        subject = "it" if len(names) == 1 else "each"
+        yield f"{some(names, _MOST_LISTED)}: {subject} {reason}"
+    others = sum(len(names) for _, names in groups[_MOST_LISTED:])
     if others:
         yield f"{count(others, 'more column')}, which federation.toml lists"
 
@@ -96,13 +102,13 @@ def _describe_unused_values(proposal: Proposal) -> Iterator[str]:
     target = proposal.table.target
     if proposal.rare_levels:
         values = count(sum(proposal.rare_levels.values()), "value")
-        columns = [*map(repr, proposal.rare_levels)]
-        yield f"{values} of {some(columns, _SHOWN)} that fewer than {FEWEST_PERSONS} persons have"
+        columns = [repr(name) for name in proposal.rare_levels]
+        yield f"{values} of {some(columns, _MOST_LISTED)} that fewer than {FEWEST_PERSONS} persons have"
     for name, surplus in proposal.surplus_levels.items():
         if name in proposal.table.columns:
             yield f"{count(surplus, 'value')} of {name!r} beyond its {MAX_LEVELS} most frequent ones"
     if proposal.rare:
-        classes = some([*map(repr, proposal.rare)], _SHOWN)
+        classes = some([repr(level) for level in proposal.rare], _MOST_LISTED)
         yield f"the rows with {classes} as {target!r}: so few persons could be recognised by it"
     if proposal.unknown:
         yield f"{count(proposal.unknown, 'row')} without a value in {target!r}"

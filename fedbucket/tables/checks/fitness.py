@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from fedbucket.protocol.errors import LimitExceeded, TaskError
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.protocol.visible import visible
 from fedbucket.tables.blocks.streaming import needs_streaming
@@ -18,7 +19,7 @@ from fedbucket.tables.detect.detection import Detection, detect
 from fedbucket.tables.detect.file_section import column_heading, toml_value
 from fedbucket.tables.detect.survey import Survey
 from fedbucket.tables.formats.sources import Source, declaration_of
-from fedbucket.wording import count
+from fedbucket.wording import count, sentence
 
 FREQUENT = 20  # rows from which an unknown category no longer counts as rare
 _OUTNUMBERED = 10  # an unknown class with this many times the rows of an agreed one is probably another spelling of it
@@ -42,6 +43,12 @@ class Fitness:
     notes: list[str] = field(default_factory=list)
     proposed: FileFormat | None = None
     warnings: list[str] | None = None
+
+    @property
+    def notices(self) -> list[Notice]:
+        """The `warnings` as notices."""
+        heading = "Some of the data are not as agreed."
+        return [Notice("data-doubt", heading, sentence(text)) for text in self.warnings or ()]
 
 
 def assess(source: str | Path, table: Table, is_private: bool = False, *, holdout_key: bytes = b"") -> Fitness:

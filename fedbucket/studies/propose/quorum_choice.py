@@ -1,0 +1,181 @@
+"""Choose a study's quorum, and whether it uses secure aggregation, which allows only some quorums."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from fedbucket.learners.kinds import request_named
+from fedbucket.learners.proposals.defaults import (
+    FEWEST_MASKED,
+)
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.settings import FederationSettings, validate
+from fedbucket.protocol.settings.optional_masks import are_masks_optional, find_fallback_quorum, warn_of_dropped_masks
+from fedbucket.studies.propose.study_content import find_sum_model
+from fedbucket.studies.propose.study_request import StudyPlan, StudyRequest
+
+# By default, this share of a masked roster may be absent from a round. More would add much noise to the sum.
+_ABSENT_SHARE = 0.2
+_NO_MASKS = "secure aggregation is not possible: "
+
+
+class Quorums(NamedTuple):
+    """The candidates for `round.quorum`. A value that the user has set is not validated yet.
+
+    Attributes:
+        masked: the quorums to try with secure aggregation, in order of preference.
+        unmasked: the quorum without secure aggregation.
+    """
+
+    masked: list[Any]
+    unmasked: Any
+
+
+def list_draft_quorums(
+    content: Mapping[str, Any], draft: Mapping[str, Any], draft_clients: int, request: StudyRequest
+) -> Quorums:
+    """Return the candidates for a study from a draft, whose own roster had `draft_clients` clients."""
+    if "round.quorum" in request.changes:
+        quorum = content["round"].get("quorum")
+        return Quorums([quorum], quorum)
+    fallback_quorum = find_fallback_quorum(draft)
+    draft_quorum = fallback_quorum or content["round"].get("quorum")
+    if not isinstance(draft_quorum, int | None):
+        return Quorums([draft_quorum], draft_quorum)  # validation reports the wrong type
+
+    clients = _count_asked_clients(content)
+    allows_absences = draft_quorum and draft_quorum < draft_clients
+    if _needs_all_clients(content) and not allows_absences:
+        return Quorums([clients], clients)
+
+    unmasked = min(draft_quorum or clients, clients)
+    is_fallback = fallback_quorum is not None and are_masks_optional(draft, request.changes)
+    if "secure_aggregation" in content and not is_fallback:
+        smallest = unmasked  # the draft's quorum was meant for secure aggregation
+    else:
+        absences = max(1, int(_ABSENT_SHARE * clients))
+        smallest = max(unmasked, clients - absences)
+    return Quorums(list(range(smallest, clients + 1)), unmasked)
+
+
+def list_derived_quorums(
+    content: Mapping[str, Any], source: str, earlier: FederationSettings, request: StudyRequest
+) -> Quorums:
+    """Return the candidates for a study that is derived from an earlier one."""
+    if "round.quorum" in request.changes:
+        quorum = content["round"]["quorum"]
+        return Quorums([quorum], quorum)
+    clients = _count_asked_clients(content)
+    if _needs_all_clients(content):
+        return Quorums([clients], clients)
+
+    if earlier.secure_aggregation is None:
+        masked = list(range(max(1, clients - 1), clients + 1))
+    elif len(content["client"]) == len(earlier.client) and clients == earlier.asked:
+        masked = list(range(earlier.round.quorum, clients + 1))
+    else:
+        masked = [_find_closest_quorum(content, source, earlier)]
+    return Quorums(masked, unmasked=min(earlier.round.quorum, clients))
+
+
+def choose_quorum(content: Mapping[str, Any], source: str, quorums: Quorums, *, masked: bool | None) -> StudyPlan:
+    """Return the study with the first quorum that allows secure aggregation, or else without secure aggregation.
+
+    Args:
+        masked: True requires secure aggregation, False turns it off, and None uses it if possible.
+
+    Raises:
+        SettingsError: the settings are invalid, or secure aggregation is required and impossible.
+    """
+    refusal = None
+    if masked is not False:
+        for quorum in quorums.masked:
+            try:
+                return _note_changed_quorum(content, _with_quorum(content, source, quorum, masked=True))
+            except SettingsError as error:
+                refusal = error
+    is_too_small = len(content["client"]) < FEWEST_MASKED
+    if refusal is not None and masked and not is_too_small:
+        raise refusal
+
+    plan = _note_changed_quorum(content, _with_quorum(content, source, quorums.unmasked, masked=False))
+    if refusal is None:
+        return plan
+    if masked:
+        problem = (
+            f"secure aggregation needs at least three members, and this study has {len(content['client'])}: "
+            "include more, or start it with --no-secure-aggregation"
+        )
+        raise SettingsError(source, [problem]) from refusal
+    if is_too_small:
+        reason = "it needs at least 3 clients"
+    else:
+        reason = "; ".join(refusal.problems)
+    return StudyPlan(plan.settings, (*plan.notes, _NO_MASKS + reason))
+
+
+def warn_if_unmasked(plan: StudyPlan) -> StudyPlan:
+    """Return the plan with a warning, instead of a note, if it lacks the secure aggregation that its draft had."""
+    if plan.settings.secure_aggregation is not None:
+        return plan
+    reasons = [note.removeprefix(_NO_MASKS) for note in plan.notes if note.startswith(_NO_MASKS)]
+    notes = tuple(note for note in plan.notes if not note.startswith(_NO_MASKS))
+    is_private = plan.settings.guarantee is not None
+    return StudyPlan(plan.settings, notes, notices=(warn_of_dropped_masks(reasons, is_private),))
+
+
+def _needs_all_clients(content: Mapping[str, Any]) -> bool:
+    return request_named(find_sum_model(content)).needs_all_clients(content)
+
+
+def _count_asked_clients(content: Mapping[str, Any]) -> int:
+    """Return how many clients each round asks for an update."""
+    sample = content["round"].get("sample")
+    if isinstance(sample, int) and 0 < sample < len(content["client"]):
+        return sample
+    return len(content["client"])
+
+
+def _with_quorum(content: Mapping[str, Any], source: str, quorum: Any, *, masked: bool) -> FederationSettings:
+    secure = content.get("secure_aggregation", {}) if masked else None
+    changed = {"round": content["round"] | {"quorum": quorum}, "secure_aggregation": secure}
+    return validate(FederationSettings, {**content, **changed}, source)
+
+
+def _find_closest_quorum(content: Mapping[str, Any], source: str, earlier: FederationSettings) -> int:
+    """Return the quorum for a masked roster that keeps the protection of the earlier study best.
+
+    With h honest clients in any readable sum, each adds 1/h of the noise. So if they share it, a larger h
+    raises the ε that remains if secure aggregation fails. Otherwise a smaller h hides an update among fewer others.
+    """
+    clients = _count_asked_clients(content)
+    candidates = []
+    for quorum in range(clients // 2 + 1, clients + 1):
+        try:
+            settings = _with_quorum(content, source, quorum, masked=True)
+        except SettingsError:
+            continue
+        added_honest = noises(settings) - noises(earlier)
+        if settings.shares_noise:
+            is_weaker = added_honest > 0
+        else:
+            is_weaker = added_honest < 0
+        candidates.append((is_weaker, abs(added_honest), quorum))
+    if not candidates:
+        return clients
+    _, _, quorum = min(candidates)  # prefer one that is not weaker, then the closest h, then the smallest quorum
+    return quorum
+
+
+def _note_changed_quorum(content: Mapping[str, Any], settings: FederationSettings) -> StudyPlan:
+    earlier_quorum = content["round"].get("quorum")
+    if earlier_quorum in (None, settings.round.quorum):
+        return StudyPlan(settings)
+    if len(settings.client) == 1:
+        roster = "1 client"
+    else:
+        roster = f"{len(settings.client)} clients"
+    if settings.secure_aggregation:
+        roster += " with secure aggregation"
+    note = f"round.quorum is {settings.round.quorum} instead of {earlier_quorum}, to suit {roster}"
+    return StudyPlan(settings, notes=(note,))

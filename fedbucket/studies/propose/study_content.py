@@ -1,0 +1,254 @@
+"""Apply a request to a draft or an earlier study.
+
+The functions here work on *content*: settings as nested dicts that are not validated yet. A value may therefore have
+any type. Values of a wrong type are passed on, so that validation can report them.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import replace
+from typing import Any
+
+from fedbucket.learners.kinds import request_named
+from fedbucket.learners.proposals.defaults import (
+    ADDITIONS,
+    TARGET_SETTINGS,
+    choose_epsilon,
+    choose_methods,
+)
+from fedbucket.learners.proposals.labels import add_labels
+from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
+from fedbucket.learners.proposals.schema import change_model
+from fedbucket.protocol import keys
+from fedbucket.protocol.consortium.offers import Offer, select_offers
+from fedbucket.protocol.consortium.records import Members
+from fedbucket.protocol.errors import SettingsError
+from fedbucket.protocol.settings import Table, check_identifier, validate
+from fedbucket.protocol.settings.reading import apply_change
+from fedbucket.protocol.settings.sampling import drop_calibration
+from fedbucket.protocol.settings.tables.models import MODELS, REGRESSIONS, REPORTS, SUM_MODELS
+from fedbucket.studies.propose.study_request import StudyRequest
+from fedbucket.tables.formats.normalising import match_name
+from fedbucket.tables.rows.inclusion import parse_criteria
+
+# The settings that --set must not change, and what each follows from.
+_DERIVED = {
+    "name": "--name",
+    "study.members_sha256": "`fedbucket admit`",
+    "study.task_sha256": "--task",
+    "study.table": "--table",
+}
+_TRAINING_ONLY = ("train", "strategy", "stop", "metrics")
+
+
+def build_content(
+    base: Mapping[str, Any],
+    source: str,
+    members: Members,
+    roster: dict[str, dict[str, Any]],
+    request: StudyRequest,
+    offers: Sequence[Offer],
+) -> dict[str, Any]:
+    """Return the content of a study's settings, before its quorum and secure aggregation are chosen.
+
+    Args:
+        base: the content of the draft or of the earlier study.
+        source: the name of `base` in errors.
+        roster: each client's `[[client]]` entry, by its id.
+    """
+    if not roster:
+        raise SettingsError(members.consortium, ["no member is left for this study: add some with `fedbucket admit`"])
+    problems = list(_list_invalid_changes(request.changes, roster))
+    if problems:
+        raise SettingsError("--set", problems)
+
+    content = deepcopy(dict(base)) | {"client": deepcopy(roster)}
+    drop_calibration(content)  # it depends on the roster and the quorum
+    changes = {**_propose_analysis(content, source, request), **request.changes}
+    if request.analysis is not None or changes.get("table.model") in REPORTS:
+        content = _without_training(content, changes["table.model"])
+    for path, value in (changes | _identify_study(base, members, request)).items():
+        apply_change(content, path, deepcopy(value), source)
+
+    content["study"].pop("table", None)
+    table = request.choose_table(base)
+    if table:
+        content["study"]["table"] = table
+        _declare_offered_sizes(content, table, offers, request)
+    _complete_table(content, changes)
+    _choose_epsilon(content, base, request)
+    _drop_unused(content, request)
+
+    if not isinstance(content.setdefault("round", {}), dict):
+        raise SettingsError(source, ["round: expected a section with quorum and deadline"])
+    if not content["study"].get("purpose"):
+        raise SettingsError("--purpose", ["is missing: say why the study is run, for the people who approve it"])
+    sample = content["round"].get("sample")
+    if "round.sample" not in request.changes and isinstance(sample, int):
+        content["round"]["sample"] = min(sample, len(roster))
+    return content | {"client": list(content["client"].values())}
+
+
+def find_sum_model(content: Mapping[str, Any]) -> str | None:
+    """Return `table.model` if that model is fitted from sums, and otherwise None."""
+    table = content.get("table")
+    if isinstance(table, dict) and table.get("model") in SUM_MODELS:
+        return str(table["model"])
+    return None
+
+
+def _declare_offered_sizes(content: dict[str, Any], table: str, offers: Sequence[Offer], request: StudyRequest) -> None:
+    """Give each client the size of its offer, unless one is set; raises SettingsError for those without either."""
+    offered = select_offers(offers, table)
+    privacy = content.get("privacy")
+    counts_persons = isinstance(privacy, dict) and privacy.get("unit") == "person"
+    unset = [client for client in content["client"] if f"client.{client}.examples" not in request.changes]
+    missing = [client for client in unset if client not in offered]
+    if missing:
+        command = f"fedbucket offer client.toml --table {table} --data PATH"
+        problem = f"{table!r} is not offered by {', '.join(missing)}. Each runs `{command}`"
+        if offered:
+            problem += ", or you leave it out with --without"
+        other_tables = sorted({offer.table for offer in offers} - {table})
+        if other_tables:
+            problem += f". Also offered: {', '.join(other_tables)}"
+        raise SettingsError("--table", [problem])
+
+    for client in unset:
+        offer = offered[client]
+        if counts_persons and offer.persons:
+            content["client"][client]["examples"] = offer.persons
+        else:
+            content["client"][client]["examples"] = offer.examples
+
+
+def _identify_study(base: Mapping[str, Any], members: Members, request: StudyRequest) -> dict[str, str]:
+    """Return the study's name and the settings of its `[study]` section, by path."""
+    name = request.name or str(base.get("name", ""))
+    name = name.removeprefix(f"{members.consortium}.")
+    check_identifier(name)
+    settings = {
+        "name": keys.study_name(members.consortium, name),
+        "study.members_sha256": members.sha256,
+        "study.purpose": request.purpose,
+        "study.coordinator": None if "study.coordinator" in request.changes else members.coordinator,
+        "study.task_sha256": request.task_sha256,
+    }
+    return {path: value for path, value in settings.items() if value}
+
+
+def _propose_analysis(content: Mapping[str, Any], source: str, request: StudyRequest) -> dict[str, Any]:
+    """Return the settings that the request's `analysis` proposes on the schema in `content`, by path."""
+    if request.analysis is None:
+        return {}
+    if "table" not in content:
+        raise SettingsError(source, ["table: is missing: this kind of study needs the agreed columns"])
+    changed = deepcopy(dict(content))
+    for path, value in request.changes.items():
+        if path.startswith(("privacy", "table.columns.")):  # the proposal depends on these
+            apply_change(changed, path, deepcopy(value), source)
+
+    schema = validate(Table, changed["table"], f"{source}: [table]")
+    scope = replace(request.scope.matched_with(schema.columns), is_private=_is_private(changed.get("privacy")))
+    if scope.include is not None:
+        schema = schema.model_copy(update={"include": parse_criteria(schema, scope.include)})
+    request.analysis.check(scope)
+    table = request.analysis.propose_from_schema(schema, scope)
+    table = add_labels(table, scope, schema.columns)
+    rounds = request.analysis.count_rounds(table, scope.is_private)
+    return {"table": table.model_dump(mode="json"), "table.model": table.model, "rounds": rounds}
+
+
+def _without_training(original: Mapping[str, Any], model: Any) -> dict[str, Any]:
+    """Return the content without the settings of local training, and without others that `model` cannot have."""
+    content = {name: value for name, value in original.items() if name not in _TRAINING_ONLY}
+    privacy = content.get("privacy")
+    if model in SUM_MODELS and isinstance(privacy, dict) and privacy.get("mechanism") == "ornstein-uhlenbeck":
+        content["privacy"] = privacy | {"sampling_probability": None}
+    if model in REPORTS:
+        content["rounds"] = 1
+        if isinstance(content.get("table"), dict):
+            content["table"] = change_model(content["table"], model)
+    return content
+
+
+def _complete_table(content: dict[str, Any], changes: Mapping[str, Any]) -> None:
+    """Add the newest methods and the kind's defaults to a table model that is fitted from sums."""
+    if find_sum_model(content) is None:
+        return
+    table = content["table"]
+    methods = choose_methods(table["model"], table.get("version", 1))
+    if "holdout" not in methods and "table.holdout" not in changes:
+        table.pop("holdout", None)
+    for name, method in methods.items():
+        table.setdefault(name, method)  # a draft may name an earlier method, for members that run 0.2.0
+    group_column = changes.get("table.baseline.by")
+    if isinstance(group_column, str):
+        table["baseline"]["by"] = match_name(group_column, table.get("columns", ()))
+    examples = {client: entry["examples"] for client, entry in content["client"].items()}
+    request_named(table["model"]).complete_draft(content, examples, changes)
+
+
+def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
+    """Remove the inherited settings that do not apply to this study, unless the request has set them."""
+    table = content.get("table")
+    if not isinstance(table, dict):
+        return
+    asks_for_masks = request.masked or request.sets_secure_aggregation
+    if table.get("per_site") is True and not asks_for_masks:
+        content.pop("secure_aggregation", None)
+
+    unused = _list_unused_settings(find_sum_model(content), table.get("holdout"))
+    if "table.target" in request.changes:  # these were chosen for the earlier target
+        unused |= set(TARGET_SETTINGS) - {"solver"}
+        unused |= {"event_first", "outcome_required"}
+    for name in unused:
+        if f"table.{name}" not in request.changes:
+            table.pop(name, None)
+
+
+def _list_unused_settings(model: str | None, holdout: object) -> set[str]:
+    """Return the settings of `[table]` that a model does not read. `model` is None unless it is fitted from sums."""
+    unused: set[str] = set()
+    if model != DEFAULT_MODEL:
+        unused.update(TARGET_SETTINGS)
+        if model not in REPORTS and model not in REGRESSIONS:
+            unused.discard("never_negative")
+        unused.update(ADDITIONS)
+
+    # Only descriptive studies read `outcome_required`, and 0.2.0 refuses it. A study with a secret hold-out needs 0.3.0
+    # anyway, so it keeps the setting for the counts that are derived from it.
+    keeps_outcome_required = model is not None and (MODELS[model].is_descriptive or holdout == "secret")
+    if not keeps_outcome_required:
+        unused.add("outcome_required")
+    return unused
+
+
+def _is_private(privacy: Any) -> bool:
+    return isinstance(privacy, dict) and privacy.get("mechanism") != "none"
+
+
+def _choose_epsilon(content: dict[str, Any], base: Mapping[str, Any], request: StudyRequest) -> None:
+    """If the request changes the kind of study, use the new kind's default ε, unless the request sets one."""
+    model = find_sum_model(content)
+    privacy = content.get("privacy")
+    is_other_kind = request.analysis is not None or request.changes.get("table.model") in REPORTS
+    sets_epsilon = "privacy" in request.changes or "privacy.epsilon" in request.changes
+    if model is None or not is_other_kind or sets_epsilon:
+        return
+    if isinstance(privacy, dict) and isinstance(privacy.get("epsilon"), int | float):
+        source_model = (base.get("table") or {}).get("model")
+        privacy["epsilon"] = choose_epsilon(model, source_model, privacy["epsilon"])
+
+
+def _list_invalid_changes(changes: Mapping[str, Any], roster: Collection[str]) -> Iterator[str]:
+    for path in changes:
+        match path.split("."):
+            case ["study"]:
+                yield "study: expected one of its settings, such as study.wait"
+            case ["client", client, setting] if client in roster and setting.endswith("examples"):
+                pass
+            case ["client", *_]:
+                yield f"{path}: expected client.ID.examples or client.ID.validation_examples, of {', '.join(roster)}"
+            case _ if path in _DERIVED:
+                yield f"{path}: cannot be set: it follows from {_DERIVED[path]}"
