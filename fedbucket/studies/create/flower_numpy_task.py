@@ -14,7 +14,8 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, Metadata, Reco
 from flwr.client import ClientApp, NumPyClient
 from flwr.common import DEFAULT_TTL, Code
 
-MODULE, APP = "$module", "$app"
+MODULE = "$module"
+APP = "$app"
 RUN_CONFIG = tomllib.loads(r"""
 $config
 """)
@@ -31,45 +32,63 @@ code = import_module(MODULE)
 
 
 def initial_weights() -> Weights:
-    """Return the app's get_parameters(), or its one PyTorch model. If the ServerApp made them, make them here."""
-    if torch := sys.modules.get("torch"):
-        kinds = [each for each in vars(code).values() if isinstance(each, type) and issubclass(each, torch.nn.Module)]
-        if len(kinds) == 1 and not implements("get_parameters"):
-            return named([tensor.numpy() for tensor in kinds[0]().state_dict().values()])
+    """Return the app's get_parameters(), or the weights of its only PyTorch model.
+
+    If your ServerApp created the initial weights, create them here instead.
+    """
+    torch = sys.modules.get("torch")
+    if torch:
+        model_classes = list_subclasses(torch.nn.Module)
+        if len(model_classes) == 1 and not implements("get_parameters"):
+            model = model_classes[0]()
+            return named([tensor.numpy() for tensor in model.state_dict().values()])
+
     reply = send("get_parameters", {"getparametersins.config": ConfigRecord()}, INITIAL_NODE_CONFIG)
     record = reply["getparametersres.parameters"]
-    if reply["getparametersres.status"]["code"] != Code.OK.value or not any(each.data for each in record.values()):
+    is_ok = reply["getparametersres.status"]["code"] == Code.OK.value
+    if not is_ok or not any(array.data for array in record.values()):
         raise ValueError("the NumPyClient has no get_parameters(): add it, or return the arrays here with named([...])")
     return named(record.to_numpy_ndarrays())
 
 
 def train(weights: Weights, source: str, config: dict[str, Any]) -> Weights:
-    """Return what the app's fit() makes of the weights."""
+    """Return the weights after the app's fit()."""
     rounds = dict.fromkeys(["server-round", "server_round", "current_round"], config["round"] + 1)
-    sent = ConfigRecord(RUN_CONFIG | rounds | TRAIN_CONFIG)
-    reply = send("train", {"fitins.parameters": ArrayRecord(list(weights.values())), "fitins.config": sent}, source)
-    if (status := reply["fitres.status"])["code"] != Code.OK.value:
+    arrays = ArrayRecord(list(weights.values()))
+    fit_config = ConfigRecord(RUN_CONFIG | rounds | TRAIN_CONFIG)
+    reply = send("train", {"fitins.parameters": arrays, "fitins.config": fit_config}, source)
+    status = reply["fitres.status"]
+    if status["code"] != Code.OK.value:
         raise ValueError(status["message"])
     return named(reply["fitres.parameters"].to_numpy_ndarrays())
 
 
 def evaluate(weights: Weights, source: str, split: str) -> tuple[dict[str, float], int] | None:
     """Return the loss and the metrics of the app's evaluate(), if it has one."""
-    arrays, sent = ArrayRecord(list(weights.values())), ConfigRecord(RUN_CONFIG | TRAIN_CONFIG)
-    reply = send("evaluate", {"evaluateins.parameters": arrays, "evaluateins.config": sent}, source)
+    arrays = ArrayRecord(list(weights.values()))
+    config = ConfigRecord(RUN_CONFIG | TRAIN_CONFIG)
+    reply = send("evaluate", {"evaluateins.parameters": arrays, "evaluateins.config": config}, source)
     if reply["evaluateres.status"]["code"] != Code.OK.value:
         return None
     metrics = {name: value for name, value in reply["evaluateres.metrics"].items() if isinstance(value, int | float)}
-    return {"loss": reply["evaluateres.loss"]["loss"], **metrics}, reply["evaluateres.num_examples"]["num_examples"]
+    loss = reply["evaluateres.loss"]["loss"]
+    examples = reply["evaluateres.num_examples"]["num_examples"]
+    return {"loss": loss, **metrics}, examples
 
 
 def named(arrays: list[np.ndarray]) -> Weights:
     return {f"arr_{index}": array for index, array in enumerate(arrays)}
 
 
+def list_subclasses(base: type) -> list[type]:
+    """Return the subclasses of `base` that the app's module defines or imports."""
+    return [value for value in vars(code).values() if isinstance(value, type) and issubclass(value, base)]
+
+
 def implements(method: str) -> bool:
-    clients = [each for each in vars(code).values() if isinstance(each, type) and issubclass(each, NumPyClient)]
-    return any(getattr(each, method) is not getattr(NumPyClient, method) for each in clients)
+    """Return whether the app overrides a method of NumPyClient."""
+    default = getattr(NumPyClient, method)
+    return any(getattr(client_class, method) is not default for client_class in list_subclasses(NumPyClient))
 
 
 def client_app() -> ClientApp:
@@ -77,20 +96,25 @@ def client_app() -> ClientApp:
     app = getattr(code, APP)
     if isinstance(app, ClientApp):
         return app
+    if not isinstance(app, type | NumPyClient):
+        return ClientApp(app)  # a client_fn
 
     def client_fn(context: Context) -> Any:
-        return (app() if isinstance(app, type) else app).to_client()
+        client = app() if isinstance(app, type) else app
+        return client.to_client()
 
-    return ClientApp(client_fn if isinstance(app, type | NumPyClient) else app)
+    return ClientApp(client_fn)
 
 
 def send(kind: str, records: dict[str, Any], source: str) -> Any:
     """Send the app a message as Flower's server would, and return the records of its reply."""
     node_config = tomllib.loads("\n".join(source.split()))
     context = Context(run_id=1, node_id=1, node_config=node_config, state=RecordDict(), run_config=RUN_CONFIG)
-    metadata = Metadata(1, "", 1, 1, "", "", time.time(), DEFAULT_TTL, message_type=kind)  # of run 1 and node 1
+    metadata = Metadata(1, "", 1, 1, "", "", time.time(), DEFAULT_TTL, message_type=kind)  # all ids are placeholders
+    message = Message(content=RecordDict(records), metadata=metadata)
     try:
-        return client_app()(Message(content=RecordDict(records), metadata=metadata), context).content
+        app = client_app()
+        return app(message, context).content
     except KeyError as error:
-        own = "INITIAL_NODE_CONFIG" if kind == "get_parameters" else "the client's `data`"
-        raise LookupError(f"{error}: if it is a setting, add it to TRAIN_CONFIG, RUN_CONFIG or {own}") from error
+        place = "INITIAL_NODE_CONFIG" if kind == "get_parameters" else "the client's `data`"
+        raise LookupError(f"{error}: if it is a setting, add it to TRAIN_CONFIG, RUN_CONFIG or {place}") from error

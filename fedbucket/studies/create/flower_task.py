@@ -1,4 +1,4 @@
-"""A Flower ClientApp as a task: it runs unchanged, and gets and gives the records that it knows from Flower.
+"""A Flower ClientApp as a task. The app runs unchanged, and exchanges the same records as under Flower.
 
 The client's `data` setting is its node config, written as for flower-supernode: "partition-id=0 num-partitions=2".
 """
@@ -11,7 +11,8 @@ import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, Metadata, RecordDict
 from flwr.common import DEFAULT_TTL
 
-MODULE, APP = "$module", "$app"
+MODULE = "$module"
+APP = "$app"
 RUN_CONFIG = tomllib.loads(r"""
 $config
 """)
@@ -24,15 +25,16 @@ code = import_module(MODULE)
 
 
 def model() -> torch.nn.Module:
-    """Return the one model that the app's module knows; put yours here if it knows several."""
-    kinds = [each for each in vars(code).values() if isinstance(each, type) and issubclass(each, torch.nn.Module)]
-    if len(kinds) != 1:
-        raise ValueError(f"{MODULE} has {len(kinds)} PyTorch model classes, expected one: return your model here")
-    return kinds[0]()
+    """Return the only PyTorch model in the app's module. If there are several, return yours here."""
+    classes = [value for value in vars(code).values() if isinstance(value, type)]
+    models = [cls for cls in classes if issubclass(cls, torch.nn.Module)]
+    if len(models) != 1:
+        raise ValueError(f"{MODULE} has {len(models)} PyTorch model classes, expected one: return your model here")
+    return models[0]()
 
 
 def data(source: str, split: str) -> None:
-    """Return nothing: the app reads its own data. Give rows as "test" or "validation" to see how good a model is."""
+    """Return None, because the app reads its own data. To evaluate models, return a "test" or "validation" set."""
 
 
 def train(model: torch.nn.Module, source: str, round_: int) -> None:
@@ -42,9 +44,10 @@ def train(model: torch.nn.Module, source: str, round_: int) -> None:
     rounds = dict.fromkeys(["server-round", "server_round", "current_round"], round_ + 1)
     config = ConfigRecord(RUN_CONFIG | rounds | TRAIN_CONFIG)
     content = RecordDict({"arrays": ArrayRecord(model.state_dict()), "config": config})
-    metadata = Metadata(1, "", 1, 1, "", "", time.time(), DEFAULT_TTL, message_type="train")  # of run 1 and node 1
+    metadata = Metadata(1, "", 1, 1, "", "", time.time(), DEFAULT_TTL, message_type="train")  # all ids are placeholders
+    app = getattr(code, APP)
     try:
-        reply = getattr(code, APP)(Message(content=content, metadata=metadata), context)
+        reply = app(Message(content=content, metadata=metadata), context)
     except KeyError as error:
         remedy = "if it is a setting, add it to TRAIN_CONFIG, RUN_CONFIG or the client's `data`"
         raise LookupError(f"{error}: {remedy}") from error

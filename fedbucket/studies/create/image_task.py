@@ -1,4 +1,4 @@
-"""Images: a small residual network with group norm, which trains under privacy, too (batch norm mixes the examples).
+"""Image classification with a small residual network. It uses group norm, because batch norm mixes the examples.
 
 Set each client's `data` to a folder with a subfolder per class, and LABELS to the names of all classes. A task is plain
 torch and imports nothing from fedbucket; each organisation deploys its own copy.
@@ -13,23 +13,23 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 LABELS = ("disc", "square", "cross", "stripes")
-SIZE = 28  # pixels of a side, in grey
-VALIDATION = 5  # one image in so many is held out
+SIZE = 28  # images are converted to greyscale, with SIZE × SIZE pixels
+VALIDATION = 5  # one image in 5 is held out
 
 
 class Block(nn.Module):
-    """Two convolutions, and what came in added to what goes out; the second size is half the first."""
+    """A residual block of two convolutions, which halves the height and the width."""
 
-    def __init__(self, before: int, channels: int) -> None:
+    def __init__(self, in_channels: int, channels: int) -> None:
         super().__init__()
         self.body = nn.Sequential(
-            nn.Conv2d(before, channels, 3, stride=2, padding=1, bias=False),
+            nn.Conv2d(in_channels, channels, 3, stride=2, padding=1, bias=False),
             nn.GroupNorm(8, channels),
             nn.ReLU(),
             nn.Conv2d(channels, channels, 3, padding=1, bias=False),
             nn.GroupNorm(8, channels),
         )
-        self.shortcut = nn.Conv2d(before, channels, 1, stride=2, bias=False)
+        self.shortcut = nn.Conv2d(in_channels, channels, 1, stride=2, bias=False)
 
     def forward(self, images: Tensor) -> Tensor:
         return (self.body(images) + self.shortcut(images)).relu()
@@ -40,26 +40,37 @@ def model() -> nn.Module:
     return nn.Sequential(*blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, len(LABELS)))
 
 
+def read_image(file: Path) -> np.ndarray:
+    """Return an image's grey values, from 0 to 255."""
+    from PIL import Image, ImageOps  # pip install pillow
+
+    with Image.open(file) as image:
+        upright = ImageOps.exif_transpose(image)
+        pixels = np.asarray(upright.convert("F").resize((SIZE, SIZE)))
+    if upright.mode.startswith("I"):
+        return pixels / 257  # from 16 bits to 8
+    return pixels
+
+
 def read_folder(folder: Path) -> tuple[np.ndarray, np.ndarray]:
     """Return the images and labels of a folder that has a subfolder per class, named as in LABELS.
 
     Classes are numbered by LABELS. Numbering the folders, as torchvision's ImageFolder does, would give them other
     numbers at a site that lacks a class.
     """
-    from PIL import Image, ImageOps  # pip install pillow
-
-    images, labels = [], []
-    for place in sorted(each for each in folder.iterdir() if each.is_dir() and not each.name.startswith(".")):
-        if place.name not in LABELS:
-            raise ValueError(f"{place} is not one of the classes {LABELS}: rename it, or add it to LABELS")
-        for file in sorted(place.rglob("[!.]*")):
+    images = []
+    labels = []
+    for subfolder in sorted(folder.iterdir()):
+        if not subfolder.is_dir() or subfolder.name.startswith("."):
+            continue
+        if subfolder.name not in LABELS:
+            raise ValueError(f"{subfolder} is not one of the classes {LABELS}: rename it, or add it to LABELS")
+        for file in sorted(subfolder.rglob("[!.]*")):
             if file.suffix.lower() in (".png", ".jpg", ".jpeg"):
-                with Image.open(file) as image:
-                    upright = ImageOps.exif_transpose(image)
-                    pixels = np.asarray(upright.convert("F").resize((SIZE, SIZE)))
-                    images.append(pixels / 257 if upright.mode.startswith("I") else pixels)  # 16 bits to 8
-                labels.append(LABELS.index(place.name))
-    return np.array(images).clip(0, 255).round().astype(np.uint8).reshape(-1, SIZE, SIZE), np.array(labels)
+                images.append(read_image(file))
+                labels.append(LABELS.index(subfolder.name))
+    pixels = np.array(images).clip(0, 255).round().astype(np.uint8)
+    return pixels.reshape(-1, SIZE, SIZE), np.array(labels)
 
 
 def data(source: str, split: str) -> Dataset[tuple[Tensor, ...]] | None:
@@ -71,9 +82,10 @@ def data(source: str, split: str) -> Dataset[tuple[Tensor, ...]] | None:
         images, labels = read_folder(Path(source))
     else:
         with np.load(Path(source)) as arrays:
-            images, labels = arrays["images"], arrays["labels"]
-    # Each image decides alone, by its content, where it goes: under privacy one more must not move any other.
+            images = arrays["images"]
+            labels = arrays["labels"]
+    # Split by a hash of each image. For privacy, adding an image must not move another one to a different split.
     held_out = np.array([crc32(image.tobytes()) % VALIDATION == 0 for image in images], dtype=bool)
-    chosen = {"train": ~held_out, "validation": held_out, "test": np.ones_like(held_out)}[split]
-    inputs = torch.from_numpy(images[chosen]).float().unsqueeze(1) / 255
-    return TensorDataset(inputs, torch.from_numpy(labels[chosen]).long())
+    in_split = {"train": ~held_out, "validation": held_out, "test": np.ones_like(held_out)}[split]
+    inputs = torch.from_numpy(images[in_split]).float().unsqueeze(1) / 255
+    return TensorDataset(inputs, torch.from_numpy(labels[in_split]).long())

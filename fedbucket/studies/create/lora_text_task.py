@@ -1,13 +1,13 @@
-"""Texts: an adapter (LoRA) on a sentence encoder that somebody else has trained. Only the adapter travels.
+"""Text classification with a LoRA adapter on a pretrained sentence encoder. The frozen weights are never sent.
 
     pip install transformers peft
 
 ENCODER is fetched from Hugging Face once (91 MB, Apache 2.0). It may be any other encoder there, or the folder of one.
-All clients need the same, and fedbucket refuses one that differs.
+All clients need the same encoder, and fedbucket refuses one that differs.
 
-LoRA adds B·A to a layer's weights. FREEZE_A keeps A as it was drawn (FFA-LoRA, Sun et al., ICLR 2024): then the mean of
-the clients' B·A is just what their mean B gives, and half as much travels. Otherwise A and B are averaged apart, which
-is not the same.
+LoRA adds B·A to a layer's weights. FREEZE_A keeps A at its random initial value (FFA-LoRA, Sun et al., ICLR 2024).
+Averaging the clients' B is then the same as averaging their B·A, and updates are half as large. Without FREEZE_A, A and
+B are averaged separately, which only approximates the mean of B·A.
 """
 
 import csv
@@ -27,8 +27,8 @@ LABELS = ("billing", "delivery", "repair")
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 FREEZE_A = True
 RANK = 8
-LENGTH = 32  # tokens of a text that count
-VALIDATION = 5  # one text in so many is held out
+LENGTH = 32  # texts are cut or padded to this many tokens
+VALIDATION = 5  # one text in 5 is held out
 
 
 class Classifier(nn.Module):
@@ -43,33 +43,39 @@ class Classifier(nn.Module):
         self.head = nn.Linear(encoder.config.hidden_size, classes)
         adapter = LoraConfig(r=RANK, target_modules=["query", "value"], layers_to_transform=layers)
         with torch.random.fork_rng([]):
-            torch.manual_seed(0)  # the same A everywhere: what is frozen and the same does not travel
+            torch.manual_seed(0)  # every client draws the same A, so a frozen A need not be sent
             self.encoder = get_peft_model(encoder, adapter)
         if FREEZE_A:
             for name, weight in self.encoder.named_parameters():
                 weight.requires_grad_("lora_B" in name)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        there = tokens != 0
-        found = self.encoder(input_ids=tokens, attention_mask=there.long()).last_hidden_state * there.unsqueeze(-1)
-        return self.head(found.sum(1) / there.sum(1, keepdim=True).clamp(min=1))
+        is_token = tokens != 0  # 0 is padding
+        outputs = self.encoder(input_ids=tokens, attention_mask=is_token.long()).last_hidden_state
+        total = (outputs * is_token.unsqueeze(-1)).sum(1)
+        lengths = is_token.sum(1, keepdim=True).clamp(min=1)
+        return self.head(total / lengths)
 
 
 def model() -> nn.Module:
     return Classifier(len(LABELS))
 
 
+def choose_split(text: str) -> str:
+    return "validation" if crc32(text.encode()) % VALIDATION == 0 else "train"
+
+
 def data(source: str, split: str) -> Dataset[tuple[Tensor, ...]] | None:
     """Return a split (train, validation or test) of `source`: a CSV with the columns text and label."""
-    # Under privacy one text more must not move any other. So each line is read alone, for a quotation mark that is not
-    # closed would take the next ones in, and each text decides by its content where it goes.
-    head, *lines = Path(source).read_text(encoding="utf-8").split("\n")
-    rows = [row for line in lines for row in csv.DictReader([head, line], strict=True)]
-    held_out = [crc32(row["text"].encode()) % VALIDATION == 0 for row in rows]
+    # For privacy, adding a text must not affect another one. So each line is parsed on its own, since an unclosed
+    # quotation mark would otherwise swallow the next lines, and the split depends on a hash of each text.
+    header, *lines = Path(source).read_text(encoding="utf-8").split("\n")
+    rows: list[dict[str, str]] = []
+    for line in lines:
+        rows.extend(csv.DictReader([header, line], strict=True))
     if split != "test":
-        rows = [row for row, held in zip(rows, held_out, strict=True) if held == (split == "validation")]
+        rows = [row for row in rows if choose_split(row["text"]) == split]
     texts = [row["text"] for row in rows]
-    tokens = AutoTokenizer.from_pretrained(ENCODER)(
-        texts, padding="max_length", truncation=True, max_length=LENGTH, return_tensors="pt"
-    )
+    tokenizer = AutoTokenizer.from_pretrained(ENCODER)
+    tokens = tokenizer(texts, padding="max_length", truncation=True, max_length=LENGTH, return_tensors="pt")
     return TensorDataset(tokens["input_ids"], torch.tensor([LABELS.index(row["label"]) for row in rows]))

@@ -1,6 +1,6 @@
 """Logistic regression with scikit-learn, as a NumPy task. It needs no PyTorch and imports nothing from fedbucket.
 
-Any model will do whose weights are arrays that can be averaged. Differential privacy needs privacy.unit = "client".
+Any model works if its weights are arrays that can be averaged. Differential privacy needs privacy.unit = "client".
 """
 
 from typing import Any
@@ -12,7 +12,7 @@ from sklearn.metrics import accuracy_score, log_loss
 
 FEATURES = 8
 CLASSES = np.array([0, 1])
-VALIDATION = 5  # one row in so many is held out
+VALIDATION = 5  # one row in 5 is held out
 
 Weights = dict[str, np.ndarray]
 
@@ -25,7 +25,9 @@ def initial_weights() -> Weights:
 def load_model(weights: Weights) -> SGDClassifier:
     """Return an estimator with these weights. `fedbucket.load` returns it too."""
     model = SGDClassifier(loss="log_loss", learning_rate="constant", eta0=0.01)
-    model.coef_, model.intercept_, model.classes_ = weights["coef"], weights["intercept"], CLASSES
+    model.coef_ = weights["coef"]
+    model.intercept_ = weights["intercept"]
+    model.classes_ = CLASSES
     return model
 
 

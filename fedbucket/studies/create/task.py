@@ -1,7 +1,7 @@
 """The model and the data: plain torch, nothing imported from fedbucket. Each organisation deploys its own copy.
 
-Replace both functions by your own. Optional: loss(output, target), by default cross entropy, and metrics(output,
-target), by default accuracy: a task that is no classification brings both.
+Replace both functions with your own. For anything but classification, also define loss(output, target) and
+metrics(output, target). They default to cross entropy and accuracy.
 """
 
 from pathlib import Path
@@ -12,7 +12,7 @@ import torch
 from torch.utils.data import Dataset, TensorDataset
 
 FEATURES = 8
-VALIDATION = 5  # one row in so many is held out
+VALIDATION = 5  # one row in 5 is held out
 
 
 def model() -> torch.nn.Module:
@@ -20,9 +20,9 @@ def model() -> torch.nn.Module:
 
 
 def data(source: str, split: str) -> Dataset[tuple[torch.Tensor, ...]] | None:
-    """Return a split (train, validation or test) of `source`, a client's `data` setting: here a CSV, the class last."""
+    """Return a split (train, validation or test) of a client's `data`: here a CSV whose last column is the class."""
     rows = np.loadtxt(Path(source), delimiter=",", skiprows=1, dtype=np.float32, ndmin=2)
-    # Each row decides alone, by its content, where it goes: under privacy one row more must not move any other.
+    # Split by a hash of each row. For privacy, adding a row must not move another row to a different split.
     held_out = np.array([crc32(row.tobytes()) % VALIDATION == 0 for row in rows])
     rows = {"train": rows[~held_out], "validation": rows[held_out], "test": rows}[split]
     return TensorDataset(torch.from_numpy(rows[:, :FEATURES]), torch.from_numpy(rows[:, FEATURES]).long())

@@ -14,10 +14,10 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 LABELS = ("billing", "delivery", "repair")
-WORDS = 2048  # words are told apart by a hash, so that nobody's vocabulary is shared; 0 is for what is not there
-LENGTH = 24  # words of a text that count
+WORDS = 2048  # words are hashed to this many ids, so that no site shares its vocabulary; 0 is padding
+LENGTH = 24  # texts are cut or padded to this many words
 WIDTH = 64
-VALIDATION = 5  # one text in so many is held out
+VALIDATION = 5  # one text in 5 is held out
 
 
 class Transformer(nn.Module):
@@ -25,15 +25,17 @@ class Transformer(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.words, self.places = nn.Embedding(WORDS, WIDTH), nn.Parameter(torch.zeros(LENGTH, WIDTH))
+        self.words = nn.Embedding(WORDS, WIDTH)
+        self.places = nn.Parameter(torch.zeros(LENGTH, WIDTH))  # position embeddings
         layer = nn.TransformerEncoderLayer(WIDTH, 4, 2 * WIDTH, dropout=0.0, batch_first=True, norm_first=True)
         self.layers = nn.TransformerEncoder(layer, 2, enable_nested_tensor=False)
         self.head = nn.Linear(WIDTH, len(LABELS))
 
     def forward(self, words: Tensor) -> Tensor:
-        there = (words != 0).unsqueeze(-1)
-        found = self.layers(self.words(words) + self.places) * there
-        return self.head(found.sum(1) / there.sum(1).clamp(min=1))
+        is_word = (words != 0).unsqueeze(-1)
+        outputs = self.layers(self.words(words) + self.places) * is_word
+        mean = outputs.sum(1) / is_word.sum(1).clamp(min=1)
+        return self.head(mean)
 
 
 def model() -> nn.Module:
@@ -41,18 +43,25 @@ def model() -> nn.Module:
 
 
 def encode(text: str) -> list[int]:
-    words = [1 + crc32(word.encode()) % (WORDS - 1) for word in re.findall(r"\w+", text.lower())][:LENGTH]
-    return words + [0] * (LENGTH - len(words))
+    words = re.findall(r"\w+", text.lower())[:LENGTH]
+    ids = [1 + crc32(word.encode()) % (WORDS - 1) for word in words]
+    padding = [0] * (LENGTH - len(ids))
+    return ids + padding
+
+
+def choose_split(text: str) -> str:
+    return "validation" if crc32(text.encode()) % VALIDATION == 0 else "train"
 
 
 def data(source: str, split: str) -> Dataset[tuple[Tensor, ...]] | None:
     """Return a split (train, validation or test) of `source`: a CSV with the columns text and label."""
-    # Under privacy one text more must not move any other. So each line is read alone, for a quotation mark that is not
-    # closed would take the next ones in, and each text decides by its content where it goes.
-    head, *lines = Path(source).read_text(encoding="utf-8").split("\n")
-    rows = [row for line in lines for row in csv.DictReader([head, line], strict=True)]
-    held_out = [crc32(row["text"].encode()) % VALIDATION == 0 for row in rows]
+    # For privacy, adding a text must not affect another one. So each line is parsed on its own, since an unclosed
+    # quotation mark would otherwise swallow the next lines, and the split depends on a hash of each text.
+    header, *lines = Path(source).read_text(encoding="utf-8").split("\n")
+    rows: list[dict[str, str]] = []
+    for line in lines:
+        rows.extend(csv.DictReader([header, line], strict=True))
     if split != "test":
-        rows = [row for row, held in zip(rows, held_out, strict=True) if held == (split == "validation")]
+        rows = [row for row in rows if choose_split(row["text"]) == split]
     inputs = torch.tensor([encode(row["text"]) for row in rows])
     return TensorDataset(inputs, torch.tensor([LABELS.index(row["label"]) for row in rows]))

@@ -35,7 +35,7 @@ CLOUDS = pytest.mark.parametrize("cloud", ENTRY)
 LOOK = """
 import sys, {entry}
 {entry}.side  # what an event would open
-import fedbucket.deployment.{side}_side
+import fedbucket.deployment.runtime.{side}_side
 house = [module for name, module in sys.modules.items() if name.partition(".")[0] in
          ("fedbucket", "{entry}")]
 print(sorted({{module.__file__ for module in house if not module.__file__.startswith(sys.argv[1])}}))

@@ -29,7 +29,7 @@ def _in_the_apps_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 def test_the_task_names_the_app_and_hands_it_its_run_config() -> None:
     assert 'task = "../mine.py"' in said("bridge", "flower", "quickstart.client_app:app", "--out", "mine.py")
     task = Path("mine.py").read_text()
-    assert 'MODULE, APP = "quickstart.client_app", "app"' in task
+    assert 'MODULE = "quickstart.client_app"\nAPP = "app"' in task
     (config,) = (line.value for line in ast.parse(task).body if ast.unparse(line).startswith("RUN_CONFIG = "))
     found = eval(ast.unparse(config), {"tomllib": tomllib})
     assert found == {
