@@ -76,7 +76,7 @@ def _parse_request(request: Asked) -> tuple[Action, str, str]:
         return "list", listing[1], query.get("prefix", "")
     target = target_of(url.path, query, request.body)
     if target:
-        bucket, name = target
+        bucket, name, _ = target
         return _ACTIONS[request.method], bucket, name
     bucket_match = _BUCKET.match(url.path)
     bucket = bucket_match[1] if bucket_match else ""
