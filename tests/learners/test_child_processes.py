@@ -50,7 +50,7 @@ def train(weights, source, config):
 
 
 @pytest.mark.lengthy
-def test_a_loader_s_worker_runs_the_approved_modules_and_not_the_files(tmp_path):
+def test_loader_worker_runs_the_approved_modules(tmp_path):
     (tmp_path / "task.py").write_text(TORCH_TASK)
     (tmp_path / "rows.py").write_text(ROWS)
     task, _ = (load_task(tmp_path, None, read_task_files(tmp_path).sha256) for _ in range(2))

@@ -7,7 +7,7 @@ from fedbucket.learners.regression.private_fit.clipped_sums import _multiply
 from fedbucket.learners.trees.binning import _count_cuts
 
 
-def test_a_rows_product_has_the_same_bits_at_any_position_and_among_any_number_of_rows():
+def test_row_product_is_independent_of_other_rows():
     random = np.random.default_rng(0)
     matrix = random.normal(0, 1e12, (9, 31))
     columns = random.normal(size=(31, 2051))

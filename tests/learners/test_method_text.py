@@ -1,4 +1,4 @@
-"""The methods paragraph of a task is true of each private method."""
+"""The methods paragraph of a task describes each DP mechanism correctly."""
 
 import pytest
 
@@ -22,7 +22,7 @@ POISSON = "Poisson batches"
         ("dp-sgd", 2, {POISSON}),
     ],
 )
-def test_the_paragraph_says_how_sites_stepped_and_who_added_the_noise(tmp_path, mechanism, sites, facts):
+def test_paragraph_describes_the_steps_and_the_noise(tmp_path, mechanism, sites, facts):
     new_federation(tmp_path / "study", epsilon=4.0, mechanism=mechanism, sites=sites)
     text = " ".join(describe_training(read_federation(tmp_path / "study/federation.toml")))
     assert {fact for fact in (ONE_STEP, SERVER, SHARED, POISSON, FULL) if fact in text} == facts

@@ -49,7 +49,7 @@ def test_many_rows_of_few_persons_are_refused():
     ("losses", "chosen"),
     [([0.9, 0.5, 0.6, 0.7, 0.1], 1), ([1.5, 1.2, 1.0], None), ([nan, 0.5], 1), ([2.0, 1.5, 0.8], 2)],
 )
-def test_the_lowest_loss_is_chosen_if_it_beats_the_global_model(losses, chosen):
+def test_lowest_loss_wins_if_it_beats_the_global_model(losses, chosen):
     assert choose_candidate(1.0, losses) == chosen
 
 
@@ -59,11 +59,15 @@ def test_a_global_model_without_a_finite_loss_is_refused():
 
 
 def personalize(model, rows, weight, **options):
-    """Personalise a model whose last layer has `weight`; return the task, the module and the result."""
+    """Personalise a model whose last layer has `weight`.
+
+    Return the task, the module, the personalisation and the global model's weights.
+    """
     task = task_of({"model": model, "data": lambda *_: rows}, "")
     module = task.model(1)
     *_, last = module.modules()
-    last.weight.data, last.bias.data = torch.tensor(weight), torch.zeros(len(weight))
+    last.weight.data = torch.tensor(weight)
+    last.bias.data = torch.zeros(len(weight))
     sent = layout.dump(arrays_of(module.state_dict()), {})
     module = task.model(2)
     return task, module, personalize_module(task, module, sent, rows, **options), layout.load(sent)
@@ -77,14 +81,14 @@ class Bag(nn.Linear):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_a_model_that_is_wrong_for_the_client_is_corrected(is_nested):
-    bags = [({"tiles": x.repeat(1 + at % 2, 1)}, y) for at, (x, y) in enumerate(zip(X, Y, strict=True))]
-    rows, kind = (bags, Bag) if is_nested else (TensorDataset(X, Y), nn.Linear)
-    task, module, result, _ = personalize(lambda: kind(2, 2), rows, [[0.0, -1.0], [0.0, 1.0]], batch_size=16)
+    bags = [({"tiles": x.repeat(1 + index % 2, 1)}, y) for index, (x, y) in enumerate(zip(X, Y, strict=True))]
+    rows, layer_class = (bags, Bag) if is_nested else (TensorDataset(X, Y), nn.Linear)
+    task, module, result, _ = personalize(lambda: layer_class(2, 2), rows, [[0.0, -1.0], [0.0, 1.0]], batch_size=16)
     assert evaluate(task, module, rows, "cpu")["accuracy"] > 0.9
     assert np.array_equal(result.tensors["weight"], module.weight.detach())
 
 
-def test_an_underconfident_model_is_rescaled_and_keeps_a_class_that_the_client_lacks():
+def test_rescaling_keeps_a_class_that_the_client_lacks():
     rows = TensorDataset(X * torch.tensor([1.0, 0.0]), Y)
     weight = [[-0.2, 0.0], [0.2, 0.0], [0.0, 0.2]]
     _, module, result, _ = personalize(lambda: nn.Linear(2, 3), rows, weight, is_overdue=lambda: True)

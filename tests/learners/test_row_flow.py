@@ -27,32 +27,37 @@ def learner_of(model, noise_sd, **more):
     return learner_for(Study(table, rounds, 400, noise_sd))
 
 
-def read(tmp_path, learner, lines, per_person=False):
-    draw = np.random.default_rng(0)
-    usual = [f"p{each},{draw.uniform(20, 90):.1f},{draw.gamma(2):.2f},{each % 2}" for each in range(300)]
+def read_with_extra_lines(tmp_path, learner, lines, per_person=False):
+    generator = np.random.default_rng(0)
+    usual = [f"p{row},{generator.uniform(20, 90):.1f},{generator.gamma(2):.2f},{row % 2}" for row in range(300)]
     (tmp_path / "rows.csv").write_text("\n".join(["id,age,dose,y", *usual, *lines]) + "\n")
     return read_split(tmp_path / "rows.csv", learner.study.table, per_person)
 
 
-def unusable(**counts):
-    return [LINES[fate].format(f"{fate}{each}") for fate, count in counts.items() for each in range(count)]
+def unusable_lines(**counts):
+    lines = []
+    for fate, count in counts.items():
+        lines += [LINES[fate].format(f"{fate}{row}") for row in range(count)]
+    return lines
 
 
 @pytest.mark.parametrize("model", MODELS)
 def test_without_noise_every_row_is_counted_once(tmp_path, model):
     learner = learner_of(model, 0.0, person="id")
-    split = read(tmp_path, learner, [*unusable(excluded=40, without_outcome=63, incomplete=7), ",50,1,1", "x,10,,"])
-    counts = {fate: each.value for fate, each in read_flow(run_in_memory(learner, split)).items()}
-    incomplete = 7 * (model == "glm")
+    split = read_with_extra_lines(
+        tmp_path, learner, [*unusable_lines(excluded=40, without_outcome=63, incomplete=7), ",50,1,1", "x,10,,"]
+    )
+    counts = {fate: count.value for fate, count in read_flow(run_in_memory(learner, split)).items()}
+    incomplete = 7 if model == "glm" else 0
     left_out = {"malformed": 0, "excluded": 41, "without_person": 1, "without_outcome": 63, "incomplete": incomplete}
     assert counts == left_out | {"used": 307 - incomplete - len(split.held_out)}
-    assert bool(len(split.held_out)) == (model == "additive") == any(each.held_out for each in learner.plan)
+    assert bool(len(split.held_out)) == (model == "additive") == any(planned.held_out for planned in learner.plan)
 
 
 @pytest.mark.lengthy
 def test_noised_counts_have_the_stated_error(tmp_path):
     learner = learner_of("glm", 2 / gaussian_mu(4, 1e-5))
-    split = read(tmp_path, learner, unusable(excluded=40, without_outcome=63, incomplete=30))
+    split = read_with_extra_lines(tmp_path, learner, unusable_lines(excluded=40, without_outcome=63, incomplete=30))
     scores = []
     for seed in range(80):
         flow = read_flow(run_in_memory(learner, split, np.random.default_rng(seed).standard_normal))
@@ -65,31 +70,33 @@ def test_noised_counts_have_the_stated_error(tmp_path):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("per_person", [False, True])
 @pytest.mark.parametrize("model", MODELS)
-def test_one_more_row_or_person_moves_every_sum_by_at_most_one(tmp_path, model, per_person, generator):
+def test_row_or_person_moves_each_sum_by_at_most_one(tmp_path, model, per_person, generator):
     learner = learner_of(model, 2.0, **({"person": "id"} if per_person else {}))
     units = [[line] for line in LINES.values()]
     if per_person:
         units += [[*LINES.values()] * 3, [LINES["excluded"], LINES["incomplete"]] * 4, [",50,1,1"] * 5]
-    without = read(tmp_path, learner, [], per_person)
-    others = [read(tmp_path, learner, [line.format("new") for line in unit], per_person) for unit in units]
+    without = read_with_extra_lines(tmp_path, learner, [], per_person)
+    neighbours = [
+        read_with_extra_lines(tmp_path, learner, [line.format("new") for line in unit], per_person) for unit in units
+    ]
     moves = [
-        np.linalg.norm(learner.row_sum(round_, state, with_) - learner.row_sum(round_, state, without))
+        np.linalg.norm(learner.row_sum(round_, state, neighbour) - learner.row_sum(round_, state, without))
         for round_, honest in enumerate(honest_states(learner, without.training))
         for state in (honest, hostile_state(honest, generator))
-        for with_ in others
+        for neighbour in neighbours
     ]
     assert 0.99 < np.max(moves) <= 1
 
 
 def test_a_person_is_left_out_only_if_all_their_rows_are(tmp_path):
     lines = ["a,10,1,1", "a,50,1,1", "b,10,1,1", "b,11,1,1", "c,10,1,1", "C,50,1,", ",50,1,1"]
-    left_out = read(tmp_path, learner_of("glm", 2.0, person="id"), lines, per_person=True).left_out
+    left_out = read_with_extra_lines(tmp_path, learner_of("glm", 2.0, person="id"), lines, per_person=True).left_out
     assert left_out._asdict() == {"malformed": 0, "excluded": 1, "without_person": 0, "without_outcome": 1}
 
 
-def test_after_a_site_is_lost_the_counts_are_those_of_the_others(tmp_path):
+def test_counts_exclude_a_lost_site(tmp_path):
     learner = learner_of("additive", 2.0)
-    split = read(tmp_path, learner, unusable(excluded=40))
+    split = read_with_extra_lines(tmp_path, learner, unusable_lines(excluded=40))
     state = learner.initial_state()
     for round_ in range(len(learner.plan)):
         sites = 2 if round_ < 6 else 1

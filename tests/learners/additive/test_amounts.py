@@ -66,7 +66,7 @@ def test_predictions_of_mostly_zero_amounts_add_up(noise_sd, unit, tolerance):
 
 
 @pytest.mark.parametrize("absent", [{}, {"level": "a"}, {"magnitudes": "b"}])
-def test_a_site_effect_is_a_factor_even_if_a_site_misses_rounds(absent):
+def test_site_effect_is_a_factor_despite_missed_rounds(absent):
     sites = {"a": draw(2000, positive=1), "b": draw(2000, 1, unit=800, positive=1)}
     model = fit(sites, absent=absent)
     for site, rows in sites.items():
@@ -96,13 +96,14 @@ def test_predictions_and_onnx_are_proportional_to_the_exposure(is_personalized):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("positive", [0.0, 0.3])
 def test_personalised_amounts_are_positive_and_add_up(positive):
-    own = draw(500, 1, unit=10, positive=positive, spread=1.5)
-    predicted = fit({"a": draw(2000)}).personalize(pd.DataFrame(own.values)).predictor.outputs(own.values)
+    site_rows = draw(500, 1, unit=10, positive=positive, spread=1.5)
+    model = fit({"a": draw(2000)}).personalize(pd.DataFrame(site_rows.values))
+    predicted = model.predictor.outputs(site_rows.values)
     assert predicted.min() > 0
-    assert predicted.mean() == pytest.approx(own.values["y"].mean(), abs=0.3)
+    assert predicted.mean() == pytest.approx(site_rows.values["y"].mean(), abs=0.3)
 
 
-def test_the_identity_link_predicts_no_negative_value_only_if_told_so():
+def test_never_negative_clips_the_identity_link():
     rows = draw(2000, positive=1, spread=0.1)
     cases = {name: rows.values[name] for name in INPUTS}
     assert fit({"a": rows}, table_of(INPUTS, 0, method=2)).predictor.outputs(cases).min() < 0
@@ -129,7 +130,7 @@ def test_negative_amounts_get_a_local_note_and_no_refusal(tmp_path):
 
 
 @pytest.mark.parametrize("probes", [8, pytest.param(100, marks=pytest.mark.lengthy)])
-def test_a_row_is_bounded_with_sites_pairs_and_an_exposure_for_any_state(probes):
+def test_row_bound_holds_with_sites_pairs_and_exposure(probes):
     learner = learner_for(Study(EXPOSED, 2, 300, 1.0, ("a", "b"), pair_rounds=3)).for_site("b")
     generator = np.random.default_rng(0)
     for round_, honest in enumerate(honest_states(learner, draw(300))):
@@ -156,7 +157,7 @@ def test_a_light_tail_gets_a_two_sided_interval_and_no_warning():
     assert model.warnings == ()
 
 
-def test_an_extreme_tail_makes_the_ratio_an_upper_bound_with_a_warning():
+def test_extreme_tail_makes_the_ratio_an_upper_bound():
     rows = draw(4000, spread=3.0)
     model = fit({"a": rows})
     low, high = model.evaluation.metrics[RATIO].ends
@@ -179,7 +180,7 @@ def test_a_model_with_a_wrong_total_warns(positive, options, warning):
     assert warning in " ".join(fit({"a": draw(3000, positive=positive)}, **options).warnings)
 
 
-def test_a_model_warns_if_held_out_rows_cannot_confirm_its_total():
+def test_unconfirmed_total_gets_a_warning():
     rows = draw(4000)
     amounts = np.zeros(4000)
     amounts[:300] = 1
@@ -190,7 +191,7 @@ def test_a_model_warns_if_held_out_rows_cannot_confirm_its_total():
     assert "could not confirm" in " ".join(model.warnings)
 
 
-def test_the_pooled_baseline_knows_the_site():
+def test_pooled_baseline_has_site_effects():
     effects = fit_sites_without_noise(TABLE, {"a": draw(500), "b": draw(500, unit=800)}).site_effects
     assert np.exp(effects["b"] - effects["a"]) == pytest.approx(8, rel=0.1)
 

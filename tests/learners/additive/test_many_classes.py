@@ -35,7 +35,7 @@ def test_the_fit_converges(classes, decay):
     assert warnings == ""
 
 
-def test_a_started_study_keeps_its_solver_and_is_told_of_the_new_one():
+def test_old_solver_is_kept_and_suggests_the_new_one():
     loss, reference, warnings = fit_clusters(16, 0.75, solver=1)
     assert loss > 1.5 * reference
     assert "solver = 2" in warnings
@@ -44,4 +44,5 @@ def test_a_started_study_keeps_its_solver_and_is_told_of_the_new_one():
 def test_a_fit_that_ends_worse_warns(monkeypatch):
     monkeypatch.setattr(multiclass_newton, "_STEEP", np.inf)
     monkeypatch.setattr(multiclass_newton, "_MOMENTUM", 2.0)
-    assert "ended worse" in fit_clusters(16, 0.75)[2]
+    _, _, warnings = fit_clusters(16, 0.75)
+    assert "ended worse" in warnings

@@ -28,7 +28,7 @@ def fit_target(transform, **options):
     [(np.exp, "too low"), (lambda y: -np.exp(y), "too high"), (lambda y: y * (y > 2.5), "too low")],
     ids=["costs", "losses", "mostly zero"],
 )
-def test_a_model_that_clips_a_long_tail_says_so_and_quotes_no_average(transform, direction):
+def test_clipped_tail_warns_and_withholds_the_average(transform, direction):
     model, ratio = fit_target(transform)
     assert ratio < 0.8
     with pytest.warns(UserWarning, match=direction):
@@ -37,13 +37,13 @@ def test_a_model_that_clips_a_long_tail_says_so_and_quotes_no_average(transform,
 
 
 @pytest.mark.parametrize(("transform", "noise_sd"), [(lambda y: y + 2, 1.3), (np.exp, 0.0)])
-def test_a_model_that_keeps_the_mean_has_no_such_warning(transform, noise_sd):
+def test_unbiased_model_has_no_clipping_warning(transform, noise_sd):
     model, ratio = fit_target(transform, noise_sd=noise_sd)
     assert ratio == pytest.approx(1, abs=0.1)
     assert "clipped-values" not in list_codes(model)
 
 
-def test_an_average_from_counts_that_miss_a_tail_is_not_quoted():
+def test_average_is_withheld_if_the_range_misses_a_tail():
     model, _ = fit_sites({"a": draw(2000, 0, classes=0, level=5, interaction=1)}, classes=0, pair_rounds=5)
     assert model.averages == pytest.approx([5], abs=0.3)
     ranges = model.predictor.ranges.copy()
@@ -60,6 +60,6 @@ def test_a_model_file_warns_of_too_few_rows_for_its_noise(classes, noise_sd):
 
 
 @pytest.mark.parametrize(("examples", "limits", "warns"), [(5, None, True), (800, None, False), (5, [0, 99], False)])
-def test_the_settings_warn_before_anyone_pays(examples, limits, warns):
+def test_settings_warn_of_excess_noise(examples, limits, warns):
     settings = table_settings(examples=examples, table=schema({"age": {"kind": "numeric", "range": limits}}))
     assert ("excess-noise" in list_codes(AdditiveKind(settings).describe())) == warns

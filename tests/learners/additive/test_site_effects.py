@@ -24,16 +24,19 @@ def list_miscalibrated(model, sites):
 
 @pytest.mark.parametrize("noise_sd", [0.0, 1.3])
 @pytest.mark.parametrize("classes", [0, 2, 3])
-def test_differences_between_sites_are_not_attributed_to_an_input(classes, noise_sd):
+def test_site_differences_are_not_attributed_to_an_input(classes, noise_sd):
     sites = unequal_sites(classes)
-    knowing, pooled = (fit_sites(sites, classes, noise_sd, site_effects=each)[0] for each in (True, False))
+    with_effects, _ = fit_sites(sites, classes, noise_sd, site_effects=True)
+    pooled, _ = fit_sites(sites, classes, noise_sd, site_effects=False)
     rows = sites["town"].values
     older = rows | {"age": rows["age"] + 1}
-    of_age = [
-        abs((each.predictor.outputs(older) - each.predictor.outputs(rows))[:, 0].mean()) for each in (knowing, pooled)
-    ]
-    assert of_age[0] < 0.4 * of_age[1]
-    assert list_miscalibrated(knowing, sites) == []
+
+    def age_effect(model):
+        change = model.predictor.outputs(older) - model.predictor.outputs(rows)
+        return abs(change[:, 0].mean())
+
+    assert age_effect(with_effects) < 0.4 * age_effect(pooled)
+    assert list_miscalibrated(with_effects, sites) == []
     assert "hill" in list_miscalibrated(pooled, sites)
 
 
@@ -51,7 +54,7 @@ def test_a_site_that_misses_rounds_keeps_its_effect(noise_sd, pair_rounds):
     assert list_miscalibrated(model, unequal_sites()) == []
 
 
-def test_a_site_that_never_answers_gets_the_average_and_a_warning():
+def test_absent_site_gets_the_average_and_a_warning():
     sites = unequal_sites()
     model, _ = fit_sites(sites, pair_rounds=17, absent=lambda *_: ["town"])
     town = model.at_site("port").at_site("town")
@@ -61,7 +64,7 @@ def test_a_site_that_never_answers_gets_the_average_and_a_warning():
     assert "without rows of town" in town.warnings[-1]
 
 
-def test_the_effects_of_equal_sites_are_shrunk_and_an_unusual_site_keeps_its_own():
+def test_shrinkage_spares_an_unusual_site():
     sites = {f"s{seed}": draw(200, seed) for seed in range(12)}
     model, state = fit_sites(sites, noise_sd=3.0)
     assert np.std(list(model.predictor.site_effects.values())) < 0.4 * np.std(state["fit.average"][-12:])
@@ -71,7 +74,7 @@ def test_the_effects_of_equal_sites_are_shrunk_and_an_unusual_site_keeps_its_own
     assert model.predictor.site_effects["s0"] > 1.2
 
 
-def test_the_evaluation_uses_each_site_s_effect_and_only_predictions_warn_of_the_average():
+def test_evaluation_uses_site_effects_without_a_warning():
     sites = unequal_sites()
     model, _ = fit_sites(sites, noise_sd=0.0)
     scores = np.concatenate([model.at_site(site).predictor.scores(rows.values)[:, 0] for site, rows in sites.items()])
@@ -101,7 +104,7 @@ def test_a_skewed_amount_is_judged_by_its_ratio(factor, is_found):
 
 
 @pytest.mark.parametrize("unlisted_rows", [0, 400])
-def test_other_categories_have_an_effect_only_if_rows_have_them(unlisted_rows):
+def test_unlisted_categories_need_rows_for_an_effect(unlisted_rows):
     rows = draw(1000, 0)
     rows.values["ward"][:unlisted_rows] = 3
     model, _ = fit_sites({"a": rows, "b": draw(1000, 1)})

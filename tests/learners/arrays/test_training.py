@@ -50,19 +50,18 @@ FAILURES = {
 class Site:
     def __init__(self, folder, code="", **sections):
         self.settings = federation_settings(**sections)
-        self.own = client_settings("alder", self.settings)
+        self.client = client_settings("alder", self.settings)
         self.task = folder / "task.py"
         self.task.write_text(TASK + dedent(code))
         (folder / "data").write_text("1 2\n3 4\n")
-        self.training = open_site(self.settings, SiteAccess(self.own, folder), self.task)
+        self.training = open_site(self.settings, SiteAccess(self.client, folder), self.task)
         self.mechanism = mechanism_of(self.settings, "alder")
 
     def learn(self, **changed):
         weights = {"w": np.ones(2, np.float32), "b": np.zeros(()), "steps": np.zeros(1, int)} | changed
         model = layout.dump(weights, {})
-        return self.training.update(
-            Assignment(self.own.agreement[0], self.settings, 1, model, self.mechanism, NO_CHECKPOINTS)
-        )
+        assignment = Assignment(self.client.agreement[0], self.settings, 1, model, self.mechanism, NO_CHECKPOINTS)
+        return self.training.update(assignment)
 
     def release(self, **changed):
         difference = self.learn(**changed).difference
@@ -70,7 +69,7 @@ class Site:
         return {name: np.asarray(array).tolist() for name, array in released.items()}, statement
 
 
-def stepping(line):
+def define_step(line):
     return f"def step(weights, rows, config):\n    {line}\n"
 
 
@@ -86,15 +85,15 @@ def test_the_task_gets_the_learning_rate_of_the_round(tmp_path):
 
 
 @pytest.mark.parametrize("line", FAILURES)
-def test_under_privacy_a_failure_is_released_exactly_like_no_change(tmp_path, line):
-    unchanged = Site(tmp_path, stepping("return weights"), privacy=PRIVATE).release()
+def test_private_failure_looks_like_a_zero_update(tmp_path, line):
+    unchanged = Site(tmp_path, define_step("return weights"), privacy=PRIVATE).release()
     assert Site(tmp_path, privacy=PRIVATE).release() != unchanged
-    assert Site(tmp_path, stepping(line) + " " * 9, privacy=PRIVATE).release() == unchanged
+    assert Site(tmp_path, define_step(line) + " " * 9, privacy=PRIVATE).release() == unchanged
 
 
 @pytest.mark.parametrize("value", [1.7e308, -1.7e308, 5e-324])
 def test_extreme_weights_of_the_parent_give_a_bounded_release(tmp_path, value):
-    code = "np.seterr(all='raise')\n" + stepping("return weights | {'b': -weights['b'], 'w': weights['w'] + 1e-3}")
+    code = "np.seterr(all='raise')\n" + define_step("return weights | {'b': -weights['b'], 'w': weights['w'] + 1e-3}")
     errors = np.geterr()
     released, _ = Site(tmp_path, code, privacy=PRIVATE).release(b=np.array(value))
     assert np.abs([*released["w"], released["b"]]).max() < 100
@@ -128,10 +127,10 @@ def test_a_missing_data_file_costs_no_budget(tmp_path, monkeypatch):
 
 def test_without_privacy_a_failure_is_an_error_with_its_line(tmp_path):
     with pytest.raises(TaskError, match=r"train\(\) raised ZeroDivisionError.*line 15"):
-        Site(tmp_path, stepping("1 / 0")).learn()
+        Site(tmp_path, define_step("1 / 0")).learn()
 
 
-def test_shared_metrics_leave_out_undefined_ones_and_survive_a_failure(tmp_path):
+def test_shared_metrics_omit_undefined_and_failed_values(tmp_path):
     code = """
     def evaluate(weights, source, split):
         return {"loss": 1 / int(weights["w"][0]), "auc": np.nan}, 2
@@ -143,8 +142,8 @@ def test_shared_metrics_leave_out_undefined_ones_and_survive_a_failure(tmp_path)
 
 
 @pytest.mark.parametrize(("line", "message"), FAILURES.items())
-def test_the_preflight_refuses_a_train_that_would_learn_nothing(tmp_path, line, message):
-    site = Site(tmp_path, stepping(line), privacy=PRIVATE)
+def test_preflight_refuses_a_train_that_learns_nothing(tmp_path, line, message):
+    site = Site(tmp_path, define_step(line), privacy=PRIVATE)
     with pytest.raises(TaskError, match=message):
         site.training.check()
 
@@ -184,7 +183,7 @@ def test_the_kind_of_a_task_is_read_from_its_source(tmp_path, source, expected):
     assert is_array_task(tmp_path / "task.py") is expected
 
 
-def test_a_member_without_torch_takes_only_studies_with_a_numpy_task():
+def test_member_without_torch_accepts_only_numpy_tasks():
     study = Consortium().settings()
     assert find_task(Installed(tasks={DIGEST: "t.py"}, has_torch=False, array_tasks=(DIGEST,)), study) == "t.py"
     with pytest.raises(ConsentRefused, match="PyTorch"):

@@ -91,8 +91,8 @@ def write_template(folder, rounds, private=False):
         settings = settings.replace('mechanism = "none"', f'mechanism = "ornstein-uhlenbeck"\n{terms}clip_norm = 1')
         settings += '\n[strategy]\nname = "fedavg"\nweights = "uniform"\n'
         for file in folder.glob("clients/*.toml"):
-            own = file.read_text().replace('["none"]', '["ornstein-uhlenbeck"]\nmax_epsilon = 1000')
-            file.write_text(f'{own}[budget]\nadjacency = "replace-one"\n{terms}')
+            client_text = file.read_text().replace('["none"]', '["ornstein-uhlenbeck"]\nmax_epsilon = 1000')
+            file.write_text(f'{client_text}[budget]\nadjacency = "replace-one"\n{terms}')
     (folder / "federation.toml").write_text(settings)
     return folder / "federation.toml"
 
@@ -106,16 +106,16 @@ def test_the_template_runs_and_loads_without_torch(tmp_path):
     assert "Significance was not tested" in (tmp_path / "run/report.html").read_text()
 
 
-def test_deployed_clients_train_privately_and_evaluate_without_torch(tmp_path):
+def test_deployed_clients_train_and_evaluate_without_torch(tmp_path):
     write_template(tmp_path / "risk", rounds=1, private=True)
-    worth = run_without_torch(tmp_path, DEPLOY)
-    assert worth["round"] == 1
-    assert worth["federated"]["metrics"]["accuracy"] > 0.7
-    assert worth["alone"]["rows"] == worth["federated"]["rows"]
+    evaluation = run_without_torch(tmp_path, DEPLOY)
+    assert evaluation["round"] == 1
+    assert evaluation["federated"]["metrics"]["accuracy"] > 0.7
+    assert evaluation["alone"]["rows"] == evaluation["federated"]["rows"]
 
 
 @pytest.mark.parametrize("private", [False, True])
-def test_secure_aggregation_gives_the_plain_average_up_to_noise(tmp_path, private):
+def test_secure_aggregation_matches_the_plain_average(tmp_path, private):
     def train(settings):
         return fedbucket.run(settings, out=settings.parent / "run", simulate=True, baselines=False).model().coef_
 
@@ -123,7 +123,10 @@ def test_secure_aggregation_gives_the_plain_average_up_to_noise(tmp_path, privat
     mask(masked, colluding=0)
     plain = train(write_template(tmp_path / "plain", rounds=1))
     distance = np.linalg.norm(train(masked) - plain) / np.linalg.norm(plain)
-    assert (1e-3 < distance < 0.6) if private else (distance < 1e-4)
+    if private:
+        assert 1e-3 < distance < 0.6
+    else:
+        assert distance < 1e-4
 
 
 def test_functions_can_stand_in_for_the_task_file(tmp_path):

@@ -3,7 +3,7 @@ import pytest
 
 @pytest.fixture(scope="session")
 def encoders(tmp_path_factory):
-    """The folder of a tiny encoder, by what it reads."""
+    """The folders of two tiny encoders, by input type."""
     pytest.importorskip("transformers")
     from tests.support.learners.tiny_encoders import save_encoder
 

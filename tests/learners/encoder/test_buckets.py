@@ -1,4 +1,4 @@
-"""Images and encoders in a member's bucket, as a function meets them: on a cold instance, with a time limit."""
+"""A cloud function reads images and encoders from a member's bucket, on cold instances and with a time limit."""
 
 from contextlib import suppress
 from itertools import count
@@ -88,7 +88,8 @@ class Function:
         return kind_of(self.settings).open_site(access)
 
     def answer(self, seconds=np.inf, is_deployed=True):
-        saves = Checkpoints(self.state, "skin", 0, dict, Pace(count(1).__next__, stop_after=seconds), 0, lambda: True)
+        pace = Pace(count(1).__next__, stop_after=seconds)
+        saves = Checkpoints(self.state, "skin", 0, dict, pace, 0, lambda: True)
         model = kind_of(self.settings).initial_model()
         assignment = Assignment(self.client.agreement[0], self.settings, 0, model, None, saves)
         return self.open_site(is_deployed).update(assignment).difference[SUM]
@@ -100,17 +101,17 @@ def function(tmp_path, encoders, bucket):
 
 
 @pytest.mark.parametrize("kind", ["secret", "divided", "persons"])
-def test_cold_instances_pause_download_each_image_once_and_sum_what_a_full_copy_gives(function, downloads, kind):
+def test_cold_instances_resume_and_download_each_image_once(function, downloads, kind):
     if kind == "persons":
         rows = [f"./{path},{path.partition('/')[0]},P{row // 2}" for row, path in enumerate(function.paths)]
         manifest = "\n".join(["image,class,patient", *rows, "gone.png,red,P0"])
         function.bucket.create(f"{function.prefix}manifest.csv", manifest.encode())
     changes = {"divided": {"holdout": "divided"}, "persons": {"person": "patient"}}
     function.change_table(**changes.get(kind, {}))
-    for done in (25, 50):
+    for download_count in (25, 50):
         with pytest.raises(TrainingPaused):
             function.answer(25)
-        assert len(downloads) == done
+        assert len(downloads) == download_count
     resumed = function.answer(25)
     np.testing.assert_array_equal(function.answer(1), resumed)
     assert sorted(downloads) == sorted(function.prefix + path for path in function.paths)
@@ -118,11 +119,12 @@ def test_cold_instances_pause_download_each_image_once_and_sum_what_a_full_copy_
     np.testing.assert_array_equal(function.answer(is_deployed=False), resumed)
 
 
-def test_only_a_changed_image_is_downloaded_again_and_an_erased_one_no_longer_counts(function, downloads):
+def test_changed_images_are_reloaded_and_erased_ones_dropped(function, downloads):
     before = function.answer()
-    (erased, replaced, copied, *_) = (function.prefix + path for path in function.paths)
+    erased, replaced, copied, *_ = (function.prefix + path for path in function.paths)
     content = function.bucket.read(copied)
-    function.bucket.remove(erased), function.bucket.remove(replaced)
+    function.bucket.remove(erased)
+    function.bucket.remove(replaced)
     added = {
         replaced: content,
         f"{function.prefix}red/damaged.png": b"no image",
@@ -154,9 +156,7 @@ def test_the_hold_out_is_that_of_a_full_copy(function):
 
 
 @pytest.mark.parametrize("error", [VersionMismatch, StoreUnavailable, AccessDenied])
-def test_an_image_that_changes_meanwhile_is_missing_but_an_outage_loses_no_work(
-    function, downloads, monkeypatch, error
-):
+def test_failed_download_loses_no_work(function, downloads, monkeypatch, error):
     expected = function.answer(is_deployed=False)
     read_into = CloudStore.read_into
     for info in function.state.list(keys.working_files("skin")):
@@ -178,7 +178,7 @@ def test_an_image_that_changes_meanwhile_is_missing_but_an_outage_loses_no_work(
     assert len(downloads) == 60
 
 
-def test_the_doctor_and_approve_see_the_objects_that_the_rounds_see(function):
+def test_data_check_sees_the_same_objects_as_the_rounds(function):
     assert check_data(function.client, function.folder).sound is True
     function.bucket.create("hidden/.DS_Store", b"x")
     assert check_data(function.client.model_copy(update={"data": "gs://photos/hidden"}), Path()).sound is False
@@ -191,17 +191,19 @@ def test_the_encoder_is_taken_from_the_bucket_and_checked(function, encoders, su
     expected = function.answer()
     for name in ("models", "wrong"):
         for path in filter(Path.is_file, encoders["image"].iterdir()):
-            content = path.read_bytes() + b" " * (name == "wrong")
+            content = path.read_bytes()
+            if name == "wrong":
+                content += b" "
             function.bucket.create(f"{name} {function.prefix}{subfolder}{path.name}", content)
     function.client = function.client.model_copy(update={"encoder": f"gs://photos/models {function.prefix}"})
     np.testing.assert_array_equal(function.answer(), expected)
-    for name, told in (("wrong", "that the study pins"), ("absent", "found no config.json")):
+    for name, message in (("wrong", "that the study pins"), ("absent", "found no config.json")):
         function.client = function.client.model_copy(update={"encoder": f"gs://photos/{name} {function.prefix}"})
-        with pytest.raises(TaskError, match=told):
+        with pytest.raises(TaskError, match=message):
             function.open_site().load_pretrained()
 
 
-def test_a_member_is_ready_only_once_its_running_client_has_loaded_the_encoder(tmp_path, caplog):
+def test_member_is_ready_only_after_loading_the_encoder(tmp_path, caplog):
     parties = Parties(tmp_path)
     encoder = save_encoder(tmp_path / "encoder", "image")
     write_images(tmp_path / "north/images", 20)

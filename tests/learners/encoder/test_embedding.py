@@ -28,7 +28,7 @@ from tests.support.learners.tiny_encoders import embed, save_encoder, write_imag
 pytestmark = pytest.mark.lengthy
 
 
-def test_other_rows_change_no_bit_of_an_embedding_and_none_stops_the_others(encoders, tmp_path):
+def test_embedding_is_independent_of_other_rows(encoders, tmp_path):
     texts = ["calm", "fever " * 500, "a zebra", "", "acute collapse", "\ud800"]
     paths = [
         str(path) for path in (*write_images(tmp_path, 2), tmp_path / "absent.png", encoders["text"] / "config.json")
@@ -51,7 +51,7 @@ def test_a_copy_is_accepted_unless_one_of_its_files_differs(encoders, tmp_path, 
         read_pinned(pinned, copy)
 
 
-def test_pickles_remote_code_other_architectures_and_missing_weights_are_refused(tmp_path):
+def test_unsafe_or_incomplete_encoders_are_refused(tmp_path):
     pickled = save_encoder(tmp_path / "pickled", "text")
     (pickled / "model.safetensors").rename(pickled / "pytorch_model.bin")
     folders = {
@@ -67,8 +67,8 @@ def test_pickles_remote_code_other_architectures_and_missing_weights_are_refused
 
 def test_a_configuration_cannot_name_a_kernel_to_download(encoders, tmp_path):
     kernel = dict.fromkeys(("attn_implementation", "_attn_implementation"), "nobody/kernel")
-    found = embed(save_encoder(tmp_path / "kernel", "text", **kernel), "text", ["calm"])
-    np.testing.assert_array_equal(found, embed(encoders["text"], "text", ["calm"]))
+    embedding = embed(save_encoder(tmp_path / "kernel", "text", **kernel), "text", ["calm"])
+    np.testing.assert_array_equal(embedding, embed(encoders["text"], "text", ["calm"]))
 
 
 class Function:
@@ -97,11 +97,16 @@ def embedded(monkeypatch):
     """The contents that the encoder is given."""
     contents = []
     embed_one = Network.embed
-    monkeypatch.setattr(Network, "embed", lambda self, content: contents.append(content) or embed_one(self, content))
+
+    def record_and_embed(self, content):
+        contents.append(content)
+        return embed_one(self, content)
+
+    monkeypatch.setattr(Network, "embed", record_and_embed)
     return contents
 
 
-def test_embedding_resumes_after_the_time_limit_and_no_row_is_embedded_twice(encoders, tmp_path, embedded):
+def test_embedding_resumes_without_repeating_rows(encoders, tmp_path, embedded):
     function = Function(tmp_path, encoders["image"])
     for _ in range(2):
         with pytest.raises(TrainingPaused):
@@ -136,15 +141,15 @@ def test_a_renamed_and_relabelled_image_stays_in_its_set(encoders, tmp_path):
     assert read_held_out() == before
 
 
-def test_under_the_earlier_rule_a_relabelled_image_stays_in_its_set(encoders, tmp_path):
+def test_divided_holdout_ignores_the_label(encoders, tmp_path):
     table = Function(tmp_path, encoders["image"]).settings.table.model_copy(update={"holdout": "divided"})
     held_out = read_split(tmp_path / "north", table).held_out.values["image"]
-    names = [{path.partition("/")[2] for path in held_out if path.startswith(each)} for each in table.classes]
+    names = [{path.partition("/")[2] for path in held_out if path.startswith(label)} for label in table.classes]
     assert 0 < len(names[0]) < 20
     assert names[0] == names[1] == names[2]
 
 
-def test_an_erased_or_damaged_image_no_longer_counts_and_moves_no_other(encoders, tmp_path):
+def test_erased_or_damaged_image_affects_no_other(encoders, tmp_path):
     function = Function(tmp_path, encoders["image"])
     moves = []
     before = function.answer()

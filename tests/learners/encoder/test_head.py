@@ -34,7 +34,7 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(width, classes):
     assert (moves > 0.5).all(), moves
 
 
-def test_the_search_finds_a_breach_when_residuals_are_not_clipped(monkeypatch):
+def test_search_detects_unclipped_residuals(monkeypatch):
     monkeypatch.setattr(head_learner, "limit_norms", lambda rows, shortest: rows)
     assert largest_moves(learner_of(), 8).max() > 1.1
 
@@ -44,10 +44,10 @@ def test_the_shares_of_each_set_of_rows_add_up_to_one(width):
     plan = learner_of(width).plan
     assert len(plan) == 2 + embedding_table(width, 3).extra_rounds
     for held_out in (False, True):
-        assert sum(each.share for each in plan if each.held_out == held_out) == pytest.approx(1)
+        assert sum(planned.share for planned in plan if planned.held_out == held_out) == pytest.approx(1)
 
 
-def test_other_rows_change_no_bit_of_a_prediction_under_any_model():
+def test_prediction_is_independent_of_other_rows():
     learner = learner_of(width=131)
     generator = np.random.default_rng(0)
     table = learner.study.table

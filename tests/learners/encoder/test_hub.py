@@ -1,4 +1,4 @@
-"""What the Hugging Face Hub's refusals become, with a local server in its place."""
+"""Error messages for refusals by the Hugging Face Hub, which a local server imitates."""
 
 import json
 import os
@@ -53,12 +53,16 @@ class Hub(BaseHTTPRequestHandler):
 def test_a_refusal_says_why_and_what_to_do(tmp_path):
     with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
         Thread(target=server.serve_forever, daemon=True).start()
-        own = {"HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}", "HF_HOME": str(tmp_path), "HF_HUB_OFFLINE": "0"}
-        environment = os.environ | own | {"NO_PROXY": "127.0.0.1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
-        done = subprocess.run([sys.executable, "-c", FETCH], env=environment, capture_output=True, text=True)
+        hub_variables = {
+            "HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}",
+            "HF_HOME": str(tmp_path),
+            "HF_HUB_OFFLINE": "0",
+        }
+        environment = os.environ | hub_variables | {"NO_PROXY": "127.0.0.1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
+        process = subprocess.run([sys.executable, "-c", FETCH], env=environment, capture_output=True, text=True)
         server.shutdown()
     reasons = ("is gated. Every site needs a token", "is gated", "no such model", "limits the requests")
-    for reason, message in zip(reasons, done.stdout.splitlines(), strict=True):
+    for reason, message in zip(reasons, process.stdout.splitlines(), strict=True):
         assert reason in message
         assert "`encoder` in client.toml" in message
 
@@ -67,7 +71,7 @@ def test_a_refusal_says_why_and_what_to_do(tmp_path):
 def test_a_function_downloads_into_its_temporary_folder(tmp_path, entry):
     code = f"import fedbucket.{entry}, huggingface_hub.constants as hub; print(hub.HF_HUB_CACHE, hub.HF_XET_CACHE)"
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("HF_", "HUGGINGFACE_"))}
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", code], env=environment | {"TMPDIR": str(tmp_path)}, capture_output=True, text=True
     )
-    assert [folder.startswith(str(tmp_path)) for folder in done.stdout.split()] == [True, True]
+    assert [folder.startswith(str(tmp_path)) for folder in process.stdout.split()] == [True, True]

@@ -15,8 +15,9 @@ GREY = np.arange(0, 240, 10, dtype=np.uint8).reshape(4, 6)
 
 
 def encode(image, form="PNG", **options):
-    image.save(out := BytesIO(), form, **options)
-    return out.getvalue()
+    buffer = BytesIO()
+    image.save(buffer, form, **options)
+    return buffer.getvalue()
 
 
 @pytest.mark.parametrize(
@@ -38,11 +39,11 @@ def test_every_form_of_one_picture_gives_the_same_pixels(data):
 def test_exif_rotation_is_applied_and_transparency_is_white():
     exif = Image.Exif()
     exif[0x0112] = 6
-    turned = encode(Image.fromarray(np.rot90(GREY)), "JPEG", quality=100, exif=exif)
-    np.testing.assert_allclose(np.asarray(decode_image(turned), float)[..., 0], GREY, atol=2)
-    hidden = np.dstack([GREY, np.where(GREY < 100, 0, 255).astype(np.uint8)])
-    seen = np.asarray(decode_image(encode(Image.fromarray(hidden))))[..., 0]
-    np.testing.assert_array_equal(seen, np.where(GREY < 100, 255, GREY))
+    rotated = encode(Image.fromarray(np.rot90(GREY)), "JPEG", quality=100, exif=exif)
+    np.testing.assert_allclose(np.asarray(decode_image(rotated), float)[..., 0], GREY, atol=2)
+    transparent = np.dstack([GREY, np.where(GREY < 100, 0, 255).astype(np.uint8)])
+    pixels = np.asarray(decode_image(encode(Image.fromarray(transparent))))[..., 0]
+    np.testing.assert_array_equal(pixels, np.where(GREY < 100, 255, GREY))
 
 
 def test_damaged_and_oversized_files_are_unreadable(tmp_path, monkeypatch):
@@ -60,7 +61,7 @@ def test_damaged_and_oversized_files_are_unreadable(tmp_path, monkeypatch):
             read_image_file(tmp_path / name)
 
 
-def test_a_folder_is_a_table_of_paths_and_classes_unless_it_has_a_manifest(tmp_path):
+def test_folder_without_a_manifest_lists_paths_and_classes(tmp_path):
     for name in ("cat/b.JPG", "cat/visit/a.png", "dog/c.png", "dog/notes.txt", "dog/._c.png", ".cache/d.png", "e.png"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()

@@ -1,4 +1,4 @@
-"""An encoder that could exhaust a member on one row is refused from its files, and a missing one fails every time."""
+"""Encoders that could exhaust a member's resources on one row are refused. A missing encoder always fails."""
 
 import base64
 import json
@@ -55,7 +55,7 @@ TOKENIZERS = {
 }
 
 
-def change(encoders, folder, reads, name, changes):
+def copy_with_changes(encoders, folder, reads, name, changes):
     path = shutil.copytree(encoders[reads], folder / "encoder") / name
     path.write_text(json.dumps(json.loads(path.read_text()) | changes))
     return str(path.parent)
@@ -64,7 +64,7 @@ def change(encoders, folder, reads, name, changes):
 @pytest.mark.parametrize("changes", TOKENIZERS.values(), ids=TOKENIZERS)
 def test_a_tokenizer_without_a_bound_is_refused(encoders, tmp_path, changes):
     with pytest.raises(TaskError, match=r"refused|valid"):
-        pin_encoder(change(encoders, tmp_path, "text", "tokenizer.json", changes), "text", "note")
+        pin_encoder(copy_with_changes(encoders, tmp_path, "text", "tokenizer.json", changes), "text", "note")
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_a_tokenizer_without_a_bound_is_refused(encoders, tmp_path, changes):
 )
 def test_an_encoder_that_is_too_large_is_refused(encoders, tmp_path, reads, changes):
     with pytest.raises(TaskError, match="refused"):
-        pin_encoder(change(encoders, tmp_path, reads, "config.json", changes), reads, "note")
+        pin_encoder(copy_with_changes(encoders, tmp_path, reads, "config.json", changes), reads, "note")
 
 
 def test_a_tokenizer_that_lengthens_texts_reads_fewer_characters():

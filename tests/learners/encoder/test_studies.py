@@ -21,14 +21,14 @@ from tests.support.learners.tiny_encoders import write_images, write_notes
 from tests.support.studies.member_folders import MemberFolders, read_json, run, text
 
 pytestmark = pytest.mark.lengthy
-POOR = "likely to make this model poor"
+POOR_MODEL_WARNING = "likely to make this model poor"
 
 
 def read_rows(result):
     return list(csv.DictReader(result.stdout.splitlines()))
 
 
-def test_folders_of_images_give_a_private_model_a_report_and_predictions(encoders, tmp_path):
+def test_image_study_gives_a_model_a_report_and_predictions(encoders, tmp_path):
     sites = [tmp_path / name for name in ("north", "south", "west")]
     out = tmp_path / "run"
     study = tmp_path / "skin"
@@ -38,9 +38,11 @@ def test_folders_of_images_give_a_private_model_a_report_and_predictions(encoder
         (site / "blue/broken.jpg").write_text("no image")
     assert "--images" in text(run("new", study, "--from", *sites))
     proposed = text(run("new", study, "--images", "--encoder", encoders["image"], "--from", *sites))
-    assert (POOR in proposed, proposed.count("secure aggregation is on")) == (False, 1)
+    assert POOR_MODEL_WARNING not in proposed
+    assert proposed.count("secure aggregation is on") == 1
     checked = read_json("check", study / "clients/north.toml")
-    assert (checked["fits"], list(checked["unreadable_files"])) == (True, ["blue/broken.jpg"])
+    assert checked["fits"] is True
+    assert list(checked["unreadable_files"]) == ["blue/broken.jpg"]
     (study / "local.toml").write_text('test = "../new"')
     run("run", study / "federation.toml", "--rounds", 6, "--simulate", "--out", out)
     summary = json.loads((out / "summary.json").read_text())
@@ -69,35 +71,43 @@ def test_the_exact_flow_of_rows_counts_every_empty_text(encoders, tmp_path):
     assert checked["alike"] < 3
     run("run", study / "federation.toml", "--rounds", 1, "--simulate", "--out", out)
     flow = json.loads((out / "summary.json").read_text())["row_flow"]["counts"]
-    counts = {fate: round(each["value"]) for fate, each in flow.items()}
+    counts = {fate: round(count["value"]) for fate, count in flow.items()}
     assert counts["incomplete"] == 40
     assert sum(counts.values()) == 140
     assert checked["trained"] - checked["usable_rows"] == 40
     assert checked["held_out"] == counts["held_out"]
 
 
-def test_a_manifest_makes_the_person_the_unit_and_few_persons_get_a_warning(encoders, tmp_path):
+def test_manifest_makes_the_person_the_privacy_unit(encoders, tmp_path):
     paths = write_images(tmp_path / "files", 40)
     lines = [f"{path.relative_to(tmp_path)},P{row % 30},{path.parent.name}" for row, path in enumerate(paths)]
-    (manifest := tmp_path / "north.csv").write_text("\n".join(["file,person,colour", *lines]))
-    assert POOR in text(run("new", tmp_path / "skin", "--images", "--encoder", encoders["image"], "--from", manifest))
+    manifest = tmp_path / "north.csv"
+    manifest.write_text("\n".join(["file,person,colour", *lines]))
+    assert POOR_MODEL_WARNING in text(
+        run("new", tmp_path / "skin", "--images", "--encoder", encoders["image"], "--from", manifest)
+    )
     settings = read_federation(tmp_path / "skin/federation.toml")
     assert settings.guarantee.unit == "person"
     assert settings.table.person == "person"
     assert settings.table.inputs == ["file"]
-    assert sum(rows.weights.sum() for rows in read_split(manifest, settings.table, True)) == pytest.approx(30)
+    split = read_split(manifest, settings.table, per_person=True)
+    assert sum(rows.weights.sum() for rows in split) == pytest.approx(30)
     client = tmp_path / "skin/clients/north.toml"
     out = tmp_path / "run"
-    (other := client.with_suffix(".txt")).write_text(f"encoder = '../../copy'\n{client.read_text()}")
+    other = client.with_suffix(".txt")
+    other.write_text(f"encoder = '../../copy'\n{client.read_text()}")
     (shutil.copytree(encoders["image"], tmp_path / "copy") / "model.safetensors").write_bytes(b"other")
     refused = run("check", other)
-    assert (refused.exit_code, "expected the SHA-256" in text(refused)) == (1, True)
-    assert POOR in text(run("run", tmp_path / "skin/federation.toml", "--rounds", 1, "--simulate", "--out", out))
+    assert refused.exit_code == 1
+    assert "expected the SHA-256" in text(refused)
+    assert POOR_MODEL_WARNING in text(
+        run("run", tmp_path / "skin/federation.toml", "--rounds", 1, "--simulate", "--out", out)
+    )
     for source in (manifest, tmp_path / "files"):
         assert [bool(row["prediction"]) for row in read_rows(run("predict", out, source))] == [True] * 120
 
 
-def test_a_consortium_classifies_texts_with_its_own_copies_and_a_parent_without_torch(encoders, tmp_path):
+def test_consortium_classifies_texts_with_local_encoders(encoders, tmp_path):
     grove = MemberFolders(tmp_path)
     original = shutil.copytree(encoders["text"], tmp_path / "original")
     files = [write_notes(tmp_path / name / "rows.csv", 700, seed) for seed, name in enumerate(("alder", "birch"))]
@@ -138,7 +148,7 @@ def test_a_consortium_classifies_texts_with_its_own_copies_and_a_parent_without_
             find_task(installed, settings)
 
 
-def test_only_the_clients_package_has_the_libraries_of_encoders(tmp_path):
+def test_only_the_client_package_has_encoder_libraries(tmp_path):
     assert run("package", "gcp", "--encoders", "--out", tmp_path).exit_code == 0
     for side in ("client", "parent"):
         with ZipFile(tmp_path / f"gcp-{side}.zip") as package:
@@ -146,7 +156,7 @@ def test_only_the_clients_package_has_the_libraries_of_encoders(tmp_path):
         assert [name in requirements for name in ("torch", "transformers", "pillow")] == [side == "client"] * 3
 
 
-def test_the_default_text_encoder_gives_the_embedding_of_transformers():
+def test_default_text_encoder_matches_transformers():
     import torch
     from transformers import AutoModel, AutoTokenizer
 

@@ -1,4 +1,4 @@
-"""What a text encoder's own files say: its scripts, its token limit and its prompt."""
+"""Settings read from a text encoder's files: its writing systems, token limit and prompt."""
 
 import json
 from pathlib import Path
@@ -38,7 +38,7 @@ def read_tokenizer(name):
 
 
 @pytest.mark.parametrize("encoder", [DEFAULT_ENCODERS["text"], "openai-community/gpt2"])
-def test_an_english_encoder_gets_a_warning_for_every_other_script_even_at_one_site(encoder):
+def test_english_encoder_warns_of_other_scripts(encoder):
     tokenizer = read_tokenizer(encoder)
     for script, note in OTHER_SCRIPTS.items():
         warning = warn_of_script(encoder, tokenizer, [LATIN * 100, [note, *LATIN]])
@@ -63,7 +63,7 @@ def test_new_and_check_warn_and_the_study_keeps_the_prompt(tmp_path):
     options = ["--text", "note", "--target", "urgent", "--encoder", encoder]
     assert "Cyrillic" in text(run("new", tmp_path / "notes", *options, "--from", north, south))
     checked = read_json("check", tmp_path / "notes/federation.toml")["clients"]
-    assert [any("Cyrillic" in each for each in client["warnings"]) for client in checked] == [False, True]
+    assert [any("Cyrillic" in warning for warning in client["warnings"]) for client in checked] == [False, True]
     assert read_federation(tmp_path / "notes/federation.toml").table.encoder.prefix == 'a "a": '
 
 
@@ -80,7 +80,7 @@ def test_new_and_check_warn_and_the_study_keeps_the_prompt(tmp_path):
         ("config_sentence_transformers.json", {"prompts": {"query": "a ", "Classification": "fine "}}, 32, "fine "),
     ],
 )
-def test_a_new_study_takes_the_encoder_s_own_limit_and_prompt(tmp_path, file, content, size, prefix):
+def test_new_study_takes_the_encoders_limit_and_prompt(tmp_path, file, content, size, prefix):
     folder = save_encoder(tmp_path / "encoder", "text")
     (folder / file).write_text(json.dumps(content))
     encoder = pin_encoder(str(folder), "text", "note")

@@ -1,4 +1,4 @@
-"""Evaluations of predictions that come from no model of ours, against scikit-learn on the same rows."""
+"""Evaluations of synthetic predictions, compared with scikit-learn on the same rows."""
 
 import numpy as np
 import pytest
@@ -15,7 +15,8 @@ from fedbucket.learners.evaluation.risk_sums import RiskCounts, RiskSums, read_r
 from fedbucket.learners.sums.learner import Total
 from fedbucket.studies.audit.hostile_tables import hostile_state
 
-LOUD, DEFAULT = 7.5, 2.2  # the noise of four clients at ε = 1 and 4
+HIGH_NOISE_SD = 7.5  # four clients at ε = 1
+DEFAULT_NOISE_SD = 2.2  # four clients at ε = 4
 LOGITS = {  # the true log-odds, and the predicted ones
     "skewed": lambda draw, n: (true := draw.lognormal(0, 0.9, n) - 2.5, 0.7 * true + 0.3),
     "few values": lambda draw, n: (true := draw.choice([-4.0, -1.1, 0.9, 3.5], n), true),
@@ -34,7 +35,9 @@ def predictions(kind, rows, generator):
         predicted = generator.gamma(2, 0.5, rows) - 1
         return predicted[:, None], predicted + 0.5 * generator.standard_t(6, rows)
     true, predicted = LOGITS[kind](generator, rows)
-    return np.column_stack([expit(-predicted), expit(predicted)]), (generator.random(rows) < expit(true)).astype(int)
+    risks = np.column_stack([expit(-predicted), expit(predicted)])
+    outcomes = (generator.random(rows) < expit(true)).astype(int)
+    return risks, outcomes
 
 
 def evaluate(outputs, outcomes, noise_sd, generator):
@@ -63,7 +66,7 @@ def test_without_noise_the_figures_are_those_of_scikit_learn(kind, generator):
         assert metrics["predicted_over_observed"].value == pytest.approx(scores.sum() / outcomes.sum())
 
 
-def test_without_noise_r2_is_that_of_scikit_learn_and_nothing_is_clipped(generator):
+def test_exact_r2_matches_scikit_learn_without_clipping(generator):
     predicted, observed = predictions("numbers", 2000, generator)
     evaluation = evaluate(predicted, observed, 0.0, generator)
     assert evaluation.metrics["r2"].value == pytest.approx(r2_score(observed, predicted))
@@ -72,14 +75,14 @@ def test_without_noise_r2_is_that_of_scikit_learn_and_nothing_is_clipped(generat
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("kind", [*LOGITS, "three classes", "numbers"])
-def test_intervals_cover_the_exact_figure_and_large_tables_get_them(kind):
+def test_intervals_cover_and_are_given_for_large_tables(kind):
     generator = np.random.default_rng(0)
     trials = {}
-    for rows, noise_sd in [(120, DEFAULT), (500, LOUD), (8000, DEFAULT)]:
+    for rows, noise_sd in [(120, DEFAULT_NOISE_SD), (500, HIGH_NOISE_SD), (8000, DEFAULT_NOISE_SD)]:
         outputs, outcomes = predictions(kind, rows, generator)
         runs = (evaluate(outputs, outcomes, noise_sd, generator) for _ in range(40))
-        trials[rows] = [trial for each in runs for trial in judge_evaluation(each, outputs, outcomes)]
-    pooled = summarise_trials([trial for each in trials.values() for trial in each])
+        trials[rows] = [trial for evaluation in runs for trial in judge_evaluation(evaluation, outputs, outcomes)]
+    pooled = summarise_trials([trial for group in trials.values() for trial in group])
     large = summarise_trials(trials[8000])
     for name in pooled.keys() - {"calibration plot"}:
         assert pooled[name]["coverage"] >= 0.9, name
@@ -89,26 +92,26 @@ def test_intervals_cover_the_exact_figure_and_large_tables_get_them(kind):
 def test_bins_that_miss_the_rows_give_no_confident_figure(generator):
     _, outcomes = predictions("few values", 400, generator)
     edges = expit(np.array([-7.8, -7.5, -7.2]))
-    counts = np.array([[[0.0, 0, 0, (outcomes == each).sum()] for each in (0, 1)]])
-    evaluation = evaluate_risks(RiskCounts(RiskBins(edges), counts, DEFAULT))
+    counts = np.array([[[0.0, 0, 0, (outcomes == outcome).sum()] for outcome in (0, 1)]])
+    evaluation = evaluate_risks(RiskCounts(RiskBins(edges), counts, DEFAULT_NOISE_SD))
     assert "auc" not in evaluation.metrics
     assert "log_loss" not in evaluation.metrics
 
 
-def test_a_withheld_figure_has_a_reason_and_the_others_are_given(generator):
-    evaluation = evaluate(*predictions("rare", 600, generator), LOUD, generator)
+def test_figures_are_withheld_individually(generator):
+    evaluation = evaluate(*predictions("rare", 600, generator), HIGH_NOISE_SD, generator)
     assert set(evaluation.metrics) == {"log_loss"}
     assert set(evaluation.withheld_metrics) == {"auc", "predicted_over_observed"}
 
 
 @pytest.mark.parametrize("classes", [0, 2, 4])
-def test_one_row_adds_at_most_one_whatever_the_state_and_the_prediction(classes, generator):
+def test_row_bound_holds_for_any_state_and_prediction(classes, generator):
     sums = RiskSums(classes, is_noised=True) if classes else ErrorSums()
     norms = []
     for _ in range(300):
         state = {
-            name: np.clip(np.nan_to_num(each), -1e100, 1e100)
-            for name, each in hostile_state(sums.initial_state(), generator).items()
+            name: np.clip(np.nan_to_num(tensor), -1e100, 1e100)
+            for name, tensor in hostile_state(sums.initial_state(), generator).items()
         }
         values = generator.choice([np.nan, np.inf, -1e300, -1.0, 0.0, 1e-20, 0.3, 1.0, 7.0], (1, classes or 2))
         if classes:

@@ -16,9 +16,13 @@ def train(labels=Y, **settings):
     """Return the trained module, and the outputs of its training passes."""
     outputs = []
 
+    def record_output(layer, _, output):
+        if layer.training:
+            outputs.append(output)
+
     def model():
         layer = nn.Linear(4, 2)
-        layer.register_forward_hook(lambda layer, _, output: outputs.append(output) if layer.training else None)
+        layer.register_forward_hook(record_output)
         return layer
 
     task = make_task(model=model, data=lambda *_: TensorDataset(X, labels))
@@ -36,13 +40,13 @@ def test_accumulation_takes_the_steps_of_whole_batches(settings, labels):
 
 
 @pytest.mark.parametrize("settings", [{}, {"micro_batch": 32}])
-def test_bfloat16_computes_in_half_the_bits_and_keeps_the_weights_whole(settings):
+def test_bfloat16_keeps_float32_weights(settings):
     module, outputs = train(precision="bfloat16", **settings)
-    assert {each.dtype for each in outputs} == {torch.bfloat16}
+    assert {output.dtype for output in outputs} == {torch.bfloat16}
     torch.testing.assert_close(module.weight, train()[0].weight, atol=0.02, rtol=0)
 
 
-def test_a_client_s_own_limit_applies_only_to_a_study_that_accumulates():
+def test_client_micro_batch_applies_only_with_accumulation():
     assert limit_micro_batch(study("none").train, 8).micro_batch is None
     assert limit_micro_batch(study("none", micro_batch=32).train, 8).micro_batch == 8
 
@@ -52,6 +56,6 @@ def test_the_defaults_stay_out_of_the_settings_digest():
 
 
 @pytest.mark.parametrize(("name", "value"), [("micro_batch", 8), ("precision", "bfloat16")])
-def test_a_setting_that_per_example_training_would_ignore_is_refused(name, value):
+def test_per_example_training_refuses_ignored_settings(name, value):
     with pytest.raises((SettingsError, ValueError), match=f"train.{name}"):
         study("dp-sgd", **{name: value})

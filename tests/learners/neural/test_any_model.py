@@ -49,7 +49,9 @@ def join_graphs(examples):
 
 
 def run_packed(gru, x):
-    return 3 * gru(nn.utils.rnn.pack_padded_sequence(x[:, None], [1] * len(x), batch_first=True))[1][0]
+    packed = nn.utils.rnn.pack_padded_sequence(x[:, None], [1] * len(x), batch_first=True)
+    _, hidden = gru(packed)
+    return 3 * hidden[0]
 
 
 def dice(output, target):
@@ -62,14 +64,14 @@ def list_targets(examples):
 
 
 def first_classes(targets):
-    return torch.stack([each["classes"][0] for each in targets])
+    return torch.stack([target["classes"][0] for target in targets])
 
 
 def task_with(forward=nn.Module.__call__, layer=lambda: nn.Linear(4, 2), rows=TABLE, **functions):
     return make_task(model=lambda: Net(forward, layer()), data=lambda *_: rows, **functions)
 
 
-BAGS = [(x.expand(17 + at % 9, 4), y) for at, (x, y) in enumerate(TABLE)]
+BAGS = [(x.expand(17 + index % 9, 4), y) for index, (x, y) in enumerate(TABLE)]
 WORDS = TensorDataset(Y[:, None], Y)
 TASKS = {
     "packed GRU": task_with(run_packed, lambda: nn.GRU(4, 2, batch_first=True)),
@@ -93,16 +95,16 @@ def assert_equals_plain_loop(task):
     model = initial_model(task, settings)
     module = task.model(0)
     load_into(module, model)
-    weights = [each for each in module.parameters() if each.requires_grad]
+    weights = [tensor for tensor in module.parameters() if tensor.requires_grad]
     expected = 0
     for example in task.data("", "train"):
         inputs, targets = getattr(task.module, "collate", default_collate)([example])
         module.zero_grad()
         task.loss(module(inputs), targets).backward()
-        gradient = torch.cat([each.grad.to_dense().flatten() for each in weights]).double()
+        gradient = torch.cat([tensor.grad.to_dense().flatten() for tensor in weights]).double()
         expected += gradient / gradient.norm().clamp(min=1)
     step = trainer(task, settings)(assignment(settings, model)).difference
-    np.testing.assert_allclose(-96 * np.concatenate([each.ravel() for each in step.values()]), expected, atol=1e-4)
+    np.testing.assert_allclose(-96 * np.concatenate([tensor.ravel() for tensor in step.values()]), expected, atol=1e-4)
 
 
 @pytest.mark.lengthy
@@ -123,13 +125,16 @@ def test_the_model_learns(name, privacy):
 def test_lists_of_targets_are_scored_like_a_tensor(rows):
     task = TASKS["lists of targets"]
     dataset = TensorDataset(*separable(rows))
-    actual, expected = (score(each, task.model(0), dataset) for each in (task, task_with()))
+    actual = score(task, task.model(0), dataset)
+    expected = score(task_with(), task.model(0), dataset)
     assert actual.rows == rows
-    assert [actual.metrics, *actual.partial] == [pytest.approx(each) for each in (expected.metrics, *expected.partial)]
+    assert [actual.metrics, *actual.partial] == [
+        pytest.approx(metrics) for metrics in (expected.metrics, *expected.partial)
+    ]
     assert score_constant(task, task.model(0), dataset, dataset).rows == rows
 
 
-def test_a_model_s_own_loss_is_weighted_by_rows_and_gets_no_false_interval():
+def test_model_loss_is_row_weighted_and_has_no_interval():
     inputs, labels = separable(1025)
     task = task_with(lambda _, x: {"loss": x.square().mean()}, metrics=lambda output, _: output)
     scores = score(task, task.model(0), TensorDataset(inputs, labels))
@@ -146,8 +151,8 @@ def test_a_noised_accuracy_counts_on_the_general_path(name):
     assert count_correct(task, module, rows, "cpu", np.arange(96)) == pytest.approx(expected)
 
 
-def test_a_checkpoint_s_digest_covers_the_tensors_inside_a_graph():
-    (nodes, label) = BAGS[0]
+def test_checkpoint_digest_covers_graph_tensors():
+    nodes, label = BAGS[0]
     task = TASKS["graphs"]
     first, same, other = (digest_rows(*private_rows(task, [(nodes + more, label)], "cpu", None)) for more in (0, 0, 1))
     assert first == same != other
@@ -157,12 +162,17 @@ def test_a_checkpoint_s_digest_covers_the_tensors_inside_a_graph():
 def test_the_time_estimate_counts_one_pass_per_row(privacy):
     calls = []
     settings = study(privacy)
-    task = task_with(lambda layer, x: calls.append(x.sum().item()) or layer(x))
+
+    def forward(layer, x):
+        calls.append(x.sum().item())
+        return layer(x)
+
+    task = task_with(forward)
     timer = RoundTimer(task, settings, client_settings("alder", settings), lambda: len(calls))
     assert timer.estimate(lambda: TABLE).seconds == pytest.approx(96, rel=0.1)
 
 
-def test_rows_that_raise_are_reported_to_the_site_and_fail_no_round(caplog):
+def test_failing_rows_are_reported_and_fail_no_round(caplog):
     def forward(layer, x):
         if layer.training and x[0, 0] == X[0, 0]:
             raise ValueError("an empty scan")
@@ -177,7 +187,7 @@ def test_rows_that_raise_are_reported_to_the_site_and_fail_no_round(caplog):
 
 
 @pytest.mark.parametrize("row", [X[0].double(), X[0, :3]], ids=["dtype", "shape"])
-def test_a_deployed_site_refuses_a_task_that_would_fail_on_every_row(row):
+def test_deployed_site_refuses_a_task_that_always_fails(row):
     task = task_with(rows=[(row, Y[0])] * 96)
     settings = study("example")
     with pytest.raises(TaskError, match="training raised RuntimeError"):
@@ -246,7 +256,7 @@ def test_keras_learns_with_its_default_names(keras_task, privacy):
 
 
 @pytest.mark.lengthy
-def test_keras_drops_units_by_torch_s_generator_and_only_in_training(keras_task):
+def test_keras_dropout_follows_torch_seed_and_mode(keras_task):
     module = keras_task(lambda layers: layers.Dropout(0.5)).model(0)
     start_training(module, private=True)
 
@@ -260,7 +270,7 @@ def test_keras_drops_units_by_torch_s_generator_and_only_in_training(keras_task)
 
 
 @pytest.mark.lengthy
-def test_the_preflight_says_that_keras_s_batch_normalisation_keeps_its_statistics(keras_task):
+def test_preflight_notes_keras_batch_norm_statistics(keras_task):
     task = keras_task(lambda layers: layers.BatchNormalization())
     settings = study("example")
     assert "keeps its initial statistics" in str(trainer(task, settings).look(settings))

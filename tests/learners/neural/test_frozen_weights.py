@@ -1,4 +1,4 @@
-"""Weights that a task freezes stay at home: what travels, and what is refused."""
+"""Frozen weights are not exchanged, and a party with different frozen weights is refused."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from tests.support.federations.federation import Federation
 from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import federation_settings
 
-ENCODED = """
+FROZEN_ENCODER = """
 def model():
     encoder, head = torch.nn.Linear(2, 16), torch.nn.Linear(16, 3)
     with torch.no_grad():
@@ -27,14 +27,14 @@ def model():
     return torch.nn.Sequential(encoder.requires_grad_(False), torch.nn.Tanh(), head)
 """
 ADAPTER = {"2.weight", "2.bias"}
-RANDOM = """
+RANDOM_FROZEN_LAYER = """
 def model():
     return torch.nn.Sequential(torch.nn.Linear(2, 4).requires_grad_(False), torch.nn.Linear(4, 3))
 """
 
 
-def encoded(value: float = 1.0) -> str:
-    return ENCODED.replace("{value}", str(value))
+def frozen_encoder_source(value: float = 1.0) -> str:
+    return FROZEN_ENCODER.replace("{value}", str(value))
 
 
 def run(folder: Path, rounds: int = 2) -> Federation:
@@ -44,15 +44,15 @@ def run(folder: Path, rounds: int = 2) -> Federation:
     federation = Federation(settings)
     for seed, client in enumerate(settings.roster):
         (folder / client).mkdir()
-        write_task(folder / client, encoded())
+        write_task(folder / client, frozen_encoder_source())
         write_data(folder / client / "own.npz", seed=seed)
         federation.learners[client] = learning(folder / client, settings, client)
-    start(federation.parent_bucket, settings, initial_model(task(folder, encoded()), settings))
+    start(federation.parent_bucket, settings, initial_model(task(folder, frozen_encoder_source()), settings))
     federation.run()
     return federation
 
 
-def test_only_what_is_trained_travels_and_every_model_names_its_base(tmp_path: Path):
+def test_files_hold_trained_weights_and_the_base_digest(tmp_path: Path):
     federation = run(tmp_path)
     federation.assert_sound()
     files = [*federation.models, *map(federation.parent_bucket.read, federation.uploads())]
@@ -71,34 +71,34 @@ def test_load_puts_the_trained_weights_on_the_base(tmp_path: Path):
     assert np.array_equal(state["2.weight"], layout.load(federation.models[1])["2.weight"])
 
 
-def test_a_client_with_another_base_is_refused_by_name_before_it_trains(tmp_path: Path):
+def test_client_with_another_base_is_refused(tmp_path: Path):
     from tests.support.neural.local_training import assigned, learning
 
     settings = federation_settings()
-    first = initial_model(task(tmp_path, encoded()), settings)
+    first = initial_model(task(tmp_path, frozen_encoder_source()), settings)
     write_data(tmp_path / "own.npz")
-    write_task(tmp_path, encoded(1.001))
+    write_task(tmp_path, frozen_encoder_source(1.001))
     with pytest.raises(
         TaskError, match=r"freezes different weights than the federation started with: expected SHA-256"
     ):
         learning(tmp_path, settings)(assigned(settings, first))
 
 
-def test_a_parent_cannot_put_an_encoder_of_its_own_under_the_adapter(tmp_path: Path):
+def test_parent_cannot_replace_frozen_weights(tmp_path: Path):
     from tests.support.neural.local_training import assigned, learning
 
     settings = federation_settings()
-    honest = layout.load(initial_model(task(tmp_path, encoded()), settings))
-    whole = task(tmp_path, encoded(9.0)).model(0).state_dict()
+    honest = layout.load(initial_model(task(tmp_path, frozen_encoder_source()), settings))
+    whole = task(tmp_path, frozen_encoder_source(9.0)).model(0).state_dict()
     write_data(tmp_path / "own.npz")
-    write_task(tmp_path, encoded())
+    write_task(tmp_path, frozen_encoder_source())
     hostile = {name: tensor.numpy() for name, tensor in whole.items()} | honest
     with pytest.raises(TaskError, match=r"has different values for 0\.weight, which the task freezes"):
         learning(tmp_path, settings)(assigned(settings, layout.dump(hostile, {})))
 
 
-def test_frozen_weights_that_are_drawn_at_random_travel_for_each_party_would_have_its_own(tmp_path: Path):
-    first = initial_model(task(tmp_path, RANDOM), federation_settings())
+def test_random_frozen_weights_are_exchanged(tmp_path: Path):
+    first = initial_model(task(tmp_path, RANDOM_FROZEN_LAYER), federation_settings())
     assert set(layout.load(first)) == {"0.weight", "0.bias", "1.weight", "1.bias"}
     assert BASE not in layout.layout_of(first).metadata
 
@@ -106,25 +106,25 @@ def test_frozen_weights_that_are_drawn_at_random_travel_for_each_party_would_hav
 def test_an_adapter_starts_a_federation_on_its_own_base_only(tmp_path: Path):
     trained = tmp_path / "adapter.safetensors"
     settings = federation_settings()
-    trained.write_bytes(initial_model(task(tmp_path, encoded()), settings))
+    trained.write_bytes(initial_model(task(tmp_path, frozen_encoder_source()), settings))
     assert first_model(tmp_path / "task.py", settings, trained) == trained.read_bytes()
-    write_task(tmp_path, encoded(2.0))
+    write_task(tmp_path, frozen_encoder_source(2.0))
     with pytest.raises(TaskError, match=r"adapter\.safetensors was trained on another base"):
         first_model(tmp_path / "task.py", settings, trained)
 
 
-def test_a_whole_model_starts_a_federation_if_its_frozen_weights_are_the_base(tmp_path: Path):
-    given = tmp_path / "whole.safetensors"
+def test_full_initial_model_must_match_the_base(tmp_path: Path):
+    file = tmp_path / "whole.safetensors"
     settings = federation_settings()
-    whole = task(tmp_path, encoded()).model(7).state_dict()
-    given.write_bytes(layout.dump({name: tensor.numpy() for name, tensor in whole.items()}, {}))
-    found = layout.load(first_model(tmp_path / "task.py", settings, given))
-    assert found.keys() == ADAPTER
-    assert np.array_equal(found["2.weight"], whole["2.weight"])
-    write_task(tmp_path, encoded(2.0))
+    whole = task(tmp_path, frozen_encoder_source()).model(7).state_dict()
+    file.write_bytes(layout.dump({name: tensor.numpy() for name, tensor in whole.items()}, {}))
+    first_weights = layout.load(first_model(tmp_path / "task.py", settings, file))
+    assert first_weights.keys() == ADAPTER
+    assert np.array_equal(first_weights["2.weight"], whole["2.weight"])
+    write_task(tmp_path, frozen_encoder_source(2.0))
     with pytest.raises(TaskError, match=r"for another base: .*task\.py freezes different values for 0\.weight"):
-        first_model(tmp_path / "task.py", settings, given)
+        first_model(tmp_path / "task.py", settings, file)
 
 
 def test_a_checkpoint_holds_no_frozen_weights(tmp_path: Path):
-    assert tensors_of(task(tmp_path, encoded()).model(0)).keys() == ADAPTER
+    assert tensors_of(task(tmp_path, frozen_encoder_source()).model(0)).keys() == ADAPTER

@@ -32,7 +32,7 @@ TENSORS = {
 
 
 @pytest.mark.parametrize("piece", [1, 5, 50, 2**18])
-def test_the_digest_is_that_of_the_weight_file_whatever_the_size_of_a_piece(monkeypatch, piece):
+def test_digest_is_independent_of_the_piece_size(monkeypatch, piece):
     monkeypatch.setattr(tensor_digests, "_PIECE", piece)
     arrays = arrays_of(TENSORS)
     assert digest_of(TENSORS) == hashlib.sha256(layout.dump(arrays, {})).hexdigest()
@@ -45,7 +45,7 @@ def test_the_digest_is_that_of_the_weight_file_whatever_the_size_of_a_piece(monk
     assert not has_values(changed, VALUES.numpy())
 
 
-class Based(nn.Module):
+class FrozenBaseModel(nn.Module):
     def __init__(self, base):
         super().__init__()
         self.base = nn.Parameter(base, requires_grad=False)
@@ -62,12 +62,17 @@ def data(*_):
 
 @pytest.mark.parametrize("privacy", ["none", "example", "client"])
 def test_a_round_with_shared_metrics_hashes_the_base_once(monkeypatch, privacy):
-    task = make_task(model=lambda: Based(torch.ones(8)), data=data)
+    task = make_task(model=lambda: FrozenBaseModel(torch.ones(8)), data=data)
     settings = study(privacy)
     settings = settings.model_copy(update={"metrics": settings.metrics.model_copy(update={"share": "open"})})
     model = initial_model(task, settings)
     hashed = []
-    monkeypatch.setattr(frozen_weights, "digest_of", lambda base: hashed.append(list(base)) or digest_of(base))
+
+    def recording_digest(base):
+        hashed.append(list(base))
+        return digest_of(base)
+
+    monkeypatch.setattr(frozen_weights, "digest_of", recording_digest)
     assert trainer(task, settings)(assignment(settings, model)).metrics
     assert hashed == [["base"]]
 
@@ -83,16 +88,17 @@ def test_a_round_with_shared_metrics_hashes_the_base_once(monkeypatch, privacy):
 )
 def test_an_unsupported_frozen_weight_is_refused_by_name(base, reason):
     with pytest.raises(TaskError, match=f"frozen weight base .*{reason}.*bfloat16"):
-        initial_model(make_task(model=lambda: Based(base), data=data), study("none"))
+        initial_model(make_task(model=lambda: FrozenBaseModel(base), data=data), study("none"))
 
 
 @pytest.mark.lengthy
-def test_a_whole_run_with_baselines_holds_at_most_two_copies_of_a_large_base(tmp_path):
+def test_run_holds_at_most_two_copies_of_a_large_base(tmp_path):
     alive = weakref.WeakSet()
     counts = []
 
     def model():
-        alive.add(module := Based(torch.ones(9 * 2**20, dtype=torch.bfloat16)))
+        module = FrozenBaseModel(torch.ones(9 * 2**20, dtype=torch.bfloat16))
+        alive.add(module)
         counts.append(len(alive))
         return module
 

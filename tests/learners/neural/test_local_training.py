@@ -1,4 +1,4 @@
-"""One round at a client with a real task: what it makes of a global model, and from which examples."""
+"""One round of local training with a real task: the update, the examples that it uses, and its errors."""
 
 import re
 from dataclasses import replace
@@ -27,10 +27,10 @@ from tests.support.neural.local_training import assigned, learning, no_noise
 from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 
-EXAMPLES = 50  # of birch, by the settings
+EXAMPLES = 50  # the number that the settings declare for birch
 
 
-def learned(
+def train_round(
     folder: Path, settings: FederationSettings, client: str = "birch", round_: int = 0, model: bytes | None = None
 ) -> Learned:
     agreement = client_settings(client, settings).agreement[0]
@@ -38,28 +38,28 @@ def learned(
     return learning(folder, settings, client)(Assignment(agreement, settings, round_, first, None, NO_CHECKPOINTS))
 
 
-def batches(**train: Any) -> FederationSettings:
+def minibatch_settings(**train: Any) -> FederationSettings:
     return federation_settings(train={"learning_rate": 0.1, "batch_size": 4} | train)
 
 
-def same(first: Learned, second: Learned) -> bool:
-    found = [{**each.difference, **each.weights} for each in (first, second)]
-    return all(np.array_equal(found[0][name], found[1][name]) for name in found[0])
+def updates_equal(first: Learned, second: Learned) -> bool:
+    first_arrays = {**first.difference, **first.weights}
+    second_arrays = {**second.difference, **second.weights}
+    return all(np.array_equal(first_arrays[name], second_arrays[name]) for name in first_arrays)
 
 
-def test_the_first_model_is_that_of_the_seed(tmp_path: Path):
+def test_seed_determines_the_first_model(tmp_path: Path):
     loaded = task(tmp_path)
     first = initial_model(loaded, federation_settings())
     torch.manual_seed(3)
     assert initial_model(loaded, federation_settings()) == first
     assert layout.layout_of(first).metadata == {"federation": "orchard", "round": "0"}
     other = federation_settings(train={"seed": 1})
-    assert (
-        safetensors.torch.load(initial_model(loaded, other))["weight"].ne(safetensors.torch.load(first)["weight"]).all()
-    )
+    other_weight = safetensors.torch.load(initial_model(loaded, other))["weight"]
+    assert other_weight.ne(safetensors.torch.load(first)["weight"]).all()
 
 
-def test_the_weights_are_what_a_step_on_the_declared_examples_makes(tmp_path: Path):
+def test_round_takes_a_step_on_the_declared_examples(tmp_path: Path):
     write_task(tmp_path)
     write_data(tmp_path / "own.npz", examples=EXAMPLES + 20)
     settings = federation_settings()
@@ -69,13 +69,13 @@ def test_the_weights_are_what_a_step_on_the_declared_examples_makes(tmp_path: Pa
         inputs = torch.from_numpy(arrays["train_inputs"][:EXAMPLES])
         targets = torch.from_numpy(arrays["train_targets"][:EXAMPLES])
     torch.nn.functional.cross_entropy(module(inputs), targets).backward()
-    found = learned(tmp_path, settings).weights
-    assert found.keys() == {"weight", "bias"}
+    weights = train_round(tmp_path, settings).weights
+    assert weights.keys() == {"weight", "bias"}
     for name, parameter in module.named_parameters():
-        assert found[name] == pytest.approx((parameter - 0.1 * parameter.grad).detach().numpy(), abs=1e-6)
+        assert weights[name] == pytest.approx((parameter - 0.1 * parameter.grad).detach().numpy(), abs=1e-6)
 
 
-def test_a_frozen_layer_that_rows_change_is_the_same_for_all_clients(tmp_path: Path):
+def test_frozen_digest_is_independent_of_the_rows(tmp_path: Path):
     write_task(
         tmp_path,
         """
@@ -87,42 +87,42 @@ def test_a_frozen_layer_that_rows_change_is_the_same_for_all_clients(tmp_path: P
             return TensorDataset(torch.full((50, 2), int(source)), torch.zeros(50).long()) if split == "train" else None
         """,
     )
-    settings = batches()
-    found = set()
+    settings = minibatch_settings()
+    digests = set()
     for rows in "12":
-        own = client_settings("birch", settings).model_copy(update={"data": rows})
-        found.add(LocalTraining(own, tmp_path, no_noise, no_noise).look(settings).frozen)
-    assert len(found) == 1
+        client = client_settings("birch", settings).model_copy(update={"data": rows})
+        digests.add(LocalTraining(client, tmp_path, no_noise, no_noise).look(settings).frozen)
+    assert len(digests) == 1
 
 
 def test_examples_beyond_those_declared_change_nothing(tmp_path: Path):
     write_data(tmp_path / "own.npz", examples=EXAMPLES)
-    declared = learned(tmp_path, batches())
+    declared = train_round(tmp_path, minibatch_settings())
     with np.load(tmp_path / "own.npz") as arrays:
         more = {name: np.concatenate([array, array[:7]]) for name, array in arrays.items()}
     np.savez(tmp_path / "own.npz", **more)
-    assert same(learned(tmp_path, batches()), declared)
+    assert updates_equal(train_round(tmp_path, minibatch_settings()), declared)
 
 
-def test_a_client_with_fewer_examples_than_declared_uses_what_it_has(tmp_path: Path):
+def test_client_trains_on_fewer_examples_than_declared(tmp_path: Path):
     write_data(tmp_path / "own.npz", examples=9)
-    first = layout.load(initial_model(task(tmp_path), batches()))
-    assert np.abs(learned(tmp_path, batches()).weights["weight"] - first["weight"]).min() > 0
+    first = layout.load(initial_model(task(tmp_path), minibatch_settings()))
+    assert np.abs(train_round(tmp_path, minibatch_settings()).weights["weight"] - first["weight"]).min() > 0
 
 
-def test_training_is_a_function_of_model_data_client_round_and_seed(tmp_path: Path):
+def test_training_is_deterministic_in_its_inputs(tmp_path: Path):
     write_data(tmp_path / "own.npz", examples=20)
-    first = learned(tmp_path, batches())
+    first = train_round(tmp_path, minibatch_settings())
     torch.rand(3)
-    assert same(learned(tmp_path, batches()), first)
-    assert not same(learned(tmp_path, batches(), round_=1), first)
-    assert not same(learned(tmp_path, batches(), client="alder"), first)
-    assert not same(learned(tmp_path, batches(local_epochs=2)), first)
+    assert updates_equal(train_round(tmp_path, minibatch_settings()), first)
+    assert not updates_equal(train_round(tmp_path, minibatch_settings(), round_=1), first)
+    assert not updates_equal(train_round(tmp_path, minibatch_settings(), client="alder"), first)
+    assert not updates_equal(train_round(tmp_path, minibatch_settings(local_epochs=2)), first)
     other = initial_model(task(tmp_path), federation_settings(train={"seed": 1}))
-    assert not same(learned(tmp_path, batches(), model=other), first)
+    assert not updates_equal(train_round(tmp_path, minibatch_settings(), model=other), first)
 
 
-def test_metrics_are_those_of_the_global_model_on_the_validation_split(tmp_path: Path):
+def test_metrics_score_the_global_model_on_validation_rows(tmp_path: Path):
     write_task(tmp_path)
     write_data(tmp_path / "own.npz", examples=20, validation=15)
     settings = federation_settings(metrics={"share": "open"})
@@ -131,27 +131,27 @@ def test_metrics_are_those_of_the_global_model_on_the_validation_split(tmp_path:
     with np.load(tmp_path / "own.npz") as arrays:
         output = module(torch.from_numpy(arrays["validation_inputs"])).detach().numpy()
         accuracy = np.mean(output.argmax(axis=1) == arrays["validation_targets"])
-    assert learned(tmp_path, settings).metrics == {"accuracy": pytest.approx(accuracy)}
+    assert train_round(tmp_path, settings).metrics == {"accuracy": pytest.approx(accuracy)}
 
 
-def test_what_nobody_agreed_to_share_is_not_even_looked_at(tmp_path: Path):
+def test_validation_rows_are_not_read_without_sharing(tmp_path: Path):
     write_data(tmp_path / "own.npz")
-    shy = """
+    train_split_only = """
         whole = data
 
         def data(source, split):
             assert split == "train"
             return whole(source, split)
         """
-    first = initial_model(task(tmp_path, shy), federation_settings())
-    found = learning(tmp_path, federation_settings())(assigned(federation_settings(), first))
-    assert found.metrics == {}
-    assert found.correct is None
+    first = initial_model(task(tmp_path, train_split_only), federation_settings())
+    update = learning(tmp_path, federation_settings())(assigned(federation_settings(), first))
+    assert update.metrics == {}
+    assert update.correct is None
 
 
 def test_without_a_validation_split_nothing_is_shared(tmp_path: Path):
     write_data(tmp_path / "own.npz", validation=0)
-    assert learned(tmp_path, federation_settings(metrics={"share": "open"})).metrics == {}
+    assert train_round(tmp_path, federation_settings(metrics={"share": "open"})).metrics == {}
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ def test_without_a_validation_split_nothing_is_shared(tmp_path: Path):
     [("{'m' * 101: 0.5}", "{'m{101}': 0.5}"), ("{f'at {k}': 0.5 for k in range(33)}", "33")],
     ids=["a long name", "too many"],
 )
-def test_more_metrics_than_the_parent_takes_are_told_before_anything_is_charged(tmp_path: Path, gave: str, named: str):
+def test_oversized_metrics_are_refused(tmp_path: Path, gave: str, named: str):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(metrics={"share": "open"})
     first = initial_model(task(tmp_path, f"def metrics(output, target): return {gave}"), settings)
@@ -169,7 +169,7 @@ def test_more_metrics_than_the_parent_takes_are_told_before_anything_is_charged(
         learning(tmp_path, settings)(assigned(settings, first))
 
 
-def test_a_metric_that_is_undefined_at_one_client_is_left_out_with_a_note(tmp_path: Path, caplog):
+def test_undefined_metric_is_omitted_with_a_note(tmp_path: Path, caplog):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(metrics={"share": "open"}, stop={"patience": 2, "metric": "auc"})
     first = initial_model(task(tmp_path, "def metrics(*_): return {'accuracy': 0.5, 'auc': float('nan')}"), settings)
@@ -178,7 +178,7 @@ def test_a_metric_that_is_undefined_at_one_client_is_left_out_with_a_note(tmp_pa
 
 
 @pytest.mark.parametrize("value", ["inf", "-1e+100"])
-def test_a_shared_metric_that_the_parent_would_reject_is_told_before_anything_is_charged(tmp_path: Path, value: str):
+def test_extreme_metric_is_refused(tmp_path: Path, value: str):
     write_data(tmp_path / "own.npz")
     unfit = f"def metrics(output, target): return {{'accuracy': 0.5, 'auc': float('{value}')}}"
     settings = federation_settings(metrics={"share": "open"})
@@ -187,7 +187,7 @@ def test_a_shared_metric_that_the_parent_would_reject_is_told_before_anything_is
         learning(tmp_path, settings)(assigned(settings, first))
 
 
-def test_metrics_without_the_one_that_the_federation_stops_by_are_told(tmp_path: Path):
+def test_missing_stopping_metric_is_refused(tmp_path: Path):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(metrics={"share": "open"}, stop={"patience": 2})
     first = initial_model(task(tmp_path, "def metrics(output, target): return {'mse': 0.5}"), settings)
@@ -195,22 +195,20 @@ def test_metrics_without_the_one_that_the_federation_stops_by_are_told(tmp_path:
         learning(tmp_path, settings)(assigned(settings, first))
 
 
-def test_a_training_that_diverges_says_what_may_help(tmp_path: Path, caplog: pytest.LogCaptureFixture):
+def test_divergence_suggests_a_smaller_learning_rate(tmp_path: Path, caplog: pytest.LogCaptureFixture):
     write_data(tmp_path / "own.npz")
-    learned(tmp_path, batches())
+    train_round(tmp_path, minibatch_settings())
     assert not caplog.messages
-    settings = batches(learning_rate=1e38, local_epochs=2, proximal_mu=10.0)
-    assert not np.isfinite(learned(tmp_path, settings).weights["weight"]).all()
+    settings = minibatch_settings(learning_rate=1e38, local_epochs=2, proximal_mu=10.0)
+    assert not np.isfinite(train_round(tmp_path, settings).weights["weight"]).all()
     assert any("a smaller train.learning_rate" in message for message in caplog.messages)
 
 
-def test_a_deployed_client_says_once_before_it_trains_that_it_has_other_rows_than_declared(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-):
+def test_row_count_mismatch_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture):
     write_data(tmp_path / "own.npz", examples=12)
     settings = federation_settings()
-    own = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(own, tmp_path, no_noise, no_noise, tells=True)
+    client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
+    training = LocalTraining(client, tmp_path, no_noise, no_noise, tells=True)
     for _ in range(2):
         training(assigned(settings, initial_model(task(tmp_path), settings)))
     (message,) = caplog.messages
@@ -225,25 +223,25 @@ def data(source, split):
 """
 
 
-def test_rows_that_lean_on_others_are_refused_when_a_deployed_client_tries_again(tmp_path: Path):
+def test_dependent_rows_are_refused_on_every_attempt(tmp_path: Path):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(privacy=PRIVATE | {"unit": "example"})
     first = initial_model(task(tmp_path, STANDARDISED), settings)
     mechanism = mechanism_of(settings, "birch")
-    own = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(own, tmp_path, no_noise, np.random.default_rng(0).random, tells=True)
+    client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
+    training = LocalTraining(client, tmp_path, no_noise, np.random.default_rng(0).random, tells=True)
     for _ in range(2):
         with pytest.raises(UnsupportedModel, match="removing one row"):
-            training(Assignment(own.agreement[0], settings, 0, first, mechanism, NO_CHECKPOINTS))
+            training(Assignment(client.agreement[0], settings, 0, first, mechanism, NO_CHECKPOINTS))
 
 
 @pytest.mark.parametrize(("keeps", "rows"), [(1000, 12), (100, 7)], ids=["small enough", "too large"])
-def test_small_data_stay_in_memory_where_they_cannot_change_between_two_rounds(tmp_path: Path, keeps: int, rows: int):
+def test_only_small_datasets_are_cached_between_rounds(tmp_path: Path, keeps: int, rows: int):
     """Twelve examples take 192 bytes of inputs and targets."""
     settings = federation_settings()
     first = initial_model(task(tmp_path), settings)
-    own = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(own, tmp_path, no_noise, no_noise, keeps=keeps, tells=True)
+    client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
+    training = LocalTraining(client, tmp_path, no_noise, no_noise, keeps=keeps, tells=True)
     for examples in (12, 7):
         write_data(tmp_path / "own.npz", examples)
         training(assigned(settings, first))
@@ -259,23 +257,21 @@ def train(model, source, round_):
 
 
 @pytest.mark.parametrize("privacy", [{}, PRIVATE], ids=["no privacy", "unit client"])
-def test_what_a_train_of_the_tasks_own_learned_counts_though_it_froze_it_afterwards(
-    tmp_path: Path, privacy: dict[str, Any]
-):
+def test_weights_frozen_after_a_custom_train_are_sent(tmp_path: Path, privacy: dict[str, Any]):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(privacy=privacy)
     first = initial_model(task(tmp_path, FREEZING), settings)
     mechanism = mechanism_of(settings, "birch")
     agreement = client_settings("birch", settings).agreement[0]
-    found = learning(tmp_path, settings)(Assignment(agreement, settings, 0, first, mechanism, NO_CHECKPOINTS))
+    update = learning(tmp_path, settings)(Assignment(agreement, settings, 0, first, mechanism, NO_CHECKPOINTS))
     if mechanism:
-        moved = found.difference["bias"]
+        change = update.difference["bias"]
     else:
-        moved = found.weights["bias"] - layout.load(first)["bias"]
-    assert moved == pytest.approx(np.ones(3))
+        change = update.weights["bias"] - layout.load(first)["bias"]
+    assert change == pytest.approx(np.ones(3))
 
 
-def test_a_deployed_client_protects_no_single_rows_in_a_train_of_the_tasks_own(tmp_path: Path):
+def test_custom_train_is_refused_under_example_level_dp(tmp_path: Path):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(privacy=PRIVATE | {"unit": "example"})
     first = initial_model(task(tmp_path, FREEZING), settings)
@@ -291,15 +287,16 @@ def loss(output, target):
 """
 
 
-def test_a_client_that_is_protected_as_a_whole_is_not_silenced_by_an_overflow(tmp_path: Path):
+def test_overflow_gives_a_zero_update_under_client_level_dp(tmp_path: Path):
     settings = federation_settings(privacy=PRIVATE | {"unit": "client"})
     write_data(tmp_path / "own.npz", examples=EXAMPLES)
     assignment = assigned(settings, initial_model(task(tmp_path, OVERFLOWING), settings))
     with pytest.raises(TaskError, match="between 0 and 1"):  # without privacy the error is of more use
         learning(tmp_path, settings)(assignment)
     mechanism = mechanism_of(settings, "birch")
-    found = learning(tmp_path, settings)(replace(assignment, mechanism=mechanism))
-    assert not any(each.any() for each in mechanism.release(found.difference, np.zeros)[0].values())
+    update = learning(tmp_path, settings)(replace(assignment, mechanism=mechanism))
+    released, _ = mechanism.release(update.difference, np.zeros)
+    assert not any(array.any() for array in released.values())
 
 
 SMALL_TABLE = """
@@ -328,14 +325,14 @@ def loss(output, target):
 
 
 @pytest.mark.parametrize(
-    ("more", "told"),
+    ("code", "message"),
     [(SMALL_TABLE, "index out of range"), (SECOND_TABLE, "index out of range"), (LOGITS, "use BCEWithLogitsLoss")],
 )
-def test_mistakes_that_private_training_passes_over_are_told_before_it_begins(tmp_path: Path, more: str, told: str):
-    write_task(tmp_path, more)
+def test_preflight_reports_errors_that_dp_would_hide(tmp_path: Path, code: str, message: str):
+    write_task(tmp_path, code)
     write_data(tmp_path / "own.npz", examples=EXAMPLES)
     settings = federation_settings(privacy=PRIVATE)
-    with pytest.raises(TaskError, match=told):
+    with pytest.raises(TaskError, match=message):
         learning(tmp_path, settings).look(settings)
 
 
@@ -348,19 +345,19 @@ def model():
 
 
 @pytest.mark.parametrize("unit", ["client", "example"])
-def test_weights_that_training_leaves_alone_get_no_noise(tmp_path: Path, unit: str):
+def test_frozen_weights_get_no_noise(tmp_path: Path, unit: str):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(privacy=PRIVATE | {"unit": unit})
     first = initial_model(task(tmp_path, FROZEN), settings)
     agreement = client_settings("birch", settings).agreement[0]
-    own = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(own, tmp_path, no_noise, np.random.default_rng(0).random)
-    found = training(Assignment(agreement, settings, 0, first, mechanism_of(settings, "birch"), NO_CHECKPOINTS))
-    assert found.difference.keys() == {"1.weight", "1.bias"}
+    client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
+    training = LocalTraining(client, tmp_path, no_noise, np.random.default_rng(0).random)
+    update = training(Assignment(agreement, settings, 0, first, mechanism_of(settings, "birch"), NO_CHECKPOINTS))
+    assert update.difference.keys() == {"1.weight", "1.bias"}
 
 
 @pytest.mark.parametrize(
-    ("model", "train", "said"),
+    ("model", "train", "message"),
     [
         (
             "torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.BatchNorm1d(3, track_running_stats=False))",
@@ -370,26 +367,24 @@ def test_weights_that_training_leaves_alone_get_no_noise(tmp_path: Path, unit: s
         ("torch.nn.Sequential(torch.nn.Linear(2, 3))", {"local_epochs": 2}, "set local_epochs = 1"),
     ],
 )
-def test_a_model_that_no_client_would_train_begins_no_federation(
-    tmp_path: Path, model: str, train: dict[str, Any], said: str
-):
+def test_unsupported_model_cannot_start_a_federation(tmp_path: Path, model: str, train: dict[str, Any], message: str):
     loaded = task(tmp_path, f"def model(): return {model}")
     initial_model(loaded, federation_settings(train=train))
-    with pytest.raises(UnsupportedModel, match=said):
+    with pytest.raises(UnsupportedModel, match=message):
         initial_model(loaded, federation_settings(train=train, privacy=PRIVATE | {"unit": "example"}))
 
 
 @pytest.mark.parametrize(
     "data", ["return None", "return TensorDataset(torch.zeros(0, 2), torch.zeros(0))"], ids=["none", "empty"]
 )
-def test_without_training_data_there_is_nothing_to_train_on(tmp_path: Path, data: str):
+def test_empty_training_data_is_refused(tmp_path: Path, data: str):
     without = f"def data(source, split):\n    {data}"
     first = initial_model(task(tmp_path, without), federation_settings())
     with pytest.raises(TaskError, match=r"task\.py: data\('own\.npz', 'train'\) gave no examples"):
         learning(tmp_path, federation_settings())(assigned(federation_settings(), first))
 
 
-def test_a_model_that_changed_since_the_federation_began_is_refused_by_name(tmp_path: Path):
+def test_changed_model_is_refused(tmp_path: Path):
     write_data(tmp_path / "own.npz")
     first = initial_model(task(tmp_path), federation_settings())
     write_task(tmp_path, "def model(): return torch.nn.Linear(2, 4)")
@@ -404,7 +399,7 @@ def test_data_may_be_a_text_that_is_too_long_for_a_path(tmp_path: Path):
     assert data_source(tmp_path, text, None) == text
 
 
-def test_data_is_a_path_where_there_is_one_and_any_text_where_there_is_none(tmp_path: Path):
+def test_data_source_resolves_only_existing_paths(tmp_path: Path):
     (tmp_path / "folder").mkdir()
     assert data_source(tmp_path, "folder", None) == str((tmp_path / "folder").resolve())
     assert data_source(tmp_path, "postgresql://host/rows", tmp_path) == "postgresql://host/rows"
@@ -427,7 +422,7 @@ def test_a_whole_run_with_a_real_task_learns(tmp_path: Path):
     federation.assert_sound()
 
 
-def test_a_task_that_fails_uploads_nothing_and_is_tried_again_once_it_is_mended(tmp_path: Path):
+def test_failed_task_uploads_nothing_and_can_be_retried(tmp_path: Path):
     write_data(tmp_path / "own.npz")
     settings = federation_settings()
     federation = Federation(settings)
@@ -438,26 +433,26 @@ def test_a_task_that_fails_uploads_nothing_and_is_tried_again_once_it_is_mended(
         client_rounds.train(federation.client("birch"), "orchard", 0)
     assert federation.uploads() == {}
     write_task(tmp_path)
-    federation.learners["birch"] = learning(tmp_path, settings)  # a function that was deployed anew
+    federation.learners["birch"] = learning(tmp_path, settings)  # a redeployed function
     client_rounds.train(federation.client("birch"), "orchard", 0)
     assert federation.uploads().keys() == {"orchard/updates/birch/000000.safetensors"}
     federation.assert_sound()
 
 
-PRIVATE_TO_ONE = federation_settings(
+EXAMPLE_LEVEL = federation_settings(
     privacy={"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 8.0, "delta": 1e-5, "clip_norm": 1.0},
     metrics={"share": "open"},
 )
 
 
-def learned_privately(folder: Path, *more: str, secret: float = 0.0, device: str = "cpu") -> Learned:
-    """Return what comes of one step that is to be private to an example, with a secret of the client's machine."""
+def train_private_round(folder: Path, *more: str, secret: float = 0.0, device: str = "cpu") -> Learned:
+    """Return the update of one step with example-level DP. Every secret uniform draw has the value `secret`."""
     write_task(folder, *more)
-    own = client_settings("birch", PRIVATE_TO_ONE).model_copy(update={"data": "own.npz", "device": device})
-    training = LocalTraining(own, folder, no_noise, lambda count: np.full(count, secret))
-    first = initial_model(task(folder, *more), PRIVATE_TO_ONE)
-    mechanism = mechanism_of(PRIVATE_TO_ONE, "birch")
-    return training(Assignment(own.agreement[0], PRIVATE_TO_ONE, 0, first, mechanism, NO_CHECKPOINTS))
+    client = client_settings("birch", EXAMPLE_LEVEL).model_copy(update={"data": "own.npz", "device": device})
+    training = LocalTraining(client, folder, no_noise, lambda count: np.full(count, secret))
+    first = initial_model(task(folder, *more), EXAMPLE_LEVEL)
+    mechanism = mechanism_of(EXAMPLE_LEVEL, "birch")
+    return training(Assignment(client.agreement[0], EXAMPLE_LEVEL, 0, first, mechanism, NO_CHECKPOINTS))
 
 
 DROPOUT = """
@@ -481,17 +476,15 @@ def data(source, split):
 
 
 @pytest.mark.parametrize("more", [DROPOUT, AUGMENTED], ids=["dropout", "augmentation"])
-def test_what_chance_does_to_a_row_is_drawn_from_a_secret_and_not_from_a_seed_that_others_know(
-    tmp_path: Path, more: str
-):
-    """By a known seed it would hang on the row's place, and one row less would change it for all rows after."""
+def test_per_row_randomness_comes_from_a_secret(tmp_path: Path, more: str):
+    """With a known seed, draws would depend on a row's position, and removing a row would change all later draws."""
     write_data(tmp_path / "own.npz", examples=20)
-    first = learned_privately(tmp_path, more, secret=0.25)
-    assert same(learned_privately(tmp_path, more, secret=0.25), first)
-    assert not same(learned_privately(tmp_path, more, secret=0.75), first)
+    first = train_private_round(tmp_path, more, secret=0.25)
+    assert updates_equal(train_private_round(tmp_path, more, secret=0.25), first)
+    assert not updates_equal(train_private_round(tmp_path, more, secret=0.75), first)
 
 
-def test_training_knows_nothing_of_what_the_model_kept_of_the_validation_rows(tmp_path: Path):
+def test_validation_state_does_not_leak_into_training(tmp_path: Path):
     first_seen = """
     class FirstSeen(torch.nn.Linear):
         seen = None
@@ -504,18 +497,18 @@ def test_training_knows_nothing_of_what_the_model_kept_of_the_validation_rows(tm
         return FirstSeen(2, 3)
     """
     write_data(tmp_path / "own.npz", examples=20, validation=5)
-    first = learned_privately(tmp_path, first_seen)
+    first = train_private_round(tmp_path, first_seen)
     with np.load(tmp_path / "own.npz") as arrays:
         np.savez(tmp_path / "own.npz", **dict(arrays) | {"validation_inputs": arrays["validation_inputs"] + 9})
-    assert same(learned_privately(tmp_path, first_seen), first)
+    assert updates_equal(train_private_round(tmp_path, first_seen), first)
 
 
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no CUDA device here")
-def test_a_gpu_learns_what_the_cpu_learns(tmp_path: Path):
+def test_gpu_update_matches_the_cpu(tmp_path: Path):
     write_data(tmp_path / "own.npz", examples=20)
-    expected, found = (learned_privately(tmp_path, device=device) for device in ("cpu", "cuda"))
+    expected, actual = (train_private_round(tmp_path, device=device) for device in ("cpu", "cuda"))
     for name, difference in expected.difference.items():
-        assert found.difference[name] == pytest.approx(difference, rel=1e-3, abs=1e-6)
+        assert actual.difference[name] == pytest.approx(difference, rel=1e-3, abs=1e-6)
     assert expected.unshown is None
-    assert found.unshown == "cuda"
+    assert actual.unshown == "cuda"

@@ -1,4 +1,4 @@
-"""In a container the machine's memory is not what there is."""
+"""A container's memory limit overrides the machine's memory."""
 
 from pathlib import Path
 

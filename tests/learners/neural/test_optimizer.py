@@ -1,4 +1,4 @@
-"""Local training takes the very steps of PyTorch's optimizers, and does not load its compiler."""
+"""The local optimizer takes exactly the steps of PyTorch's optimizers, and does not load its compiler."""
 
 import subprocess
 import sys
@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from fedbucket.learners.neural.optimizer import LocalOptimizer
 
 
-def trained(make: Any) -> list[Tensor]:
+def train_with(make: Any) -> list[Tensor]:
     """Return the weights after steps of which some leave a layer without a gradient."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 3))
@@ -19,7 +19,8 @@ def trained(make: Any) -> list[Tensor]:
     for step in range(6):
         optimizer.zero_grad()
         hidden = model[:2](torch.randn(8, 5))
-        (model[2](hidden) if step % 3 else hidden).square().mean().backward()
+        output = model[2](hidden) if step % 3 else hidden
+        output.square().mean().backward()
         optimizer.step()
     return [parameter.detach() for parameter in model.parameters()]
 
@@ -34,7 +35,7 @@ def trained(make: Any) -> list[Tensor]:
     ids=["sgd", "momentum", "adam"],
 )
 def test_steps_are_those_of_torch_to_the_bit(ours: Any, theirs: Any):
-    assert all(torch.equal(one, other) for one, other in zip(trained(ours), trained(theirs), strict=True))
+    assert all(torch.equal(one, other) for one, other in zip(train_with(ours), train_with(theirs), strict=True))
 
 
 @pytest.mark.lengthy

@@ -37,7 +37,7 @@ assert clipped_gradient_sum(torch.nn.Linear(2, 2), torch.nn.functional.cross_ent
 
 
 @pytest.mark.lengthy
-def test_a_run_and_a_clipped_sum_finish_without_the_private_names(tmp_path):
+def test_training_works_without_private_torch_names(tmp_path):
     new_federation(tmp_path)
     script = f"import sys; sys.path.append({str(ROOT)!r})\n{WITHOUT_PRIVATE_NAMES}"
     subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=PATIENCE)
@@ -48,14 +48,14 @@ def test_a_run_and_a_clipped_sum_finish_without_the_private_names(tmp_path):
     "layer",
     [nn.BatchNorm1d(2), nn.LazyBatchNorm2d(), nn.SyncBatchNorm(2), nn.InstanceNorm1d(2, track_running_stats=True)],
 )
-def test_batch_statistics_are_refused_without_the_private_base_classes(layer, monkeypatch):
+def test_batch_norm_is_refused_without_private_classes(layer, monkeypatch):
     monkeypatch.delattr(nn.modules.batchnorm, "_BatchNorm")
     monkeypatch.delattr(nn.modules.instancenorm, "_InstanceNorm")
     with pytest.raises(UnsupportedModel, match="GroupNorm"):
         refuse_batch_statistics(nn.Sequential(layer))
 
 
-def test_without_a_write_counter_no_layer_is_hooked_and_the_sum_is_the_same(monkeypatch):
+def test_sum_is_unchanged_without_the_write_counter(monkeypatch):
     torch.manual_seed(0)
     model = nn.Linear(3, 2)
     x = torch.randn(5, 3)
@@ -71,7 +71,7 @@ def test_without_a_write_counter_no_layer_is_hooked_and_the_sum_is_the_same(monk
 def test_renamed_tensor_registries_are_still_found():
     layer = nn.Linear(2, 2)
     renamed = vars(layer)["weights"] = vars(layer).pop("_parameters")
-    assert any(found is renamed for found in torch_internals.find_tensor_registries(layer))
+    assert any(registry is renamed for registry in torch_internals.find_tensor_registries(layer))
 
 
 def test_distribution_checks_return_without_the_private_flag(monkeypatch):
@@ -92,7 +92,14 @@ def test_no_source_file_names_a_private_part_of_torch():
             return [ast.unparse(node)]
         return []
 
-    used = {name for path in production() for node in ast.walk(ast.parse(path.read_bytes())) for name in names(node)}
-    of_torch = {name for name in used if re.fullmatch(r"(torch|nn|Tensor)\.[\w.]+", name)}
-    assert "torch.func.vmap" in of_torch
-    assert [name for name in of_torch if any(part[:1] == "_" and part[:2] != "__" for part in name.split("."))] == []
+    def is_private(name):
+        return any(part.startswith("_") and not part.startswith("__") for part in name.split("."))
+
+    used_names = set()
+    for path in production():
+        for node in ast.walk(ast.parse(path.read_bytes())):
+            used_names.update(names(node))
+
+    torch_names = {name for name in used_names if re.fullmatch(r"(torch|nn|Tensor)\.[\w.]+", name)}
+    assert "torch.func.vmap" in torch_names
+    assert [name for name in torch_names if is_private(name)] == []

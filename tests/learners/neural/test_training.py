@@ -1,5 +1,4 @@
-"""Local training does what the settings say: held against the same steps written out by hand, on a problem of two
-weights and a bias."""
+"""Local training, compared with hand-written steps on a problem with two weights and a bias."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -44,7 +43,7 @@ def squares(tmp_path: Path) -> Task:
     return task(tmp_path, LOSS)
 
 
-def started() -> Linear:
+def initial_module() -> Linear:
     module = Linear(2, 1)
     with torch.no_grad():
         module.weight.copy_(torch.from_numpy(START[None, :2]))
@@ -62,13 +61,14 @@ def gradient(w: Vector) -> Vector:
     return 2 / 8 * rows.T @ (rows @ w - TARGETS[:, 0])
 
 
-def trained(squares: Task, **settings: Any) -> Vector:
-    fit(squares, module := started(), DATA, TrainSettings(learning_rate=RATE, **settings), 1, STEPS, "cpu")
+def trained_weights(squares: Task, **settings: Any) -> Vector:
+    module = initial_module()
+    fit(squares, module, DATA, TrainSettings(learning_rate=RATE, **settings), 1, STEPS, "cpu")
     return weights(module)
 
 
 def by_hand(step: Callable[[Vector, int], Vector]) -> Vector:
-    """Return the weights after STEPS steps, of which number n, from 1, subtracts step(w, n)."""
+    """Return the weights after STEPS steps. Step n, counted from 1, subtracts step(w, n)."""
     w = START
     for number in range(1, STEPS + 1):
         w = w - step(w, number)
@@ -76,10 +76,10 @@ def by_hand(step: Callable[[Vector, int], Vector]) -> Vector:
 
 
 def test_sgd_steps_against_the_gradient(squares: Task):
-    assert trained(squares) == pytest.approx(by_hand(lambda w, _: RATE * gradient(w)), abs=1e-6)
+    assert trained_weights(squares) == pytest.approx(by_hand(lambda w, _: RATE * gradient(w)), abs=1e-6)
 
 
-def test_momentum_adds_up_the_gradients_before(squares: Task):
+def test_momentum_accumulates_gradients(squares: Task):
     velocity = np.zeros(3)
 
     def step(w: Vector, _: int) -> Vector:
@@ -87,53 +87,53 @@ def test_momentum_adds_up_the_gradients_before(squares: Task):
         velocity = 0.9 * velocity + gradient(w)
         return RATE * velocity
 
-    assert trained(squares, momentum=0.9) == pytest.approx(by_hand(step), abs=1e-6)
+    assert trained_weights(squares, momentum=0.9) == pytest.approx(by_hand(step), abs=1e-6)
 
 
-def test_adam_is_adam(squares: Task):
-    first = np.zeros(3)
-    second = np.zeros(3)
+def test_adam_matches_its_formula(squares: Task):
+    first_moment = np.zeros(3)
+    second_moment = np.zeros(3)
 
     def step(w: Vector, number: int) -> Vector:
-        nonlocal first, second
-        first = 0.9 * first + 0.1 * gradient(w)
-        second = 0.999 * second + 0.001 * gradient(w) ** 2
-        return RATE * (first / (1 - 0.9**number)) / (np.sqrt(second / (1 - 0.999**number)) + 1e-8)
+        nonlocal first_moment, second_moment
+        first_moment = 0.9 * first_moment + 0.1 * gradient(w)
+        second_moment = 0.999 * second_moment + 0.001 * gradient(w) ** 2
+        return RATE * (first_moment / (1 - 0.9**number)) / (np.sqrt(second_moment / (1 - 0.999**number)) + 1e-8)
 
-    assert trained(squares, optimizer="adam") == pytest.approx(by_hand(step), abs=1e-6)
+    assert trained_weights(squares, optimizer="adam") == pytest.approx(by_hand(step), abs=1e-6)
 
 
-def test_the_proximal_term_pulls_back_to_where_the_round_began(squares: Task):
+def test_proximal_term_pulls_towards_the_initial_weights(squares: Task):
     def step(w: Vector, _: int) -> Vector:
         return RATE * (gradient(w) + 1.5 * (w - START))
 
-    pulled = trained(squares, proximal_mu=1.5)
+    pulled = trained_weights(squares, proximal_mu=1.5)
     assert pulled == pytest.approx(by_hand(step), abs=1e-6)
-    assert np.linalg.norm(pulled - START) < np.linalg.norm(trained(squares) - START)
+    assert np.linalg.norm(pulled - START) < np.linalg.norm(trained_weights(squares) - START)
 
 
-def test_a_gradient_longer_than_agreed_is_shortened_to_that(squares: Task):
+def test_long_gradients_are_clipped(squares: Task):
     limit = 0.5
     assert np.linalg.norm(gradient(START)) > limit
 
     def step(w: Vector, _: int) -> Vector:
-        found = gradient(w)
-        return RATE * found * min(1, limit / np.linalg.norm(found))
+        unclipped = gradient(w)
+        return RATE * unclipped * min(1, limit / np.linalg.norm(unclipped))
 
-    assert trained(squares, gradient_clip=limit) == pytest.approx(by_hand(step), abs=1e-6)
-    assert trained(squares, gradient_clip=1e6) == pytest.approx(trained(squares), abs=0)
+    assert trained_weights(squares, gradient_clip=limit) == pytest.approx(by_hand(step), abs=1e-6)
+    assert trained_weights(squares, gradient_clip=1e6) == pytest.approx(trained_weights(squares), abs=0)
 
 
-def test_the_losses_are_those_of_the_epochs_without_the_pull(squares: Task):
+def test_epoch_losses_exclude_the_proximal_term(squares: Task):
     settings = TrainSettings(learning_rate=1e-30, proximal_mu=2.0, batch_size=3)
-    losses = fit(squares, started(), DATA, settings, 1, 2, "cpu")
+    losses = fit(squares, initial_module(), DATA, settings, 1, 2, "cpu")
     residuals = INPUTS @ START[:2] + START[2] - TARGETS[:, 0]
     assert losses == [pytest.approx(np.mean(residuals**2), rel=1e-5)] * 2
 
 
-def test_every_epoch_takes_every_example_once_in_batches_of_the_agreed_size(squares: Task):
+def test_each_epoch_takes_each_example_once(squares: Task):
     squares.module.seen.clear()
-    fit(squares, started(), DATA, TrainSettings(learning_rate=RATE, batch_size=3), 1, 4, "cpu")
+    fit(squares, initial_module(), DATA, TrainSettings(learning_rate=RATE, batch_size=3), 1, 4, "cpu")
     batches = squares.module.seen
     assert [len(batch) for batch in batches] == [3, 3, 2] * 4
     epochs = [[value for batch in batches[3 * epoch : 3 * epoch + 3] for value in batch] for epoch in range(4)]
@@ -143,41 +143,43 @@ def test_every_epoch_takes_every_example_once_in_batches_of_the_agreed_size(squa
 
 def test_without_a_batch_size_a_step_takes_all_examples(squares: Task):
     squares.module.seen.clear()
-    fit(squares, started(), DATA, TrainSettings(learning_rate=RATE), 1, 3, "cpu")
+    fit(squares, initial_module(), DATA, TrainSettings(learning_rate=RATE), 1, 3, "cpu")
     assert [len(batch) for batch in squares.module.seen] == [8] * 3
 
 
 def test_training_is_a_function_of_its_seed(squares: Task):
     def result(seed: int) -> Vector:
         torch.manual_seed(np.random.default_rng().integers(1000))  # whatever ran before
-        fit(squares, module := started(), DATA, TrainSettings(learning_rate=RATE, batch_size=3), seed, 2, "cpu")
+        module = initial_module()
+        fit(squares, module, DATA, TrainSettings(learning_rate=RATE, batch_size=3), seed, 2, "cpu")
         return weights(module)
 
     assert np.array_equal(result(1), result(1))
     assert not np.array_equal(result(1), result(2))
 
 
-def test_dropout_drops_by_the_seed_while_it_trains_and_never_while_it_evaluates(squares: Task):
+def test_dropout_is_seeded_and_off_in_evaluation(squares: Task):
     def module() -> Module:
-        return Sequential(Dropout(0.5), started())
+        return Sequential(Dropout(0.5), initial_module())
 
     def result(seed: int) -> Vector:
-        fit(squares, net := module(), DATA, TrainSettings(learning_rate=RATE), seed, 3, "cpu")
+        net = module()
+        fit(squares, net, DATA, TrainSettings(learning_rate=RATE), seed, 3, "cpu")
         assert net.training
         return weights(net[1])
 
     assert np.array_equal(result(1), result(1))
     assert not np.array_equal(result(1), result(2))
-    assert not np.allclose(result(1), trained(squares))
-    plain = evaluate(squares, started(), DATA, "cpu")
+    assert not np.allclose(result(1), trained_weights(squares))
+    plain = evaluate(squares, initial_module(), DATA, "cpu")
     net = module()
     assert evaluate(squares, net, DATA, "cpu") == plain
     fit(squares, net, DATA, TrainSettings(learning_rate=RATE), 1, 3, "cpu")
     assert np.array_equal(weights(net[1]), result(1))  # evaluation does not leave it off
 
 
-def test_buffers_follow_the_data_in_training_and_stay_in_evaluation(squares: Task):
-    net = Sequential(BatchNorm1d(2), started())
+def test_buffers_change_only_in_training(squares: Task):
+    net = Sequential(BatchNorm1d(2), initial_module())
     fit(squares, net, DATA, TrainSettings(learning_rate=RATE), 1, 2, "cpu")
     mean = INPUTS.mean(axis=0)
     var = INPUTS.var(axis=0, ddof=1)
@@ -189,17 +191,19 @@ def test_buffers_follow_the_data_in_training_and_stay_in_evaluation(squares: Tas
     assert all(torch.equal(tensor, before[name]) for name, tensor in net.state_dict().items())
 
 
-def test_evaluation_is_over_all_examples_at_once_however_many_there_are(squares: Task):
+def test_metrics_cover_all_examples_at_once(squares: Task):
     generator = np.random.default_rng(5)
     inputs = generator.standard_normal((2500, 2)).astype(np.float32)
     targets = generator.standard_normal((2500, 1)).astype(np.float32)
-    found = evaluate(squares, started(), TensorDataset(torch.from_numpy(inputs), torch.from_numpy(targets)), "cpu")
+    metrics = evaluate(
+        squares, initial_module(), TensorDataset(torch.from_numpy(inputs), torch.from_numpy(targets)), "cpu"
+    )
     residuals = inputs @ START[:2] + START[2] - targets[:, 0]
-    assert found == {"error": pytest.approx(np.mean(residuals**2), rel=1e-5)}
+    assert metrics == {"error": pytest.approx(np.mean(residuals**2), rel=1e-5)}
 
 
 def test_frozen_weights_stay(squares: Task):
-    module = started()
+    module = initial_module()
     module.bias.requires_grad_(False)
     fit(squares, module, DATA, TrainSettings(learning_rate=RATE, proximal_mu=0.1), 1, 3, "cpu")
     assert weights(module)[2] == pytest.approx(START[2], abs=1e-7)
@@ -213,26 +217,26 @@ def test_seeds_depend_on_every_part_and_fit_torch():
     assert derive_seed(7, "initial weights") == derive_seed(7, "initial weights")
 
 
-def test_all_of_the_state_that_torch_draws_from_is_secret():
-    """NumPy's generator of the same kind (not its numbers) says where a state's words have to be."""
+def test_whole_torch_generator_state_is_secret():
+    """NumPy's Mersenne Twister, given the same 624 words of state, is the reference."""
     secret = np.random.default_rng(5).random(625)
     seed_secretly(lambda count: secret[-count:])
-    theirs = np.random.MT19937()
+    reference = np.random.MT19937()
     key = (secret[-624:] * 2.0**32).astype(np.uint32)
-    theirs.state = {"bit_generator": "MT19937", "state": {"key": key, "pos": 624}}
-    expected = theirs.random_raw(700) % 2**31
+    reference.state = {"bit_generator": "MT19937", "state": {"key": key, "pos": 624}}
+    expected = reference.random_raw(700) % 2**31
     assert torch.empty(700, dtype=torch.int32).random_().tolist() == expected.tolist()
 
 
 @pytest.mark.parametrize(("shape", "together"), [((3,), 1024), ((3, 224, 224), 16), ((512,), 128)])
 def test_large_examples_are_evaluated_a_few_at_a_time(squares: Task, shape: tuple[int, ...], together: int):
-    """What layers make of them is larger yet: a thousand photographs would take gigabytes."""
-    seen = []
+    """Activations are larger still: a batch of a thousand photographs would take gigabytes."""
+    batch_sizes = []
 
     class Mean(torch.nn.Module):
         def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-            seen.append(len(inputs))
+            batch_sizes.append(len(inputs))
             return inputs.flatten(1).mean(1, keepdim=True)
 
     evaluate(squares, Mean(), TensorDataset(torch.zeros(together + 1, *shape), torch.zeros(together + 1, 1)), "cpu")
-    assert seen == [1, together, 1]  # the first row alone shows how large the outputs are
+    assert batch_sizes == [1, together, 1]  # the first row alone shows how large the outputs are

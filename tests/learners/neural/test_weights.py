@@ -1,4 +1,4 @@
-"""Between a torch module and a weight file: everything arrives as it left."""
+"""Round trips between a torch module and a weight file."""
 
 import numpy as np
 import pytest
@@ -39,11 +39,11 @@ def state(module: Module) -> dict[str, torch.Tensor]:
     return {name: tensor.clone() for name, tensor in module.state_dict().items()}
 
 
-def assert_same(found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> None:
-    assert found.keys() == expected.keys()
+def assert_same(actual: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> None:
+    assert actual.keys() == expected.keys()
     for name, tensor in expected.items():
-        assert found[name].dtype == tensor.dtype
-        assert torch.equal(found[name], tensor), name
+        assert actual[name].dtype == tensor.dtype
+        assert torch.equal(actual[name], tensor), name
 
 
 def test_a_module_written_and_read_back_is_the_same():
@@ -53,16 +53,16 @@ def test_a_module_written_and_read_back_is_the_same():
     assert_same(state(target), state(source))
 
 
-def test_the_file_is_one_that_others_read():
+def test_safetensors_reads_the_file():
     source = Everything(1)
-    found = safetensors.torch.load(module_file(source, {"federation": "orchard"}))
+    tensors = safetensors.torch.load(module_file(source, {"federation": "orchard"}))
     expected = state(source)
     expected["brain"] = expected["brain"].float()  # kept as float32
-    assert_same(found, expected)
+    assert_same(tensors, expected)
     assert layout.layout_of(module_file(source, {"federation": "orchard"})).metadata == {"federation": "orchard"}
 
 
-def test_bfloat16_comes_back_to_the_bit_by_way_of_float32():
+def test_bfloat16_round_trip_is_exact():
     values = torch.arange(2**16, dtype=torch.int32).to(torch.uint16).view(torch.bfloat16)
     source = Module()
     target = Module()
@@ -73,7 +73,7 @@ def test_bfloat16_comes_back_to_the_bit_by_way_of_float32():
     assert arrays_of(list_floating(source))["weight"].dtype == np.float32
 
 
-def test_parameters_stay_parameters_and_gradients_flow_after_loading():
+def test_loading_preserves_parameters_and_gradients():
     module = Linear(2, 1)
     parameters = list(module.parameters())
     load_into(module, module_file(Linear(2, 1), {}))
@@ -82,7 +82,7 @@ def test_parameters_stay_parameters_and_gradients_flow_after_loading():
     assert module.weight.grad is not None
 
 
-def test_floating_tensors_travel_and_integers_stay():
+def test_only_floating_tensors_are_listed_for_updates():
     module = Sequential(Linear(2, 3), BatchNorm1d(3))
     assert set(list_floating(module)) == {
         "0.weight",
@@ -95,13 +95,13 @@ def test_floating_tensors_travel_and_integers_stay():
     assert "1.num_batches_tracked" in layout.layout_of(module_file(module, {})).tensors
 
 
-def test_what_was_taken_out_of_a_module_does_not_change_with_it():
+def test_extracted_arrays_are_copies():
     module = Linear(2, 3)
-    taken = arrays_of(list_floating(module))
-    before = taken["weight"].copy()
+    arrays = arrays_of(list_floating(module))
+    before = arrays["weight"].copy()
     with torch.no_grad():
         module.weight.add_(1)
-    assert np.array_equal(taken["weight"], before)
+    assert np.array_equal(arrays["weight"], before)
 
 
 def test_tied_weights_are_written_under_both_names():
@@ -123,7 +123,7 @@ def test_tied_weights_are_written_under_both_names():
     ],
     ids=["shape", "missing", "extra", "name"],
 )
-def test_a_model_that_changed_is_refused_tensor_by_tensor_and_left_as_it_is(module: Module, differences: list[str]):
+def test_mismatched_model_is_refused_and_unchanged(module: Module, differences: list[str]):
     before = state(module)
     with pytest.raises(TaskError, match="not the federation's global model") as caught:
         load_into(module, module_file(Sequential(Linear(2, 3)), {}))
@@ -131,8 +131,8 @@ def test_a_model_that_changed_is_refused_tensor_by_tensor_and_left_as_it_is(modu
     assert_same(state(module), before)
 
 
-def test_a_float_in_the_place_of_a_whole_number_is_refused():
-    """Not a number there would be none that the module shows, and every update would be rejected for it."""
+def test_float_for_an_integer_buffer_is_refused():
+    """Casting would hide a NaN from the module, and every update would then be rejected because of it."""
     module = Linear(2, 3)
     module.register_buffer("steps", torch.tensor(12))
     arrays = layout.load(module_file(module, {})) | {"steps": np.array(np.nan, np.float32)}
@@ -141,7 +141,7 @@ def test_a_float_in_the_place_of_a_whole_number_is_refused():
     assert module.steps == 12
 
 
-def test_a_file_that_is_none_is_refused():
+def test_invalid_file_is_refused():
     with pytest.raises(InvalidTensorFile):
         load_into(Linear(2, 3), b"garbage")
 
@@ -153,7 +153,7 @@ def test_a_dtype_that_no_weight_file_holds_is_refused_by_name():
         module_file(module, {})
 
 
-def test_a_tensor_of_the_parents_is_named_with_all_its_characters():
+def test_error_escapes_tensor_names():
     with pytest.raises(TaskError) as caught:
         load_into(Linear(2, 3), layout.dump({"weight\u202e": np.zeros(1, np.float32)}, {}))
     assert r"weight\u202e: expected (1,), model() has absent" in str(caught.value)

@@ -9,7 +9,7 @@ from tests.support.seeded import seed_noise
 
 @pytest.fixture(scope="session")
 def trained(tmp_path_factory):
-    """Returns the run's folder of a study by model and target."""
+    """A function that runs a study once per model and target, and returns the run's folder."""
 
     @cache
     def run(model, target):

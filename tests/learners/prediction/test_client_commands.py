@@ -11,7 +11,7 @@ from tests.support.learners.table_studies import cli, predicted
 
 
 @pytest.mark.lengthy
-def test_client_run_saves_and_evaluates_the_final_model_without_torch(trained, tmp_path):
+def test_client_run_saves_and_evaluates_without_torch(trained, tmp_path):
     done = without_torch("client", "run", deploy(trained(), tmp_path))
     saved = tmp_path / "models/study/model.safetensors"
     assert done.returncode == 0, done.stderr
@@ -20,7 +20,8 @@ def test_client_run_saves_and_evaluates_the_final_model_without_torch(trained, t
 
 
 def test_a_saved_model_does_not_replace_another_one(trained, tmp_path):
-    (earlier := tmp_path / "kept/study/model.safetensors").parent.mkdir(parents=True)
+    earlier = tmp_path / "kept/study/model.safetensors"
+    earlier.parent.mkdir(parents=True)
     earlier.write_bytes(b"earlier")
     client = deploy(trained(), tmp_path)
     for _ in range(2):
@@ -38,11 +39,20 @@ def test_a_model_that_cannot_be_saved_is_reported(trained, tmp_path, caplog):
 
 
 def test_client_evaluate_agrees_with_the_local_run(trained, tmp_path):
-    found = json.loads(cli("client", "evaluate", deploy(trained(), tmp_path), "--json").stdout)
+    evaluation = json.loads(cli("client", "evaluate", deploy(trained(), tmp_path), "--json").stdout)
     expected = json.loads((trained() / "summary.json").read_text())["by_client"]["a"]
-    assert found.keys() >= {"federation", "round", "federated", "alone", "constant", "held_out", "notices", "privacy"}
+    assert evaluation.keys() >= {
+        "federation",
+        "round",
+        "federated",
+        "alone",
+        "constant",
+        "held_out",
+        "notices",
+        "privacy",
+    }
     for model in ("federated", "alone", "alone_boosting", "best_alone", "constant"):
-        assert found[model]["metrics"] == pytest.approx(expected["metrics"][model])
+        assert evaluation[model]["metrics"] == pytest.approx(expected["metrics"][model])
 
 
 def test_predict_takes_a_client_file_and_checks_its_pin(trained, tmp_path, awkward):
@@ -53,7 +63,7 @@ def test_predict_takes_a_client_file_and_checks_its_pin(trained, tmp_path, awkwa
 
 
 @pytest.mark.lengthy
-def test_client_run_names_torch_where_the_federation_needs_it(trained, tmp_path):
+def test_client_run_reports_missing_torch(trained, tmp_path):
     client = deploy(trained(), tmp_path)
     study = trained("logistic").parents[1] / "study/federation.toml"
     shutil.rmtree(tmp_path / "parent")

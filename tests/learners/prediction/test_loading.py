@@ -39,7 +39,7 @@ def test_a_frame_gives_the_same_as_its_csv_file(trained, tmp_path, conversion):
 
 
 @pytest.mark.parametrize("wards", [["007", "3", ""], ["true", "true", ""], ["true"] * 3])
-def test_categories_that_pandas_reads_as_numbers_or_booleans_are_known(trained, tmp_path, wards):
+def test_categories_survive_pandas_type_inference(trained, tmp_path, wards):
     path = write_table(tmp_path / "new.csv", [[0, 50, 1, ward, "", ""] for ward in wards])
     for frame in (pd.read_csv(path), pd.read_csv(path).convert_dtypes()):
         assert fedbucket.open(trained()).model().predict_proba(frame).tolist() == outputs(predicted(trained(), path))
@@ -57,7 +57,7 @@ def test_a_frame_is_checked_like_a_file(trained, tmp_path):
         assert len(model.predict(frame.assign(age=frame.age * 365), allow_out_of_range=True)) == 30
 
 
-def test_a_range_that_has_shrunk_to_a_point_warns_and_does_not_refuse(trained, tmp_path):
+def test_collapsed_range_only_warns(trained, tmp_path):
     model = fedbucket.open(trained()).model()
     ranges = model.predictor.ranges.copy()
     ranges[0] = 0, 2e-12  # of `age`
@@ -67,7 +67,7 @@ def test_a_range_that_has_shrunk_to_a_point_warns_and_does_not_refuse(trained, t
 
 
 @pytest.mark.lengthy
-def test_a_published_logistic_model_loads_as_a_module_or_as_a_table_model(tmp_path, awkward):
+def test_logistic_model_loads_as_a_module_or_table_model(tmp_path, awkward):
     fedbucket.run(write_study(tmp_path / "study", "logistic", "binary", 200), out=tmp_path / "run", baselines=False)
     bucket = tmp_path / "run/buckets/parent"
     public = bucket / "study/public"

@@ -28,35 +28,34 @@ def charts(page):
     return [unescape(label) for label in re.findall(r'role="img" aria-label="([^.(]*?) ?[.(]', page)]
 
 
-def test_classification_leads_with_auc_log_loss_and_calibration():
+def test_classification_metrics_order():
     leading = ["auc", "log_loss", "calibration_error", "accuracy", "f1"]
     assert metric_order(sorted(leading)) == leading
 
 
 @pytest.mark.filterwarnings("ignore:.*outside the learned range")
-def test_an_effect_is_the_change_of_the_log_odds_in_the_columns_own_unit(trained):
+def test_effects_are_log_odds_over_original_units(trained):
     effects = summary_of(trained())["effects"]
-    assert [each["importance"] for each in effects] == sorted((each["importance"] for each in effects), reverse=True)
+    assert [effect["importance"] for effect in effects] == sorted(
+        (effect["importance"] for effect in effects), reverse=True
+    )
     assert effects[0]["column"] == "age"
     ages = effects[0]["at"]
     size = len(effects[0]["at"])
     frame = {"age": ages, "dose": [1] * size, "ward": ["north"] * size, "seen": ["01.01.2015"] * size}
     risk = fedbucket.open(trained()).model().predict_proba(frame)
-    np.testing.assert_allclose(
-        np.diff(np.log(risk[:, 1] / risk[:, 0])), np.diff(np.ravel(effects[0]["values"])), atol=1e-4
-    )
+    log_odds = np.log(risk[:, 1] / risk[:, 0])
+    np.testing.assert_allclose(np.diff(log_odds), np.diff(np.ravel(effects[0]["values"])), atol=1e-4)
 
 
 def test_a_curve_leaves_out_a_tail_that_noise_has_made(trained):
     model = fedbucket.open(trained()).model().predictor
     knots = model.knots.copy()
     mass = model.mass.copy()
-    knots[:33], mass[:33] = [*np.linspace(20, 90, 31), 400, 700], 20  # the nodes of `age`
-    (age,) = [
-        each
-        for each in list_effects(replace(model, knots=knots, mass=mass, ranges=model.ranges * [0, 9]))
-        if each.column == "age"
-    ]
+    knots[:33] = [*np.linspace(20, 90, 31), 400, 700]  # the nodes of `age`
+    mass[:33] = 20
+    noisy_model = replace(model, knots=knots, mass=mass, ranges=model.ranges * [0, 9])
+    (age,) = [effect for effect in list_effects(noisy_model) if effect.column == "age"]
     assert age.at[0] < 25
     assert 90 <= age.at[-1] < 150
 
@@ -65,7 +64,7 @@ def test_a_bucket_shows_the_same_model_as_its_run(trained, tmp_path):
     bucket = (trained() / "buckets/parent").as_uri()
     summary = summary_of(trained())
     reported = cli("report", bucket, "--out", tmp_path / "page.html")
-    expected = ["ROC curve", "Calibration", *(f"Effect of {each['column']}" for each in summary["effects"])]
+    expected = ["ROC curve", "Calibration", *(f"Effect of {effect['column']}" for effect in summary["effects"])]
     auc = format_ratio(Estimate(**summary["evaluation"]["metrics"]["auc"])).split()[0]
     for page in (tmp_path / "page.html", trained() / "report.html"):
         assert charts(page.read_text())[:6] == expected
@@ -86,7 +85,7 @@ def test_warnings_are_shown_and_names_stay_text(trained):
 
 
 @pytest.mark.lengthy
-def test_with_too_few_rows_there_is_no_figure_and_only_a_local_run_has_plots(tmp_path):
+def test_too_few_rows_leave_only_local_plots(tmp_path):
     run = fedbucket.run(
         write_study(tmp_path / "study", "additive", "binary", 40), out=tmp_path / "run", baselines=False
     )
@@ -109,5 +108,5 @@ def test_the_page_fits_a_phone_and_is_accessible(trained, show, target):  # noqa
     open_all(page)
     assert page.locator("#effects .plot").count() == 4
     assert page.evaluate("document.documentElement.scrollWidth") <= PHONE
-    found = Axe().run(page)
-    assert not found.response["violations"], found.generate_report()
+    audit = Axe().run(page)
+    assert not audit.response["violations"], audit.generate_report()

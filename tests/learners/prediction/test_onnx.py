@@ -28,8 +28,11 @@ from tests.support.learners.table_studies import (
 
 def personalize(run, target, folder):
     """Return the stack of a site that needs trees: in two wards, its ages are reversed."""
-    own = ([row[0], 110 - row[1] if "th" in row[3] else row[1], *row[2:]] for row in rows(400, target))
-    write_table(folder / "a.csv", own)
+    site_rows = []
+    for row_id, age, dose, ward, *rest in rows(400, target):
+        site_age = 110 - age if "th" in ward else age  # north and south
+        site_rows.append([row_id, site_age, dose, ward, *rest])
+    write_table(folder / "a.csv", site_rows)
     client = shutil.copy(run.parents[1] / "study/clients/a.toml", folder)
     file = folder / "own.safetensors"
     cli("client", "personalize", client, "--run", run, "--out", file)
@@ -51,15 +54,14 @@ def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model
     frame = pd.read_csv(table, dtype=str, keep_default_na=False)
     feed = {name: frame[name].to_numpy(object) for name in ("ward", "seen")}
     feed |= {name: pd.to_numeric(frame[name], errors="coerce").to_numpy(float) for name in ("age", "dose")}
-    found = session.run(None, feed)
+    onnx_outputs = session.run(None, feed)
     scored = predicted(source, table)
-    np.testing.assert_allclose(found[-1].reshape(len(frame), -1), outputs(scored), rtol=0, atol=1e-7)
+    np.testing.assert_allclose(onnx_outputs[-1].reshape(len(frame), -1), outputs(scored), rtol=0, atol=1e-7)
     if target != "regression":
-        assert found[0].tolist() == [row["prediction"] for row in scored]
+        assert onnx_outputs[0].tolist() == [row["prediction"] for row in scored]
     for part in (slice(1, 2), slice(0)):  # one row of empty cells, and no row
-        assert session.run(None, {name: values[part] for name, values in feed.items()})[-1] == pytest.approx(
-            found[-1][part]
-        )
+        partial_feed = {name: values[part] for name, values in feed.items()}
+        assert session.run(None, partial_feed)[-1] == pytest.approx(onnx_outputs[-1][part])
     assert ("NOT covered" if model == "stack" else "ε = 4") in session.get_modelmeta().custom_metadata_map["privacy"]
 
 
@@ -83,9 +85,11 @@ def test_the_graph_reads_dates_as_the_table_reader_does(form):
     model = helper.make_model(
         helper.make_graph(graph.nodes, "dates", [text], [days], graph.constants), opset_imports=opsets, ir_version=9
     )
-    (found,) = onnxruntime.InferenceSession(model.SerializeToString()).run(None, {"text": np.array(texts, object)})
+    (parsed_days,) = onnxruntime.InferenceSession(model.SerializeToString()).run(
+        None, {"text": np.array(texts, object)}
+    )
     assert can_parse(form)
-    np.testing.assert_array_equal(found, [day(each, form) for each in texts])
+    np.testing.assert_array_equal(parsed_days, [day(cell, form) for cell in texts])
 
 
 @pytest.mark.parametrize("form", ["%d%b%Y", "%Y-%j"])

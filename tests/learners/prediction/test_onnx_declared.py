@@ -32,15 +32,15 @@ def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
     client.write_text((study / "clients/a.toml").read_text() + DECLARED)
     table = write_table(tmp_path / "new.csv", zip(range(5), AGES, DOSES, WARDS, DAYS, [""] * 5, strict=True))
 
-    done = cli("export", run, "--to", "onnx", "--client", client)
-    session = onnxruntime.InferenceSession(done.stdout.strip())
+    export = cli("export", run, "--to", "onnx", "--client", client)
+    session = onnxruntime.InferenceSession(export.stdout.strip())
     feed = {"age": np.array(AGES), "dose": np.array(DOSES), "ward": np.array(WARDS, object)}
-    found = session.run(None, feed | {"seen": np.array(DAYS, object)})[-1]
+    probabilities = session.run(None, feed | {"seen": np.array(DAYS, object)})[-1]
 
-    np.testing.assert_allclose(found, outputs(predicted(run, table, "--client", client)), rtol=0, atol=1e-7)
-    for stated in (done.stderr, session.get_modelmeta().custom_metadata_map["inputs"]):
-        assert "value × 0.5 + 1" in stated
-        assert "%m/%d/%Y or %Y-%m-%d" in stated
+    np.testing.assert_allclose(probabilities, outputs(predicted(run, table, "--client", client)), rtol=0, atol=1e-7)
+    for description in (export.stderr, session.get_modelmeta().custom_metadata_map["inputs"]):
+        assert "value × 0.5 + 1" in description
+        assert "%m/%d/%Y or %Y-%m-%d" in description
     assert "%d.%m.%Y or %Y-%m-%d" in cli("export", run, "--to", "onnx").stderr
     months = write_table(tmp_path / "months.csv", [[row, 600 + row, 1, "north", "", ""] for row in range(30)])
     assert "`factor`" in cli("predict", run, months, status=1).stderr

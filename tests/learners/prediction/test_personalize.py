@@ -22,7 +22,7 @@ from fedbucket.ui.cli.output.results import results_in_words
 from tests.support.deployment.finished_client import deploy, without_torch
 from tests.support.learners.table_studies import cli, outputs, predicted, rows, write_study, write_table
 
-MARK = "NOT covered by differential privacy"
+PRIVACY_NOTICE = "NOT covered by differential privacy"
 
 
 def contents(folder):
@@ -37,19 +37,19 @@ def local_client(run, folder):
 
 
 @pytest.mark.lengthy
-def test_without_torch_it_writes_one_private_file_and_agrees_with_the_run(trained, tmp_path):
+def test_personalize_writes_one_private_file_without_torch(trained, tmp_path):
     client = deploy(trained(), tmp_path)
     before = contents(tmp_path)
-    done = without_torch("client", "personalize", client, "--json")
-    assert done.returncode == 0, done.stderr
+    process = without_torch("client", "personalize", client, "--json")
+    assert process.returncode == 0, process.stderr
     saved = tmp_path / "models/study/personalized-a.safetensors"
-    result = json.loads(done.stdout)
+    result = json.loads(process.stdout)
     assert contents(tmp_path) == before | {saved: saved.read_bytes()}  # neither the bucket nor the ledger has changed
     assert saved.stat().st_mode & 0o777 == 0o600
-    assert MARK in result["privacy"]
+    assert PRIVACY_NOTICE in result["privacy"]
     assert result["refitted_rows"] == result["training_rows"] + result["held_out_rows"] == 1500
-    own = fedbucket.load(saved).predictor.additive
-    assert own.mass[own.terms[0].nodes].sum() == pytest.approx(1500, rel=0.05)
+    additive = fedbucket.load(saved).predictor.additive
+    assert additive.mass[additive.terms[0].nodes].sum() == pytest.approx(1500, rel=0.05)
     in_run = json.loads((trained() / "summary.json").read_text())["by_client"]["a"]["metrics"]
     for model in ("federated", "personalized"):
         assert result["metrics"][model] == pytest.approx(in_run[model])
@@ -61,17 +61,20 @@ def test_without_torch_it_writes_one_private_file_and_agrees_with_the_run(traine
 def test_predict_load_and_onnx_take_the_file_and_mark_it(trained, tmp_path, model):
     run = trained(model)
     file = tmp_path / "own.safetensors"
-    assert MARK in cli("client", "personalize", local_client(run, tmp_path), "--run", run, "--out", file).stdout
+    assert (
+        PRIVACY_NOTICE in cli("client", "personalize", local_client(run, tmp_path), "--run", run, "--out", file).stdout
+    )
     table = tmp_path / "a.csv"
     frame = pandas.read_csv(table, dtype=str)
     scored = predicted(file, table)
     loaded = fedbucket.load(file)
     assert np.mean([row["prediction"] for row in scored] == frame["outcome"]) > 0.75
     np.testing.assert_allclose(loaded.predict_proba(frame), outputs(scored))
-    assert (loaded.evaluation, MARK in loaded.privacy) == (None, True)
-    assert MARK in cli("predict", file, table).stderr
-    assert MARK in cli("export", file, "--to", "onnx", "--out", tmp_path / "own.onnx").stderr
-    assert MARK.encode() in (tmp_path / "own.onnx").read_bytes()
+    assert loaded.evaluation is None
+    assert PRIVACY_NOTICE in loaded.privacy
+    assert PRIVACY_NOTICE in cli("predict", file, table).stderr
+    assert PRIVACY_NOTICE in cli("export", file, "--to", "onnx", "--out", tmp_path / "own.onnx").stderr
+    assert PRIVACY_NOTICE.encode() in (tmp_path / "own.onnx").read_bytes()
     (tmp_path / "risks.csv").touch(0o644)
     cli("predict", file, table, "--out", tmp_path / "risks.csv")
     assert {(tmp_path / name).stat().st_mode & 0o777 for name in ("own.onnx", "risks.csv")} == {0o600}
@@ -81,7 +84,7 @@ def test_predict_load_and_onnx_take_the_file_and_mark_it(trained, tmp_path, mode
 
 
 @pytest.mark.lengthy
-def test_a_copy_of_the_table_task_gives_a_file_without_a_schema_that_is_still_marked(trained, tmp_path):
+def test_model_without_a_schema_keeps_the_privacy_notice(trained, tmp_path):
     run = trained("logistic")
     file = tmp_path / "own.safetensors"
     client = local_client(run, tmp_path)
@@ -89,12 +92,12 @@ def test_a_copy_of_the_table_task_gives_a_file_without_a_schema_that_is_still_ma
     shutil.copy(BUILT_IN["table"], tmp_path / "task.py")
     cli("client", "personalize", client, "--run", run, "--out", file)
     settings = run.parents[1] / "study/federation.toml"
-    assert MARK in cli("predict", file, tmp_path / "a.csv", "--settings", settings).stderr
+    assert PRIVACY_NOTICE in cli("predict", file, tmp_path / "a.csv", "--settings", settings).stderr
     (tmp_path / "task.py").write_text("def initial_weights(): ...")
     assert "NumPy task" in cli("client", "personalize", client, "--run", run, status=1).stderr
 
 
-def test_a_local_run_is_found_by_name_and_only_a_personalised_model_is_replaced(trained, tmp_path, monkeypatch):
+def test_only_a_personalised_model_is_overwritten(trained, tmp_path, monkeypatch):
     monkeypatch.chdir(trained().parents[1])
     client = local_client(trained(), tmp_path)
     other = tmp_path / "model.safetensors"
@@ -125,16 +128,16 @@ def test_too_few_rows_and_other_table_models_are_refused(trained, tmp_path):
 
 
 @pytest.mark.parametrize(("model", "has_baselines"), [("additive", True), ("logistic", False)])
-def test_a_run_shows_marked_personalised_models_with_its_baselines(trained, model, has_baselines):
+def test_baselines_include_marked_personalised_models(trained, model, has_baselines):
     run = RunFolder(trained(model))
     summary = json.loads(run.summary.read_text())
-    assert (MARK in summary.get("personalized", {}).get("privacy", "")) == has_baselines
-    for shown in (results_in_words(run, summary, verbose=True), run.report.read_text()):
-        assert ("Personalised" in shown) == ("It is not covered by differential privacy" in shown) == has_baselines
+    assert (PRIVACY_NOTICE in summary.get("personalized", {}).get("privacy", "")) == has_baselines
+    for text in (results_in_words(run, summary, verbose=True), run.report.read_text()):
+        assert ("Personalised" in text) == ("It is not covered by differential privacy" in text) == has_baselines
 
 
 @pytest.mark.lengthy
-def test_a_run_personalises_a_pytorch_model_as_the_command_does(tmp_path, monkeypatch):
+def test_run_and_command_personalise_pytorch_models_alike(tmp_path, monkeypatch):
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     study = write_study(tmp_path / "study", "logistic", "binary", count=200)
     (study / "local.toml").write_text("baseline_train = { learning_rate = 1e-6 }")  # converges at once
@@ -145,13 +148,13 @@ def test_a_run_personalises_a_pytorch_model_as_the_command_does(tmp_path, monkey
     assert row["personalized_gains"]["auc"]["gain"] == pytest.approx(auc["personalized"] - auc["alone"])
 
 
-def test_the_sentence_counts_losers_without_and_with_personalisation():
+def test_losers_are_counted_before_and_after_personalisation():
     def client(name, gain):
         interval = {"gain": gain, "low": gain - 0.02, "high": gain + 0.02}
         gains = {"gains": {"accuracy": {"gain": -0.1}}, "personalized_gains": {"accuracy": interval}}
         return client_result(name, {"metrics": {"federated": {"accuracy": 0.8}}, **gains})
 
     text = who_loses([client("a", -0.05), client("b", -0.01), client("c", 0.09)], "accuracy")
-    without, with_ = " ".join(text.split()).split("With ")
-    assert "three clients do better" in without
-    assert all(fact in with_ for fact in ("two clients do", "one of them significantly", "+1.0"))
+    before, after = " ".join(text.split()).split("With ")
+    assert "three clients do better" in before
+    assert all(fact in after for fact in ("two clients do", "one of them significantly", "+1.0"))

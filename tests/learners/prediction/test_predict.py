@@ -36,7 +36,8 @@ def test_dense_models_agree_with_their_torch_module(trained, tmp_path, model, ta
     run = trained(model, target)
     label = next(rows(1, target))[-1]
     header, *lines = AWKWARD.splitlines()
-    (path := tmp_path / "new.csv").write_text("\n".join([f"{header},outcome", *(f"{line},{label}" for line in lines)]))
+    path = tmp_path / "new.csv"
+    path.write_text("\n".join([f"{header},outcome", *(f"{line},{label}" for line in lines)]))
     table = read_federation(run.parents[1] / "study/federation.toml").table
     raw = fedbucket.open(run).model()(torch.from_numpy(read_rows(path, table).inputs)).detach()
     expected = raw.softmax(1) if table.classes else -50 + (raw + 1) * 125
@@ -44,12 +45,12 @@ def test_dense_models_agree_with_their_torch_module(trained, tmp_path, model, ta
     assert predicted(run / "model.safetensors", path) == predicted(run, path)
 
 
-def test_a_run_its_name_its_file_and_its_bucket_give_the_same(trained, awkward, monkeypatch):
+def test_all_model_locations_give_the_same_predictions(trained, awkward, monkeypatch):
     run = trained()
     monkeypatch.chdir(run.parents[1])
-    alone = shutil.copy(run / "model.safetensors", awkward.parent)
-    for place in ("study", "study/federation.toml", alone, (run / "buckets/parent").as_uri()):
-        assert predicted(place, awkward) == predicted(run, awkward)
+    model_copy = shutil.copy(run / "model.safetensors", awkward.parent)
+    for location in ("study", "study/federation.toml", model_copy, (run / "buckets/parent").as_uri()):
+        assert predicted(location, awkward) == predicted(run, awkward)
 
 
 def test_unusable_cells_are_counted_on_standard_error(trained, awkward):
@@ -64,7 +65,7 @@ def test_unusable_cells_are_counted_on_standard_error(trained, awkward):
     assert len(done.stdout.splitlines()) == 8
 
 
-def test_another_unit_is_refused_from_twenty_rows_and_nothing_is_overwritten(trained, tmp_path):
+def test_wrong_unit_is_refused_from_twenty_rows(trained, tmp_path):
     in_days = [[row[0], 365 * row[1], *row[2:]] for row in rows(20)]
     table = write_table(tmp_path / "new.csv", in_days)
     out = tmp_path / "out.csv"
@@ -93,18 +94,20 @@ def test_a_missing_column_is_named(trained, awkward):
 
 
 def test_kept_text_is_unchanged_but_formulas_do_not_run(trained, tmp_path):
-    kept = ["007", "1,50", "-3.5", "-", " é ", "=1+1", "@SUM(A1)", "-1+2", " +cmd|x"]
+    identifiers = ["007", "1,50", "-3.5", "-", " é ", "=1+1", "@SUM(A1)", "-1+2", " +cmd|x"]
     table = tmp_path / "new.csv"
-    table.write_text("id;age;dose;ward;seen\n" + "".join(f"{cell};30,5;1;north;\n" for cell in kept))
+    table.write_text("id;age;dose;ward;seen\n" + "".join(f"{cell};30,5;1;north;\n" for cell in identifiers))
     scored = predicted(trained(), table, "--keep", "id", "--keep", "age")
-    assert [row["id"] for row in scored] == [*kept[:5], *(f"'{cell}" for cell in kept[5:])]
+    assert [row["id"] for row in scored] == [*identifiers[:5], *(f"'{cell}" for cell in identifiers[5:])]
     assert scored[0]["age"] == "30,5"
 
 
 def test_a_line_break_in_kept_text_does_not_start_a_row(trained, tmp_path):
-    kept = ["a\r=1+1", "a\n=1+1"]
-    pd.DataFrame({"id": kept, "age": 30, "dose": 1, "ward": "north", "seen": ""}).to_parquet(tmp_path / "new.parquet")
-    assert [row["id"] for row in predicted(trained(), tmp_path / "new.parquet", "--keep", "id")] == kept
+    identifiers = ["a\r=1+1", "a\n=1+1"]
+    pd.DataFrame({"id": identifiers, "age": 30, "dose": 1, "ward": "north", "seen": ""}).to_parquet(
+        tmp_path / "new.parquet"
+    )
+    assert [row["id"] for row in predicted(trained(), tmp_path / "new.parquet", "--keep", "id")] == identifiers
 
 
 @pytest.mark.parametrize(
@@ -115,7 +118,8 @@ def test_a_line_break_in_kept_text_does_not_start_a_row(trained, tmp_path):
     ],
 )
 def test_empty_rows_and_single_columns_are_read(tmp_path, text, cells):
-    (path := tmp_path / "new.csv").write_text(text)
+    path = tmp_path / "new.csv"
+    path.write_text(text)
     assert list(read_text_blocks_to_score(path, ["age"])) == [({"age": cells}, {})]
 
 
@@ -140,6 +144,5 @@ def test_a_damaged_model_is_refused(trained, awkward, damage):
 def test_a_pipe_is_scored_without_torch(trained, model):
     code = "import sys; sys.modules['torch'] = None; from fedbucket.ui.cli import main; main()"
     command = [sys.executable, "-c", code, "predict", trained(model), "/dev/stdin"]
-    assert (
-        len(subprocess.run(command, input=AWKWARD, capture_output=True, text=True, check=True).stdout.splitlines()) == 8
-    )
+    process = subprocess.run(command, input=AWKWARD, capture_output=True, text=True, check=True)
+    assert len(process.stdout.splitlines()) == 8

@@ -30,11 +30,14 @@ def files(tmp_path_factory):
     random = np.random.default_rng(0)
     folder = tmp_path_factory.mktemp("sites")
     for site in SITES:
-        rows = (
-            f"{'' if row == 0 else round(random.uniform(20, 90), 1)},{random.choice(['F', 'M'])},"
-            f"{random.uniform(1, 30):.2f},{random.choice(['no', 'yes'])},{random.choice(['no', 'yes'])}"
-            for row in range(150)
-        )
+        rows = []
+        for row in range(150):
+            age = "" if row == 0 else round(random.uniform(20, 90), 1)
+            sex = random.choice(["F", "M"])
+            months = random.uniform(1, 30)
+            died = random.choice(["no", "yes"])
+            readmitted = random.choice(["no", "yes"])
+            rows.append(f"{age},{sex},{months:.2f},{died},{readmitted}")
         (folder / f"{site}.csv").write_text("\n".join(["age,sex,months,died,readmitted", *rows]))
     return sorted(folder.iterdir())
 
@@ -94,7 +97,9 @@ def test_a_schema_gives_the_regression_that_its_files_give(draft, files, tmp_pat
     if analysis.site_effects:
         assert from_schema.table.glm.site_effects == ("genoa", "basel", "lyon")
     else:
-        sections = [each.table.regression.model_dump(exclude={"site_effects"}) for each in (from_schema, from_files)]
+        sections = [
+            settings.table.regression.model_dump(exclude={"site_effects"}) for settings in (from_schema, from_files)
+        ]
         assert sections[0] == sections[1]  # the few rows of the files cannot afford site effects
 
 

@@ -43,12 +43,12 @@ def test_an_estimate_has_two_digits_of_its_intervals_width(numbers, expected):
 
 
 @given(st.floats(1e-12, 1e12), st.floats(1e-6, 10), st.sampled_from([rounding.format_estimate, rounding.format_ratio]))
-def test_rounding_moves_no_number_by_more_than_half_the_intervals_width(value, reach, write):
+def test_rounding_error_is_within_half_the_interval(value, reach, write):
     estimate = between(value, value / (1 + reach), value * (1 + reach))
     text = plain(write(estimate)).replace(",", "").replace("(", "").replace(")", "").replace("to ", "")
-    shown = [float(each) for each in text.split()]
-    assert shown[1] < shown[2]
-    assert shown == pytest.approx([value, *estimate.ends], abs=(estimate.high - estimate.low) / 2)
+    numbers = [float(word) for word in text.split()]
+    assert numbers[1] < numbers[2]
+    assert numbers == pytest.approx([value, *estimate.ends], abs=(estimate.high - estimate.low) / 2)
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_rounding_moves_no_number_by_more_than_half_the_intervals_width(value, r
         (around(5, 0), "5"),
     ],
 )
-def test_a_count_is_rounded_to_its_margin_and_a_small_exact_one_is_marked(count, expected):
+def test_counts_are_rounded_and_small_exact_counts_marked(count, expected):
     assert plain(rounding.format_count(count, with_margin=True)) == expected
 
 
@@ -81,14 +81,15 @@ def test_a_p_value_has_three_decimals_below_a_tenth(p, expected):
 
 
 def test_a_computed_epsilon_is_rounded_up():
-    assert [rounding.format_spent(each) for each in (6.11, 6.2)] == ["6.2", "6.2"]
+    assert [rounding.format_spent(epsilon) for epsilon in (6.11, 6.2)] == ["6.2", "6.2"]
 
 
-def test_the_interval_of_a_total_covers_although_its_small_parts_were_raised_to_zero(generator):
+def test_total_covers_despite_parts_clipped_at_zero(generator):
     counts = np.array([0, 0, 0, 3, 900])
     noise = np.array([6.0, 6, 6, 6, 8])
-    totals = [
-        add_counts(around(*pair).within(0) for pair in zip(generator.normal(counts, noise), noise, strict=True))
-        for _ in range(2000)
-    ]
+    totals = []
+    for _ in range(2000):
+        noisy_counts = generator.normal(counts, noise)
+        parts = (around(count, sd).within(0) for count, sd in zip(noisy_counts, noise, strict=True))
+        totals.append(add_counts(parts))
     assert np.mean([total.ends[0] <= counts.sum() <= total.ends[1] for total in totals]) > 0.94

@@ -1,4 +1,4 @@
-"""Every kind of study that a release has stored ends in an answer, on the page, in the terminal and in the exports."""
+"""Studies stored by earlier releases show their answer on the page, in the terminal and in the exports."""
 
 import base64
 import io
@@ -52,19 +52,20 @@ def unpack(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("commit", "name"), ALL)
-def test_the_page_leads_with_a_short_answer_and_folds_the_protocol(commit, name, unpack):
-    found = recorded(unpack(name, commit))
-    page = render_recorded(found)
-    result = found.result
-    places = [
+def test_page_leads_with_the_answer_and_folds_the_protocol(commit, name, unpack):
+    study = recorded(unpack(name, commit))
+    page = render_recorded(study)
+    result = study.result
+    positions = [
         page.index(part)
         for part in ('class="answer"', 'class="journal"', 'id="flow"', 'id="methods"', 'id="downloads"', "SHA-256")
         if part != 'id="flow"' or result.flow
     ]
-    assert places == sorted(places)
+    assert positions == sorted(positions)
     assert page.index('<details id="protocol">') < page.index("SHA-256")
     assert len(plain(result.answer).split()) <= 40
-    assert len(re.findall(r"ε = [\d.]+ and δ", " ".join(result.methods))) == (not name.endswith("-exact"))
+    privacy_statements = re.findall(r"ε = [\d.]+ and δ", " ".join(result.methods))
+    assert len(privacy_statements) == (0 if name.endswith("-exact") else 1)
     assert "None" not in " ".join([str(result.answer), *result.context, *result.methods])
 
 
@@ -86,7 +87,7 @@ def test_a_run_ends_in_fifteen_lines_besides_its_warnings(name, unpack):
 
 
 @pytest.mark.parametrize("name", ANSWERS)
-def test_word_and_svg_files_hold_the_tables_and_figures_of_the_page(name, unpack):
+def test_word_and_svg_exports_match_the_page(name, unpack):
     folder = unpack(name)
     result = recorded(folder).result
     assert run("export", folder, "--to", "docx", "--out", "paper.docx").exit_code == 0
@@ -105,19 +106,21 @@ def test_word_and_svg_files_hold_the_tables_and_figures_of_the_page(name, unpack
     assert set(embedded) <= {Path(file).read_bytes() for file in files}
     for file in files:
         elements = list(ElementTree.parse(file).iter())[2:]
-        assert not [each for each in elements[1:] if "class" in each.attrib or "%" in "".join(each.attrib.values())]
+        assert not [
+            element for element in elements[1:] if "class" in element.attrib or "%" in "".join(element.attrib.values())
+        ]
 
 
-def test_a_forest_plot_carries_its_numbers_and_curves_their_numbers_at_risk(unpack):
-    found = recorded(unpack("survival-exact"))
+def test_svg_plots_include_ratios_and_numbers_at_risk(unpack):
+    study = recorded(unpack("survival-exact"))
     run("export", "run", "--to", "svg")
     forest, curves = (
-        [each.text for each in ElementTree.parse(f"run/svg/{name}.svg").iter()]
+        [element.text for element in ElementTree.parse(f"run/svg/{name}.svg").iter()]
         for name in ("hazard-ratios", "survival-curves")
     )
-    assert {row.cells[0] for row in next(found.result.list_tables()).rows} <= set(forest)
+    assert {row.cells[0] for row in next(study.result.list_tables()).rows} <= set(forest)
     assert "Follow-up, days" in curves
-    assert f"{round(found.summary['regression']['curves'][0]['at_risk']):,}" in curves
+    assert f"{round(study.summary['regression']['curves'][0]['at_risk']):,}" in curves
 
 
 def test_the_downloads_are_inside_the_page(unpack):
@@ -126,9 +129,8 @@ def test_the_downloads_are_inside_the_page(unpack):
     assert list(files) == ["study.docx", "study-odds-ratios.svg", "study-flow.svg", "study-csv.zip"]
     run("export", "run", "--to", "csv")
     with ZipFile(io.BytesIO(base64.b64decode(files["study-csv.zip"]))) as archive:
-        assert {name: archive.read(name) for name in archive.namelist()} == {
-            path.name: path.read_bytes() for path in Path("run/csv").glob("*.csv")
-        }
+        archived = {name: archive.read(name) for name in archive.namelist()}
+        assert archived == {path.name: path.read_bytes() for path in Path("run/csv").glob("*.csv")}
 
 
 def test_the_live_page_of_a_statistics_study_has_its_table(unpack):
@@ -156,7 +158,7 @@ def test_a_private_regression_of_version_1_is_warned_of_once(commit, is_warned, 
     assert sum("version 1" in warning for warning in warnings) == is_warned
 
 
-def test_the_true_bound_of_an_outdated_hold_out_rule_stands_beside_the_answer_and_in_the_methods(unpack):
+def test_outdated_holdout_rule_reports_its_true_epsilon(unpack):
     result = recorded(unpack("additive")).result
     assert any("ε = 6.0" in warning for warning in result.warnings)
     assert "ε = 6.0" in result.methods[-1]

@@ -56,7 +56,7 @@ def format_ratio(reference, term, step=1.0):
 
 
 @pytest.mark.lengthy
-def test_ratios_per_round_step_equal_those_of_statsmodels_and_the_main_input_leads(rows):
+def test_scaled_ratios_match_statsmodels_main_input_first(rows):
     inputs = (
         "--input",
         "ward",
@@ -93,7 +93,7 @@ def test_a_main_input_with_an_interaction_gets_no_single_ratio(rows):
 
 
 @pytest.mark.lengthy
-def test_the_methods_state_the_criteria_the_exclusions_and_the_clipping(rows):
+def test_methods_state_criteria_exclusions_and_clipping(rows):
     rows.loc[:9, "dose"] = np.nan
     rows[:450].to_csv("a.csv", index=False)
     result = fit("--model", "glm", "--target", "age", "--bounds", "30", "90", "--include", "ward in east, south")
@@ -117,8 +117,8 @@ def test_hostile_labels_stay_text_everywhere(rows):
     assert docx.Document("run/docx/study.docx").tables[0].cell(1, 0).text.startswith(HOSTILE)
     run("export", "run", "--to", "svg")
     elements = list(ElementTree.parse("run/svg/odds-ratios.svg").iter())
-    assert any(HOSTILE in (each.text or "") for each in elements)
-    assert not any("script" in each.tag for each in elements)
+    assert any(HOSTILE in (element.text or "") for element in elements)
+    assert not any("script" in element.tag for element in elements)
 
 
 @pytest.mark.lengthy
@@ -137,7 +137,7 @@ def test_an_exact_table_equals_pandas_and_marks_small_counts(rows):
 
 
 @pytest.mark.lengthy
-def test_relabelling_a_table_changes_its_words_and_counts_nothing_again(rows):
+def test_relabelling_a_table_does_not_count_again(rows):
     run("new", "study", "--target", "ill", "--from", "a.csv", "b.csv")
     before = run("statistics", "study/federation.toml").stdout
     settings = Path("study/federation.toml")
@@ -160,7 +160,7 @@ def test_relabelling_a_table_changes_its_words_and_counts_nothing_again(rows):
         ("patient", "id", "example", "rows"),
     ],
 )
-def test_a_noun_never_calls_rows_persons_or_persons_rows(noun, person, unit, expected):
+def test_noun_matches_the_counted_unit(noun, person, unit, expected):
     table = schema(PATIENTS, noun=noun, person=person)
     assert Names(table_settings(table=table, privacy=PRIVACY | {"unit": unit})).nouns == expected
 
@@ -188,13 +188,13 @@ def test_a_wide_table_continues_in_blocks_that_fit_the_terminal():
     assert tuple(cell.strip() for line in medians for cell in line if "(" in cell) == cells
 
 
-def test_a_word_table_repeats_its_heading_and_has_room_for_a_short_one_beside_long_ones():
+def test_word_table_repeats_its_header_and_fits_short_columns():
     table = Table("wide", "Wide", ("Months", *["Event-free survival of a long group"] * 4), (Row("20", ("1",) * 4),))
     document = docx.Document(io.BytesIO(write_document(StudyResult("", exhibits=(table,)), "study")))
     assert document.tables[0].columns[0].width.cm > 1.7
     assert len(document.element.xpath("//w:tr[1]/w:trPr/w:tblHeader")) == 1
 
 
-def test_setting_the_mechanism_to_none_drops_the_parameters_of_the_noise(rows):
+def test_mechanism_none_drops_the_privacy_parameters(rows):
     run("new", "study", "--target", "ill", "--from", "a.csv", "b.csv")
     assert read_federation(Path("study/federation.toml"), {"privacy.mechanism": "none"}).guarantee is None

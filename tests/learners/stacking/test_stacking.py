@@ -43,7 +43,11 @@ def draw(table, seed, count=500, shift=0.0, ward_effect=0.0, is_crossed=False):
     y = 3 * np.nan_to_num(x, nan=1) * (sign if is_crossed else 1) + shift + ward_effect * sign
     y += random.logistic(size=count)
     edges = np.linspace(-5, 5, len(table.classes) + 1)[1:-1]
-    return Columns({"x": x, "ward": ward, "y": np.digitize(y, edges) if len(edges) else 1e6 + 50 * y}, np.ones(count))
+    if len(edges):
+        target = np.digitize(y, edges)
+    else:
+        target = 1e6 + 50 * y
+    return Columns({"x": x, "ward": ward, "y": target}, np.ones(count))
 
 
 def loss(outputs, rows):
@@ -55,9 +59,9 @@ def fit(levels, **differences):
     """Return a site's own models, their stack with a model of usual rows, and test rows of that site."""
     table = make_table(levels)
     rows = draw(table, 1, **differences)
-    own = fit_own_models(table, rows, np.arange(len(rows)))
-    _, stack = personalize_additive(fit_without_noise(table, draw(table, 0, 2000)), own)
-    return own, stack, draw(table, 2, 2000, **differences)
+    site_models = fit_own_models(table, rows, np.arange(len(rows)))
+    _, stack = personalize_additive(fit_without_noise(table, draw(table, 0, 2000)), site_models)
+    return site_models, stack, draw(table, 2, 2000, **differences)
 
 
 def load(table, tensors):
@@ -67,13 +71,14 @@ def load(table, tensors):
 
 @pytest.mark.parametrize("levels", LEVELS)
 def test_the_trees_are_as_good_as_those_of_scikit_learn(levels):
-    own, _, test = fit(levels, is_crossed=True)
+    site_models, _, test = fit(levels, is_crossed=True)
     rows = draw(make_table(levels), 1, is_crossed=True)
-    known, new = (np.column_stack([each.values["x"], each.values["ward"]]) for each in (rows, test))
-    peer = (HistGradientBoostingClassifier if levels else HistGradientBoostingRegressor)(categorical_features=[1])
-    peer.fit(known, rows.values["y"])
-    expected = peer.predict_proba(new) if levels else peer.predict(new)[:, None]
-    assert loss(own.boosting.outputs(test.values), test) < 1.05 * loss(expected, test)
+    training_inputs, test_inputs = (np.column_stack([part.values["x"], part.values["ward"]]) for part in (rows, test))
+    peer_class = HistGradientBoostingClassifier if levels else HistGradientBoostingRegressor
+    peer = peer_class(categorical_features=[1])
+    peer.fit(training_inputs, rows.values["y"])
+    expected = peer.predict_proba(test_inputs) if levels else peer.predict(test_inputs)[:, None]
+    assert loss(site_models.boosting.outputs(test.values), test) < 1.05 * loss(expected, test)
 
 
 @pytest.mark.parametrize("levels", LEVELS)
@@ -85,17 +90,20 @@ def test_cross_validation_chooses_trees_only_where_inputs_interact(levels):
 @pytest.mark.parametrize("levels", LEVELS)
 @pytest.mark.parametrize("differences", [{}, {"shift": 2.0}, {"ward_effect": 2.0}, {"is_crossed": True}], ids=str)
 def test_the_stack_is_as_good_as_its_best_part(levels, differences):
-    own, stack, test = fit(levels, **differences)
-    stacked, *parts = (loss(m.outputs(test.values), test) for m in (stack, stack.federated, own.additive, own.boosting))
+    site_models, stack, test = fit(levels, **differences)
+    stacked, *parts = (
+        loss(model.outputs(test.values), test)
+        for model in (stack, stack.federated, site_models.additive, site_models.boosting)
+    )
     assert stacked < 1.03 * min(parts)
     assert (stacked < 0.9 * parts[0]) == bool(differences)
 
 
 @pytest.mark.parametrize(("levels", "factor"), [("", 1e9), ("ny", 100), ("abcdef", 100)])
-def test_a_federated_model_that_noise_has_ruined_does_not_ruin_the_stack(levels, factor):
-    own, usual, test = fit(levels, is_crossed=True)
-    _, stack = personalize_additive(replace(usual.federated, effects=factor * usual.federated.effects), own)
-    assert loss(stack.outputs(test.values), test) < 1.05 * loss(own.boosting.outputs(test.values), test)
+def test_stack_survives_a_ruined_federated_model(levels, factor):
+    site_models, usual, test = fit(levels, is_crossed=True)
+    _, stack = personalize_additive(replace(usual.federated, effects=factor * usual.federated.effects), site_models)
+    assert loss(stack.outputs(test.values), test) < 1.05 * loss(site_models.boosting.outputs(test.values), test)
 
 
 def test_trees_get_no_credit_for_recognising_persons():
@@ -103,14 +111,14 @@ def test_trees_get_no_credit_for_recognising_persons():
     persons = np.repeat(np.arange(60), 10)
     rows = draw(table, 1, 60).take(persons)
     federated = fit("")[1].federated
-    together, apart = (
-        personalize_additive(federated, fit_own_models(table, rows, each))[1] for each in (persons, np.arange(600))
-    )
+    _, together = personalize_additive(federated, fit_own_models(table, rows, persons))
+    _, apart = personalize_additive(federated, fit_own_models(table, rows, np.arange(600)))
     assert together.weights[2] < 0.3 < 0.8 < apart.weights[2]
 
 
 def test_a_sites_own_person_column_serves_if_the_study_has_none(tmp_path):
-    lines = [f"{f'p{row % 50}' if row < 200 else ''},{row % 50 if row < 200 else row},a,{row}" for row in range(260)]
+    lines = [f"p{row % 50},{row % 50},a,{row}" for row in range(200)]
+    lines += [f",{row},a,{row}" for row in range(200, 260)]  # rows without a person
     (tmp_path / "rows.csv").write_text("\n".join(["id,x,ward,y", *lines]))
     rows, persons = read_training_rows(tmp_path / "rows.csv", make_table(version=2), own_person="id")
     assert np.array_equal(np.equal.outer(persons, persons), np.equal.outer(rows.values["x"], rows.values["x"]))
@@ -126,22 +134,24 @@ def test_a_stack_warns_at_another_site_than_its_own():
 def test_pooled_trees_know_the_site():
     table = make_table()
     sites = [(draw(table, seed, 300, shift=4 * seed), np.arange(300)) for seed in (0, 1)]
-    low, high = (each.outputs(sites[0][0].values).mean() for each in fit_pooled_boosting(table, sites, True))
+    low, high = (
+        model.outputs(sites[0][0].values).mean() for model in fit_pooled_boosting(table, sites, knows_site=True)
+    )
     assert high - low == pytest.approx(200, rel=0.2)
 
 
 @pytest.mark.parametrize("levels", LEVELS)
-def test_a_site_with_one_outcome_and_an_empty_column_gets_a_usable_model(levels):
+def test_degenerate_site_gets_a_usable_model(levels):
     _, usual, test = fit(levels)
     values = {"x": np.full(12, np.nan), "ward": np.zeros(12, int), "y": np.zeros(12, int if levels else float)}
-    own = fit_own_models(usual.table, Columns(values, np.ones(12)), np.arange(12))
-    model = load(usual.table, personalize_additive(usual.federated, own)[0].tensors)
+    site_models = fit_own_models(usual.table, Columns(values, np.ones(12)), np.arange(12))
+    model = load(usual.table, personalize_additive(usual.federated, site_models)[0].tensors)
     assert np.isfinite(model.predictor.outputs(test.values)).all()
     assert model.ranges == load(usual.table, usual.federated.to_tensors()).ranges
 
 
 @pytest.mark.parametrize("levels", LEVELS)
-def test_the_file_predicts_as_the_stack_and_that_of_an_earlier_version_still_opens(levels):
+def test_current_and_earlier_files_round_trip(levels):
     _, stack, test = fit(levels, is_crossed=True)
     for model in (stack, stack.federated):
         loaded = load(stack.table, model.to_tensors())
@@ -152,8 +162,9 @@ def test_a_damaged_file_is_refused():
     stack = fit("ny")[1]
     tensors = stack.to_tensors()
     for name, tensor in tensors.items():
+        others = {key: value for key, value in tensors.items() if key != name}
         for damaged in ({}, {name: tensor * np.nan}, {name: tensor[None]}):
             with pytest.raises(InvalidTensorFile):
-                load(stack.table, {other: own for other, own in tensors.items() if other != name} | damaged)
+                load(stack.table, others | damaged)
     with pytest.raises(InvalidTensorFile, match="out of range"):
         load(stack.table, tensors | {"boosting.columns": tensors["boosting.columns"] + 2})

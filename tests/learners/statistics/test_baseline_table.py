@@ -38,7 +38,7 @@ def cells(table, column, statistic, level=""):
     return next(line["cells"] for line in table["lines"] if (line["column"], line["statistic"], line["level"]) == key)
 
 
-def test_without_noise_each_group_has_the_counts_and_means_of_its_rows():
+def test_exact_groups_have_their_counts_and_means():
     table = tabulate(study_of(privacy={"mechanism": "none"}, baseline={"by": "y"}))
     assert table["groups"] == ["all", "y: 0", "y: 1"]
     for index, rows in enumerate([ROWS, *(ROWS.take(ROWS.values["y"] == level) for level in (0, 1))]):
@@ -66,17 +66,17 @@ def skewed_rows(count, generator):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("method", [1, 2])
 @pytest.mark.parametrize(("included", "epsilon", "given"), [(300, 1.0, 0.0), (300, 4.0, 0.4), (2400, 4.0, 0.9)])
-def test_intervals_cover_skewed_columns_also_if_few_declared_rows_are_included(included, epsilon, given, method):
+def test_intervals_cover_skewed_columns(included, epsilon, given, method):
     rows = skewed_rows(included, np.random.default_rng(1))
     table = schema({name: NUMERIC for name in rows.values if name != "y"}, method=method)
     settings = table_settings(privacy=PRIVACY | {"epsilon": epsilon}, table=table)
-    found = summarise_trials(list(tabulate_repeatedly(settings, rows, runs=30, seed=0)))
-    assert all(each["coverage"] >= 0.9 for each in found.values() if each["figures"] >= 30), found
-    assert min(each["given"] for each in found.values()) >= given * (method - 1), found
+    summaries = summarise_trials(list(tabulate_repeatedly(settings, rows, runs=30, seed=0)))
+    assert all(summary["coverage"] >= 0.9 for summary in summaries.values() if summary["figures"] >= 30), summaries
+    assert min(summary["given"] for summary in summaries.values()) >= given * (method - 1), summaries
 
 
 @pytest.mark.parametrize("edges", [[1e-3, 2e-3, 3e-3], [8.0, 9.0, 10.0], [0.0, 1e6, 2e6]])
-def test_bins_that_miss_the_values_give_no_mean_and_no_upper_quartile(edges):
+def test_misplaced_bins_withhold_mean_and_upper_quartile(edges):
     values = skewed_rows(500, np.random.default_rng(2)).values["lab0"]
     counts = np.bincount(np.searchsorted(edges, values, "right"), minlength=4) * 1.0
     summary = BinnedColumn(np.array(edges), counts, 5.0).summarise()
@@ -94,7 +94,7 @@ def test_a_mean_names_its_range_and_the_share_outside_it():
     assert cell["noise"] < 0.3
 
 
-def test_an_empty_group_gets_no_mean_and_a_rare_learned_level_no_name():
+def test_empty_learned_level_has_no_mean_and_no_name():
     inputs = RANGED | {"ward": {"kind": "category", "levels": ["a", "b", "c", "secret"]}}
     table = tabulate(study_of(inputs, baseline={"by": "ward"}, learned=["ward"]))
     assert table["groups"][-1] == "ward: (other or missing)"
@@ -102,9 +102,9 @@ def test_an_empty_group_gets_no_mean_and_a_rare_learned_level_no_name():
     assert "secret" not in str(table)
 
 
-def test_without_the_setting_a_study_keeps_its_plan_and_tensors():
+def test_plan_is_unchanged_without_a_baseline_section():
     learner = study_of(RANGED).learner
-    assert [(each.size, each.share) for each in learner.plan] == [(57, 1.0)]
+    assert [(planned.size, planned.share) for planned in learner.plan] == [(57, 1.0)]
     assert "statistics.groups" not in learner.initial_state()
 
 
@@ -115,8 +115,7 @@ def test_groups_must_be_the_levels_of_a_category():
 
 def test_names_stay_text_in_the_csv():
     table = tabulate(study_of(RANGED | {"ward": {"kind": "category", "levels": ["=1+1", "<b>", "c"]}}))
-    rows = {
-        row["level"]: row
-        for row in csv.DictReader(io.StringIO(format_csv(parse_field(Baseline, table, "baseline").to_data("baseline"))))
-    }
+    baseline = parse_field(Baseline, table, "baseline")
+    csv_text = format_csv(baseline.to_data("baseline"))
+    rows = {row["level"]: row for row in csv.DictReader(io.StringIO(csv_text))}
     assert float(rows["'=1+1"]["share"]) == pytest.approx(1 / 3, abs=0.05)

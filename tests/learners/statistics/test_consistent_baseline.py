@@ -1,4 +1,4 @@
-"""A private baseline table adds up, covers, rounds and is forecast; an exact one has standardised differences."""
+"""Consistency, coverage, rounding and forecasts of private baseline tables, and standardised differences."""
 
 import re
 
@@ -45,7 +45,7 @@ def tabulate(folder, is_private, runs):
 
 @pytest.fixture(scope="module")
 def tables(tmp_path_factory):
-    return tabulate(tmp_path_factory.mktemp("baseline"), True, 80)
+    return tabulate(tmp_path_factory.mktemp("baseline"), is_private=True, runs=80)
 
 
 def test_levels_add_up_to_their_group_and_groups_to_the_total(tables):
@@ -62,7 +62,8 @@ def test_counts_and_shares_keep_their_coverage(tables):
     groups = [FRAME, FRAME.query("arm == 'a'"), FRAME.query("arm == 'b'")]
     counts = []
     shares = []
-    for line in (line for table in tables for line in table.baseline.lines if line.level in ("no", "yes")):
+    lines = [line for table in tables for line in table.baseline.lines if line.level in ("no", "yes")]
+    for line in lines:
         for cell, rows in zip(line.cells, groups, strict=False):
             has_level = rows[line.column].to_numpy() == line.level
             counts.append(cell.low <= has_level.sum() <= cell.high)
@@ -79,7 +80,7 @@ def test_a_level_that_nobody_has_is_rarely_called_present(tables):
     assert sum(map(has_false_level, tables)) <= 4
 
 
-def test_the_forecast_is_near_the_margins_and_says_what_narrows_them(tables):
+def test_forecast_matches_the_margins_and_gives_a_remedy(tables):
     (notice,) = forecast_study(tables[0].names.settings).notices
     measured = np.median([100 * margin_of(table.columns["sign4"][0].cells[0].share_estimate) for table in tables])
     assert measured <= float(re.search(r"±(\d+) overall", notice.sentence)[1]) <= 1.8 * measured
@@ -87,7 +88,7 @@ def test_the_forecast_is_near_the_margins_and_says_what_narrows_them(tables):
 
 
 def test_a_forecast_charges_nothing(tmp_path):
-    tabulate(tmp_path, True, 0)
+    tabulate(tmp_path, is_private=True, runs=0)
     done = run("statistics", tmp_path / "study/federation.toml", "--by", "ARM", "--forecast", "--out", tmp_path / "run")
     assert "Expect margins" in done.stdout
     assert not (tmp_path / "run").exists()
@@ -97,17 +98,17 @@ def test_a_forecast_charges_nothing(tmp_path):
     ("value", "margin", "text"),
     [(54.3, 12, "54"), (74.42, 0.3, "74.4"), (134, 10, "134"), (54.4, 1, "54.4"), (0, 1e-9, "0"), (2.34, 30, "2.3")],
 )
-def test_a_figure_has_two_digits_and_moves_by_at_most_a_quarter_of_its_margin(value, margin, text):
+def test_rounding_follows_the_margin(value, margin, text):
     assert format_by_margin(between(value, value - margin, value + margin)) == text
 
 
-def test_a_printed_count_has_two_digits_and_does_not_exceed_its_group():
+def test_rounded_count_does_not_exceed_its_group():
     assert format_count(around(862, 60)) == "860"
     assert format_count(around(826, 20), most=827) == "827"
 
 
 def test_two_exact_groups_get_standardised_differences(tmp_path):
-    (table,) = tabulate(tmp_path, False, 1)
+    (table,) = tabulate(tmp_path, is_private=False, runs=1)
     ages = FRAME.groupby("arm").age
     shares = FRAME.sign3.eq("yes").groupby(FRAME.arm).mean()
     assert table.differences["age", "mean", ""] == pytest.approx(ages.mean().diff()["b"] / ages.var().mean() ** 0.5)

@@ -68,18 +68,18 @@ def test_every_figure_of_every_group_is_that_of_pandas():
                     assert line["cells"][place]["noise"] == 0
 
 
-def test_histograms_count_every_row_in_bins_where_the_rows_are():
-    found = histograms(*run())
-    assert all(sum(each.counts.values()) == len(FRAME) for each in found.values())
-    assert max(found["offset"].counts.values()) < len(FRAME) / 4
-    assert float(found["offset"].quantiles["0.95"]) == FRAME.offset.quantile(0.95)
+def test_histograms_count_every_row_in_adapted_bins():
+    by_column = histograms(*run())
+    assert all(sum(histogram.counts.values()) == len(FRAME) for histogram in by_column.values())
+    assert max(by_column["offset"].counts.values()) < len(FRAME) / 4
+    assert float(by_column["offset"].quantiles["0.95"]) == FRAME.offset.quantile(0.95)
 
 
 @pytest.mark.parametrize(
     ("answering", "last"),
     [(lambda round_: () if round_ in (1, 2) else (0, 1, 2), 1), (lambda round_: (0, 1, 2) if round_ < 3 else (0,), 3)],
 )
-def test_after_void_rounds_or_a_lost_site_a_quartile_is_bracketed_or_withheld(answering, last):
+def test_median_is_bracketed_or_withheld_after_absences(answering, last):
     lines = lines_of(baseline_table(*run(answering)))
     rows = FRAME[::last]
     for name in NUMBERS:
@@ -91,13 +91,13 @@ def test_after_void_rounds_or_a_lost_site_a_quartile_is_bracketed_or_withheld(an
 
 
 @pytest.mark.lengthy
-def test_under_secure_aggregation_the_table_is_exact_and_the_study_verifies(tmp_path):
+def test_secure_aggregation_gives_an_exact_verified_table(tmp_path):
     table = schema(PATIENTS, model="statistics", method=2)
     settings = table_settings("abc", rounds=1, quorum=3, masked=True, privacy={"mechanism": "none"}, table=table)
     federation = TableFederation(tmp_path, settings, rows=200).run(Random(0))
     ages = pd.concat(map(pd.read_csv, federation.files.values())).age
     results = kind_of(settings).read_results(federation.parent_bucket, settings.total_rounds)
     lines = lines_of(results["statistics"]["baseline"])
-    found = [lines["age", statistic]["cells"][0]["value"] for statistic in STATISTICS]
-    assert found == pytest.approx(ages.describe()[list(STATISTICS.values())].tolist())
-    assert {each.verdict for each in verify(federation.parent_bucket, "study")} == {"good"}
+    figures = [lines["age", statistic]["cells"][0]["value"] for statistic in STATISTICS]
+    assert figures == pytest.approx(ages.describe()[list(STATISTICS.values())].tolist())
+    assert {check.verdict for check in verify(federation.parent_bucket, "study")} == {"good"}

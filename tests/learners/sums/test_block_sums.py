@@ -1,4 +1,4 @@
-"""Every learner that declares that it adds up gives the same sums on blocks as in memory, and so does a site."""
+"""Learners with `adds_up`, and their sites, give the same results on blocks as in memory."""
 
 from functools import cache
 from pathlib import Path
@@ -95,16 +95,16 @@ def read_digits(learner, round_, total):
     if digits is None:
         return total
     sums = np.split(total, 2 if learner.study.table.per_site else 1)
-    assert max(np.abs(each[:digits]).max() for each in sums) < 2**15
-    return np.concatenate([np.append(narrow(each[:digits]), each[digits:]) for each in sums])
+    assert max(np.abs(part[:digits]).max() for part in sums) < 2**15
+    return np.concatenate([np.append(narrow(part[:digits]), part[digits:]) for part in sums])
 
 
 @pytest.mark.parametrize("name", [*PROPOSED, *WRITTEN])
 def test_the_sum_over_blocks_is_the_sum_in_memory(study, source, name):
     settings = study(name)
-    own = client_with(source, id="b")
-    on_blocks = TableSums(own, Path(), None)
-    in_memory = TableSums(own, Path(), source, is_function=True)
+    client = client_with(source, id="b")
+    on_blocks = TableSums(client, Path(), None)
+    in_memory = TableSums(client, Path(), source, is_function=True)
     assert isinstance(on_blocks.read(settings).rows, BlockRows)
     assert isinstance(in_memory.read(settings).rows, MemoryRows)
     learner = learner_of(settings)
@@ -112,18 +112,22 @@ def test_the_sum_over_blocks_is_the_sum_in_memory(study, source, name):
     for round_, planned in enumerate(learner.plan):
         if name == "trees" and round_ > 8 and not planned.held_out:
             continue
-        sums = [sum_round(each, settings, round_, state) for each in (on_blocks, in_memory)]
-        actual, expected = (read_digits(learner, round_, each) for each in sums)
+        sums = [sum_round(table_sums, settings, round_, state) for table_sums in (on_blocks, in_memory)]
+        actual, expected = (read_digits(learner, round_, total) for total in sums)
         np.testing.assert_allclose(actual, expected, rtol=1e-11, atol=1e-9, err_msg=f"round {round_}")
         state = learner.advance(round_, state, Total(sums[1], learner.study.noise_at(planned.share)))
 
 
-def test_that_comparison_covers_every_learner_that_adds_up(study):
+def test_comparison_covers_every_learner_that_adds_up(study):
     def descendants(kind):
-        return {kind, *(each for child in kind.__subclasses__() for each in descendants(child))}
+        classes = {kind}
+        for child in kind.__subclasses__():
+            classes |= descendants(child)
+        return classes
 
     compared = {type(innermost(learner_of(study(name)))) for name in [*PROPOSED, *WRITTEN]}
-    assert {each for each in descendants(SumLearner) if each.adds_up and "tests" not in each.__module__} <= compared
+    block_learners = {kind for kind in descendants(SumLearner) if kind.adds_up and "tests" not in kind.__module__}
+    assert block_learners <= compared
 
 
 @pytest.mark.parametrize(
@@ -137,28 +141,28 @@ def test_that_comparison_covers_every_learner_that_adds_up(study):
 )
 def test_a_study_that_stays_in_memory_says_why(study, source, monkeypatch, name, is_function, reason):
     settings = study(name)
-    own = client_with(source, state="file:///unused")
-    assert reason in str(judge_size(source, settings, own, is_function))
+    client = client_with(source, state="file:///unused")
+    assert reason in str(judge_size(source, settings, client, is_function))
     monkeypatch.setattr(parsing, "MAX_VALUES", 1000)
     with pytest.raises(LimitExceeded, match=reason):
-        sum_round(TableSums(own, Path(), None, holdout_key=b"k", is_function=is_function), settings)
+        sum_round(TableSums(client, Path(), None, holdout_key=b"k", is_function=is_function), settings)
 
 
-def test_blocks_by_person_need_the_column_that_the_member_declared(study, source):
+def test_blocks_by_person_need_the_declared_column(study, source):
     settings = study("additive by person")
     assert find_block_obstacle(settings, client_with(source, state="file:///unused", person="id")) is None
     assert "'ward'" in find_block_obstacle(settings, client_with(source, state="file:///unused", person="ward"))
 
 
-def open_both(settings, own):
-    accesses = SiteAccess(own, Path()), SiteAccess(own, Path("other"), is_function=True)
+def open_on_blocks_and_in_memory(settings, client):
+    accesses = SiteAccess(client, Path()), SiteAccess(client, Path("other"), is_function=True)
     return map(sum_kind_of(settings).open_site, accesses)
 
 
 @pytest.mark.parametrize("name", ["exact additive", "exact GLM by person", "exact validation", "exact baseline table"])
 @pytest.mark.parametrize("person", [None, "id"])
 def test_min_rows_and_warnings_cover_the_whole_site(study, source, name, person):
-    on_blocks, in_memory = open_both(study(name), client_with(source, min_rows=5, person=person))
+    on_blocks, in_memory = open_on_blocks_and_in_memory(study(name), client_with(source, min_rows=5, person=person))
     assert on_blocks.list_cells() == in_memory.list_cells()
     assert on_blocks.list_input_warnings() == in_memory.list_input_warnings()
     assert on_blocks.count_summed_rows() == in_memory.count_summed_rows()
@@ -172,8 +176,8 @@ def test_a_cell_is_refused_by_its_size_in_all_blocks(study, source):
 
 
 @pytest.mark.parametrize("name", ["additive by person", "exact additive"])
-def test_scores_use_every_held_out_row_and_a_dropped_site_leaves_no_blocks(study, source, root, name):
-    on_blocks, in_memory = open_both(study(name), client_with(source))
+def test_block_site_scores_all_held_out_rows_and_cleans_up(study, source, root, name):
+    on_blocks, in_memory = open_on_blocks_and_in_memory(study(name), client_with(source))
     model = on_blocks.fit_baseline()
     assert on_blocks.sampled_share < in_memory.sampled_share == 1
     assert on_blocks.score(model).metrics == pytest.approx(in_memory.score(model).metrics)

@@ -43,7 +43,7 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
 
 
 @pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])
-def test_the_same_search_finds_a_breach_when_rows_are_not_scaled(name, monkeypatch):
+def test_search_detects_unscaled_rows(name, monkeypatch):
     monkeypatch.setattr(fit_sums.NodeDesign, "lengths", property(lambda design: np.ones(design._rows)))
     assert largest_moves(learner_of(name), 6).max() > 1.5
 
@@ -53,25 +53,25 @@ def test_a_sum_is_the_sum_of_its_rows_taken_one_by_one(name):
     learner = learner_of(name)
     generator = np.random.default_rng(1)
     rows = made_up_rows(learner.study.table, 12, generator, extreme=0.2)
-    singles = [rows.take(slice(index, index + 1)) for index in range(len(rows))]
+    single_rows = [rows.take(slice(index, index + 1)) for index in range(len(rows))]
     for round_, honest in enumerate(honest_states(learner, made_up_rows(learner.study.table, 300, generator))):
         state = hostile_state(honest, generator)
-        apart = sum(learner.row_sum(round_, state, Split(each, each)) for each in singles)
-        assert np.linalg.norm(learner.row_sum(round_, state, Split(rows, rows)) - apart) < 1e-9
+        row_by_row = sum(learner.row_sum(round_, state, Split(row, row)) for row in single_rows)
+        assert np.linalg.norm(learner.row_sum(round_, state, Split(rows, rows)) - row_by_row) < 1e-9
 
 
-def test_training_rounds_read_no_held_out_row_and_evaluation_rounds_no_training_row():
+def test_rounds_read_either_training_or_held_out_rows():
     learner = learner_of("binary")
     generator = np.random.default_rng(2)
     rows = made_up_rows(learner.study.table, 300, generator)
-    none = rows.take(slice(0))
+    no_rows = rows.take(slice(0))
     for round_, (planned, state) in enumerate(zip(learner.plan, honest_states(learner, rows), strict=True)):
-        assert learner.row_sum(round_, state, Split(rows, none)).any() != planned.held_out
-        assert learner.row_sum(round_, state, Split(none, rows)).any() == planned.held_out
+        assert learner.row_sum(round_, state, Split(rows, no_rows)).any() != planned.held_out
+        assert learner.row_sum(round_, state, Split(no_rows, rows)).any() == planned.held_out
 
 
 @pytest.mark.parametrize("change", [{"fit.weights": np.zeros(1)}, {"extra": np.zeros(1)}])
-def test_a_model_with_other_tensors_is_refused_before_any_row_is_read(change):
+def test_wrong_tensors_are_refused_before_reading_rows(change):
     learner = learner_of("binary")
     with pytest.raises(InvalidTensorFile, match=next(iter(change))):
         learner.row_sum(0, {**learner.initial_state(), **change}, None)
@@ -79,7 +79,7 @@ def test_a_model_with_other_tensors_is_refused_before_any_row_is_read(change):
 
 @pytest.mark.parametrize("noise_sd", [0.0, 2.0])
 @pytest.mark.parametrize("name", TABLES)
-def test_no_total_that_a_client_can_send_stops_the_parent(name, noise_sd):
+def test_parent_state_stays_finite_for_any_total(name, noise_sd):
     learner = learner_of(name, noise_sd)
     generator = np.random.default_rng(3)
     for scale in (0.0, 1.0, 1e4, 1e150):

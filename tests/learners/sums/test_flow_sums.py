@@ -43,18 +43,22 @@ def test_the_flow_adds_up_to_the_rows_in_the_files(name, seed):
     table = schema(COLUMNS, method=2, include={"age": {"at_least": 18.0}}, person="id", **STUDIES[name])
     rounds = 2 if name in ("additive", "trees", "glm", "cox") else 1
     study = table_settings("ab", rounds, privacy={"mechanism": "none"}, table=table)
-    draw = np.random.default_rng(seed)
-    usual = [f"q{row},{draw.integers(20, 90)},{draw.random():.3f},{'ab'[row % 2]},{row % 3 % 2}" for row in range(150)]
-    awkward = [[draw.choice(cells) for cells in CELLS] for _ in range(100)]
+    generator = np.random.default_rng(seed)
+    usual = [
+        f"q{row},{generator.integers(20, 90)},{generator.random():.3f},{'ab'[row % 2]},{row % 3 % 2}"
+        for row in range(150)
+    ]
+    awkward = [[generator.choice(cells) for cells in CELLS] for _ in range(100)]
     with tempfile.TemporaryDirectory() as folder:
         federation = TableFederation(Path(folder), study, rows=0)
-        for file, own in zip(federation.files.values(), (usual, usual[:5]), strict=True):
+        for file, site_lines in zip(federation.files.values(), (usual, usual[:5]), strict=True):
             lines = [",".join(row) for row in awkward if any(row)]
-            file.write_text("\n".join(["id,age,ph,ward,y", *own, *lines]) + "\n")
+            file.write_text("\n".join(["id,age,ph,ward,y", *site_lines, *lines]) + "\n")
         federation.start().run()
     fields = kind_of(study).read_results(federation.parent_bucket, study.total_rounds)
     total = 155 + 2 * len(lines)
-    assert sum(each["value"] for each in fields["row_flow"]["counts"].values()) == pytest.approx(total)
+    assert sum(count["value"] for count in fields["row_flow"]["counts"].values()) == pytest.approx(total)
     first, *later = read_findings(study, fields).flow.stages
     assert first.count == str(total)
-    assert all(reason.endswith(")") for stage in (first, *later) for reason, _ in stage.leaving if "Held" not in reason)
+    reasons = [reason for stage in (first, *later) for reason, _ in stage.leaving]
+    assert all(reason.endswith(")") for reason in reasons if "Held" not in reason)

@@ -44,7 +44,9 @@ def open_site(folder, persons_in_c, min_rows, privacy=None, **table):
 def send(site, round_=0, began_earlier=False):
     study = site.settings
     agreement = Agreement(federation="study", task="table")
-    assignment = Assignment(agreement, study, round_, first_table_model(study), None, None, False, began_earlier)
+    assignment = Assignment(
+        agreement, study, round_, first_table_model(study), None, None, is_first=False, began_earlier=began_earlier
+    )
     return site.update(assignment).difference[SUM]
 
 
@@ -70,7 +72,7 @@ def test_the_visits_of_one_patient_do_not_meet_the_minimum(tmp_path):
 
 
 @pytest.mark.parametrize(("min_rows", "fits"), [(None, True), (3, True), (4, False)])
-def test_the_review_shows_the_smallest_cell_and_refuses_it_below_the_minimum(tmp_path, min_rows, fits):
+def test_review_reports_and_checks_the_smallest_cell(tmp_path, min_rows, fits):
     site = open_site(tmp_path, 3, min_rows, **STUDIES["baseline groups"])
     findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
     assert findings["smallest_cell"] == {"name": "ward = 'c' and y = '1'", "size": 1, "unit": "person"}
@@ -86,12 +88,12 @@ def test_a_private_study_has_no_minimum(tmp_path):
     assert send(open_site(tmp_path, 1, 5, PRIVACY, **STUDIES["baseline groups"])).any()
 
 
-def test_a_high_minimum_does_not_rule_out_a_regression_on_a_category(tmp_path):
+def test_high_minimum_allows_regression_on_a_category(tmp_path):
     assert send(open_site(tmp_path, 0, 50, **STUDIES["regression levels"])).any()
 
 
 @pytest.mark.parametrize(("declared", "as_declared"), [(70, True), (20, False)])
-def test_an_exact_study_with_a_person_column_accepts_a_declared_count_of_persons(tmp_path, declared, as_declared):
+def test_exact_study_accepts_a_declared_person_count(tmp_path, declared, as_declared):
     site = open_site(tmp_path, 10, 5, **STUDIES["baseline groups"])
     settings = table_settings(
         table=site.table.model_dump(mode="json"), privacy={"mechanism": "none"}, examples=declared, rounds=1
@@ -109,7 +111,7 @@ def open_without_person(folder, rows, table, person=None):
 
 
 @pytest.mark.parametrize("table", [{"model": "counts"}, {"model": "additive"}, STUDIES["baseline groups"]])
-def test_the_members_own_person_column_counts_although_the_study_names_none(tmp_path, table):
+def test_minimum_uses_the_members_person_column(tmp_path, table):
     def open_with(identifiers, person="id"):
         rows = [f"{identifier},0.{n},3,a,{n % 2}" for identifier in identifiers for n in range(20)]
         return open_without_person(tmp_path, rows, table, person)
@@ -120,7 +122,7 @@ def test_the_members_own_person_column_counts_although_the_study_names_none(tmp_
 
 
 @pytest.mark.parametrize(("measured", "fits"), [(0, True), (1, False), (5, True)])
-def test_the_minimum_covers_those_who_have_a_value_in_each_group(tmp_path, measured, fits):
+def test_minimum_applies_to_non_missing_values_per_group(tmp_path, measured, fits):
     rows = [f"{n},0.5,{3 if n < 20 + measured else ''},{'ab'[n // 20]},{n % 2}" for n in range(40)]
     site = open_without_person(tmp_path, rows, STUDIES["baseline groups"])
     assert check_table(assess(site.source, site.table), site.access.client, site.settings, site).fits == fits

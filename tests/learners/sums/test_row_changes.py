@@ -25,12 +25,14 @@ def list_codes(*arguments, **options):
 def run_study(folder, model, privacy, rows=1000, at=-2, absent="", masked=False):
     """Return a study's result. At the fitting round `at`, site a gets `rows` and `absent` misses it."""
     table = schema(PATIENTS, method=2, **MODELS[model])
-    settings = table_settings(rounds=8, quorum=2 + masked, masked=masked, table=table, privacy=privacy)
+    quorum = 3 if masked else 2
+    settings = table_settings(rounds=8, quorum=quorum, masked=masked, table=table, privacy=privacy)
     federation = TableFederation(folder, settings)
-    changed = [each for each, planned in enumerate(learner_of(settings).plan) if planned.kind == "fit"][at]
+    fit_rounds = [round_ for round_, planned in enumerate(learner_of(settings).plan) if planned.kind == "fit"]
+    refresh_round = fit_rounds[at]
 
     def refresh(round_):
-        if round_ != changed:
+        if round_ != refresh_round:
             return ""
         write_csv(federation.files["a"], settings.table, patients(rows, np.random.default_rng(0)))
         return absent
@@ -46,11 +48,12 @@ def run_study(folder, model, privacy, rows=1000, at=-2, absent="", masked=False)
     [(NO_PRIVACY, 1000, 1, True), (NO_PRIVACY, 900, -1, False), (PRIVACY, 1000, 4, True), (PRIVACY, 2000, 4, False)],
 )
 def test_a_result_warns_once_if_a_table_changed_its_size(tmp_path, model, privacy, rows, at, masked):
-    assert list_codes(tmp_path, model, privacy, rows, at, masked=masked).count("changed-rows") == (rows != 1000)
+    codes = list_codes(tmp_path, model, privacy, rows, at, masked=masked)
+    assert codes.count("changed-rows") == (0 if rows == 1000 else 1)
 
 
 @pytest.mark.lengthy
-def test_a_fit_that_fails_after_a_late_refresh_names_that_cause(tmp_path):
+def test_failed_fit_mentions_a_late_refresh(tmp_path):
     result = run_study(tmp_path, "glm", NO_PRIVACY, 900, at=-1)
     assert any("If a table changed in the last rounds" in warning for warning in result.warnings)
 
@@ -82,18 +85,21 @@ def test_a_result_opens_without_the_earlier_models(tmp_path):
 
 
 @pytest.mark.parametrize(("shift", "alarms"), [(0, 0), (6, 300)])
-def test_noise_alone_gives_no_warning_and_a_shift_halfway_does(shift, alarms):
+def test_shift_is_detected_and_noise_is_not(shift, alarms):
     learner = learner_of(table_settings(rounds=12, table=schema(PATIENTS, method=2)))
-    fits = [each for each, planned in enumerate(learner.plan) if planned.kind == "fit"]
+    fits = [index for index, planned in enumerate(learner.plan) if planned.kind == "fit"]
     compared = list_compared_models(learner.plan, len(learner.plan))
     random = np.random.default_rng(0)
-    found = 0
+    alarm_count = 0
     initial = learner.initial_state()
     for _ in range(300):
         states = {fits[0]: initial}
         for round_ in fits:
             counts = random.standard_normal(len(FATES))
-            counts[-1] += shift * (round_ > fits[5])
+            if round_ > fits[5]:
+                counts[-1] += shift
             states[round_ + 1] = learner.step(round_, states[round_], Total(5 * counts, 5.0))
-        found += any(counts_differ(states[model], states[fits[-1] + 1]) for model in compared)
-    assert found == alarms
+        final_state = states[fits[-1] + 1]
+        if any(counts_differ(states[model], final_state) for model in compared):
+            alarm_count += 1
+    assert alarm_count == alarms

@@ -17,7 +17,7 @@ from fedbucket.protocol.errors import RunStopped, SettingsError, TaskError
 from tests.support.learners.task_projects import PROJECT, digest, write
 
 
-def test_a_task_of_one_file_keeps_its_digest_whatever_lies_beside_it(tmp_path):
+def test_single_file_digest_ignores_neighbouring_files(tmp_path):
     code = "import numpy, fedbucket, data\n"
     beside = {"other.py": "", "requirements.txt": "numpy", "fedbucket/__init__.py": "", "data/a.csv": ""}
     assert digest(write(tmp_path, {"numpy.py": code} | beside) / "numpy.py") == sha256(code.encode())
@@ -25,14 +25,14 @@ def test_a_task_of_one_file_keeps_its_digest_whatever_lies_beside_it(tmp_path):
 
 @pytest.mark.parametrize("name", PROJECT)
 @pytest.mark.parametrize("form", ["", "task.py"])
-def test_a_change_in_any_module_changes_the_digest_and_is_not_run(tmp_path, name, form):
+def test_task_with_a_changed_module_is_not_run(tmp_path, name, form):
     approved = digest(write(tmp_path) / form)
     write(tmp_path, {name: PROJECT[name] + "raise SystemExit\n"})
     with pytest.raises(TaskError, match="was not run"):
         load_array_task(tmp_path / form, approved_sha256=approved)
 
 
-def test_a_folder_covers_all_modules_and_the_requirements_but_no_data_or_environment(tmp_path):
+def test_folder_digest_covers_only_modules_and_requirements(tmp_path):
     before = digest(write(tmp_path))
     write(tmp_path, {"data/a.csv": "1", "env/pyvenv.cfg": "", "env/site.py": "", ".git/hook.py": "", "._nets.py": ""})
     assert digest(tmp_path) == digest(tmp_path / "task.py") == before
@@ -40,7 +40,7 @@ def test_a_folder_covers_all_modules_and_the_requirements_but_no_data_or_environ
     assert len({before, *later}) == 3
 
 
-def test_two_tasks_each_run_the_modules_that_were_read_and_not_those_on_the_path(tmp_path, monkeypatch):
+def test_tasks_run_the_modules_read_at_load_time(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(write(tmp_path / "stray", nets="SCALE = 7"))
     first, second = (load_array_task(write(tmp_path / f"v{n}", nets=f"SCALE = {n}") / "task.py") for n in (1, 2))
     write(tmp_path / "v1", nets="SCALE = 9")
@@ -50,11 +50,13 @@ def test_two_tasks_each_run_the_modules_that_were_read_and_not_those_on_the_path
     assert not {"nets", "lib", "task"} & sys.modules.keys()
 
 
-def test_a_folder_imports_by_computed_names_and_a_library_precedes_a_plain_folder(tmp_path):
+def test_computed_imports_work_and_libraries_take_precedence(tmp_path):
     more = "import importlib.metadata\nzoo = importlib.import_module('zoo.' + 'big')\nimportlib.metadata.version\n"
     write(tmp_path, PROJECT | {"zoo/big.py": "N = 5", "json/make.py": ""}, task=PROJECT["task.py"] + more)
     module = load_array_task(tmp_path).module
-    assert (module.zoo.N, module.json.loads("1"), task_needs_torch(tmp_path)) == (5, 1, False)
+    assert module.zoo.N == 5
+    assert module.json.loads("1") == 1
+    assert task_needs_torch(tmp_path) is False
 
 
 def test_an_error_names_the_line_of_the_helper(tmp_path):
@@ -62,7 +64,7 @@ def test_an_error_names_the_line_of_the_helper(tmp_path):
         load_array_task(write(tmp_path, PROJECT | {"lib/sizes.py": "\n1 / 0"}))
 
 
-def test_a_study_that_names_the_main_module_alone_still_runs_and_nothing_beside_it_does(tmp_path):
+def test_approving_the_main_module_excludes_its_helpers(tmp_path):
     code = "def initial_weights(): pass\ndef train(): import nets\n"
     write(tmp_path / "tasks", task=code)
     path = tmp_path / list_task_files(tmp_path)[sha256(code.encode())]
@@ -90,8 +92,9 @@ def test_a_package_has_the_task_with_its_digest_and_no_data(tmp_path, form, in_r
         build_package(tmp_path, "gcp", None, print)
     else:
         package("gcp", tmp_path / "dist", [task])
+    function = tmp_path / "function"
     with ZipFile(tmp_path / "dist/gcp-client.zip") as archive:
-        archive.extractall(function := tmp_path / "function")
+        archive.extractall(function)
     path = function / list_approvable_files(function)[digest(task)]
     assert load_array_task(path, None, digest(task)).module.initial_weights() == 6
     assert ("einops==0.8.1" in (function / "requirements.txt").read_text()) == task.is_dir()

@@ -68,7 +68,7 @@ def test_a_task_that_is_one_file_cannot_import_from_a_subfolder(tmp_path, import
 
 
 @pytest.mark.parametrize("entry", ["compiled", "not-a-name", "bundle.zip", "linked"])
-def test_what_the_digest_of_a_folder_does_not_cover_is_refused(tmp_path, entry):
+def test_imports_outside_the_digest_are_refused(tmp_path, entry):
     imports = f"sys.path.insert(0, str(HERE / {entry!r}))\nimport helper"
     task = write(tmp_path / "project", {"task.py": HEAD + imports + TAIL, "not-a-name/helper.py": "VERSION = 1"})
     plant_bytecode(tmp_path, task / "compiled/helper.pyc")
@@ -85,7 +85,7 @@ def test_the_folder_cannot_be_imported_as_a_package_from_above(tmp_path):
         run_approved(task)
 
 
-def test_a_file_in_the_folder_does_not_shadow_a_library_for_other_code(tmp_path, monkeypatch):
+def test_task_files_do_not_shadow_libraries_for_other_code(tmp_path, monkeypatch):
     task = write_task(tmp_path / "project", IMPORTS["inserted"])
     plant_bytecode(tmp_path, task / "src/colorsys.pyc")
     run_approved(task)
@@ -93,5 +93,5 @@ def test_a_file_in_the_folder_does_not_shadow_a_library_for_other_code(tmp_path,
     assert hasattr(importlib.import_module("colorsys"), "rgb_to_hsv")
 
 
-def test_outside_a_study_a_task_of_one_file_still_imports_from_its_subfolder(tmp_path):
+def test_single_file_imports_subfolders_outside_a_study(tmp_path):
     assert load_array_task(write_task(tmp_path, BY_PATH) / "task.py").module.train() == "reviewed"

@@ -1,4 +1,4 @@
-"""onnxruntime and XGBoost predict what fedbucket does, also at thresholds, for gaps and for unknown levels."""
+"""onnxruntime and XGBoost match our predictions, also at thresholds, for missing values and unknown levels."""
 
 import json
 from functools import cache
@@ -21,9 +21,11 @@ CASES = [(0, False, 1500), (2, False, 1500), (3, False, 1500), (2, True, 1500), 
 
 
 @cache
-def trained(classes, is_bounded, count):
+def fit_export_case(classes, is_bounded, count):
+    """Return a model, a frame with edge cases, and the model's outputs for that frame."""
     table = tree_table(classes, BOUNDED if is_bounded else INPUTS)
-    model = load_trees(TableModelFile(table, fit(table, [generate(count, classes)], 6)[1], "none"), "test")
+    _, state = fit(table, [generate(count, classes)], 6)
+    model = load_trees(TableModelFile(table, state, "none"), "test")
     rows = generate(600, classes, seed=5).values
     a = rows["a"].copy()
     cuts = model.predictor.cuts[0][model.predictor.cuts[0] < 1e30][:100]
@@ -34,7 +36,7 @@ def trained(classes, is_bounded, count):
 
 @pytest.mark.parametrize("case", CASES)
 def test_onnx_gives_the_same_predictions(case):
-    model, frame, expected = trained(*case)
+    model, frame, expected = fit_export_case(*case)
     content = to_onnx(model)
     assert oldest_runtime(content) == "1.21"
     assert "TreeEnsemble" in {node.op_type for node in onnx.load_from_string(content).graph.node}
@@ -44,8 +46,8 @@ def test_onnx_gives_the_same_predictions(case):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_xgboost_gives_the_same_predictions_and_shap_values_that_add_up(case):
-    model, frame, expected = trained(*case)
+def test_xgboost_predictions_match_and_shap_values_add_up(case):
+    model, frame, expected = fit_export_case(*case)
     booster = xgboost.Booster(model_file=bytearray(model.to_xgboost()))
     levels = json.loads(booster.attr("levels"))["ward"]
     ward = pd.Categorical(frame["ward"].where(frame["ward"].isin(levels)), levels)
@@ -57,7 +59,7 @@ def test_xgboost_gives_the_same_predictions_and_shap_values_that_add_up(case):
 
 
 def test_importances_equal_the_gains_that_xgboost_reads():
-    model, _, _ = trained(*CASES[1])
+    model, _, _ = fit_export_case(*CASES[1])
     gains = xgboost.Booster(model_file=bytearray(model.to_xgboost())).get_score(importance_type="total_gain")
     assert model.importances == pytest.approx({name: gain / sum(gains.values()) for name, gain in gains.items()}, 1e-4)
     assert list(model.importances)[-1] == "ward"
@@ -65,10 +67,9 @@ def test_importances_equal_the_gains_that_xgboost_reads():
 
 @pytest.mark.parametrize("name", ["model.losses", "model.increments"])
 def test_a_damaged_file_is_refused(name):
-    model, _, _ = trained(*CASES[1])
-    for state in (
-        {**model.state, name: model.state[name] * np.nan},
-        {k: v for k, v in model.state.items() if k != name},
-    ):
+    model, _, _ = fit_export_case(*CASES[1])
+    with_nan = {**model.state, name: model.state[name] * np.nan}
+    without_tensor = {key: tensor for key, tensor in model.state.items() if key != name}
+    for state in (with_nan, without_tensor):
         with pytest.raises(InvalidTensorFile, match=name):
             load_trees(TableModelFile(model.table, state, "none"), "test")

@@ -30,14 +30,14 @@ def test_thirty_rounds_are_as_good_as_pooled_boosting(classes):
         peer = HistGradientBoostingClassifier
     else:
         peer = HistGradientBoostingRegressor
-    inputs, tested = (np.column_stack([each.values[name] for name in ("a", "b", "ward")]) for each in (rows, test))
+    inputs, test_inputs = (np.column_stack([part.values[name] for name in ("a", "b", "ward")]) for part in (rows, test))
     pooled = peer(categorical_features=[2], random_state=0).fit(inputs, rows.values["y"])
-    assert quality(model, test) > pooled.score(tested, test.values["y"]) - 0.005
+    assert quality(model, test) > pooled.score(test_inputs, test.values["y"]) - 0.005
 
 
 @pytest.mark.parametrize("classes", [0, 2, 3])
 @pytest.mark.lengthy
-def test_the_same_rows_give_the_same_bytes_however_they_are_divided(classes):
+def test_model_is_independent_of_the_split_into_sites(classes):
     table = tree_table(classes)
     rows = generate(900, classes)
     order = np.argsort(rows.values["a"])
@@ -47,10 +47,10 @@ def test_the_same_rows_give_the_same_bytes_however_they_are_divided(classes):
     assert {name for name in whole if whole[name].tobytes() != divided[name].tobytes()} == set()
 
 
-def test_every_number_in_a_fitting_sum_is_a_multiple_of_the_step():
+def test_fitting_sums_are_multiples_of_the_step():
     table = tree_table()
     rows = generate(500)
-    _, state = fit(table, [rows], 4, absent=lambda round_: (0,) * (round_ > 3))
+    _, state = fit(table, [rows], 4, absent=lambda round_: (0,) if round_ > 3 else ())
     total = TreesLearner(Study(table, 4, 500, 0.0)).row_sum(4, state, Split(rows, rows))
     assert np.count_nonzero(total % 1) > 100
     assert not (total / STEP % 1).any()
@@ -66,7 +66,7 @@ def test_many_trees_on_one_column_do_not_overshoot():
     assert quality(model, rows) > 0.975
 
 
-def test_the_held_out_loss_ends_a_fit_to_noise():
+def test_early_stopping_ends_a_fit_to_noise():
     random = np.random.default_rng(0)
     rows, held_out = (columns_of(x=random.normal(size=400), y=random.integers(2, size=400)) for _ in range(2))
     _, state = fit(tree_table(2, {"x": NUMERIC}), [rows], 8, [held_out])
@@ -79,12 +79,12 @@ def test_a_void_round_and_an_absent_site_cost_little(void):
     sites = [generate(500, seed=seed) for seed in range(3)]
     test = generate(3000, seed=9)
     model, state = fit(table, sites, 6, absent=lambda round_: range(3) if round_ == void else [round_ % 4])
-    assert state["model.fitted_rounds"][0] == 6 - (void > 1)
+    assert state["model.fitted_rounds"][0] == (5 if void > 1 else 6)
     assert quality(model, test) > 0.9
 
 
-def test_without_the_first_round_numbers_have_no_bins_and_nothing_is_fitted():
-    _, state = fit(tree_table(), [generate(300)], 2, absent=lambda round_: (0,) * (round_ == 0))
+def test_nothing_is_fitted_without_the_binning_round():
+    _, state = fit(tree_table(), [generate(300)], 2, absent=lambda round_: (0,) if round_ == 0 else ())
     assert state["model.fitted_rounds"][0] == 0
 
 
@@ -92,7 +92,8 @@ def test_without_the_first_round_numbers_have_no_bins_and_nothing_is_fitted():
 def test_a_threshold_is_found_at_any_scale(offset, unit):
     steps = np.arange(600) % 60
     rows = columns_of(x=offset + unit * steps.astype(float), y=steps >= 37)
-    assert quality(fit(tree_table(2, {"x": NUMERIC}), [rows], 3)[0], rows) == 1
+    model, _ = fit(tree_table(2, {"x": NUMERIC}), [rows], 3)
+    assert quality(model, rows) == 1
 
 
 @pytest.mark.parametrize(("columns", "classes"), [(5, 2), (30, 2), (30, 0), (1000, 2), (16, 26)])
@@ -125,11 +126,11 @@ def test_a_sum_that_could_wrap_around_is_not_sent(monkeypatch):
 
 @pytest.mark.parametrize("classes", [0, 2, 3])
 @pytest.mark.parametrize("scale", [3.0, 1e3, 1e300, np.nan])
-def test_any_numbers_from_the_parent_give_finite_sums_that_count_each_row_once(classes, scale):
+def test_any_state_gives_finite_sums_and_the_row_count(classes, scale):
     learner = TreesLearner(Study(tree_table(classes), 3, 200, 0.0))
     rows = generate(200, classes)
     random = np.random.default_rng(1)
-    state = {name: scale * random.normal(0.5, 1, each.shape) for name, each in learner.initial_state().items()}
+    state = {name: scale * random.normal(0.5, 1, tensor.shape) for name, tensor in learner.initial_state().items()}
     for round_, planned in enumerate(learner.plan):
         total = learner.row_sum(round_, state, Split(rows, rows))
         assert total.shape == (planned.size,)

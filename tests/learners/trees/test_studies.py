@@ -1,4 +1,4 @@
-"""Boosted trees through the protocol and the commands: masks, warnings, results and a consortium."""
+"""Boosted trees through the protocol and the commands: secure aggregation, warnings, results and a consortium."""
 
 import json
 
@@ -23,14 +23,16 @@ def test_differential_privacy_is_refused():
 
 
 @pytest.mark.lengthy
-def test_masks_change_no_byte_of_the_trees_and_every_round_verifies(tmp_path):
+def test_secure_aggregation_gives_identical_verified_trees(tmp_path):
     states = []
     for masked in (False, True):
         table = schema(PATIENTS, model="trees", method=2)
         settings = table_settings(rounds=3, quorum=3, masked=masked, table=table, privacy=NO_PRIVACY)
         federation = TableFederation(tmp_path, settings, rows=300).run()
-        assert [each.verdict for each in verify(federation.parent_bucket, "study")] == ["good"] * 7
-        states.append({name: each.tobytes() for name, each in federation.state().items() if name.startswith("model.")})
+        assert [check.verdict for check in verify(federation.parent_bucket, "study")] == ["good"] * 7
+        states.append(
+            {name: tensor.tobytes() for name, tensor in federation.state().items() if name.startswith("model.")}
+        )
     assert np.frombuffer(states[0]["model.gains"]).any()
     assert states[0] == states[1]
 
@@ -44,7 +46,7 @@ def write_sites(folder, count):
     return sorted(folder.glob("site-*.csv"))
 
 
-def test_new_needs_no_privacy_and_proposes_masks_from_three_sites_on(tmp_path):
+def test_new_requires_no_privacy_and_masks_from_three_sites(tmp_path):
     files = write_sites(tmp_path, 3)
     refused = run("new", tmp_path / "private", "--model", "trees", "--from", *files)
     assert refused.exit_code != 0
@@ -54,7 +56,8 @@ def test_new_needs_no_privacy_and_proposes_masks_from_three_sites_on(tmp_path):
         folder = tmp_path / f"of-{count}"
         assert WARNING in text(run("new", folder, "--model", "trees", "--no-privacy", "--from", *files[:count]))
         settings = read_federation(folder / "federation.toml")
-        assert (settings.total_rounds, settings.secure_aggregation is not None) == (30, count == 3)
+        assert settings.total_rounds == 30
+        assert (settings.secure_aggregation is not None) == (count == 3)
     assert {key.stat().st_mode & 0o777 for key in folder.glob("clients/*.key")} == {0o600}
 
 
@@ -78,7 +81,7 @@ def test_a_local_run_gives_baselines_a_report_and_exports(tmp_path):
 
 
 @pytest.mark.lengthy
-def test_a_member_is_warned_before_it_approves_and_can_evaluate_the_trees(tmp_path):
+def test_member_is_warned_and_can_evaluate_the_trees(tmp_path):
     grove = MemberFolders(tmp_path)
     grove.start(table=TABLE | {"model": "trees", "method": 2}, rounds=2, privacy=NO_PRIVACY)
     assert WARNING in text(grove.approve("alder"))

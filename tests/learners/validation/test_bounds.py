@@ -35,19 +35,21 @@ def largest_moves(learner, pinned=None, probes=24):
     generator = np.random.default_rng(0)
     table = learner.study.table
     moves = []
-    own = {} if pinned is None else {PINNED: pack_file(pinned)}
-    honest = {**learner.initial_state(), **own}
+    pinned_state = {} if pinned is None else {PINNED: pack_file(pinned)}
+    honest = {**learner.initial_state(), **pinned_state}
     typical = made_up_rows(table, 200, generator)
     for round_, planned in enumerate(learner.plan):
-        found = []
-        for state in (honest, honest, *({**hostile_state(honest, generator), **own} for _ in range(probes))):
+        round_moves = []
+        for state in (honest, honest, *({**hostile_state(honest, generator), **pinned_state} for _ in range(probes))):
             rows = made_up_rows(table, 21, generator, extreme=0.15)
             place = generator.integers(22)
             extra = made_up_rows(table, 1, generator, extreme=0.25)
-            more = join_columns([rows.take(slice(place)), extra, rows.take(slice(place, None))])
-            without, with_ = (learner.row_sum(round_, state, Split(each, each.take(slice(0)))) for each in (rows, more))
-            found.append(np.linalg.norm(with_ - without))
-        moves.append(np.max(found))
+            extended = join_columns([rows.take(slice(place)), extra, rows.take(slice(place, None))])
+            without, with_extra = (
+                learner.row_sum(round_, state, Split(part, part.take(slice(0)))) for part in (rows, extended)
+            )
+            round_moves.append(np.linalg.norm(with_extra - without))
+        moves.append(np.max(round_moves))
         values = learner.row_sum(round_, honest, Split(typical, typical.take(slice(0))))
         honest = learner.advance(round_, honest, Total(values, learner.study.noise_at(planned.share)))
     return np.array(moves)
@@ -55,8 +57,10 @@ def largest_moves(learner, pinned=None, probes=24):
 
 def choose_model(kind, count, scale):
     """Return the file of a fitted model whose weights the parent has multiplied."""
-    own = {"glm": {"glm": {"family": "binomial", "version": 2}}}.get(kind, {})
-    settings = table_settings(rounds=8, table=schema(INPUTS, count, model=kind, **own), privacy={"mechanism": "none"})
+    model_section = {"glm": {"glm": {"family": "binomial", "version": 2}}}.get(kind, {})
+    settings = table_settings(
+        rounds=8, table=schema(INPUTS, count, model=kind, **model_section), privacy={"mechanism": "none"}
+    )
     rows = made_up_rows(settings.table, 300, np.random.default_rng(1))
     state = dict(run_in_memory(kind_of(settings).learner, Split(rows, rows)))
     for name in [name for name in state if name.split(".")[-1] in ("coefficients", "weights", "values")]:
@@ -80,7 +84,7 @@ def test_the_bound_holds_for_a_model_that_the_parent_chose(kind, count, scale):
     assert ((moves > 0.5) & (moves <= 1)).all(), moves
 
 
-def test_the_same_search_finds_a_breach_when_a_part_is_not_scaled(monkeypatch):
+def test_search_detects_an_unscaled_part(monkeypatch):
     monkeypatch.setattr(classes, "_CELLS", 1.0)
     assert largest_moves(learner_with(*SECTIONS["column"])).max() > 1
 
@@ -90,17 +94,17 @@ def test_a_count_has_the_bound_too():
     assert 0.99 < largest_moves(learner_for(Study(table, 1, 2000, 2.0))).item() <= 1
 
 
-def test_another_model_than_the_pinned_one_is_refused_whatever_the_rows():
+def test_unpinned_model_is_refused_for_any_rows():
     data, other = (choose_model("glm", 2, scale) for scale in (1.0, 2.0))
     learner = learner_with(2, {"model": {"kind": "glm", "sha256": sha256(data), "size": len(data)}})
     rows = made_up_rows(learner.study.table, 5, np.random.default_rng(0))
-    for own in (rows, rows.take(slice(0))):
+    for site_rows in (rows, rows.take(slice(0))):
         with pytest.raises(InvalidTensorFile, match="SHA-256"):
-            learner.row_sum(0, {**learner.initial_state(), PINNED: pack_file(other)}, Split(own, own))
+            learner.row_sum(0, {**learner.initial_state(), PINNED: pack_file(other)}, Split(site_rows, site_rows))
 
 
 @pytest.mark.parametrize("name", SECTIONS)
-def test_no_round_is_held_out_and_all_spend_the_budget_together(name):
+def test_all_rounds_share_one_budget(name):
     count, section = SECTIONS[name]
     table = schema(INPUTS, count, model="validation", method=2, validation=section)
     settings = table_settings(rounds=1, table=table, privacy=PRIVACY)

@@ -1,4 +1,4 @@
-"""A site with few events or none gets intervals that hold there, and counts in the summary."""
+"""A site with few or no events gets valid intervals, and is included in the random-effects summary."""
 
 from collections import defaultdict
 
@@ -19,18 +19,20 @@ RATIO = "observed_over_expected"
 
 
 def site_with(events):
-    return columns_of(y=np.arange(1000) < events, p=RISKS, t=np.where(np.arange(1000) < events, 0.5, 2.0))
+    has_event = np.arange(1000) < events
+    return columns_of(y=has_event, p=RISKS, t=np.where(has_event, 0.5, 2.0))
 
 
 def validate(table, sites, epsilon=None):
-    found = run_study(table, sites, epsilon, np.random.default_rng(0))
-    return ValidationResults(found[ALL], {site: found[site] for site in sites}, {}, "rows", ())
+    results = run_study(table, sites, epsilon, np.random.default_rng(0))
+    return ValidationResults(results[ALL], {site: results[site] for site in sites}, {}, "rows", ())
 
 
 @pytest.mark.parametrize("events", [0, 1, 4, 20, 99])
-def test_the_limits_of_a_count_are_poissons_exact_ones(events):
-    exact = stats.gamma.ppf(0.025, events) if events else 0, stats.gamma.ppf(0.975, events + 1)
-    assert find_poisson_limits(events) == pytest.approx(exact, abs=1e-6)
+def test_count_has_exact_poisson_limits(events):
+    low = stats.gamma.ppf(0.025, events) if events else 0
+    high = stats.gamma.ppf(0.975, events + 1)
+    assert find_poisson_limits(events) == pytest.approx((low, high), abs=1e-6)
 
 
 @pytest.mark.parametrize(("hits", "rows"), [(0, 12), (12, 12), (5, 20), (300, 1000)])
@@ -45,7 +47,7 @@ def test_intervals_cover_a_small_count_and_its_noise(mean, noise_sd):
     random = np.random.default_rng(0)
     covers = defaultdict(list)
     for events in random.binomial(200, mean / 200, 150):
-        counted, others = (around(random.normal(each, noise_sd), noise_sd) for each in (events, 200 - events))
+        counted, others = (around(random.normal(count, noise_sd), noise_sd) for count in (events, 200 - events))
         ratio = estimate_event_ratio(counted, around(57.0, 0.0), 200)
         share = estimate_share(counted, others)
         covers["ratio"].append(ratio.low <= mean / 57 <= ratio.high)
@@ -55,12 +57,14 @@ def test_intervals_cover_a_small_count_and_its_noise(mean, noise_sd):
 
 @pytest.mark.parametrize("section", [{}, {"time": "t", "horizon": 1.0}])
 @pytest.mark.parametrize("failing", [4, 0])
-def test_a_failing_site_has_its_ratio_and_the_summary_is_that_of_statsmodels(failing, section):
+def test_summary_with_a_failing_site_matches_statsmodels(failing, section):
     events = np.array([58, 60, 62, failing])
-    results = validate(make_table(True, **section), {f"site-{each}": site_with(each) for each in events})
-    own = results.sites[f"site-{failing}"].figures[RATIO]
+    results = validate(make_table(is_class=True, **section), {f"site-{count}": site_with(count) for count in events})
+    ratio = results.sites[f"site-{failing}"].figures[RATIO]
     pooled = results.summarise(RATIO)
-    assert (own.value, *own.ends) == pytest.approx(np.array([failing, *find_poisson_limits(failing)]) / 60, abs=5e-3)
+    assert (ratio.value, *ratio.ends) == pytest.approx(
+        np.array([failing, *find_poisson_limits(failing)]) / 60, abs=5e-3
+    )
     corrected = np.maximum(events, 0.5)
     expected = combine_effects(np.log(corrected / 60), 1 / corrected, "dl")
     assert pooled.sites == 4
@@ -69,24 +73,27 @@ def test_a_failing_site_has_its_ratio_and_the_summary_is_that_of_statsmodels(fai
     )
 
 
-def test_under_noise_a_site_without_events_still_shows_in_the_summary():
-    results = validate(make_table(True), {f"site-{each}": site_with(each) for each in (58, 60, 62, 0)}, epsilon=4.0)
+def test_private_summary_includes_a_site_without_events():
+    results = validate(
+        make_table(is_class=True), {f"site-{events}": site_with(events) for events in (58, 60, 62, 0)}, epsilon=4.0
+    )
     assert results.sites["site-0"].figures[RATIO].high < 0.4
     assert results.summarise(RATIO).i_squared > 0.5
     fields = results.to_fields()
     assert list(fields["validation"]["not_in_summary"]["auc"]) == ["site-0"]
-    assert "It lacks site-0." in next(each for each in fields["tables"] if each["name"] == "auc-by-site")["notes"][0]
+    auc_table = next(table for table in fields["tables"] if table["name"] == "auc-by-site")
+    assert "It lacks site-0." in auc_table["notes"][0]
 
 
-def test_there_is_no_summary_if_a_site_is_withheld_for_its_large_errors():
+def test_no_summary_if_a_site_is_withheld_for_large_errors():
     random = np.random.default_rng(0)
     sites = {}
     for site, (rows, shift) in {"a": (9000, 0), "b": (9000, 0), "c": (9000, 0), "off": (250, 1e4)}.items():
         predicted = random.normal(size=rows)
         sites[site] = columns_of(y=predicted + random.normal(size=rows), p=predicted + shift)
-    results = validate(make_table(False), sites, epsilon=4.0)
-    own = results.sites["off"].figures["mean_error"]
-    assert own == "too many errors lie beyond the learned limit"
+    results = validate(make_table(is_class=False), sites, epsilon=4.0)
+    mean_error = results.sites["off"].figures["mean_error"]
+    assert mean_error == "too many errors lie beyond the learned limit"
     assert results.summarise("mean_error") is None
 
 
@@ -97,4 +104,4 @@ def test_every_figure_covers_with_three_events(is_survival, epsilon):
     for name, covers in judge_sites(3, is_survival, epsilon, runs=12):
         trials[name].append(covers)
     assert None not in trials[RATIO]
-    assert min(np.mean([covers is not False for covers in own]) for own in trials.values()) >= 0.9
+    assert min(np.mean([covers is not False for covers in outcomes]) for outcomes in trials.values()) >= 0.9

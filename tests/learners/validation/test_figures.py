@@ -1,4 +1,4 @@
-"""The figures of a validation: equal to scikit-learn's and statsmodels' without noise, and covering them with it."""
+"""Exact validation figures match scikit-learn and statsmodels, and the intervals of private figures cover them."""
 
 from collections import defaultdict
 
@@ -21,9 +21,9 @@ from fedbucket.tables.rows.columns import join_columns
 from tests.support.data.tables import columns_of
 
 TABLES = {
-    "classes": lambda **more: make_table(True, **more),
-    "values": lambda **more: make_table(False, **more),
-    "survival": lambda **more: make_table(True, time="t", horizon=1.0, **more),
+    "classes": lambda **more: make_table(is_class=True, **more),
+    "values": lambda **more: make_table(is_class=False, **more),
+    "survival": lambda **more: make_table(is_class=True, time="t", horizon=1.0, **more),
 }
 
 
@@ -49,45 +49,47 @@ def sites_of(outcome, *sizes):
 
 
 @pytest.mark.parametrize("outcome", TABLES)
-def test_without_noise_every_figure_is_the_exact_one_overall_by_site_and_by_group(outcome):
+def test_exact_figures_overall_by_site_and_by_group(outcome):
     table = TABLES[outcome](by="g")
     sites = sites_of(outcome, 900, 60, 300)
     pooled = join_columns(list(sites.values()))
-    sets = {ALL: pooled, **sites, **{f"group {level}": pooled.take(pooled.values["g"] == level) for level in (0, 1)}}
-    found = run_study(table, sites, None, np.random.default_rng(0))
-    for name, rows in sets.items():
-        assert found[name].rows.value == pytest.approx(len(rows))
+    groups = {f"group {level}": pooled.take(pooled.values["g"] == level) for level in (0, 1)}
+    subsets = {ALL: pooled, **sites, **groups}
+    results = run_study(table, sites, None, np.random.default_rng(0))
+    for name, rows in subsets.items():
+        assert results[name].rows.value == pytest.approx(len(rows))
         for figure, exact in compute_exact(table, rows).items():
             tolerance = 1e-3 if figure == "auc" else 1e-6
-            assert found[name].figures[figure].value == pytest.approx(exact, rel=1e-6, abs=tolerance), (name, figure)
+            assert results[name].figures[figure].value == pytest.approx(exact, rel=1e-6, abs=tolerance), (name, figure)
 
 
 @pytest.mark.parametrize("squeeze", [lambda p: 1 - (1 - p) * 1e-9, lambda p: p * 1e-9, lambda p: 0.3 + p / 100])
-def test_the_auc_is_exact_for_predictions_that_lie_close_together(squeeze):
+def test_auc_is_exact_for_tightly_clustered_predictions(squeeze):
     sites = sites_of("classes", 900, 300)
     sites["site-1"].values["p"] = squeeze(sites["site-1"].values["p"])
-    found = run_study(TABLES["classes"](), sites, None, np.random.default_rng(0))
+    results = run_study(TABLES["classes"](), sites, None, np.random.default_rng(0))
     for name, rows in {**sites, ALL: join_columns(list(sites.values()))}.items():
         exact = compute_exact(TABLES["classes"](), rows)["auc"]
-        assert found[name].figures["auc"].value == pytest.approx(exact, abs=1e-3)
+        assert results[name].figures["auc"].value == pytest.approx(exact, abs=1e-3)
 
 
-def test_the_interval_of_the_root_mean_squared_error_is_as_wide_as_a_bootstraps():
+def test_rmse_interval_matches_the_bootstrap():
     rows = generate("values", 2000, 0)
     random = np.random.default_rng(0)
     low, high = run_study(TABLES["values"](), {"a": rows}, None, random)[ALL].figures["rmse"].ends
-    resampled = np.sqrt(random.choice(np.square(rows.values["y"] - rows.values["p"]), (500, 2000)).mean(axis=1))
+    squared_errors = np.square(rows.values["y"] - rows.values["p"])
+    resampled = np.sqrt(random.choice(squared_errors, (500, 2000)).mean(axis=1))
     assert high - low == pytest.approx(2 * 1.96 * resampled.std(), rel=0.25)
 
 
-def test_a_sites_concordance_is_harrells():
+def test_site_concordance_is_harrells_c():
     sites = sites_of("survival", 200, 80)
-    found = run_study(TABLES["survival"](), sites, None, np.random.default_rng(0))
+    results = run_study(TABLES["survival"](), sites, None, np.random.default_rng(0))
     for name, rows in sites.items():
         y, p, t = (rows.values[column] for column in "ypt")
         is_pair = (y[:, None] == 1) & ((t[:, None] < t) | ((t[:, None] == t) & (y == 0)))
         exact = ((1 + np.sign(p[:, None] - p)) / 2)[is_pair].mean()
-        assert found[name].figures["concordance"].value == pytest.approx(exact)
+        assert results[name].figures["concordance"].value == pytest.approx(exact)
 
 
 def test_a_site_with_one_class_gets_a_reason_instead_of_an_auc():
@@ -107,18 +109,18 @@ def test_intervals_cover_the_noise_and_the_sampling(outcome):
     private = judge_study(table, sites_of(outcome, 3000, 150, 800), 4.0, 40)
     for kind, covers in (*private, *judge_sampling(table, generate(outcome, 20000, 1), 500, 100)):
         trials[kind].append(covers)
-    for kind, own in trials.items():
-        given = [covers for covers in own if covers is not None]
-        assert len(given) > 0.3 * len(own), kind
-        assert np.mean(given) >= 0.9, kind
+    for kind, outcomes in trials.items():
+        reported = [covers for covers in outcomes if covers is not None]
+        assert len(reported) > 0.3 * len(outcomes), kind
+        assert np.mean(reported) >= 0.9, kind
 
 
 def test_the_random_effects_summary_is_dersimonian_and_lairds():
     values = np.array([0.1, 0.9, 0.4, -0.3])
     errors = np.array([0.1, 0.3, 0.2, 0.15])
     expected = combine_effects(values, errors**2, "dl")
-    found = pool(list(map(around, values, errors)), "identity")
-    assert (found.mean.value, found.tau_squared, found.i_squared) == pytest.approx(
+    summary = pool(list(map(around, values, errors)), "identity")
+    assert (summary.mean.value, summary.tau_squared, summary.i_squared) == pytest.approx(
         (expected.mean_effect_re, expected.tau2, expected.i2)
     )
     assert pool([around(0.7, 0.1)], "logit") is None

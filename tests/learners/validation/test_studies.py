@@ -29,14 +29,14 @@ def frames(tmp_path, monkeypatch):
         age = random.integers(20, 90, rows)
         ward = random.choice(["a", "b"], rows)
         risk = expit(0.04 * age - 3 + (ward == "b") + 0.5 * (age >= 70))
-        own = {"age": age, "ward": ward, "risk": risk, "days": np.ceil(random.exponential(100 / risk))}
-        frames[site] = pd.DataFrame(own | {"ill": np.where(random.random(rows) < risk, "yes", "no")})
+        columns = {"age": age, "ward": ward, "risk": risk, "days": np.ceil(random.exponential(100 / risk))}
+        frames[site] = pd.DataFrame(columns | {"ill": np.where(random.random(rows) < risk, "yes", "no")})
         frames[site].to_csv(f"{site}.csv", index=False)
     return frames
 
 
-def study(name, *options, files=("east.csv", "north.csv", "west.csv")):
-    """Propose and run a study without noise, and return what `new` said and the summary."""
+def run_exact_study(name, *options, files=("east.csv", "north.csv", "west.csv")):
+    """Propose and run an exact study, and return the output of `new` and the run's summary."""
     proposed = run("new", name, "--no-privacy", *options, "--from", *files)
     assert proposed.exit_code == 0, proposed.output
     return text(proposed), read_json("run", f"{name}/federation.toml", "--simulate")
@@ -44,14 +44,14 @@ def study(name, *options, files=("east.csv", "north.csv", "west.csv")):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("source", [("--validate-column", "RISK"), ("--validate", "score.toml")])
-def test_a_column_and_a_score_give_scikit_learns_figures_in_every_output(frames, tmp_path, source):
+def test_column_and_score_figures_match_scikit_learn(frames, tmp_path, source):
     (tmp_path / "score.toml").write_text(SCORE)
-    said, summary = study("check", *source, "--target", "ill", "--by", "Ward", "--include", "age >= 30")
-    assert DISCLOSURE in said
-    found = summary["validation"]
+    output, summary = run_exact_study("check", *source, "--target", "ill", "--by", "Ward", "--include", "age >= 30")
+    assert DISCLOSURE in output
+    validation = summary["validation"]
     pooled = pd.concat(frames.values())
-    parts = [(found["overall"], pooled), (found["groups"]["ward: b"], pooled[pooled.ward == "b"])]
-    for part, frame in [*parts, *((found["sites"][site], frame) for site, frame in frames.items())]:
+    parts = [(validation["overall"], pooled), (validation["groups"]["ward: b"], pooled[pooled.ward == "b"])]
+    for part, frame in [*parts, *((validation["sites"][site], frame) for site, frame in frames.items())]:
         rows = frame[frame.age >= 30]
         assert part["rows"]["value"] == pytest.approx(len(rows))
         assert part["metrics"]["auc"]["value"] == pytest.approx(roc_auc_score(rows.ill == "yes", rows.risk), abs=1e-3)
@@ -59,8 +59,8 @@ def test_a_column_and_a_score_give_scikit_learns_figures_in_every_output(frames,
     run("export", "check", "--to", "csv")
     with (tmp_path / "runs/check/csv/auc-by-site.csv").open() as file:
         exported = {row["site"]: float(row["AUC"]) for row in csv.DictReader(file)}
-    assert exported["west"] == found["sites"]["west"]["metrics"]["auc"]["value"]
-    assert exported["random effects"] == found["random_effects"]["auc"]["mean"]["value"]
+    assert exported["west"] == validation["sites"]["west"]["metrics"]["auc"]["value"]
+    assert exported["random effects"] == validation["random_effects"]["auc"]["mean"]["value"]
     page = (tmp_path / "runs/check/report.html").read_text()
     assert all(part in page for part in ("AUC by site", "Heterogeneity of 3 sites", "Calibration"))
 
@@ -69,10 +69,10 @@ def test_a_column_and_a_score_give_scikit_learns_figures_in_every_output(frames,
 @pytest.mark.filterwarnings("ignore:.*outside the learned range")
 @pytest.mark.filterwarnings("ignore:The predictions take the mean of the sites")
 @pytest.mark.parametrize("model", [("--model", "glm", "--site-effects"), ("--model", "trees")])
-def test_a_fitted_model_is_validated_as_it_predicts_with_a_warning_where_it_was_trained(frames, model):
-    study("fitted", *model, files=("east.csv", "north.csv"))
-    said, summary = study("check", "--validate", "fitted")
-    assert "east, north took part in training" in said
+def test_model_validation_warns_of_training_sites(frames, model):
+    run_exact_study("fitted", *model, files=("east.csv", "north.csv"))
+    output, summary = run_exact_study("check", "--validate", "fitted")
+    assert "east, north took part in training" in output
     assert "east, north took part in training" in summary["model_warnings"][0]
     for site, frame in frames.items():
         risks = fedbucket.load("runs/fitted/model.safetensors").at_site(site).predict_proba(frame)[:, 1]
@@ -81,11 +81,11 @@ def test_a_fitted_model_is_validated_as_it_predicts_with_a_warning_where_it_was_
 
 
 @pytest.mark.lengthy
-def test_a_wrong_unit_is_flagged_and_rows_that_a_regression_lacks_inputs_for_are_counted(frames):
-    study("fitted", "--model", "glm", "--input", "age", "--input", "ward")
+def test_wrong_units_and_incomplete_rows_are_reported(frames):
+    run_exact_study("fitted", "--model", "glm", "--input", "age", "--input", "ward")
     frames["north"].assign(age=12 * frames["north"].age).to_csv("north.csv", index=False)
     frames["east"].assign(age=frames["east"].age.mask(frames["east"].index < 30)).to_csv("east.csv", index=False)
-    _, summary = study("check", "--validate", "fitted")
+    _, summary = run_exact_study("check", "--validate", "fitted")
     assert [warning.partition(" have")[0] for warning in summary["model_warnings"][1:]] == [
         "About 100 % of the rows at north"
     ]
@@ -95,14 +95,15 @@ def test_a_wrong_unit_is_flagged_and_rows_that_a_regression_lacks_inputs_for_are
 
 @pytest.mark.lengthy
 def test_a_cox_model_needs_a_horizon_and_no_privacy(frames):
-    study("cox", "--time", "days", "--event", "ill", "--input", "age")
+    run_exact_study("cox", "--time", "days", "--event", "ill", "--input", "age")
     for options, advice in (((), "--horizon"), (("--horizon", 200), "--no-privacy")):
         assert advice in text(run("new", "refused", "--validate", "cox", *options, "--from", "west.csv"))
-    _, summary = study("check", "--validate", "cox", "--horizon", 200, "--no-per-site")
-    found = summary["validation"]
-    assert (found["sites"], summary["settings"]["secure_aggregation"] is None) == ({}, False)
-    assert found["overall"]["metrics"]["concordance"]["value"] > 0.6
-    assert found["overall"]["metrics"]["observed_over_expected"]["value"] == pytest.approx(1, abs=0.1)
+    _, summary = run_exact_study("check", "--validate", "cox", "--horizon", 200, "--no-per-site")
+    validation = summary["validation"]
+    assert validation["sites"] == {}
+    assert summary["settings"]["secure_aggregation"] is not None
+    assert validation["overall"]["metrics"]["concordance"]["value"] > 0.6
+    assert validation["overall"]["metrics"]["observed_over_expected"]["value"] == pytest.approx(1, abs=0.1)
 
 
 def test_percentages_are_refused_as_risks(frames, tmp_path):
@@ -122,30 +123,30 @@ def test_per_site_results_exclude_masks_and_training():
 @pytest.mark.lengthy
 def test_each_site_gets_its_exact_count_and_baseline_table(frames):
     run("new", "study", "--no-privacy", "--include", "age >= 50", "--from", "east.csv", "north.csv", "west.csv")
-    found = read_json("statistics", "study/federation.toml", "--per-site")
-    baseline = found["baseline_by_site"]
+    statistics = read_json("statistics", "study/federation.toml", "--per-site")
+    baseline = statistics["baseline_by_site"]
     lines = {line["statistic"]: line["cells"] for line in baseline["lines"] if line["column"] == "days"}
-    for place, site in enumerate(baseline["groups"]):
+    for index, site in enumerate(baseline["groups"]):
         days = frames[site].days[frames[site].age >= 50]
-        assert found["eligible"]["sites"][site]["value"] == pytest.approx(len(days))
-        own = [lines[name][place]["value"] for name in ("mean", "standard deviation", "median")]
-        assert own == pytest.approx([days.mean(), days.std(), days.median()])
+        assert statistics["eligible"]["sites"][site]["value"] == pytest.approx(len(days))
+        figures = [lines[name][index]["value"] for name in ("mean", "standard deviation", "median")]
+        assert figures == pytest.approx([days.mean(), days.std(), days.median()])
     assert baseline["groups"] == list(frames)
 
 
 @pytest.mark.lengthy
 def test_a_private_count_takes_one_round_and_a_small_epsilon(frames, tmp_path):
     run("new", "study", "--from", "east.csv", "north.csv", "west.csv")
-    found = read_json("statistics", "study/federation.toml", "--counts", "--per-site")
-    assert found["epsilon"] == 0.5
+    statistics = read_json("statistics", "study/federation.toml", "--counts", "--per-site")
+    assert statistics["epsilon"] == 0.5
     assert len(list(tmp_path.glob("runs/study/*/buckets/parent/**/models/*"))) == 2
-    for site, count in found["eligible"]["sites"].items():
+    for site, count in statistics["eligible"]["sites"].items():
         assert count["error"] == pytest.approx(7.03, abs=0.05), "the full noise of ε = 0.5 at δ = 1e-5"
         assert count["value"] == pytest.approx(len(frames[site]), abs=40)
 
 
 @pytest.mark.lengthy
-def test_a_consortium_validates_its_model_at_a_new_member_and_counts(tmp_path):
+def test_consortium_validates_and_counts_at_a_new_member(tmp_path):
     grove = MemberFolders(tmp_path, budget=12.0)
     grove.start(table=TABLE | {"method": 2})
     assert "has not finished" in text(run("start", "--validate", "first", "--parent", grove.bucket.url))
@@ -153,12 +154,14 @@ def test_a_consortium_validates_its_model_at_a_new_member_and_counts(tmp_path):
         grove.approve(client)
     grove.step(8)
     grove.join("cedar")
-    own = ("--parent", grove.bucket.url, "--set", f"client.cedar.examples={ROWS}")
-    assert "alder, birch took part in training" in text(run("start", "--validate", "first", *own))
-    stated = read_requirement(grove.bucket, "grove.first-validation")
-    assert stated.version == read_requirement(grove.bucket, "grove.first").version, "members read the model's schema"
+    options = ("--parent", grove.bucket.url, "--set", f"client.cedar.examples={ROWS}")
+    assert "alder, birch took part in training" in text(run("start", "--validate", "first", *options))
+    requirement = read_requirement(grove.bucket, "grove.first-validation")
+    assert requirement.version == read_requirement(grove.bucket, "grove.first").version, (
+        "members read the model's schema"
+    )
     counts = ("--statistics", "--counts", "--per-site")
-    assert DISCLOSURE in text(run("start", "--from", "first", "--name", "size", *counts, *own))
+    assert DISCLOSURE in text(run("start", "--from", "first", "--name", "size", *counts, *options))
     for name in ("first-validation", "size"):
         grove.sweep("birch")
         for client in ("alder", "birch", "cedar"):
@@ -173,8 +176,8 @@ def test_a_consortium_validates_its_model_at_a_new_member_and_counts(tmp_path):
 
 
 @pytest.mark.lengthy
-def test_a_models_criteria_carry_over_unless_their_column_gets_others(frames):
-    study("fitted", "--model", "glm", "--include", "age >= 50")
+def test_inclusion_criteria_carry_over_unless_replaced(frames):
+    run_exact_study("fitted", "--model", "glm", "--include", "age >= 50")
     pooled = pd.concat(frames.values())
     expected = {
         "same": ((), pooled.age >= 50),
@@ -182,5 +185,5 @@ def test_a_models_criteria_carry_over_unless_their_column_gets_others(frames):
         "younger": (("--include", "age < 50"), pooled.age < 50),
     }
     for name, (options, is_included) in expected.items():
-        _, summary = study(name, "--validate", "fitted", *options)
+        _, summary = run_exact_study(name, "--validate", "fitted", *options)
         assert summary["validation"]["overall"]["rows"]["value"] == pytest.approx(is_included.sum())

@@ -23,18 +23,20 @@ from tests.support.learners.additive_sites import INPUTS, draw, fit_sites
 WIDE = {f"x{index}": NUMERIC for index in range(18)}
 
 
-def interacting(classes=2):
+def sites_with_interactions(classes=2):
     return {site: draw(2000, seed, classes, -seed, interaction=1.0) for seed, site in enumerate("ab")}
 
 
 @cache
-def fitted(classes, noise_sd=1.3):
-    return fit_sites(interacting(classes), classes, noise_sd, 17)
+def fit_with_pairs(classes, noise_sd=1.3):
+    return fit_sites(sites_with_interactions(classes), classes, noise_sd, 17)
 
 
 def quality(model, classes=2):
     rows = draw(5000, 9, classes, interaction=1.0)
-    return measure(model.at_site("a").predictor.outputs(rows.values), rows.values["y"])["auc" if classes else "r2"]
+    outputs = model.at_site("a").predictor.outputs(rows.values)
+    metric = "auc" if classes else "r2"
+    return measure(outputs, rows.values["y"])[metric]
 
 
 @pytest.mark.parametrize(
@@ -54,7 +56,7 @@ def quality(model, classes=2):
         (schema(WIDE, pairs="auto"), {"privacy": {"mechanism": "none"}}, 5),
     ],
 )
-def test_public_values_decide_on_pairs_and_the_budget_stays_the_same(table, others, rounds):
+def test_pair_rounds_follow_the_settings_within_the_budget(table, others, rounds):
     settings = table_settings(**{"table": table, "examples": 1000} | others)
     plan = learner_of(settings).plan
     assert len(plan) == settings.total_rounds == 9 + rounds
@@ -70,8 +72,8 @@ def test_pairs_cannot_be_demanded_for_several_classes():
 @pytest.mark.parametrize("noise_sd", [0.0, 1.3])
 @pytest.mark.parametrize("classes", [0, 2])
 def test_the_true_pairs_are_found_and_improve_the_model(classes, noise_sd):
-    model, _ = fitted(classes, noise_sd)
-    additive, _ = fit_sites(interacting(classes), classes, noise_sd)
+    model, _ = fit_with_pairs(classes, noise_sd)
+    additive, _ = fit_sites(sites_with_interactions(classes), classes, noise_sd)
     first, second = model.results["pair_effects"][:2]
     assert [first["columns"], second["columns"]] == [["age", "dose"], ["age", "ward"]]
     assert np.corrcoef(np.ravel(first["values"]), np.outer(*first["at"]).ravel())[0, 1] > 0.85
@@ -80,8 +82,10 @@ def test_the_true_pairs_are_found_and_improve_the_model(classes, noise_sd):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("void", "has_pairs"), [((19, 25), True), ((20, 35), True), ((19, 20), False), ((3,), True)])
-def test_after_void_rounds_the_model_has_what_could_be_learned(void, has_pairs):
-    model, _ = fit_sites(interacting(), pair_rounds=17, absent=lambda round_, _: "ab" * (round_ in void))
+def test_fit_survives_void_rounds(void, has_pairs):
+    model, _ = fit_sites(
+        sites_with_interactions(), pair_rounds=17, absent=lambda round_, _: "ab" if round_ in void else ""
+    )
     assert bool(model.predictor.pairs) == has_pairs
     assert quality(model) > (0.76 if has_pairs else 0.68)
 
@@ -90,7 +94,7 @@ def test_after_void_rounds_the_model_has_what_could_be_learned(void, has_pairs):
 @pytest.mark.parametrize("site", ["b", "elsewhere"])
 @pytest.mark.parametrize("classes", [0, 2])
 def test_onnx_and_the_explanation_agree_with_the_prediction(classes, site):
-    model = fitted(classes)[0].at_site(site)
+    model = fit_with_pairs(classes)[0].at_site(site)
     rows = draw(50, 3)
     rows.values["age"][1:4] = [np.nan, 1e9, -1e9]
     rows.values["ward"][3:5] = 3
@@ -107,7 +111,7 @@ def test_onnx_and_the_explanation_agree_with_the_prediction(classes, site):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("name", ["model.pair_weights", "model.pair_basis", "model.site.a"])
 def test_a_damaged_file_is_refused(name):
-    model, state = fitted(2)
+    model, state = fit_with_pairs(2)
     with pytest.raises(InvalidTensorFile, match=name):
         AdditiveKind.load(TableModelFile(model.table, state | {name: state[name][1:]}, ""), "the file")
 
@@ -138,13 +142,13 @@ def largest_move_under_any_pairs(classes):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("classes", [0, 2])
-def test_a_row_or_person_moves_every_sum_by_at_most_one_for_any_model_and_any_pairs(classes):
+def test_sensitivity_bound_holds_for_any_model_and_pairs(classes):
     assert sensitivity.largest_moves(small_learner(classes), 16).max() <= 1
     assert 0.98 < largest_move_under_any_pairs(classes) <= 1
 
 
 @pytest.mark.lengthy
-def test_the_same_search_finds_a_breach_when_lengths_are_too_short(monkeypatch):
+def test_search_detects_underestimated_lengths(monkeypatch):
     measure_lengths = PairSums.measure_lengths
     monkeypatch.setattr(PairSums, "measure_lengths", lambda *arguments: 0.98 * measure_lengths(*arguments))
     assert largest_move_under_any_pairs(2) > 1
@@ -164,8 +168,8 @@ def test_no_total_stops_the_parent(classes, noise_sd):
 
 
 @pytest.mark.lengthy
-def test_the_model_does_not_depend_on_which_eigenvectors_a_library_returns(monkeypatch):
-    _, expected = fitted(2)
+def test_model_is_independent_of_the_choice_of_eigenvectors(monkeypatch):
+    _, expected = fit_with_pairs(2)
     eigh = np.linalg.eigh
 
     def mirrored(matrix):
@@ -173,6 +177,6 @@ def test_the_model_does_not_depend_on_which_eigenvectors_a_library_returns(monke
         return values, -vectors[::-1]
 
     monkeypatch.setattr(np.linalg, "eigh", mirrored)
-    _, state = fit_sites(interacting(), pair_rounds=17)
+    _, state = fit_sites(sites_with_interactions(), pair_rounds=17)
     for name, tensor in state.items():
         assert tensor == pytest.approx(expected[name], rel=1e-6, abs=1e-9), name

@@ -1,4 +1,4 @@
-"""What federation is measured against: training on all data in one place, to the end."""
+"""The pooled baseline, which trains to convergence on all data."""
 
 from pathlib import Path
 
@@ -43,24 +43,24 @@ def weights(module: torch.nn.Module) -> np.ndarray:
     return np.append(module.weight.detach().numpy().ravel(), module.bias.detach().numpy())
 
 
-def test_it_finds_the_best_weights_for_all_data_together(squares: Task):
+def test_baseline_finds_the_least_squares_solution(squares: Task):
     settings = TrainSettings(learning_rate=0.2)
     parts = [rows(1, 40), rows(2, 10), rows(3, 25)]
-    found = weights(train_to_convergence(squares, parts, settings, SEED, "cpu"))
-    assert found == pytest.approx(least_squares(*parts), abs=0.02)
+    pooled = weights(train_to_convergence(squares, parts, settings, SEED, "cpu"))
+    assert pooled == pytest.approx(least_squares(*parts), abs=0.02)
     alone = weights(train_to_convergence(squares, parts[:1], settings, SEED, "cpu"))
     assert alone == pytest.approx(least_squares(parts[0]), abs=0.02)
 
 
 def test_small_targets_are_learned_as_well_as_large_ones(squares: Task):
-    """A range of public values may be far wider than what a client has."""
+    """A public range may be far wider than the values that a client has."""
     inputs, targets = rows(1, 40).tensors
     small = TensorDataset(inputs, targets / 1000)
-    found = weights(train_to_convergence(squares, [small], TrainSettings(learning_rate=0.2), SEED, "cpu"))
-    assert found == pytest.approx(least_squares(small), abs=2e-5)
+    fitted_weights = weights(train_to_convergence(squares, [small], TrainSettings(learning_rate=0.2), SEED, "cpu"))
+    assert fitted_weights == pytest.approx(least_squares(small), abs=2e-5)
 
 
-def test_the_pull_of_a_federation_does_not_hold_it_back(squares: Task):
+def test_baseline_ignores_the_proximal_term(squares: Task):
     plain = TrainSettings(learning_rate=0.2)
     pulled = TrainSettings(learning_rate=0.2, proximal_mu=5.0)
     first, second = (
@@ -69,7 +69,7 @@ def test_the_pull_of_a_federation_does_not_hold_it_back(squares: Task):
     assert np.array_equal(weights(first), weights(second))
 
 
-def test_it_is_the_same_every_time(squares: Task):
+def test_baseline_is_deterministic(squares: Task):
     settings = TrainSettings(learning_rate=0.1, batch_size=7)
     first, second = (
         module_file(train_to_convergence(squares, [rows(1, 20)], settings, SEED, "cpu"), {}) for _ in range(2)
@@ -77,8 +77,8 @@ def test_it_is_the_same_every_time(squares: Task):
     assert first == second
 
 
-def test_of_a_training_that_diverges_finite_weights_are_left(squares: Task):
+def test_divergence_returns_the_initial_weights(squares: Task):
     settings = TrainSettings(learning_rate=1e9)
-    found = train_to_convergence(squares, [rows(1, 20)], settings, SEED, "cpu")
+    module = train_to_convergence(squares, [rows(1, 20)], settings, SEED, "cpu")
     first = safetensors.torch.load(initial_model(squares, federation_settings(train={"seed": SEED})))
-    assert np.array_equal(found.weight.detach().numpy(), first["weight"].numpy())
+    assert np.array_equal(module.weight.detach().numpy(), first["weight"].numpy())

@@ -1,4 +1,4 @@
-"""No task spends its budget on nothing: what the preflight refuses, where, and what it lets pass."""
+"""The preflight refuses tasks that would waste their privacy budget, and passes sound tasks."""
 
 import pytest
 import torch
@@ -19,7 +19,9 @@ def cox(output, target):
     risk = output[:, 0]
     time = target[:, 0]
     event = target[:, 1] == 1
-    return -((risk - ((time[None] >= time[:, None]) * risk.exp()).sum(1).log()) * event).mean()
+    is_at_risk = time[None] >= time[:, None]
+    log_denominator = (is_at_risk * risk.exp()).sum(1).log()
+    return -((risk - log_denominator) * event).mean()
 
 
 def contrastive(output, _):
@@ -52,14 +54,15 @@ class Heads(nn.Linear):
 
 
 def linear_task(targets=Y, inputs=X, **functions):
-    return make_task(
-        **{"model": lambda: nn.Linear(4, 2), "data": lambda *_: TensorDataset(inputs, targets)} | functions
-    )
+    defaults = {"model": lambda: nn.Linear(4, 2), "data": lambda *_: TensorDataset(inputs, targets)}
+    return make_task(**defaults | functions)
 
 
 def first_round(task, settings, model=None):
     """Train as a deployed client does before its first charge."""
-    return trainer(task, settings, deployed=True)(assignment(settings, model or initial_model(task, settings), 0, True))
+    training = trainer(task, settings, deployed=True)
+    model = model or initial_model(task, settings)
+    return training(assignment(settings, model, 0, is_first=True))
 
 
 TIMES = torch.stack([X[:, 0].exp(), Y.float()], 1)
@@ -70,7 +73,9 @@ REFUSED = {
         linear_task(
             TIMES,
             model=lambda: Heads(4, 3),
-            loss=lambda out, to: functional.cross_entropy(out[0], to[:, 1].long()) + cox(out[1], to),
+            loss=lambda output, target: (
+                functional.cross_entropy(output[0], target[:, 1].long()) + cox(output[1], target)
+            ),
         ),
         "dp-sgd",
         "compare rows",
@@ -83,7 +88,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("fault", REFUSED)
-def test_a_fault_of_the_task_is_refused_by_a_person_and_by_a_deployed_client(fault):
+def test_task_faults_fail_the_check_and_the_first_round(fault):
     task, privacy, message = REFUSED[fault]
     with pytest.raises(TaskError, match=message):
         trainer(task, study(privacy)).look(study(privacy))
@@ -96,10 +101,13 @@ SOUND = {
     "smoothing": (Y, nn.CrossEntropyLoss(label_smoothing=0.1)),
     "an ignored class": (Y, nn.CrossEntropyLoss(ignore_index=-1)),
     "equal weights": (Y, nn.CrossEntropyLoss(torch.full((2,), 3.0))),
-    "pos_weight": (Y.float(), lambda out, to: nn.BCEWithLogitsLoss(pos_weight=torch.tensor(9.0))(out[:, 0], to)),
-    "root mean square": (X[:, 0], lambda out, to: functional.mse_loss(out[:, 0], to).sqrt()),
+    "pos_weight": (
+        Y.float(),
+        lambda output, target: nn.BCEWithLogitsLoss(pos_weight=torch.tensor(9.0))(output[:, 0], target),
+    ),
+    "root mean square": (X[:, 0], lambda output, target: functional.mse_loss(output[:, 0], target).sqrt()),
     "hinge": (Y, nn.MultiMarginLoss()),
-    "an unused output": (X[:, 0], lambda out, to: functional.l1_loss(out[:, 0], to)),
+    "an unused output": (X[:, 0], lambda output, target: functional.l1_loss(output[:, 0], target)),
 }
 
 
@@ -112,25 +120,24 @@ def test_a_loss_that_is_a_sum_over_rows_passes(loss):
 
 @pytest.mark.parametrize("privacy", ["none", "client"])
 @pytest.mark.parametrize("fault", ["cox", "class weights"])
-def test_losses_over_whole_batches_pass_where_no_gradient_is_taken_per_example(fault, privacy):
+def test_batch_losses_pass_without_example_level_dp(fault, privacy):
     assert trainer(REFUSED[fault][0], study(privacy)).look(study(privacy)).notes == []
 
 
 @pytest.mark.parametrize("value", [0.0, 1e30])
-def test_no_weights_of_the_parent_decide_the_preflight(value):
+def test_preflight_ignores_the_parents_weights(value):
     settings = study("dp-sgd")
     sound = linear_task(loss=nn.CrossEntropyLoss())
     weighted = linear_task(loss=nn.CrossEntropyLoss(WEIGHTS))
-    hostile = layout.dump(
-        {name: 0 * each + value for name, each in layout.load(initial_model(sound, settings)).items()}, {}
-    )
+    weights = layout.load(initial_model(sound, settings))
+    hostile = layout.dump({name: 0 * array + value for name, array in weights.items()}, {})
     assert first_round(sound, settings, hostile).difference
     with pytest.raises(TaskError, match="class weights"):
         first_round(weighted, settings, hostile)
 
 
 def lazy_tokens(*_):
-    return [(torch.tensor([at % 2, 4 if at < 10 else 5]), at % 2) for at in range(96)]
+    return [(torch.tensor([index % 2, 4 if index < 10 else 5]), index % 2) for index in range(96)]
 
 
 NAN = torch.where(torch.arange(96)[:, None] < 10, X, torch.nan)
@@ -147,7 +154,7 @@ ROW_FAULTS = {
 
 
 @pytest.mark.parametrize("fault", ROW_FAULTS)
-def test_what_rows_decide_is_refused_for_a_person_and_never_by_a_deployed_client(fault):
+def test_data_faults_fail_the_check_but_no_round(fault):
     task, privacy, message = ROW_FAULTS[fault]
     with pytest.raises(TaskError, match=message):
         trainer(task, study(privacy)).look(study(privacy))
@@ -160,29 +167,33 @@ def test_a_train_function_that_changes_frozen_weights_is_refused():
         trainer(task, study("none")).look(study("none"))
 
 
-def test_a_training_step_beside_the_task_s_own_loss_gets_a_note():
+def test_training_step_with_a_custom_loss_gets_a_note():
     task = linear_task(model=lambda: Lightning(4, 2), loss=nn.CrossEntropyLoss())
     (note,) = trainer(task, study("none")).look(study("none")).notes
     assert "training_step" in note
 
 
 @pytest.mark.lengthy
-def test_logit_adjustment_finds_the_rare_class_under_clipping_where_weights_do_not():
+def test_logit_adjustment_beats_class_weights_under_clipping():
     generator = torch.Generator().manual_seed(0)
     labels = (torch.rand(2000, generator=generator) < 0.05).long()
     inputs = torch.randn(2000, 4, generator=generator) + 0.8 * labels[:, None]
     losses = {
-        "adjusted": lambda out, to: functional.cross_entropy(out + torch.tensor([0.95, 0.05]).log(), to),
-        "weighted": lambda out, to: (functional.cross_entropy(out, to, reduction="none") * WEIGHTS[to]).mean(),
+        "adjusted": lambda logits, classes: functional.cross_entropy(
+            logits + torch.tensor([0.95, 0.05]).log(), classes
+        ),
+        "weighted": lambda logits, classes: (
+            functional.cross_entropy(logits, classes, reduction="none") * WEIGHTS[classes]
+        ).mean(),
     }
 
     def recalls(output, target):
         return {str(label): (output.argmax(1) == label)[target == label].float().mean() for label in (0, 1)}
 
     settings = study("dp-sgd", 2000, rounds=10)
-    found = {
+    recall_by_loss = {
         name: final_metrics(linear_task(labels, inputs, loss=loss, metrics=recalls), settings)
         for name, loss in losses.items()
     }
-    assert min(found["adjusted"].values()) > 0.55
-    assert found["weighted"]["1"] < 0.2
+    assert min(recall_by_loss["adjusted"].values()) > 0.55
+    assert recall_by_loss["weighted"]["1"] < 0.2

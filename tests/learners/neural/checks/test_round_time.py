@@ -52,6 +52,10 @@ def test_a_small_sample_predicts_the_passes_of_a_round(privacy, train, passes):
         (SlowRows(), 100, "privacy.sampling_probability"),
     ],
 )
-def test_a_full_batch_that_is_slow_or_could_not_resume_gets_a_note(rows, rounds, note):
+def test_slow_or_unresumable_full_batch_gets_a_note(rows, rounds, note):
     notes = estimate(rows, study("example", ROWS, rounds)).notes
-    assert [note in each for each in notes] == ([True] if note else [])
+    if note:
+        assert len(notes) == 1
+        assert note in notes[0]
+    else:
+        assert len(notes) == 0

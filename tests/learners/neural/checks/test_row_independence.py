@@ -1,4 +1,4 @@
-"""A split by position is found however it is written, and the lines that fix it do."""
+"""A split by row position is detected however it is written, and the suggested fix passes."""
 
 import json
 from textwrap import indent
@@ -92,11 +92,14 @@ def test_arrays_and_parquet_are_tried_and_a_round_only_warns(tmp_path, name, rea
     notice = find_dependence(task, data)
     assert (notice and notice.code) == code
     warning = refuse_dependent_rows(task, data)
-    assert notice.sentence in warning if code else warning is None
+    if code:
+        assert notice.sentence in warning
+    else:
+        assert warning is None
 
 
 @pytest.mark.lengthy
-def test_check_refuses_it_and_a_run_says_beside_its_epsilon_that_it_does_not_hold(tmp_path, monkeypatch):
+def test_positional_split_fails_check_and_voids_the_epsilon(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     run("new", "trial", "--epsilon", 4, "--sites", 2)
     task = tmp_path / "trial/task.py"

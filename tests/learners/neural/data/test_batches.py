@@ -1,4 +1,4 @@
-"""Batches that are taken at once are those that `DataLoader` makes row by row."""
+"""Batches sliced from memory equal those that `DataLoader` collates row by row."""
 
 from typing import Any
 
@@ -12,15 +12,16 @@ ROWS = TensorDataset(torch.randn(103, 5), torch.arange(103) % 3)
 
 
 class Augmented(TensorDataset):
-    """Rows that are not as they lie in memory."""
+    """A dataset whose rows differ from its stored tensors."""
 
     def __getitem__(self, row: int) -> tuple[torch.Tensor, ...]:
         return tuple(tensor[row] + 1 for tensor in self.tensors)
 
 
-def drawn(dataset: Dataset[Any]) -> dict[str, Any]:
+def shuffled_options(dataset: Dataset[Any]) -> dict[str, Any]:
     order = torch.Generator().manual_seed(5)
-    return {"batch_sampler": BatchSampler(RandomSampler(dataset, generator=order), 10, False), "generator": order}  # type: ignore[arg-type]
+    sampler = BatchSampler(RandomSampler(dataset, generator=order), 10, drop_last=False)
+    return {"batch_sampler": sampler, "generator": order}
 
 
 @pytest.mark.parametrize(
@@ -36,22 +37,22 @@ def drawn(dataset: Dataset[Any]) -> dict[str, Any]:
     ],
     ids=["all", "the first", "the last", "some", "pooled", "augmented", "partly augmented"],
 )
-@pytest.mark.parametrize("options", [drawn, lambda _: {"batch_size": 64}], ids=["drawn", "in order"])
+@pytest.mark.parametrize("options", [shuffled_options, lambda _: {"batch_size": 64}], ids=["drawn", "in order"])
 def test_batches_are_those_of_a_plain_loader(dataset: Dataset[Any], options: Any):
     plain, ours = (list(loader(dataset, **options(dataset))) for loader in (DataLoader, batches))
-    for expected, found in zip(plain, ours, strict=True):
-        assert all(torch.equal(one, other) for one, other in zip(expected, found, strict=True))
-        assert [tensor.stride() for tensor in expected] == [tensor.stride() for tensor in found]
+    for expected, actual in zip(plain, ours, strict=True):
+        assert all(torch.equal(one, other) for one, other in zip(expected, actual, strict=True))
+        assert [tensor.stride() for tensor in expected] == [tensor.stride() for tensor in actual]
 
 
 def test_the_next_epoch_is_in_the_order_of_a_plain_loader():
-    plain = drawn(ROWS)
-    ours = drawn(ROWS)
+    plain = shuffled_options(ROWS)
+    ours = shuffled_options(ROWS)
     for loader, options in ((DataLoader, plain), (batches, ours)):
         for _ in range(2):
             assert len(list(loader(ROWS, **options))) == 11
     assert torch.equal(plain["generator"].get_state(), ours["generator"].get_state())
 
 
-def test_rows_that_a_task_makes_anew_are_not_taken_from_memory():
+def test_augmented_rows_are_not_sliced_from_memory():
     assert in_memory(Augmented(*ROWS.tensors)) is None

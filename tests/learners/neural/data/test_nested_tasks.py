@@ -49,13 +49,14 @@ class Bag(nn.Linear):
 
 
 def bags(*_):
-    return [(x.repeat(1 + at % 3, 1), y) for at, (x, y) in enumerate(zip(X, Y, strict=True))]
+    return [(x.repeat(1 + index % 3, 1), y) for index, (x, y) in enumerate(zip(X, Y, strict=True))]
 
 
 def pad_bags(examples):
     tiles, labels = zip(*examples, strict=True)
-    masks = [torch.ones(len(each)) for each in tiles]
-    return {"tiles": pad_sequence(tiles, True), "mask": pad_sequence(masks, True)}, torch.stack(labels)
+    masks = [torch.ones(len(bag)) for bag in tiles]
+    inputs = {"tiles": pad_sequence(tiles, batch_first=True), "mask": pad_sequence(masks, batch_first=True)}
+    return inputs, torch.stack(labels)
 
 
 def stack_slices(examples):
@@ -73,10 +74,10 @@ TASKS = {
     "two outputs": {
         "model": lambda: TwoHeads(4, 3),
         "data": rows(lambda x, y: (x, (y, x[1]))),
-        "loss": lambda out, to: (
-            functional.cross_entropy(out["class"], to[0]) + (out["value"] - to[1]).square().mean() / 9
+        "loss": lambda output, target: (
+            functional.cross_entropy(output["class"], target[0]) + (output["value"] - target[1]).square().mean() / 9
         ),
-        "metrics": lambda out, to: {"accuracy": (out["class"].argmax(1) == to[0]).float().mean()},
+        "metrics": lambda output, target: {"accuracy": (output["class"].argmax(1) == target[0]).float().mean()},
     },
     "different lengths": {"model": lambda: Bag(4, 2), "data": bags},
     "collate": {"model": lambda: Bag(4, 2), "data": bags, "collate": pad_bags},
@@ -86,12 +87,12 @@ TASKS = {
 
 @pytest.mark.parametrize("privacy", ["none", pytest.param("dp-sgd", marks=pytest.mark.lengthy), "example"])
 @pytest.mark.parametrize("kind", TASKS)
-def test_it_trains(kind, privacy):
+def test_nested_task_trains(kind, privacy):
     assert final_metrics(make_task(**TASKS[kind]), study(privacy, learning_rate=2.0))["accuracy"] > 0.8
 
 
 @pytest.mark.parametrize("kind", TASKS)
-def test_it_is_scored_with_an_interval_and_a_constant_baseline(kind):
+def test_nested_task_has_scores_and_a_constant_baseline(kind):
     task = make_task(**TASKS[kind])
     module = train_rounds(task, study("none"))
     data = task.data("", "test")
@@ -102,13 +103,15 @@ def test_it_is_scored_with_an_interval_and_a_constant_baseline(kind):
     assert scores.metrics["accuracy"] > 0.8 > 0.6 > constant.metrics["accuracy"] > 0.4
 
 
-def test_rows_of_different_lengths_give_the_loss_of_the_padded_batch_also_if_it_compares_rows():
+def test_ragged_rows_give_the_loss_of_the_padded_batch():
     def spread(output, target):
         return (output[:, 0] * target).std()
 
     module = Bag(4, 2)
     tasks = [
-        make_task(**TASKS[kind], **own) for own in ({}, {"loss": spread}) for kind in ("different lengths", "collate")
+        make_task(**TASKS[kind], **functions)
+        for functions in ({}, {"loss": spread})
+        for kind in ("different lengths", "collate")
     ]
     plain, padded, compared, compared_padded = (
         compute_loss(task, module, collate_examples(task, bags()[:10]), "cpu").item() for task in tasks
@@ -118,13 +121,18 @@ def test_rows_of_different_lengths_give_the_loss_of_the_padded_batch_also_if_it_
 
 def test_under_privacy_collate_never_sees_two_rows_in_training():
     sizes = set()
-    task = make_task(**TASKS["collate"] | {"collate": lambda examples: sizes.add(len(examples)) or pad_bags(examples)})
+
+    def recording_collate(examples):
+        sizes.add(len(examples))
+        return pad_bags(examples)
+
+    task = make_task(**TASKS["collate"] | {"collate": recording_collate})
     settings = study("dp-sgd")
     trainer(task, settings, deployed=True)(assignment(settings, initial_model(task, settings), is_first=True))
     assert sizes == {1}
 
 
-def test_examples_of_one_shape_are_computed_together_in_spite_of_collate():
+def test_collated_examples_of_one_shape_share_passes():
     passes = []
     module = Bag(4, 2)
     module.register_forward_hook(lambda *_: passes.append(1))
@@ -134,7 +142,7 @@ def test_examples_of_one_shape_are_computed_together_in_spite_of_collate():
     assert len(passes) <= 96 / 16 + 5  # with the trials on synthetic rows
 
 
-def test_copies_of_an_example_s_rows_neither_narrow_an_interval_nor_count_twice():
+def test_repeated_rows_of_an_example_count_once():
     module = nn.Linear(4, 2)
     task = make_task(**TASKS["several rows"])
     single, fourfold = ([(x.repeat(times, 1), y) for x, y in zip(X, Y, strict=True)] for times in (1, 4))
@@ -143,7 +151,7 @@ def test_copies_of_an_example_s_rows_neither_narrow_an_interval_nor_count_twice(
 
 
 @pytest.mark.parametrize("privacy", ["none", "client"])
-def test_a_frozen_weight_that_changes_in_a_later_round_fails_that_round(privacy):
+def test_changing_a_frozen_weight_fails_the_round(privacy):
     def train(module, _, round_):
         module[0].requires_grad_(round_ == 2)
         functional.cross_entropy(module(X), Y).backward()
@@ -164,30 +172,32 @@ def test_a_weight_that_training_adds_is_reported(caplog):
 
 def test_private_training_holds_few_lazy_rows():
     alive = weakref.WeakSet()
-    most = []
+    alive_counts = []
 
     class Files(Dataset):
         def __len__(self):
             return 400
 
         def __getitem__(self, index):
-            alive.add(row := X[index % 96].repeat(2**14))
-            most.append(len(alive))
+            row = X[index % 96].repeat(2**14)
+            alive.add(row)
+            alive_counts.append(len(alive))
             return row, index % 2
 
     def unbatched(examples):
         ((row, label),) = examples
-        alive.add(batch := row[None])
+        batch = row[None]
+        alive.add(batch)
         return batch, torch.tensor([label])
 
     task = make_task(model=lambda: nn.Linear(2**16, 2), data=lambda *_: Files(), collate=unbatched)
     settings = study("example", 400)
     trainer(task, settings)(assignment(settings, initial_model(task, settings)))
-    assert len(most) >= 400
-    assert max(most) < 140  # 16 MiB of rows, each with its batch
+    assert len(alive_counts) >= 400
+    assert max(alive_counts) < 140  # 16 MiB of rows, each with its batch
 
 
-def test_ignored_labels_do_not_count_and_evaluation_takes_fewer_rows_of_large_outputs():
+def test_evaluation_skips_ignored_labels_and_limits_memory():
     sizes = []
 
     class Copy(nn.Module):
@@ -203,7 +213,7 @@ def test_ignored_labels_do_not_count_and_evaluation_takes_fewer_rows_of_large_ou
     assert max(sizes) == 8
 
 
-def test_a_task_s_own_metrics_get_padded_outputs_and_ignored_labels():
+def test_custom_metrics_get_padded_outputs_and_labels():
     data = [(torch.ones(length, 2), torch.ones(length).long()) for length in (1, 3)]
     output, target = predictions(make_task(model=nn.Identity, data=print), nn.Identity(), data, "cpu")
     assert output.sum(dim=2).tolist() == [[2, 0, 0], [2, 2, 2]]
@@ -269,6 +279,6 @@ def test_dp_sgd_follows_the_schedule_and_decays_weights():
 
 
 @pytest.mark.parametrize("train", [{"weight_decay": 0.1}, {"schedule": "linear"}, {"optimizer": "adamw"}])
-def test_the_full_batch_mechanism_refuses_what_its_sensitivity_does_not_cover(train):
+def test_full_batch_mechanism_refuses_uncovered_settings(train):
     with pytest.raises(SettingsError, match="dp-sgd"):
         study("example", **train)

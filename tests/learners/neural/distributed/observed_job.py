@@ -15,6 +15,7 @@ from fedbucket.learners.neural.per_example.lazy_rows import RowSums
 from fedbucket.ui.cli import main
 
 RANK = int(os.environ["RANK"])
+TCP_LISTEN = "0A"  # the state of a listening socket in /proc/net/tcp
 update = SiteUpdates.__call__
 sum_over_ranks = DividedSums.__call__
 sum_span = RowSums.sum_span
@@ -32,8 +33,14 @@ def list_listeners(process):
     for descriptor in Path(f"/proc/{process}/fd").glob("*"):
         with suppress(OSError):
             sockets.add(str(descriptor.readlink()))
-    rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
-    return [row[1].partition(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in sockets]
+
+    addresses = []
+    for table in Path("/proc/net").glob("tcp*"):
+        for line in table.read_text().splitlines()[1:]:
+            _, local_address, _, state, _, _, _, _, _, inode, *_ = line.split()
+            if state == TCP_LISTEN and f"socket:[{inode}]" in sockets:
+                addresses.append(local_address.partition(":")[0])
+    return addresses
 
 
 def observe_update(self, assignment):
@@ -44,10 +51,10 @@ def observe_update(self, assignment):
 
 def observe_sum(self, sample, slots, saves):
     divided = sum_over_ranks(self, sample, slots, saves)
-    alone = self._own(sample, slots, NO_CHECKPOINTS)
-    first, second = (torch.cat([part.flatten() for part in each.tensors.values()]) for each in (divided, alone))
+    undivided = self._own(sample, slots, NO_CHECKPOINTS)
+    first, second = (torch.cat([part.flatten() for part in total.tensors.values()]) for total in (divided, undivided))
     error = float((first - second).norm() / second.norm())
-    record("sum", study=studies[-1], error=error, zeros=[divided.non_finite, alone.non_finite])
+    record("sum", study=studies[-1], error=error, zeros=[divided.non_finite, undivided.non_finite])
     return divided
 
 

@@ -41,7 +41,7 @@ def test_ranks_do_not_meet_in_a_folder_that_others_can_change(tmp_path):
             choose_rendezvous(Launch(0, 2, 0, 2), Torchrun(), {"TORCHELASTIC_ERROR_FILE": file})
 
 
-def test_one_rank_is_an_ordinary_job_and_incomplete_variables_are_refused():
+def test_launch_needs_several_ranks_and_all_variables():
     assert find_launch({"RANK": "0", "WORLD_SIZE": "1"}) is None
     with pytest.raises(SettingsError, match="LOCAL_RANK"):
         find_launch({"RANK": "1", "WORLD_SIZE": "2"})
@@ -54,7 +54,7 @@ def test_commands_that_every_rank_would_repeat_are_refused(command):
     assert "fedbucket client job" in result.output
 
 
-def test_a_rank_runs_no_task_for_other_settings_than_the_agreed_ones(tmp_path):
+def test_rank_refuses_settings_that_were_not_agreed(tmp_path):
     client = client_settings("alder", federation_settings())
     assert find_approved_task(tmp_path, client, federation_settings()) == "task.py"
     with pytest.raises(ConsentRefused):

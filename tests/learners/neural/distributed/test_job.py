@@ -147,7 +147,7 @@ def job(tmp_path_factory):
 
 
 def select(job, **fields):
-    selected = [each for each in job.observed if fields.items() <= each.items()]
+    selected = [record for record in job.observed if fields.items() <= record.items()]
     assert selected, job.log
     return selected
 
@@ -155,8 +155,8 @@ def select(job, **fields):
 @pytest.mark.parametrize("study", DIVIDED)
 def test_two_ranks_give_the_sum_of_one_process(job, study):
     sums = select(job, kind="sum", study=study)
-    assert max(each["error"] for each in sums) < 1e-13
-    own_share = sum(each["share"] for each in select(job, kind="span", study=study)) / len(sums)
+    assert max(record["error"] for record in sums) < 1e-13
+    own_share = sum(record["share"] for record in select(job, kind="span", study=study)) / len(sums)
     assert 0.4 < own_share < 0.6
 
 
@@ -173,12 +173,12 @@ def test_a_dead_rank_is_an_error_and_the_round_resumes_at_once(job):
     assert resumed["error"] < 1e-5  # the checkpoint has other slots, which round differently
 
 
-def test_each_round_is_charged_once_and_only_rank_0_opens_a_bucket(job):
+def test_rounds_are_charged_once_and_only_rank_0_opens_buckets(job):
     answered = [*DIVIDED, "dying", "grove.additive"]
     charges = Ledger(job.members.member("alder").state, "data").chain().charges.values()
-    assert Counter(each.federation for each in charges) == Counter(answered)
+    assert Counter(charge.federation for charge in charges) == Counter(answered)
     assert all(exists(job.members.bucket, str(keys.Answer(name, "alder", 0))) for name in answered)
-    assert {each["rank"] for each in select(job, kind="bucket")} == {0}
+    assert {record["rank"] for record in select(job, kind="bucket")} == {0}
 
 
 def test_ranks_with_other_rows_send_nothing(job):
@@ -191,7 +191,7 @@ def test_a_study_that_is_not_divided_says_so(job):
 
 
 def test_no_rank_or_round_repeats_the_random_numbers_of_dropout(job):
-    draws = [tuple(each["draw"]) for each in select(job, kind="span")]
+    draws = [tuple(record["draw"]) for record in select(job, kind="span")]
     assert len(set(draws)) == len(draws)
 
 

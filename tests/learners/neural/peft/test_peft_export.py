@@ -92,11 +92,14 @@ def base(tmp_path_factory):
 
 def train_and_export(folder, base, body, label=None):
     """Return the task, a model whose trainable weights have moved, the preflight's notes and the result of `export`."""
-    label = label or (1 if "classifier" in body else [1, 2, 3])
+    if not label:
+        label = 1 if "classifier" in body else [1, 2, 3]
     (folder / "task.py").write_text(TASK.format(base=base, body=body, label=label))
     task = load_task(folder / "task.py")
     settings = study("none", 4)
-    load_into(module := task.model(0), first := initial_model(task, settings))
+    module = task.model(0)
+    first = initial_model(task, settings)
+    load_into(module, first)
     for weight in module.parameters():
         if weight.requires_grad:
             weight.data += 0.1 * torch.randn_like(weight)
@@ -115,19 +118,20 @@ def assert_same_outputs(loaded, trained):
 
 
 @pytest.mark.parametrize("kind", ON_THE_PUBLISHED_BASE)
-def test_an_adapter_gives_the_trained_outputs_on_the_published_base_and_starts_another_study(tmp_path, base, kind):
+def test_adapter_loads_on_the_published_base_and_in_a_study(tmp_path, base, kind):
     task, trained, notes, result = train_and_export(tmp_path, base, ON_THE_PUBLISHED_BASE[kind])
     assert result.exit_code == 0, result.output
     assert notes == []
     assert not (tmp_path / "adapter" / "base").exists()
     assert_same_outputs(peft.PeftModel.from_pretrained(task.module.language_model(), tmp_path / "adapter"), trained)
     assert_same_outputs(peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter"), trained)
-    load_into(again := task.model(0), first_model_of(task, study("none"), tmp_path / "adapter"))
+    again = task.model(0)
+    load_into(again, first_model_of(task, study("none"), tmp_path / "adapter"))
     assert_same_outputs(again, trained)
 
 
 @pytest.mark.parametrize("kind", WITH_ITS_OWN_BASE)
-def test_a_base_that_is_not_the_published_one_is_exported_too(tmp_path, base, kind):
+def test_modified_base_is_exported_too(tmp_path, base, kind):
     body = WITH_ITS_OWN_BASE[kind]
     task, trained, notes, result = train_and_export(tmp_path, base, body)
     assert result.exit_code == 0, result.output
@@ -140,7 +144,7 @@ def test_a_base_that_is_not_the_published_one_is_exported_too(tmp_path, base, ki
         assert_same_outputs(peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter"), trained)
 
 
-def test_a_base_that_the_task_builds_is_compared_as_it_was_before_pissa(tmp_path, base):
+def test_built_base_is_compared_before_pissa(tmp_path, base):
     task, trained, _, result = train_and_export(
         tmp_path, base, "m = get_peft_model(built(), lora(init_lora_weights='pissa'))"
     )
@@ -150,7 +154,7 @@ def test_a_base_that_the_task_builds_is_compared_as_it_was_before_pissa(tmp_path
 
 
 @pytest.mark.parametrize("kind", REFUSED)
-def test_an_adapter_that_would_give_other_outputs_is_announced_by_the_preflight_and_refused(tmp_path, base, kind):
+def test_unfaithful_adapter_is_announced_and_refused(tmp_path, base, kind):
     body, reason = REFUSED[kind]
     _, _, (note,), result = train_and_export(tmp_path, base, body)
     assert reason in note

@@ -39,12 +39,13 @@ def data(source, split):
 
 
 def write_task(folder, alpha=8, more=""):
-    (path := folder / f"task{alpha}.py").write_text(TASK.replace("ALPHA", str(alpha)) + more)
+    path = folder / f"task{alpha}.py"
+    path.write_text(TASK.replace("ALPHA", str(alpha)) + more)
     return load_task(path)
 
 
 def export(task, module, folder, metadata=None):
-    weights = {name: each.detach().numpy() for name, each in module.state_dict().items()}
+    weights = {name: tensor.detach().numpy() for name, tensor in module.state_dict().items()}
     (folder / "model.safetensors").write_bytes(layout.dump(weights, metadata or {}))
     words = ["export", str(folder / "model.safetensors"), "--to", "peft", "--task", str(task.path)]
     result = CliRunner().invoke(main, [*words, "--out", str(folder / "adapter")])
@@ -52,7 +53,7 @@ def export(task, module, folder, metadata=None):
     return folder / "adapter"
 
 
-def test_a_privately_trained_adapter_loads_in_peft_and_starts_another_federation(tmp_path):
+def test_private_adapter_loads_in_peft_and_in_a_federation(tmp_path):
     task = write_task(tmp_path)
     settings = study("dp-sgd", 32, rounds=1)
     trained = train_rounds(task, settings).eval()
@@ -61,8 +62,8 @@ def test_a_privately_trained_adapter_loads_in_peft_and_starts_another_federation
     loaded = peft.PeftModel.from_pretrained(task.module.base(), adapter).eval()
     assert torch.equal(loaded(input_ids=tokens).logits, trained(input_ids=tokens).logits)
     assert not torch.equal(loaded(input_ids=tokens).logits, task.module.base().eval()(input_ids=tokens).logits)
-    for given in (adapter, adapter / "adapter_model.safetensors"):
-        first = layout.load(first_model_of(task, settings, given))
+    for source in (adapter, adapter / "adapter_model.safetensors"):
+        first = layout.load(first_model_of(task, settings, source))
         assert all("lora_" in name and (trained.state_dict()[name].numpy() == first[name]).all() for name in first)
     with pytest.raises(TaskError, match=r"lora_alpha is 8, model\(\) has 4"):
         first_model_of(write_task(tmp_path, alpha=4), settings, adapter)
@@ -75,20 +76,21 @@ def test_a_head_beside_the_adapter_is_exported_and_loaded_too(tmp_path):
         "\nadapted = model\ndef model(): return torch.nn.ModuleDict({'body': adapted(), 'head': torch.nn.Linear(2, 2)})"
     )
     task = write_task(tmp_path, more=head)
-    adapter = export(task, module := task.model(5), tmp_path)
+    module = task.model(5)
+    adapter = export(task, module, tmp_path)
     first = layout.load(first_model_of(task, study("none"), adapter))
     assert (first["head.weight"] == module["head"].weight.detach().numpy()).all()
 
 
-def test_a_personalised_adapter_stays_marked_and_private_and_starts_no_private_federation(tmp_path):
+def test_personalised_adapter_starts_no_private_federation(tmp_path):
     task = write_task(tmp_path)
     export(task, task.model(5), tmp_path)  # an earlier, readable export is replaced
     adapter = export(task, task.model(5), tmp_path, {PERSONALIZED: "a"})
     assert {path.stat().st_mode & 0o777 for path in adapter.iterdir()} == {0o600}
     peft.PeftModel.from_pretrained(task.module.base(), adapter)
-    for given in (adapter, adapter / "adapter_model.safetensors"):
+    for source in (adapter, adapter / "adapter_model.safetensors"):
         with pytest.raises(InvalidTensorFile, match="personalised"):
-            first_model_of(task, study("dp-sgd", 32), given)
+            first_model_of(task, study("dp-sgd", 32), source)
     assert first_model_of(task, study("none"), adapter)
 
 
@@ -110,7 +112,9 @@ def resnet():
 
 
 def images(*_):
-    return [{"pixel_values": torch.full((3, 16, 16), 2.0 * (at % 2) - 1), "labels": at % 2} for at in range(32)]
+    return [
+        {"pixel_values": torch.full((3, 16, 16), 2.0 * (index % 2) - 1), "labels": index % 2} for index in range(32)
+    ]
 
 
 @pytest.mark.parametrize("privacy", ["none", "example"])
@@ -119,15 +123,15 @@ def test_a_resnet_with_frozen_batch_norms_trains(privacy):
     assert final_metrics(make_task(model=resnet, data=images), settings)["accuracy"] == 1
 
 
-def test_the_first_model_names_its_buffers_only_for_a_server_optimizer():
+def test_buffers_are_listed_only_for_a_server_optimizer():
     task = make_task(model=resnet, data=images)
     plain = study("none")
     momentum = type(plain).model_validate_json(
         json.dumps(plain.model_dump(mode="json") | {"strategy": {"name": "fedavgm"}})
     )
     assert "buffers" not in layout.layout_of(initial_model(task, plain)).metadata
-    named = json.loads(layout.layout_of(initial_model(task, momentum)).metadata["buffers"])
-    assert {name.rpartition(".")[2] for name in named} == {"running_mean", "running_var"}
+    buffer_names = json.loads(layout.layout_of(initial_model(task, momentum)).metadata["buffers"])
+    assert {name.rpartition(".")[2] for name in buffer_names} == {"running_mean", "running_var"}
 
 
 CLASSIFIER = """

@@ -1,4 +1,4 @@
-"""Attention under unit example is torch's own, whoever answers for it."""
+"""Attention under example-level DP matches torch's implementation."""
 
 from typing import Any
 
@@ -10,15 +10,15 @@ from torch.nn.functional import cross_entropy
 from fedbucket.learners.neural.per_example.layer_hooks import Taps
 from tests.support.neural.clipped import clipped_gradient_sum, one_by_one
 
-LATER = torch.ones(5, 5, dtype=torch.bool).triu(1)
+CAUSAL_MASK = torch.ones(5, 5, dtype=torch.bool).triu(1)
 CALLS = {
     "plain": lambda x: {},
-    "causal": lambda x: {"attn_mask": LATER, "is_causal": True},
-    "wrongly called causal": lambda x: {"attn_mask": LATER.T, "is_causal": True},
+    "causal": lambda x: {"attn_mask": CAUSAL_MASK, "is_causal": True},
+    "wrongly called causal": lambda x: {"attn_mask": CAUSAL_MASK.T, "is_causal": True},
     "padded": lambda x: {"key_padding_mask": x[:, :, 0].T > 0},
     "all padding": lambda x: {"key_padding_mask": x[:, :, 0].T < 100},
-    "causal and padded": lambda x: {"attn_mask": LATER, "key_padding_mask": x[:, :, 0].T > 0},
-    "a mask for each head": lambda x: {"attn_mask": torch.stack([LATER, LATER.T] * 3)},
+    "causal and padded": lambda x: {"attn_mask": CAUSAL_MASK, "key_padding_mask": x[:, :, 0].T > 0},
+    "a mask for each head": lambda x: {"attn_mask": torch.stack([CAUSAL_MASK, CAUSAL_MASK.T] * 3)},
     "other keys": lambda x: {"key": x.sin()},
     "other values": lambda x: {"value": x.sin()},
     "with weights": lambda x: {"need_weights": True},
@@ -35,8 +35,10 @@ class Attending(nn.Module):
         self.layer = nn.MultiheadAttention(12, 3, **options)
 
     def forward(self, x: Tensor) -> Tensor:
-        usual = dict.fromkeys(("query", "key", "value"), x[0]) | {"need_weights": False}
-        return torch.cat([each.view(-1) for each in self.layer(**usual | self.call(x[0])) if each is not None])[None]
+        defaults = dict.fromkeys(("query", "key", "value"), x[0]) | {"need_weights": False}
+        arguments = defaults | self.call(x[0])
+        outputs = self.layer(**arguments)
+        return torch.cat([output.view(-1) for output in outputs if output is not None])[None]
 
 
 @pytest.mark.lengthy
@@ -52,13 +54,13 @@ def test_the_gradients_are_those_of_torchs_attention(call: str, options: dict[st
     y = torch.arange(7)
     for parameter in model.parameters():
         nn.init.normal_(parameter, std=0.3)  # biases begin as zeros
-    found = clipped_gradient_sum(model, cross_entropy, x, y, 1.0).tensors
-    torch.testing.assert_close(found, one_by_one(model, x, y, 1.0))
+    sums = clipped_gradient_sum(model, cross_entropy, x, y, 1.0).tensors
+    torch.testing.assert_close(sums, one_by_one(model, x, y, 1.0))
 
 
 @pytest.mark.parametrize("call", ["plain", "causal"])
 @pytest.mark.parametrize("training", [True, False])
-def test_dropout_drops_in_training_alone(call: str, training: bool) -> None:
+def test_dropout_applies_only_in_training(call: str, training: bool) -> None:
     model = Attending(call, dropout=0.5).train(training)
     x = torch.randn(1, 5, 2, 12)
     with Taps({}):

@@ -1,3 +1,5 @@
+"""The sum of clipped per-example gradients: its value, its sensitivity, and the models that it refuses."""
+
 import math
 import subprocess
 import sys
@@ -39,7 +41,7 @@ class Twice(nn.Module):
 
 
 class Sequence(nn.Module):
-    """A linear layer that sees several rows an example, then one that sees their mean."""
+    """A linear layer that sees several rows per example, then one that sees their mean."""
 
     def __init__(self):
         super().__init__()
@@ -62,7 +64,7 @@ class Attention(nn.Module):
 
 
 class InPlace(nn.Module):
-    """Overwrites what two layers have seen, of which torch keeps copies, and an output that has no gradient."""
+    """Overwrites the inputs of two layers, of which torch keeps copies, and an output that has no gradient."""
 
     def __init__(self):
         super().__init__()
@@ -81,7 +83,7 @@ class InPlace(nn.Module):
 
 
 class Product(torch.autograd.Function):
-    """Out of sight of any mode: uses a weight without a torch function."""
+    """Uses a weight in a custom autograd function, which no torch function mode can observe."""
 
     generate_vmap_rule = True
 
@@ -145,19 +147,20 @@ class Recurrent(nn.Module):
     def __init__(self, layer, **options):
         super().__init__()
         self.layer = layer(2, 4, batch_first=True, **options)
-        width = options.get("proj_size", 4) * (1 + options.get("bidirectional", False))
+        directions = 2 if options.get("bidirectional") else 1
+        width = options.get("proj_size", 4) * directions
         self.head = nn.Linear(width, 3)
 
     def forward(self, x):
         return self.head(self.layer(x.reshape(len(x), 3, 2))[0][:, -1])
 
 
-def recurrent(*places):
+def recurrent_weight_names(*places):
     return {"head.weight", *(f"layer.weight_{kind}_{place}" for place in places for kind in ("ih", "hh"))}
 
 
 class Frames(nn.Module):
-    """Sees each image of a film, or slice of a volume, by itself."""
+    """Applies a layer to each frame of a video, or each slice of a volume, and averages the outputs."""
 
     def __init__(self, layer):
         super().__init__()
@@ -168,7 +171,7 @@ class Frames(nn.Module):
 
 
 class Single(nn.Module):
-    """Takes an image out of its batch."""
+    """Convolves each image without a batch dimension."""
 
     def __init__(self):
         super().__init__()
@@ -199,6 +202,7 @@ def parametrised():
     return nn.Sequential(nn.utils.parametrizations.weight_norm(nn.Linear(6, 5)), nn.Tanh(), nn.Linear(5, 3))
 
 
+# Each entry has a function that builds the model, and the names of the weights whose layers are hooked.
 MODELS = {
     "all linear": (
         lambda: nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3, bias=False)),
@@ -226,20 +230,23 @@ MODELS = {
     "a convolution of one image": (lambda: nn.Sequential(nn.Unflatten(1, (1, 2, 3)), Single()), set()),
     "a convolution with padding by name": (lambda: convolution(3, 3, padding="same"), set()),
     "no linear layer": (lambda: nn.Sequential(nn.Unflatten(1, (1, 6)), nn.Conv1d(1, 3, 6), nn.Flatten()), set()),
-    "smooth activations": (lambda: nn.Sequential(nn.Linear(6, 3), nn.Mish(True), nn.SiLU(), nn.Mish()), {"0.weight"}),
+    "smooth activations": (
+        lambda: nn.Sequential(nn.Linear(6, 3), nn.Mish(inplace=True), nn.SiLU(), nn.Mish()),
+        {"0.weight"},
+    ),
     "a norm with channels last": (lambda: nn.Sequential(nn.Linear(6, 16), ChannelsLast(2, 4)), {"0.weight"}),
     "a tied weight": (Tied, set()),
     "a layer used twice": (Twice, {"head.weight"}),
     "a layer on several rows": (Sequence, {"rows.weight", "head.weight"}),
     "an embedding that looks the same up twice": (Words, {"words.weight", "head.weight"}),
     "an embedding that scales by frequency": (lambda: Words(scale_grad_by_freq=True), {"head.weight"}),
-    "an LSTM": (lambda: Recurrent(nn.LSTM), recurrent("l0")),
+    "an LSTM": (lambda: Recurrent(nn.LSTM), recurrent_weight_names("l0")),
     "a deep LSTM, both ways": (
         lambda: Recurrent(nn.LSTM, num_layers=2, bidirectional=True),
-        recurrent("l0", "l0_reverse", "l1", "l1_reverse"),
+        recurrent_weight_names("l0", "l0_reverse", "l1", "l1_reverse"),
     ),
-    "an LSTM without biases": (lambda: Recurrent(nn.LSTM, bias=False), recurrent("l0")),
-    "an LSTM with a projection": (lambda: Recurrent(nn.LSTM, proj_size=2), recurrent("l0")),
+    "an LSTM without biases": (lambda: Recurrent(nn.LSTM, bias=False), recurrent_weight_names("l0")),
+    "an LSTM with a projection": (lambda: Recurrent(nn.LSTM, proj_size=2), recurrent_weight_names("l0")),
     "attention": (Attention, {"attention.in_proj_weight", "attention.out_proj.weight", "head.weight"}),
     "changes in place": (InPlace, {"attention.in_proj_weight", "attention.out_proj.weight"}),
     "a weight with a hidden use": (Hidden, set()),
@@ -259,7 +266,7 @@ def distance(one, other):
     return math.sqrt(sum(float((one.tensors[name] - other.tensors[name]).square().sum()) for name in one.tensors))
 
 
-SMALL = """
+SMALL_MODEL_SCRIPT = """
 import sys
 import torch
 from torch import nn
@@ -267,7 +274,7 @@ from torch.nn.functional import cross_entropy
 from tests.support.neural.clipped import clipped_gradient_sum
 model = nn.Sequential(nn.Unflatten(1, (1, 2, 2)), nn.Conv2d(1, 5, 2), nn.Flatten(), nn.LayerNorm(5), nn.Linear(5, 3))
 clipped_gradient_sum(model, cross_entropy, torch.ones(8, 4), torch.zeros(8).long(), 1.0)
-print({"torch._dynamo", "sympy"} & sys.modules.keys())  # a function that starts for one round has no second for them
+print({"torch._dynamo", "sympy"} & sys.modules.keys())  # importing these would slow down a function's cold start
 """
 
 
@@ -281,9 +288,9 @@ def test_the_sum_is_that_of_examples_taken_one_by_one(generator, name, clip_norm
     x, y = batch(generator)
     x = x.to(dtype)
     expected = one_by_one(model, x, y, clip_norm)
-    found = clipped_gradient_sum(model, functional.cross_entropy, x, y, clip_norm, micro_batch=16).tensors
-    assert found.keys() == expected.keys()
-    for parameter, total in found.items():
+    sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, clip_norm, micro_batch=16).tensors
+    assert sums.keys() == expected.keys()
+    for parameter, total in sums.items():
         assert total.dtype == torch.float64
         torch.testing.assert_close(total, expected[parameter], rtol=1e-5, atol=1e-6)
 
@@ -291,23 +298,23 @@ def test_the_sum_is_that_of_examples_taken_one_by_one(generator, name, clip_norm
 @pytest.mark.filterwarnings("ignore:LSTM with projections is not supported with oneDNN")
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("clip_norm", [0.2, 1e6])
-def test_in_float32_the_sum_is_the_same_but_for_the_slack(generator, name, clip_norm):
+def test_float32_sum_matches_within_the_slack(generator, name, clip_norm):
     torch.manual_seed(1)
     model = MODELS[name][0]()
-    (x, y) = batch(generator, 20)
+    x, y = batch(generator, 20)
     slots = random_slots(20, 32, generator.random)
     with narrow_sums():
-        found = clipped_gradient_sum(model, functional.cross_entropy, x, y, clip_norm, slots=slots).tensors
-    torch.testing.assert_close(found, one_by_one(model, x, y, clip_norm), rtol=1e-4, atol=2e-5)
+        sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, clip_norm, slots=slots).tensors
+    torch.testing.assert_close(sums, one_by_one(model, x, y, clip_norm), rtol=1e-4, atol=2e-5)
 
 
-def test_a_wide_embedding_is_added_a_few_examples_at_a_time_and_each_with_its_own_factor():
+def test_wide_embedding_is_clipped_per_example_in_chunks():
     torch.manual_seed(1)
     model = nn.Sequential(nn.Embedding(9, 2**13), nn.Flatten(), nn.Linear(6 * 2**13, 3)).double()
     x = torch.randint(9, (12, 6))
     y = torch.randint(3, (12,))
-    found = clipped_gradient_sum(model, functional.cross_entropy, x, y, 100.0).tensors
-    torch.testing.assert_close(found, one_by_one(model, x, y, 100.0))
+    sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, 100.0).tensors
+    torch.testing.assert_close(sums, one_by_one(model, x, y, 100.0))
 
 
 LOSSES = {
@@ -330,18 +337,18 @@ def test_the_loss_is_that_of_a_batch_of_one(generator, name):
     expected = sum(
         torch.autograd.grad(loss(model(x[i : i + 1]), y[i : i + 1]), model.bias)[0].nan_to_num() for i in range(20)
     )
-    found = clipped_gradient_sum(model, loss, x, y, clip_norm=1e6).tensors["bias"]
-    torch.testing.assert_close(found.float(), expected)
+    bias_sum = clipped_gradient_sum(model, loss, x, y, clip_norm=1e6).tensors["bias"]
+    torch.testing.assert_close(bias_sum.float(), expected)
 
 
 @pytest.mark.lengthy
-def test_a_small_model_needs_neither_compiler_nor_algebra():
-    done = subprocess.run([sys.executable, "-c", SMALL], capture_output=True, text=True, check=True)
+def test_small_model_imports_neither_dynamo_nor_sympy():
+    done = subprocess.run([sys.executable, "-c", SMALL_MODEL_SCRIPT], capture_output=True, text=True, check=True)
     assert done.stdout == "set()\n"
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_layers_that_are_called_once_and_share_nothing_are_tapped(generator, name):
+def test_unshared_single_use_layers_are_hooked(generator, name):
     build, expected = MODELS[name]
     model = build()
     parameters = {name: p.detach() for name, p in model.named_parameters() if p.requires_grad}
@@ -352,7 +359,7 @@ def test_layers_that_are_called_once_and_share_nothing_are_tapped(generator, nam
 @pytest.mark.parametrize(
     "later", [lambda layer, x: layer(layer(x).tanh()), lambda layer, x: x @ layer.weight + layer.bias]
 )
-def test_a_model_that_runs_otherwise_after_its_trial_is_still_right(generator, later):
+def test_sum_is_correct_if_the_model_changes_after_its_trial(generator, later):
     calls = []  # outside the model, whose own state is restored
 
     class Moody(nn.Module):
@@ -368,8 +375,8 @@ def test_a_model_that_runs_otherwise_after_its_trial_is_still_right(generator, l
 
     model = Moody()
     x, y = batch(generator)
-    found = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
-    torch.testing.assert_close(found["linear.weight"], one_by_one(model, x, y, 0.5)["linear.weight"])
+    sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
+    torch.testing.assert_close(sums["linear.weight"], one_by_one(model, x, y, 0.5)["linear.weight"])
 
 
 @pytest.mark.lengthy
@@ -379,9 +386,9 @@ def test_the_result_does_not_depend_on_the_micro_batch(generator, micro_batch):
     model = MODELS["convolutions"][0]()
     x, y = batch(generator)
     whole = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
-    found = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5, micro_batch).tensors
+    sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5, micro_batch).tensors
     for name in whole:
-        torch.testing.assert_close(found[name], whole[name], rtol=1e-5, atol=1e-7)
+        torch.testing.assert_close(sums[name], whole[name], rtol=1e-5, atol=1e-7)
 
 
 def test_no_more_than_a_micro_batch_is_computed_at_a_time(generator):
@@ -411,10 +418,10 @@ def test_no_more_than_a_micro_batch_is_computed_at_a_time(generator):
         ([nn.Linear(6, 500), nn.Linear(500, 700), nn.Linear(700, 3)], 2),  # more weights than outputs
         ([nn.Linear(6, 1500), nn.Linear(1500, 1500)], 3),  # and far more
         ([nn.Linear(6, 600), nn.Unflatten(1, (600, 1)), nn.Linear(1, 32), nn.Flatten()], 3),  # a long sequence
-        ([nn.Linear(6, 6).requires_grad_(False), nn.Linear(6, 3)], 3),  # whatever a frozen part makes of a row
+        ([nn.Linear(6, 6).requires_grad_(False), nn.Linear(6, 3)], 3),  # a frozen part, whose activations are unknown
     ],
 )
-def test_of_a_small_model_all_examples_are_computed_together(generator, layers, batches):
+def test_default_micro_batch_follows_the_model_size(generator, layers, batches):
     runs = []
     layers[0].register_forward_pre_hook(lambda *_: runs.append(1))
     x, y = batch(generator, 192)
@@ -422,7 +429,7 @@ def test_of_a_small_model_all_examples_are_computed_together(generator, layers, 
     assert len(runs) == 1 + batches, "the trial, then the batches"
 
 
-def test_an_example_more_moves_the_sum_by_at_most_the_clip_norm(generator):
+def test_one_example_moves_the_sum_by_at_most_the_clip_norm(generator):
     torch.manual_seed(1)
     model = MODELS["convolutions"][0]()
     x, y = batch(generator, 20)
@@ -440,8 +447,8 @@ def test_an_example_more_moves_the_sum_by_at_most_the_clip_norm(generator):
 
 
 @pytest.mark.parametrize("hidden", [False, True])
-def test_weights_that_magnify_rounding_show_no_row_in_the_others(generator, hidden):
-    """A hostile parent's: outputs are differences of huge numbers, and their last bits are all that is left of them."""
+def test_bound_holds_for_weights_that_magnify_rounding(generator, hidden):
+    """A malicious parent's weights make the outputs differences of huge numbers, so only rounding errors remain."""
     x = torch.tensor(generator.standard_normal((135, 200)), dtype=torch.float32)
     y = torch.tensor(generator.integers(3, size=135))
     torch.manual_seed(1)
@@ -460,7 +467,7 @@ def test_weights_that_magnify_rounding_show_no_row_in_the_others(generator, hidd
 
 
 def test_a_zero_in_one_row_changes_no_formula_for_the_others():
-    """Without any zero in sight torch divides a product by each factor, and this product has underflowed."""
+    """If no factor is zero, torch's gradient divides the product by each factor. Here the product has underflowed."""
     model = nn.Linear(1, 2)
     model.load_state_dict({"weight": torch.tensor([[0.0], [-0.01]]), "bias": torch.tensor([1e-44, 0.01])})
     x = torch.eye(64, 1)
@@ -470,12 +477,12 @@ def test_a_zero_in_one_row_changes_no_formula_for_the_others():
     assert distance(summed(x, y, slots=slots), summed(x[1:], y[1:], slots=without(slots, 0))) <= 0.01
 
 
-def test_a_single_clipped_gradient_is_at_most_the_clip_norm_in_float64(generator):
+def test_clipped_norm_is_just_below_the_bound(generator):
     torch.manual_seed(1)
     for name in ("all linear", "convolutions", "attention"):
         x, y = batch(generator, 1)
-        found = clipped_gradient_sum(MODELS[name][0](), functional.cross_entropy, x, y, 1e-3).tensors
-        norm = math.sqrt(sum(float(total.square().sum()) for total in found.values()))
+        sums = clipped_gradient_sum(MODELS[name][0](), functional.cross_entropy, x, y, 1e-3).tensors
+        norm = math.sqrt(sum(float(total.square().sum()) for total in sums.values()))
         assert 1e-3 * (1 - 1e-11) < norm <= 1e-3
 
 
@@ -487,60 +494,60 @@ def test_a_large_gradient_is_clipped_in_every_precision(generator, name, dtype):
 
     torch.manual_seed(1)
     x, y = batch(generator, 1)
-    found = clipped_gradient_sum(MODELS[name][0]().to(dtype), steep, x.to(dtype), y, 1.0).tensors
-    assert 1 - 1e-9 < math.sqrt(sum(float(total.square().sum()) for total in found.values())) <= 1
+    sums = clipped_gradient_sum(MODELS[name][0]().to(dtype), steep, x.to(dtype), y, 1.0).tensors
+    assert 1 - 1e-9 < math.sqrt(sum(float(total.square().sum()) for total in sums.values())) <= 1
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
 @pytest.mark.parametrize("name", ["all linear", "convolutions"])
-def test_a_gradient_that_is_not_finite_counts_as_nothing(generator, name, bad):
+def test_non_finite_gradient_counts_as_zero(generator, name, bad):
     torch.manual_seed(1)
     model = MODELS[name][0]()
     x, y = batch(generator)
     expected = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
     spoilt = torch.cat([x[:3], torch.full((1, 6), bad) * torch.tensor([1, 1, -1, 1, -1, 1]), x[3:]])
-    found = clipped_gradient_sum(model, functional.cross_entropy, spoilt, torch.cat([y[:3], y[:1], y[3:]]), 0.5)
-    assert found.non_finite == 1
+    clipped = clipped_gradient_sum(model, functional.cross_entropy, spoilt, torch.cat([y[:3], y[:1], y[3:]]), 0.5)
+    assert clipped.non_finite == 1
     for parameter in expected:
-        torch.testing.assert_close(found.tensors[parameter], expected[parameter], rtol=1e-5, atol=1e-7)
+        torch.testing.assert_close(clipped.tensors[parameter], expected[parameter], rtol=1e-5, atol=1e-7)
 
 
-CHECKING = {
+VALIDATING_LOSSES = {
     "binary cross entropy": nn.BCELoss(),
     "a target that the model gives": lambda output, y: nn.BCELoss()(output, (y + output.detach()) / 2),
     "a distribution": lambda output, y: -torch.distributions.Normal(output, 1.0).log_prob(y).mean(),
 }
 
 
-@pytest.mark.parametrize("name", CHECKING)
-def test_weights_that_overflow_at_one_row_raise_no_error_that_would_tell_of_it(name):
+@pytest.mark.parametrize("name", VALIDATING_LOSSES)
+def test_overflow_in_one_row_raises_no_error(name):
     model = nn.Sequential(nn.Linear(1, 2, bias=False), nn.Linear(2, 1), nn.Sigmoid())
     with torch.no_grad():
         model[0].weight.fill_(3e38)
         model[1].weight.copy_(torch.tensor([1.0, -1.0]))
     x = torch.tensor([[0.0], [3.0]])
     y = torch.ones(2, 1)
-    found = clipped_gradient_sum(model, CHECKING[name], x, y, 1e6)
-    assert found.non_finite == 1
-    (expected,) = torch.autograd.grad(CHECKING[name](model(x[:1]), y[:1]), model[1].bias)
-    torch.testing.assert_close(found.tensors["1.bias"].float(), expected)
-    with pytest.raises((RuntimeError, ValueError)):  # outside of private training torch checks as ever
-        CHECKING[name](model(x), y)
+    clipped = clipped_gradient_sum(model, VALIDATING_LOSSES[name], x, y, 1e6)
+    assert clipped.non_finite == 1
+    (expected,) = torch.autograd.grad(VALIDATING_LOSSES[name](model(x[:1]), y[:1]), model[1].bias)
+    torch.testing.assert_close(clipped.tensors["1.bias"].float(), expected)
+    with pytest.raises((RuntimeError, ValueError)):  # outside private training, torch still validates
+        VALIDATING_LOSSES[name](model(x), y)
 
 
-def test_a_buffer_that_sends_one_row_out_of_its_table_raises_no_error():
+def test_out_of_range_index_in_one_row_raises_no_error():
     class Shifted(nn.Embedding):
         def forward(self, x):
             return super().forward(x + self.offset)
 
     model = nn.Sequential(Shifted(10, 3), nn.Linear(3, 3))
     model[0].register_buffer("offset", torch.tensor(1))
-    found = clipped_gradient_sum(model, functional.cross_entropy, torch.arange(10), torch.zeros(10).long(), 1.0)
-    assert found.non_finite == 1
+    clipped = clipped_gradient_sum(model, functional.cross_entropy, torch.arange(10), torch.zeros(10).long(), 1.0)
+    assert clipped.non_finite == 1
 
 
 @pytest.mark.parametrize("rows", [15, 16])
-def test_a_task_that_fails_on_a_hole_fails_whether_or_not_a_row_is_missing(rows):
+def test_failure_on_padding_is_independent_of_the_row_count(rows):
     def from_one(output, y):
         return functional.cross_entropy(output, y - 1)
 
@@ -555,28 +562,28 @@ def test_a_layer_with_two_names_keeps_its_parameters(generator):
     assert layer.weight is weight
 
 
-def test_a_loss_without_a_gradient_is_refused_and_not_trained_on_noise(generator):
+def test_loss_without_a_gradient_is_refused(generator):
     with pytest.raises(UnsupportedModel, match="the loss has no gradient"):
         clipped_gradient_sum(nn.Linear(6, 3), lambda output, _: output.detach().sum(), *batch(generator), 1.0)
 
 
-def test_no_examples_give_nothing():
-    found = clipped_gradient_sum(
+def test_empty_batch_sums_to_zero():
+    clipped = clipped_gradient_sum(
         nn.Linear(6, 3), functional.cross_entropy, torch.zeros(0, 6), torch.zeros(0).long(), 1.0
     )
-    assert found.non_finite == 0
-    assert all((total == 0).all() for total in found.tensors.values())
+    assert clipped.non_finite == 0
+    assert all((total == 0).all() for total in clipped.tensors.values())
 
 
 def test_dropout_differs_between_examples():
     model = nn.Sequential(nn.Dropout(0.5), nn.Linear(6, 3))
-    found = clipped_gradient_sum(model, functional.cross_entropy, torch.ones(200, 6), torch.zeros(200).long(), 1e6)
-    columns = found.tensors["1.weight"].norm(dim=0)
+    clipped = clipped_gradient_sum(model, functional.cross_entropy, torch.ones(200, 6), torch.zeros(200).long(), 1e6)
+    columns = clipped.tensors["1.weight"].norm(dim=0)
     assert len(columns.unique()) == 6
 
 
 class FirstSeen(nn.Module):
-    """Keeps what it first sees, as layers do that start from their data."""
+    """Stores the mean of its first input, as layers with data-dependent initialisation do."""
 
     def __init__(self):
         super().__init__()
@@ -603,7 +610,7 @@ class Replaced(nn.Module):
 
 
 class Centred(nn.Module):
-    """Normalises by the batch, without a name for it."""
+    """Normalises by the batch mean without using a batch normalisation layer."""
 
     def __init__(self):
         super().__init__()
@@ -615,7 +622,7 @@ class Centred(nn.Module):
 
 
 @pytest.mark.parametrize("model", [FirstSeen, Replaced, Centred])
-def test_a_model_that_would_carry_something_from_one_example_to_the_next_does_not(generator, model):
+def test_no_state_passes_between_examples(generator, model):
     x, y = batch(generator, 40)
     x = 3 * x + 2
     sums = []
@@ -636,13 +643,13 @@ def test_a_buffer_carries_no_row_into_the_count_of_later_ones():
     assert right_answers(model, x, y, in_order(640)) == 639
 
 
-def test_a_model_that_fails_on_a_hole_is_counted_on_the_general_path():
-    model = uneven(lambda x: x.gather(1, x.long() - 1))
+def test_count_falls_back_if_the_model_fails_on_padding():
+    model = perturbed_linear(lambda x: x.gather(1, x.long() - 1))
     x = torch.ones(15, 6)
     assert right_answers(model, x, model(x).argmax(1), in_order(15)) == 15
 
 
-def test_a_model_that_fails_on_a_made_up_example_is_trained_the_general_way(generator):
+def test_sum_is_correct_if_the_synthetic_trial_fails(generator):
     def picky(output, target):
         if not torch._C._functorch.is_functorch_wrapped_tensor(target):
             raise ValueError("expected a real example")
@@ -651,9 +658,9 @@ def test_a_model_that_fails_on_a_made_up_example_is_trained_the_general_way(gene
     torch.manual_seed(1)
     model = MODELS["all linear"][0]()
     x, y = batch(generator)
-    found = clipped_gradient_sum(model, picky, x, y, 0.25).tensors
+    sums = clipped_gradient_sum(model, picky, x, y, 0.25).tensors
     for name, expected in one_by_one(model, x, y, 0.25).items():
-        torch.testing.assert_close(found[name], expected, rtol=1e-4, atol=1e-6)
+        torch.testing.assert_close(sums[name], expected, rtol=1e-4, atol=1e-6)
 
 
 def test_the_model_is_left_as_it_was(generator):
@@ -681,7 +688,7 @@ def test_a_layer_with_batch_statistics_is_refused_by_name(layer):
 
 
 @pytest.mark.parametrize("model", [Recurrent(nn.GRU), Recurrent(nn.RNN), nn.Sequential(nn.GRUCell(6, 3))])
-def test_a_recurrent_layer_that_torch_cannot_take_example_by_example_is_refused_by_name(model):
+def test_unvectorisable_recurrent_layers_are_refused(model):
     with pytest.raises(UnsupportedModel, match=r"layer '(layer|0)': .* got (GRU|RNN|GRUCell); replace it with LSTM"):
         clipped_gradient_sum(model, functional.cross_entropy, torch.zeros(2, 6), torch.zeros(2).long(), 1.0)
 
@@ -696,8 +703,8 @@ def test_packed_sequences_are_refused_by_name(generator):
         clipped_gradient_sum(Packed(nn.LSTM), functional.cross_entropy, *batch(generator), 1.0)
 
 
-class Deciding(nn.Linear):
-    """Looks for an easier way by what it sees, as models with attention masks do."""
+class Branching(nn.Linear):
+    """Chooses a fast path from its input's values, as models with attention masks do."""
 
     asks = False
 
@@ -707,18 +714,18 @@ class Deciding(nn.Linear):
         return super().forward(torch.where(x == 0, 0.0, x))
 
 
-def test_a_model_that_decides_by_values_is_refused_unless_it_can_do_without(generator):
+def test_data_dependent_branch_is_refused_unless_avoidable(generator):
     with pytest.raises(UnsupportedModel, match=r"branches on an example's values .*: write it with torch.where"):
-        clipped_gradient_sum(Deciding(6, 3), functional.cross_entropy, *batch(generator), 1.0)
-    asking = Deciding(6, 3)
+        clipped_gradient_sum(Branching(6, 3), functional.cross_entropy, *batch(generator), 1.0)
+    asking = Branching(6, 3)
     asking.asks = True
     x, y = batch(generator)
-    found = clipped_gradient_sum(asking, functional.cross_entropy, x, y, 0.5).tensors
-    torch.testing.assert_close(found["weight"], one_by_one(asking, x, y, 0.5)["weight"], rtol=1e-5, atol=1e-6)
+    sums = clipped_gradient_sum(asking, functional.cross_entropy, x, y, 0.5).tensors
+    torch.testing.assert_close(sums["weight"], one_by_one(asking, x, y, 0.5)["weight"], rtol=1e-5, atol=1e-6)
     assert not torch.compiler.is_compiling()
 
 
-def uneven(draw):
+def perturbed_linear(draw):
     class Drawing(nn.Linear):
         def forward(self, x):
             return super().forward(x + draw(x.abs()))
@@ -726,36 +733,38 @@ def uneven(draw):
     return Drawing(6, 3)
 
 
-UNEVEN = {
+ROW_COUPLING_MODELS = {
     "RReLU draws": lambda: nn.Sequential(nn.Linear(6, 3), nn.RReLU()),
     "Embedding with max_norm scales": lambda: nn.Sequential(nn.Linear(6, 3), nn.Embedding(6, 3, max_norm=1.0)),
-    "rrelu, which draws": lambda: uneven(lambda x: functional.rrelu(x, training=True)),
-    "lstsq, which lets": lambda: uneven(lambda x: torch.linalg.lstsq(x.T, x.T).solution),
-    "roll on a single number, which lets": lambda: uneven(lambda x: x.sum().roll(1)),
-    "poisson, which draws": lambda: uneven(torch.poisson),
-    "binomial, which draws": lambda: uneven(lambda x: torch.binomial(x, torch.full_like(x, 0.5))),
-    "standard_gamma, which draws": lambda: uneven(lambda x: torch.distributions.Gamma(x, 1.0, False).sample()),
-    "embedding with max_norm, which scales": lambda: uneven(
+    "rrelu, which draws": lambda: perturbed_linear(lambda x: functional.rrelu(x, training=True)),
+    "lstsq, which lets": lambda: perturbed_linear(lambda x: torch.linalg.lstsq(x.T, x.T).solution),
+    "roll on a single number, which lets": lambda: perturbed_linear(lambda x: x.sum().roll(1)),
+    "poisson, which draws": lambda: perturbed_linear(torch.poisson),
+    "binomial, which draws": lambda: perturbed_linear(lambda x: torch.binomial(x, torch.full_like(x, 0.5))),
+    "standard_gamma, which draws": lambda: perturbed_linear(
+        lambda x: torch.distributions.Gamma(x, 1.0, validate_args=False).sample()
+    ),
+    "embedding with max_norm, which scales": lambda: perturbed_linear(
         lambda x: functional.embedding(x.long(), torch.ones(99, 1), max_norm=0.5).sum(-1)
     ),
 }
 
 
-@pytest.mark.parametrize("said", UNEVEN)
-def test_what_lets_one_example_change_the_draws_or_weights_of_others_is_refused_by_name(generator, said):
-    with pytest.raises(UnsupportedModel, match=said):
-        clipped_gradient_sum(UNEVEN[said](), functional.cross_entropy, *batch(generator), 1.0)
+@pytest.mark.parametrize("message", ROW_COUPLING_MODELS)
+def test_operations_that_couple_examples_are_refused(generator, message):
+    with pytest.raises(UnsupportedModel, match=message):
+        clipped_gradient_sum(ROW_COUPLING_MODELS[message](), functional.cross_entropy, *batch(generator), 1.0)
 
 
-def test_a_micro_batch_that_cannot_fit_is_refused_before_it_is_tried():
+def test_oversized_micro_batch_is_refused_in_advance():
     model = nn.Linear(1, 2**22)
     many = 2**21
     with pytest.raises(UnsupportedModel, match=rf"micro_batch: the gradients of {many} examples take .* GB.*smaller"):
         clipped_gradient_sum(model, functional.cross_entropy, torch.ones(many, 1), torch.ones(many).long(), 1.0, many)
 
 
-def test_a_micro_batch_for_which_torch_finds_no_memory_is_refused_by_name(generator):
-    greedy = uneven(lambda x: x.repeat(2**50, 1).sum())
+def test_out_of_memory_error_names_micro_batch(generator):
+    greedy = perturbed_linear(lambda x: x.repeat(2**50, 1).sum())
     with pytest.raises(UnsupportedModel, match=r"micro_batch: .* do not fit into memory: set a smaller"):
         clipped_gradient_sum(greedy, functional.cross_entropy, *batch(generator), 1.0)
 

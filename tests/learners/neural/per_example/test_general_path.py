@@ -27,7 +27,7 @@ class Slotted:
 
 
 class Stateful(nn.Module):
-    """Misbehaves at a positive input. Every place that could remember that enters its gradient."""
+    """Misbehaves on a positive input. Its gradient depends on every kind of state that could record that input."""
 
     def __init__(self, misbehave):
         super().__init__()
@@ -44,8 +44,8 @@ class Stateful(nn.Module):
         self.numpy_generator = np.random.default_rng(0)
 
     def draw(self):
-        own = torch.rand(1, generator=self.generator).item(), self.numpy_generator.random()
-        return [torch.rand(1).item(), np.random.rand(), random.random(), *own]
+        model_draws = torch.rand(1, generator=self.generator).item(), self.numpy_generator.random()
+        return [torch.rand(1).item(), np.random.rand(), random.random(), *model_draws]
 
     def forward(self, x):
         if x > 0:
@@ -81,7 +81,7 @@ MISBEHAVES = REMEMBERS | {
     "exits": lambda _: sys.exit(),
     "NaN": lambda model: setattr(model, "attribute", np.nan),
 }
-ROWS = [(torch.tensor([1.0 - at]), torch.zeros(1)) for at in range(40)]
+ROWS = [(torch.tensor([1.0 - index]), torch.zeros(1)) for index in range(40)]
 
 
 def own_output(output, _):
@@ -97,7 +97,7 @@ def add_up(model, slots, rows=ROWS, saves=NO_CHECKPOINTS, own=None, seed=0):
 def sum_neighbours(make, rows=ROWS):
     """Return the sums with and without row 0, and of that row alone."""
     slots = np.arange(len(rows))
-    return [add_up(make(), np.where(kept, slots, HOLE), rows) for kept in (True, slots != 0, slots == 0)]
+    return [add_up(make(), np.where(is_present, slots, HOLE), rows) for is_present in (True, slots != 0, slots == 0)]
 
 
 @pytest.mark.lengthy
@@ -109,7 +109,7 @@ def test_an_example_changes_the_sum_by_its_own_term_alone(case):
     assert (whole - without - alone).abs() < 1e-12
 
 
-def test_without_restoring_one_example_moves_the_sum_by_many_clip_norms(monkeypatch):
+def test_bound_fails_without_restoring_the_state(monkeypatch):
     monkeypatch.setattr(ModelState, "restore", lambda _: None)
     whole, without, _ = sum_neighbours(lambda: Stateful(REMEMBERS["attribute"]))
     assert (whole - without).abs() > 50
@@ -126,7 +126,7 @@ def test_the_bound_holds_for_any_weights_that_a_parent_chooses(scale):
     assert (whole - without).abs() <= 1
 
 
-def test_every_example_of_every_sum_has_new_numbers_from_every_generator():
+def test_every_example_gets_fresh_random_numbers():
     draws = []
     model = Stateful(lambda model: draws.extend(model.draw()))
     for seed in (1, 2):
@@ -138,8 +138,12 @@ def test_every_example_of_every_sum_has_new_numbers_from_every_generator():
 def test_a_frozen_base_is_loaded_again_only_after_a_write(case, expected):
     model = Stateful(REMEMBERS[case])
     loads = []
-    own = OwnModel(load_base=lambda: loads.append(1) or {"base": torch.ones(20_000)})
-    add_up(model, np.arange(4), ROWS[:1] * 4, own=own)
+
+    def load_base():
+        loads.append(1)
+        return {"base": torch.ones(20_000)}
+
+    add_up(model, np.arange(4), ROWS[:1] * 4, own=OwnModel(load_base=load_base))
     assert len(loads) == expected
     assert (model.base == 1).all()
 
@@ -190,11 +194,11 @@ def test_nothing_passes_from_one_path_to_the_other(width):
 @pytest.mark.parametrize("weight", [1.0, -1.0])
 @pytest.mark.parametrize("value", [0.0, np.nan])
 @pytest.mark.parametrize("widths", [(1, 2, 37, 64), (64, 37, 2, 1)])
-def test_the_path_depends_on_the_shape_and_not_on_values_other_rows_or_the_parent(widths, value, weight):
+def test_path_depends_only_on_the_shape(widths, value, weight):
     model = Widths()
-    own = copy_trained(model)
+    own_model = copy_trained(model)
     model.weight.data.fill_(weight)
-    chooser = PathChooser(GeneralPath(model, own_output), own, is_round_length)
+    chooser = PathChooser(GeneralPath(model, own_output), own_model, is_round_length)
     paths = {width: chooser.is_vectorised((torch.full((1, width), value), torch.zeros(1))) for width in widths}
     assert paths == {1: True, 2: False, 37: False, 64: True}
     assert model.weight.item() == weight
@@ -227,7 +231,7 @@ class DrawsFromNumpy(nn.Linear):
         (DrawsFromNumpy(37, 2), False),
     ],
 )
-def test_a_prescribed_length_is_vectorised_unless_that_would_be_wrong(model, expected):
+def test_fixed_length_is_vectorised_only_if_correct(model, expected):
     chooser = PathChooser(GeneralPath(model, functional.cross_entropy), OwnModel(), is_round_length)
     assert chooser.is_vectorised((torch.zeros(1, 37), torch.zeros(1).long())) == expected
 
@@ -242,7 +246,7 @@ def test_a_series_of_a_round_length_is_vectorised_and_a_bag_is_not(pool, expecte
 
 @pytest.mark.parametrize("deployed", [False, True])
 @pytest.mark.parametrize("remember", [lambda old, x: -1 if x > 0 else old, lambda _, x: x.item()], ids=["once", "last"])
-def test_state_that_cannot_be_restored_is_refused_at_every_attempt(remember, deployed):
+def test_unrestorable_state_is_refused_on_every_attempt(remember, deployed):
     outside = [1]
 
     class Leaky(nn.Linear):
@@ -254,7 +258,14 @@ def test_state_that_cannot_be_restored_is_refused_at_every_attempt(remember, dep
     task = make_task(model=lambda: Leaky(1, 2), data=lambda *_: [(torch.ones(1), 0)] * 96)
     settings = study("example")
     training = trainer(task, settings, deployed)
-    first = assignment(settings, initial_model(task, settings), 0, True)
+    first = assignment(settings, initial_model(task, settings), 0, is_first=True)
+
+    def attempt():
+        if deployed:
+            training(first)
+        else:
+            training.look(settings)
+
     for _ in range(2):
         with pytest.raises(UnsupportedModel, match="depends on the example before it"):
-            training(first) if deployed else training.look(settings)
+            attempt()

@@ -1,4 +1,4 @@
-"""Models of Hugging Face under unit example, with the attention masks that everybody gives them."""
+"""Hugging Face models with attention masks, under example-level DP."""
 
 import pytest
 import torch
@@ -18,7 +18,7 @@ KINDS = {
 
 
 class Classifier(nn.Module):
-    """The mean of the outputs that are no padding, and a linear layer."""
+    """Mean pooling over the tokens that are not padding, followed by a linear layer."""
 
     def __init__(self, kind: str) -> None:
         super().__init__()
@@ -27,23 +27,23 @@ class Classifier(nn.Module):
         self.head = nn.Linear(32, 3)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        there = tokens != 0
-        found = self.body(input_ids=tokens, attention_mask=there.long()).last_hidden_state * there.unsqueeze(-1)
-        scores: Tensor = self.head(found.sum(1) / there.sum(1, keepdim=True).clamp(min=1))
+        is_token = tokens != 0
+        hidden = self.body(input_ids=tokens, attention_mask=is_token.long()).last_hidden_state * is_token.unsqueeze(-1)
+        scores: Tensor = self.head(hidden.sum(1) / is_token.sum(1, keepdim=True).clamp(min=1))
         return scores
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_model_with_an_attention_mask_is_taken_example_by_example(kind: str) -> None:
+def test_masked_attention_matches_a_plain_loop(kind: str) -> None:
     torch.manual_seed(0)
     model = Classifier(kind).eval()
     tokens = torch.randint(1, 50, (6, 10))
     classes = torch.randint(3, (6,))
     tokens[:, 7:] = tokens[2, 4:] = 0
-    found = clipped_gradient_sum(model, cross_entropy, tokens, classes, 0.5).tensors
+    sums = clipped_gradient_sum(model, cross_entropy, tokens, classes, 0.5).tensors
     for name, expected in one_by_one(model, tokens, classes, 0.5).items():
-        torch.testing.assert_close(found[name], expected, rtol=1e-4, atol=1e-6)
+        torch.testing.assert_close(sums[name], expected, rtol=1e-4, atol=1e-6)
 
 
 def language_model():
@@ -55,11 +55,11 @@ def language_model():
 
 def counting(*_):
     """Return runs of consecutive tokens of two lengths, as a tokenizer gives them, after a prompt without labels."""
-    runs = [[(at + step) % 12 for step in range(4 + at % 2)] for at in range(48)]
+    runs = [[(start + step) % 12 for step in range(4 + start % 2)] for start in range(48)]
     return [{"input_ids": run, "attention_mask": [1] * len(run), "labels": [-100, -100, *run[2:]]} for run in runs]
 
 
-def test_the_default_metrics_of_a_language_model_shift_the_labels_as_its_own_loss_does():
+def test_language_model_metrics_shift_the_labels():
     task = make_task(model=language_model, data=counting)
     module = language_model().eval()
     rows = counting()[::2]

@@ -69,13 +69,14 @@ def neighbours():
     x = torch.ones(ROWS, 1)
     y = torch.zeros(ROWS, dtype=torch.long)
     slots = in_order(ROWS)
-    x[5], others = 2000.0, torch.arange(ROWS) != 5
+    x[5] = 2000.0
+    others = torch.arange(ROWS) != 5
     return (x, y, slots), (x[others], y[others], without(slots, 5))
 
 
 def movement_of_sum():
     sums = [clipped_gradient_sum(Magnifier(), cross_entropy, x, y, 1.0, slots=slots) for x, y, slots in neighbours()]
-    first, second = (torch.cat([total.flatten() for total in found.tensors.values()]) for found in sums)
+    first, second = (torch.cat([total.flatten() for total in clipped.tensors.values()]) for clipped in sums)
     return float((first - second).norm())
 
 
@@ -98,7 +99,7 @@ def test_on_a_faulty_build_the_bound_holds_only_with_the_probe(module, movement,
 
 
 @pytest.mark.usefixtures("faulty_build")
-def test_only_a_model_that_may_use_the_faulty_operation_is_slowed_down():
+def test_only_models_with_the_faulty_operation_slow_down():
     model = nn.Linear(1, 1)
     assert not kernel_probe.needs_single_rows(model, {"linear", "relu"}, CPU)
     assert kernel_probe.needs_single_rows(model, {"sin_"}, CPU)
@@ -130,10 +131,15 @@ class Sine(nn.Module):
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e30, float("nan"), 1e-42])
-def test_on_the_installed_build_no_bit_of_a_gradient_depends_on_another_row(scale, monkeypatch):
+def test_gradients_are_row_independent_on_this_build(scale, monkeypatch):
     """Without the probe, this fails on builds that lack MKL."""
     deltas = []
-    monkeypatch.setattr(clipped_sum, "add_clipped", lambda _, gradients, *__: deltas.append(gradients[0].deltas) or 0)
+
+    def record_deltas(_sums, gradients, *_):
+        deltas.append(gradients[0].deltas)
+        return 0
+
+    monkeypatch.setattr(clipped_sum, "add_clipped", record_deltas)
     torch.manual_seed(0)
     model = Sine()
     x = torch.randn(ROWS, 3, 7)

@@ -33,34 +33,29 @@ class Text(nn.Module):
 
 def texts(count=40):
     generator = torch.Generator().manual_seed(0)
-    return [
-        (
-            {
-                "tokens": torch.randint(9, (1, 1 + at % 4), generator=generator),
-                "extra": torch.randn(1, 2, generator=generator),
-            },
-            torch.tensor([at % 2]),
-        )
-        for at in range(count)
-    ]
+    rows = []
+    for index in range(count):
+        tokens = torch.randint(9, (1, 1 + index % 4), generator=generator)
+        extra = torch.randn(1, 2, generator=generator)
+        rows.append(({"tokens": tokens, "extra": extra}, torch.tensor([index % 2])))
+    return rows
 
 
 def flat_sum(model, rows, slots, block, shares_passes=False):
-    total = LazyClippedGradients(model, functional.cross_entropy, CLIP)(
-        LazyRows(len(rows), rows.__getitem__, block, shares_passes), slots
-    )
-    return torch.cat([each.flatten() for each in total.tensors.values()])
+    clipped_sum = LazyClippedGradients(model, functional.cross_entropy, CLIP)
+    total = clipped_sum(LazyRows(len(rows), rows.__getitem__, block, shares_passes), slots)
+    return torch.cat([tensor.flatten() for tensor in total.tensors.values()])
 
 
 @pytest.mark.parametrize("block", [1, 16, 64])
-def test_the_sum_is_that_of_each_row_s_own_clipped_gradient(block):
+def test_sum_matches_a_plain_loop(block):
     torch.manual_seed(0)
     model = Text()
     rows = texts()
     expected = 0
     for inputs, target in rows:
         gradients = torch.autograd.grad(functional.cross_entropy(model(**inputs), target), list(model.parameters()))
-        flat = torch.cat([each.flatten() for each in gradients]).double()
+        flat = torch.cat([gradient.flatten() for gradient in gradients]).double()
         expected += flat * min(1, CLIP / flat.norm())
     slots = random_slots(len(rows), 48, np.random.default_rng(0).random)
     torch.testing.assert_close(flat_sum(model, rows, slots, block), expected, atol=1e-4, rtol=1e-3)
@@ -68,13 +63,13 @@ def test_the_sum_is_that_of_each_row_s_own_clipped_gradient(block):
 
 @pytest.mark.parametrize("scale", [1.0, 1e6, 1e20, float("nan")])
 @pytest.mark.parametrize("block", [1, 16])
-def test_one_row_moves_the_sum_by_at_most_the_clip_norm_whatever_the_parent_chooses(block, scale):
+def test_row_bound_holds_for_any_weights(block, scale):
     torch.manual_seed(1)
     model = Text()
     rows = texts(14)
     with torch.no_grad():
-        for each in model.parameters():
-            each.mul_(scale)
+        for parameter in model.parameters():
+            parameter.mul_(scale)
         model.norm.running_var.copy_(torch.tensor([1e-30, 1.0, 1e30, 0.0, 1.0]))
     rows[0] = ({"tokens": torch.full((1, 30), 8), "extra": torch.full((1, 2), 1e9)}, torch.tensor([1]))  # a new shape
     rows[1] = ({"tokens": torch.tensor([[99]]), "extra": torch.full((1, 2), torch.inf)}, torch.tensor([0]))
@@ -93,7 +88,7 @@ def test_lazy_rows_of_one_shape_give_the_sum_of_stacked_ones():
     stacked = ClippedGradients(model, functional.cross_entropy, CLIP)(inputs, targets, slots).tensors
     rows = list(zip(inputs[:, None], targets[:, None], strict=True))
     torch.testing.assert_close(
-        flat_sum(model, rows, slots, 16), torch.cat([each.flatten() for each in stacked.values()])
+        flat_sum(model, rows, slots, 16), torch.cat([tensor.flatten() for tensor in stacked.values()])
     )
 
 
@@ -122,14 +117,14 @@ def grouped(batches):
 
 
 @pytest.mark.parametrize(("block", "shares_passes"), [(1, False), (16, False), (16, True)])
-def test_the_rows_of_one_example_have_one_gradient_that_is_clipped_once(block, shares_passes):
+def test_rows_of_one_example_are_clipped_together(block, shares_passes):
     torch.manual_seed(0)
     model = Slices()
     batches = patients([1, 2, 5] * 7)
     expected = 0
     for inputs, targets in batches:
         gradients = torch.autograd.grad(functional.cross_entropy(model(inputs), targets), list(model.parameters()))
-        flat = torch.cat([each.flatten() for each in gradients]).double()
+        flat = torch.cat([gradient.flatten() for gradient in gradients]).double()
         expected += flat * min(1, CLIP / flat.norm())
     slots = random_slots(len(batches) + 1, 48, np.random.default_rng(0).random)
     total = flat_sum(model, grouped(batches + patients([0])), slots, block, shares_passes)
@@ -144,36 +139,41 @@ def test_the_rows_of_one_example_have_one_gradient_that_is_clipped_once(block, s
     outlier=st.sampled_from([1.0, 1e9, float("inf"), float("nan")]),
     seed=st.integers(0, 99),
 )
-def test_an_example_with_any_rows_changes_the_sum_by_its_own_clipped_gradient_alone(sizes, scale, outlier, seed):
+def test_example_adds_only_its_own_clipped_gradient(sizes, scale, outlier, seed):
     torch.manual_seed(seed)
     model = Slices()
     batches = patients(sizes)
     with torch.no_grad():
-        for each in model.parameters():
-            each.mul_(scale)
+        for parameter in model.parameters():
+            parameter.mul_(scale)
     batches[0][0].mul_(outlier)
     rows = grouped(batches)
     slots = random_slots(len(sizes), 48, np.random.default_rng(seed).random)
     whole, without, alone = (
-        flat_sum(model, rows, np.where(kept, slots, HOLE), 16, True) for kept in (True, slots != 0, slots == 0)
+        flat_sum(model, rows, np.where(is_present, slots, HOLE), 16, shares_passes=True)
+        for is_present in (True, slots != 0, slots == 0)
     )
     assert (whole - without).norm() <= CLIP
     assert (whole - without - alone).norm() < 1e-12
 
 
-def test_rows_that_share_passes_keep_their_places_and_are_summed_in_float64(monkeypatch):
-    rows = [(torch.full((1, 1 + at % 8, 2), float(at)), torch.tensor([0])) for at in range(100)]
+def test_shared_passes_keep_positions_and_use_float64(monkeypatch):
+    rows = [(torch.full((1, 1 + index % 8, 2), float(index)), torch.tensor([0])) for index in range(100)]
     slots = random_slots(100, 128, np.random.default_rng(0).random)
-    ((_, passes, _),) = LazyRows(100, rows.__getitem__, 16, True).plan_work(slots, lambda _: True)
-    seats = [(int(each.inputs[row, 0, 0]), at) for each in passes for at, row in enumerate(each.slots) if row != HOLE]
+    ((_, passes, _),) = LazyRows(100, rows.__getitem__, 16, shares_passes=True).plan_work(slots, lambda _: True)
+    seats = []
+    for shared_pass in passes:
+        for position, row in enumerate(shared_pass.slots):
+            if row != HOLE:
+                seats.append((int(shared_pass.inputs[row, 0, 0]), position))
     assert sorted(seats) == sorted((row, slot % 16) for slot, row in enumerate(slots) if row != HOLE)
     assert len(passes) < 30
     monkeypatch.setattr(float32_sum, "suits", lambda *_: pytest.fail("its bound needs rows to stay in their passes"))
-    assert flat_sum(Text(), texts(), slots.clip(max=39), 16, True).any()
+    assert flat_sum(Text(), texts(), slots.clip(max=39), 16, shares_passes=True).any()
 
 
 def test_rows_on_the_general_path_do_not_cut_shared_passes_short():
-    rows = LazyRows(96, texts(96).__getitem__, 16, True)
+    rows = LazyRows(96, texts(96).__getitem__, 16, shares_passes=True)
     mixed = rows.plan_work(np.arange(96), lambda row: row[0]["tokens"].shape[1] < 3)
     assert [work.done for work in mixed] == [96]
     assert [work.done for work in rows.plan_work(np.arange(48), lambda _: False)] == [16, 32, 48]

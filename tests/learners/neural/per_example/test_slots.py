@@ -1,4 +1,4 @@
-"""Rows in slots: who sits where says nothing of who is there, and is a secret."""
+"""The assignment of rows to slots is secret, and reveals nothing about which rows are present."""
 
 import itertools
 from collections import Counter
@@ -13,39 +13,39 @@ from fedbucket.client.privacy.noise import system_uniforms
 from fedbucket.learners.neural.per_example.slots import HOLE, enough_slots, fill_slots, micro_batches, random_slots
 
 
-def test_every_row_has_a_slot_of_its_own_and_the_others_are_holes():
+def test_each_row_has_one_slot_and_the_rest_is_padding():
     slots = random_slots(135, 144, system_uniforms)
     assert sorted(slots[slots != HOLE]) == list(range(135))
     assert len(slots) == 144
 
 
 def test_all_assignments_are_equally_likely(generator):
-    seen = Counter(tuple(random_slots(2, 4, generator.random)) for _ in range(12_000))
-    assert len(seen) == len(list(itertools.permutations(range(4), 2)))
-    assert chisquare(list(seen.values())).pvalue > 1e-3
+    frequencies = Counter(tuple(random_slots(2, 4, generator.random)) for _ in range(12_000))
+    assert len(frequencies) == len(list(itertools.permutations(range(4), 2)))
+    assert chisquare(list(frequencies.values())).pvalue > 1e-3
 
 
-def test_more_rows_than_slots_have_none(generator):
+def test_overflow_leaves_all_slots_empty(generator):
     assert (random_slots(17, 16, generator.random) == HOLE).all()
 
 
 @pytest.mark.parametrize("declared", [1, 16, 135, 1000, 100_000])
 @pytest.mark.parametrize("rate", [1e-3, 0.1, 0.5, 0.999])
-def test_a_sample_finds_no_slot_so_rarely_as_the_account_has_it(declared, rate):
+def test_overflow_probability_is_within_the_accounted_bound(declared, rate):
     slots = enough_slots(declared, rate)
     assert slots % 16 == 0
     assert binom.sf(slots, declared, rate) <= OVERFLOW
     assert slots <= 16 or binom.sf(slots - 17, declared, rate) > OVERFLOW, "no more than needed"
 
 
-def test_everybody_always_has_a_slot():
+def test_full_batch_has_a_slot_for_every_row():
     assert [enough_slots(declared) for declared in (1, 16, 17, 135)] == [16, 16, 32, 144]
 
 
-def test_rows_are_copied_into_memory_that_begins_where_torch_lets_it_begin():
-    apart = torch.from_numpy(np.arange(31, dtype=np.float32)[1:].reshape(10, 3))
-    assert apart.data_ptr() % 16
-    batch = fill_slots(apart, np.array([3, HOLE, 9]))
+def test_rows_are_copied_into_aligned_memory():
+    unaligned = torch.from_numpy(np.arange(31, dtype=np.float32)[1:].reshape(10, 3))
+    assert unaligned.data_ptr() % 16
+    batch = fill_slots(unaligned, np.array([3, HOLE, 9]))
     assert batch.data_ptr() % 64 == 0
     assert batch.tolist() == [[10, 11, 12], [0, 0, 0], [28, 29, 30]]
 

@@ -1,3 +1,5 @@
+"""DP-SGD and the single full-batch step: sampling, noise, optimizers and settings."""
+
 import math
 from dataclasses import replace
 from random import Random
@@ -27,15 +29,15 @@ SETTINGS = DpSgd(
 )
 
 
-def silence(count):
+def zero_noise(count):
     return np.zeros(count)
 
 
-def everyone(count):
+def sample_all(count):
     return np.zeros(count)
 
 
-def nobody(count):
+def sample_none(count):
     return np.full(count, 1 - 2.0**-53)
 
 
@@ -53,11 +55,11 @@ def flat(difference):
     return np.concatenate([tensor.ravel() for tensor in difference.values()])
 
 
-def run(model, x, y, settings, normals=silence, uniforms=everyone):
+def run(model, x, y, settings, normals=zero_noise, uniforms=sample_all):
     return dp_sgd(model, functional.cross_entropy, x, y, settings, normals=normals, uniforms=uniforms)
 
 
-def test_a_step_divides_by_the_expected_number_of_declared_examples(generator):
+def test_step_divides_by_the_expected_batch_size(generator):
     x, y = batch(generator)
     total = clipped_gradient_sum(network(), functional.cross_entropy, x, y, 0.5).tensors
     difference = run(network(), x, y, SETTINGS)
@@ -65,7 +67,7 @@ def test_a_step_divides_by_the_expected_number_of_declared_examples(generator):
         assert difference[name] == pytest.approx(-0.8 * gradient.numpy() / (0.25 * 40), abs=1e-6)
 
 
-def test_an_example_takes_part_when_its_uniform_falls_below_the_probability(generator):
+def test_example_is_sampled_below_the_probability(generator):
     x, y = batch(generator, 5)
 
     def uniforms(count):
@@ -88,39 +90,39 @@ def test_every_step_draws_its_own_sample_and_noise(generator):
 
     x, y = batch(generator)
     settings = replace(SETTINGS, steps=7)
-    run(network(), x, y, settings, counted("normals", silence), counted("uniforms", everyone))
+    run(network(), x, y, settings, counted("normals", zero_noise), counted("uniforms", sample_all))
     parameters = sum(parameter.numel() for parameter in network().parameters())
     slots = enough_slots(SETTINGS.declared_examples, SETTINGS.sampling_probability)
     assert drawn == {"uniforms": 7 * (SETTINGS.declared_examples + 2 * slots), "normals": 7 * parameters}
 
 
 @pytest.mark.parametrize("rate", [0.5, 1.0])
-def test_one_row_less_moves_the_sum_of_a_step_by_the_clip_norm_at_most_whatever_the_weights(monkeypatch, rate):
-    """The same draws for both neighbours: the last row is in no other's place."""
+def test_row_bound_holds_for_adversarial_weights(monkeypatch, rate):
+    """Both neighbours get the same draws, because removing the last row shifts no other row."""
     sums = []
 
-    def kept(total, noise_sd, normals):
+    def record_sum(total, noise_sd, normals):
         sums[-1].extend(total)
         return np.zeros_like(total)
 
-    monkeypatch.setattr(private_steps, "release", kept)
+    monkeypatch.setattr(private_steps, "release", record_sum)
     torch.manual_seed(2)
-    moved = []
+    moves = []
     for layer in ("layer norm", "tied weights", "linear"):
         model, x, y = hostile(Random(7), layer, 1e9)
         settings = replace(SETTINGS, clip_norm=1.0, sampling_probability=rate, declared_examples=len(x))
         for rows in (len(x), len(x) - 1):
             sums.append([])
             run(model, x[:rows], y[:rows], settings, uniforms=np.random.default_rng(3).random)
-        moved.append(np.linalg.norm(np.subtract(sums[-2], sums[-1])))
-    assert max(moved) <= 1
+        moves.append(np.linalg.norm(np.subtract(sums[-2], sums[-1])))
+    assert max(moves) <= 1
 
 
-def test_a_step_without_examples_is_noise_of_the_sd_that_is_paid_for(normals):
+def test_empty_step_has_the_accounted_noise(normals):
     model = nn.Linear(100, 100, bias=False)
     sd = 0.5
     settings = replace(SETTINGS, learning_rate=10.0)
-    difference = run(model, torch.zeros(5, 100), torch.zeros(5).long(), settings, normals, nobody)
+    difference = run(model, torch.zeros(5, 100), torch.zeros(5).long(), settings, normals, sample_none)
     assert difference["weight"].std() == pytest.approx(10.0 * sd / (0.25 * 40), rel=0.02)
     assert abs(difference["weight"].mean()) < 4 * 1.0 * sd / 100
 
@@ -128,7 +130,7 @@ def test_a_step_without_examples_is_noise_of_the_sd_that_is_paid_for(normals):
 def test_the_noise_grows_with_its_multiplier(generator):
     def noise(multiplier):
         settings = replace(SETTINGS, noise_multiplier=multiplier)
-        return flat(run(network(), *batch(generator), settings, np.ones, nobody))
+        return flat(run(network(), *batch(generator), settings, np.ones, sample_none))
 
     assert noise(6.0) == pytest.approx(6 * noise(1.0), rel=1e-4)
 
@@ -140,9 +142,9 @@ def test_the_noise_grows_with_its_multiplier(generator):
         ({"optimizer": "adam"}, lambda parameters: torch.optim.Adam(parameters, lr=0.8)),
     ],
 )
-def test_the_optimizer_sees_the_noised_gradient_and_nothing_else(generator, settings, reference):
+def test_optimizer_sees_only_the_noised_gradient(generator, settings, reference):
     x, y = batch(generator)
-    found = flat(run(network(), x, y, replace(SETTINGS, steps=4, **settings)))
+    difference = flat(run(network(), x, y, replace(SETTINGS, steps=4, **settings)))
     model = network()
     start = torch.nn.utils.parameters_to_vector(model.parameters()).detach().clone()
     optimizer = reference(model.parameters())
@@ -152,7 +154,7 @@ def test_the_optimizer_sees_the_noised_gradient_and_nothing_else(generator, sett
             parameter.grad = (total[name] / 10).float()
         optimizer.step()
     moved = torch.nn.utils.parameters_to_vector(model.parameters()).detach() - start
-    assert found == pytest.approx(moved.numpy(), abs=1e-5)
+    assert difference == pytest.approx(moved.numpy(), abs=1e-5)
 
 
 def test_the_proximal_pull_goes_back_to_where_training_began():
@@ -163,12 +165,12 @@ def test_the_proximal_pull_goes_back_to_where_training_began():
         return np.full(count, next(steps))
 
     settings = replace(SETTINGS, steps=3, proximal_mu=0.5)
-    pulled = run(model, torch.zeros(1, 50), torch.zeros(1).long(), settings, one_kick, nobody)
+    pulled = run(model, torch.zeros(1, 50), torch.zeros(1).long(), settings, one_kick, sample_none)
     kick = -0.8 * 0.5 / 10
     assert pulled["weight"] == pytest.approx(kick * (1 - 0.8 * 0.5) ** 2, rel=1e-5)
 
 
-def test_the_difference_is_what_became_of_the_model(generator, normals):
+def test_difference_equals_the_change_of_the_model(generator, normals):
     model = network()
     before = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
     difference = run(model, *batch(generator), replace(SETTINGS, steps=3), normals)
@@ -208,26 +210,26 @@ def test_a_model_learns_under_noise(generator, normals):
 
 
 @pytest.mark.lengthy
-def test_what_comes_out_is_audited_at_what_is_claimed():
-    """One step, everybody takes part, z = 1/2: ε = 9.997 at δ = 1e-5. The canary's gradient points along one weight."""
+def test_audited_epsilon_is_within_the_claim():
+    """One full-batch step with z = 1/2 has ε = 9.997 at δ = 1e-5. The canary's gradient points along one weight."""
     sources = np.random.default_rng(11)
     settings = replace(SETTINGS, sampling_probability=1.0, noise_multiplier=0.5)
     x = torch.tensor([[1.0]])
     y = torch.zeros(1)
-    own = OwnModel()  # so that the path is chosen once
+    own_model = OwnModel()  # so that the path is chosen once
 
     def weight_after(canary_present):
         model = nn.Linear(1, 1, bias=False)
-        taken = slice(0, 1) if canary_present else slice(0, 0)
+        rows = slice(0, 1) if canary_present else slice(0, 0)
         difference = dp_sgd(
             model,
             lambda output, target: -10 * output.sum(),
-            x[taken],
-            y[taken],
+            x[rows],
+            y[rows],
             settings,
             normals=sources.standard_normal,
             uniforms=sources.random,
-            own=own,
+            own=own_model,
         )
         return float(difference["weight"][0, 0])
 
@@ -239,7 +241,7 @@ def test_one_step_is_the_clipped_sum_over_the_declared_number(generator):
     x, y = batch(generator)
     model = network()
     before = {name: tensor.clone() for name, tensor in model.state_dict().items()}
-    u = one_step(
+    update = one_step(
         model,
         functional.cross_entropy,
         x,
@@ -251,8 +253,8 @@ def test_one_step_is_the_clipped_sum_over_the_declared_number(generator):
     )
     total = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
     for name, gradient in total.items():
-        assert u[name].dtype == np.float64
-        assert u[name] == pytest.approx(-2.0 / 16 * gradient.numpy(), rel=1e-12)
+        assert update[name].dtype == np.float64
+        assert update[name] == pytest.approx(-2.0 / 16 * gradient.numpy(), rel=1e-12)
     assert all((tensor == before[name]).all() for name, tensor in model.state_dict().items())
 
 

@@ -1,8 +1,8 @@
-"""A whole federation, played against: can what it uploads tell whether one row was in the data?
+"""A membership inference audit of a whole federation: do its uploads reveal whether one row was in the data?
 
-The very path of production: a task, local training, the client's account, kept releases, receipts and averages. The
-attacker knows all other rows, all models and all uploads, and takes the likelihood ratio of them all, which nothing
-beats. Its arithmetic is NumPy's and its own.
+The audit runs the production path: a task, local training, the privacy ledger, stored releases, receipts and averages.
+The attacker knows all other rows, all models and all uploads, and uses the likelihood ratio, which is the optimal test.
+It computes that ratio independently, in NumPy.
 """
 
 from collections.abc import Callable
@@ -27,8 +27,9 @@ ROUNDS = 5
 ROWS = 8
 RATE = 2.0
 CLIP = 0.1
-EPSILON, DELTA = 10.0, 1e-5  # of all rounds together: μ = 2, where an audit of few runs sees most
-CANARY = np.array([3.0, -3.0], np.float32), 1  # far out and in no class of its own: its gradient is always clipped
+EPSILON = 10.0  # of all rounds together: μ = 2, where an audit with few runs has the most power
+DELTA = 1e-5
+CANARY = np.array([3.0, -3.0], np.float32), 1  # a mislabelled outlier, whose gradient is always clipped
 
 
 def rows(canary_present: bool) -> tuple[NDArray[np.float32], NDArray[np.int64]]:
@@ -72,22 +73,22 @@ def settings() -> FederationSettings:
 
 
 def game(folder: Path, seed: int) -> Callable[[bool], float]:
-    """Return the score of one run, in which the canary is there or not."""
+    """Return a function that runs the federation with or without the canary, and returns the attacker's score."""
     write_task(folder)
     agreed = settings()
     generator = np.random.default_rng(seed)
     first = initial_model(task(folder), agreed)
-    learns = {}
+    trainers = {}
     for present in (False, True):
         inputs, targets = rows(present)
         np.savez(folder / f"{present}.npz", train_inputs=inputs, train_targets=targets)
-        own = client_settings("alder", agreed).model_copy(update={"data": f"{present}.npz"})
-        learns[present] = LocalTraining(own, folder, generator.standard_normal, generator.random)
+        site_settings = client_settings("alder", agreed).model_copy(update={"data": f"{present}.npz"})
+        trainers[present] = LocalTraining(site_settings, folder, generator.standard_normal, generator.random)
 
     def play(canary_present: bool) -> float:
         federation = Private(agreed)
         federation.change = lambda client: replace(
-            client, learn=learns[canary_present], normals=generator.standard_normal
+            client, learn=trainers[canary_present], normals=generator.standard_normal
         )
         start(federation.parent_bucket, agreed, first)
         return score(federation.run())
@@ -96,7 +97,7 @@ def game(folder: Path, seed: int) -> Callable[[bool], float]:
 
 
 def score(federation: Private) -> float:
-    """Return the log likelihood ratio of all that was uploaded, but for constants."""
+    """Return the log likelihood ratio of all uploads, up to constants."""
     others = rows(canary_present=False)
     total = 0.0
     models = [layout.load(model) for model in federation.models]
@@ -109,8 +110,8 @@ def score(federation: Private) -> float:
     return total
 
 
-def assert_honest(found: AuditResult, least: float) -> None:
-    assert least * EPSILON < found.epsilon <= EPSILON, found
+def assert_honest(audit_result: AuditResult, least: float) -> None:
+    assert least * EPSILON < audit_result.epsilon <= EPSILON, audit_result
 
 
 @pytest.mark.slow
@@ -119,9 +120,9 @@ def test_a_federation_is_audited_below_what_it_claims(tmp_path: Path):
 
 
 @pytest.mark.lengthy
-def test_a_sensitivity_half_as_large_as_it_is_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    right = privacy.one_step_sensitivity
-    monkeypatch.setattr(privacy, "one_step_sensitivity", lambda *arguments: right(*arguments) / 2)
+def test_audit_detects_a_halved_sensitivity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    true_sensitivity = privacy.one_step_sensitivity
+    monkeypatch.setattr(privacy, "one_step_sensitivity", lambda *arguments: true_sensitivity(*arguments) / 2)
     assert audit(game(tmp_path, seed=2), trials=120, delta=DELTA).epsilon > EPSILON
 
 

@@ -123,15 +123,15 @@ def take_dp_sgd_steps(*arguments, own):
 @pytest.mark.parametrize("memory", MEMORIES)
 def test_one_row_moves_a_step_by_one_clip_norm(memory, path, data_set, train):
     model = Remembering(MEMORIES[memory], path)
-    own = copy_trained(model)
+    own_model = copy_trained(model)
     task, dataset = make_data(data_set)
     micro_batch = None if data_set == "collated" else 16  # without one, collated rows share passes
 
-    moved = train(model, task.loss, *private_rows(task, dataset, "cpu", micro_batch), own=own)
+    difference = train(model, task.loss, *private_rows(task, dataset, "cpu", micro_batch), own=own_model)
 
-    assert moved["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
+    assert difference["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
     assert model.calls == 0
-    assert all(own.verdicts.values()) == (path != "general")
+    assert all(own_model.verdicts.values()) == (path != "general")
 
 
 @pytest.mark.parametrize("data_set", DATA_SETS)
@@ -149,16 +149,16 @@ def test_one_row_changes_no_other_answer_of_a_noised_accuracy(memory, path, data
 @pytest.mark.parametrize("kind", [RememberingLoss, RememberingLossModule])
 def test_a_loss_remembers_no_row(kind, path, data_set, train):
     model = Remembering(lambda *_: None, path)
-    own = copy_trained(model)
+    own_model = copy_trained(model)
     loss = kind()
     task, dataset = make_data(data_set, loss=loss)
 
-    moved = train(model, task.loss, *private_rows(task, dataset, "cpu", 16), own=own)
+    difference = train(model, task.loss, *private_rows(task, dataset, "cpu", 16), own=own_model)
 
-    assert moved["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
+    assert difference["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
     assert loss.calls == 0
     assert loss.mean == 0
-    assert all(own.verdicts.values()) == (path != "general")
+    assert all(own_model.verdicts.values()) == (path != "general")
 
 
 def make_linear_task(loss):
@@ -179,7 +179,7 @@ def test_a_loss_keeps_its_state_without_privacy():
     assert loss.calls > 0
 
 
-def test_a_scripts_loss_is_restored_without_the_connection_that_it_holds(tmp_path):
+def test_restoring_a_loss_skips_its_connection(tmp_path):
     model = nn.Linear(4, 2)
     fedbucket.new_from_model(tmp_path / "loop", model, EXAMPLES, rounds=2)
     federation = Federation(tmp_path)

@@ -33,12 +33,12 @@ def task_with(middle, **functions):
     return make_task(model=model, data=lambda *_: TensorDataset(X, Y), **functions)
 
 
-def new():
+def untrained():
     return nn.BatchNorm1d(8)
 
 
 def pretrained():
-    layer = new()
+    layer = untrained()
     layer.running_var.fill_(0.5)
     return layer
 
@@ -50,12 +50,12 @@ def treatments(model):
 @pytest.mark.parametrize(
     ("layer", "choice", "expected"),
     [
-        (new, "auto", {"group": 1}),
+        (untrained, "auto", {"group": 1}),
         (pretrained, "auto", {"stored": 1}),
-        (new, "stored", {"stored": 1}),
+        (untrained, "stored", {"stored": 1}),
         (pretrained, "group", {"group": 1}),
-        (lambda: nn.Sequential(new(), pretrained()), "auto", {"group": 1, "stored": 1}),
-        (lambda: new().requires_grad_(False), "group", {"stored": 1}),
+        (lambda: nn.Sequential(untrained(), pretrained()), "auto", {"group": 1, "stored": 1}),
+        (lambda: untrained().requires_grad_(False), "group", {"stored": 1}),
         (lambda: nn.BatchNorm1d(8, affine=False, track_running_stats=False), "auto", {"group": 1}),
     ],
 )
@@ -69,7 +69,7 @@ def test_batch_normalisation_trains_without_an_edit(layer, choice, expected, pri
 
 
 def test_initial_weights_decide_the_treatment_for_every_site():
-    task = task_with(new)
+    task = task_with(untrained)
     settings = study("example")
     model = initial_model(task, settings, arrays_of(task_with(pretrained).model(0).state_dict()))
     assert treatments(model) == {"stored": 1}
@@ -78,12 +78,12 @@ def test_initial_weights_decide_the_treatment_for_every_site():
 
 @pytest.mark.parametrize("privacy", ["none", "example"])
 def test_a_converted_model_stays_converted_as_initial_weights(privacy):
-    converted = layout.load(initial_model(task_with(new), study("example")))
-    assert treatments(initial_model(task_with(new), study(privacy), converted)) == {"group": 1}
+    converted = layout.load(initial_model(task_with(untrained), study("example")))
+    assert treatments(initial_model(task_with(untrained), study(privacy), converted)) == {"group": 1}
 
 
-def test_without_privacy_and_in_baselines_the_model_is_the_user_s():
-    task = task_with(new)
+def test_batch_norm_is_kept_without_privacy_and_in_baselines():
+    task = task_with(untrained)
     assert "1.running_mean" in layout.load(initial_model(task, study("none")))
     baseline = train_to_convergence(task, [TensorDataset(X, Y)], ADAM, 0, "cpu", TimeLimit(0, lambda: 0))
     assert baseline[1].running_mean.any()
@@ -99,12 +99,12 @@ def test_a_site_refuses_another_treatment_than_the_agreed_one(sent, agreed):
 
 @pytest.mark.parametrize("groups", [0, 3, 1.0, [1, 2]])
 def test_impossible_groups_in_a_file_are_refused(groups):
-    arrays = layout.load(initial_model(task_with(new), study("example"))) | {f"1.{GROUPS}": np.array(groups)}
+    arrays = layout.load(initial_model(task_with(untrained), study("example"))) | {f"1.{GROUPS}": np.array(groups)}
     with pytest.raises(InvalidTensorFile, match="divides the 8 channels"):
-        load_into(task_with(new).model(0), layout.dump(arrays, {}))
+        load_into(task_with(untrained).model(0), layout.dump(arrays, {}))
 
 
-def test_a_task_s_own_training_keeps_the_stored_statistics():
+def test_custom_train_keeps_the_stored_statistics():
     variances = []
 
     def train(model, *_):
@@ -117,11 +117,11 @@ def test_a_task_s_own_training_keeps_the_stored_statistics():
 
 
 @pytest.mark.lengthy
-def test_an_adapter_that_cannot_record_the_conversion_is_refused_and_the_preflight_says_so(tmp_path):
+def test_adapter_with_a_converted_layer_is_refused(tmp_path):
     from peft import LoraConfig, get_peft_model
 
     def model():
-        return get_peft_model(task_with(new).model(0), LoraConfig(target_modules=["0"], modules_to_save=["1"]))
+        return get_peft_model(task_with(untrained).model(0), LoraConfig(target_modules=["0"], modules_to_save=["1"]))
 
     task = make_task(model=model, data=lambda *_: TensorDataset(X, Y))
     settings = study("example", rounds=1)
@@ -142,7 +142,7 @@ class NormAndActivation(nn.BatchNorm2d):
         (nn.InstanceNorm2d(8, track_running_stats=True), functional.instance_norm),
     ],
 )
-def test_a_converted_layer_keeps_what_else_it_does(layer, expected):
+def test_converted_layer_keeps_its_other_behaviour(layer, expected):
     convert_batch_norms(layer, "auto")
     torch.testing.assert_close(layer.eval()(X.view(3, 8, 4, 4)), expected(X.view(3, 8, 4, 4)))
 
@@ -156,12 +156,14 @@ def test_a_loaded_layer_has_the_spectral_norm_one(norm, privacy):
 
 
 @pytest.mark.parametrize("norm", SPECTRAL_NORMS)
-def test_stale_vectors_in_a_file_are_recomputed_and_a_private_file_has_none(norm):
+def test_spectral_vectors_are_recomputed_on_loading(norm):
     task = task_with(lambda: norm(nn.Linear(8, 8, bias=False)))
     stale = {
-        name: -each.T if each.shape == (8, 8) else each for name, each in arrays_of(task.model(0).state_dict()).items()
+        name: -array.T if array.shape == (8, 8) else array
+        for name, array in arrays_of(task.model(0).state_dict()).items()
     }
-    load_into(module := task.model(1), layout.dump(stale, {}))
+    module = task.model(1)
+    load_into(module, layout.dump(stale, {}))
     assert torch.linalg.matrix_norm(module.eval()[1](torch.eye(8)), 2).item() == pytest.approx(1, abs=1e-3)
     with pytest.raises(RuntimeError, match="Missing key"):
         module.load_state_dict(load(initial_model(task, study("example"))))
@@ -223,13 +225,14 @@ def model():
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("unit", ["example", "client"])
-def test_a_lost_buffer_is_a_warning_in_the_check_the_summary_and_the_report(tmp_path, monkeypatch, unit):
+def test_lost_buffer_warns_in_check_summary_and_report(tmp_path, monkeypatch, unit):
     monkeypatch.chdir(tmp_path)
     CliRunner().invoke(main, ["new", "study", "--epsilon", "4", "--sites", "2"])
     task = tmp_path / "study/task.py"
     task.write_text(task.read_text() + COUNTING_MODEL)
-    for file in (tmp_path / "study").rglob("*.toml") if unit == "client" else ():
-        file.write_text(file.read_text().replace('"example"', '"client"').replace("add-or-remove", "replace-one"))
+    if unit == "client":
+        for file in (tmp_path / "study").rglob("*.toml"):
+            file.write_text(file.read_text().replace('"example"', '"client"').replace("add-or-remove", "replace-one"))
     checked = CliRunner().invoke(main, ["check", "study/clients/hospital-a.toml"]).output
     assert any(line.startswith("warning: ") and "calls" in line for line in checked.splitlines()), checked
     run = fedbucket.run("study", changes={"rounds": 1}, simulate=True, baselines=False, quiet=True)
@@ -248,7 +251,7 @@ def model():
 
 
 @pytest.mark.lengthy
-def test_a_masked_run_states_its_choice_and_its_model_loads_only_with_the_conversion(tmp_path, monkeypatch, caplog):
+def test_run_reports_the_conversion_and_loading_needs_it(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     CliRunner().invoke(main, ["new", "study", "--epsilon", "4"])
     task = tmp_path / "study/task.py"

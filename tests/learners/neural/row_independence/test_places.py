@@ -1,4 +1,4 @@
-"""The search, for twenty seconds on every run and for ten minutes among the slow tests."""
+"""The search for rows that affect other rows: twenty seconds as a lengthy test, and ten minutes as a slow one."""
 
 import json
 import subprocess
@@ -12,12 +12,12 @@ from tests.support.neural.position_models import BODIES
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("minutes", [1 / 3, pytest.param(10, marks=pytest.mark.slow)])
-def test_no_row_bears_on_what_is_computed_in_another_slot(tmp_path: Path, minutes: float):
+def test_no_row_affects_another_slot(tmp_path: Path, minutes: float):
     command = [sys.executable, "-m", "tests.places", "--minutes", str(minutes), "--json", str(tmp_path / "found.json")]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    found = json.loads((tmp_path / "found.json").read_text())
-    assert found["worst_movement"] <= 1.001
-    assert found["worst_count"] <= 1
-    assert found["control_movement"] > 5
-    assert found["by_layer"].keys() <= BODIES.keys()
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
+    report = json.loads((tmp_path / "found.json").read_text())
+    assert report["worst_movement"] <= 1.001
+    assert report["worst_count"] <= 1
+    assert report["control_movement"] > 5
+    assert report["by_layer"].keys() <= BODIES.keys()

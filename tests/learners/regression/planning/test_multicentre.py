@@ -71,15 +71,18 @@ def fit(prepared, seed=0):
         training, held_out = read_split(f"{site}.csv", kind.table)
         splits[site] = Split(kind.mark_rows(training, site), held_out)
     for round_, planned in enumerate(learner.plan):
-        parts = {site: Total(learner.for_site(site).row_sum(round_, state, own), 0.0) for site, own in splits.items()}
+        parts = {
+            site: Total(learner.for_site(site).row_sum(round_, state, split), 0.0) for site, split in splits.items()
+        }
         sd = learner.study.noise_at(planned.share)
         values = sum(part.values for part in parts.values()) + sd * random.standard_normal(planned.size)
         state = learner.advance(round_, state, Total(values, sd, parts=parts))
-    return kind.present({"regression": estimate(kind.read_predictor(kind.table, state)).model_dump(mode="json")})
+    estimates = estimate(kind.read_predictor(kind.table, state))
+    return kind.present({"regression": estimates.model_dump(mode="json")})
 
 
 def read_data(result, name):
-    (table,) = (each for each in result.data if each.name == name)
+    (table,) = (table_data for table_data in result.data if table_data.name == name)
     return pd.DataFrame(table.rows, columns=table.columns).set_index(table.columns[0])
 
 
@@ -97,9 +100,9 @@ def test_the_default_adjusts_for_site_and_older_members_can_run_it(fields):
     adjusted, declined = (prepare(simulate(), **fields, site_effects=choice) for choice in (None, False))
     right = fit(adjusted)
     wrong = fit(declined)
-    assert (
-        read_data(right, "coefficients").ratio["treated: 1"] < 1 < read_data(wrong, "coefficients").ratio["treated: 1"]
-    )
+    adjusted_ratio = read_data(right, "coefficients").ratio["treated: 1"]
+    confounded_ratio = read_data(wrong, "coefficients").ratio["treated: 1"]
+    assert adjusted_ratio < 1 < confounded_ratio
     assert ", adjusted for site" in str(right.answer)
     assert "not adjusted for site" in str(wrong.answer)
     assert required_version(adjusted.settings) == "0.3.0"
@@ -120,13 +123,13 @@ def test_the_default_adjusts_for_site_and_older_members_can_run_it(fields):
         ),
     ],
 )
-def test_site_effects_that_cannot_be_had_yield_with_a_notice(frame, fields, reason):
+def test_infeasible_site_effects_are_dropped_with_a_notice(frame, fields, reason):
     prepared = prepare(frame, **fields)
     assert prepared.settings.table.glm.site_effects == ()
     assert reason in read_notices(prepared, "site-confounding")
 
 
-def test_a_draft_from_one_file_adjusts_for_the_members_if_they_can_afford_it():
+def test_pilot_draft_gets_site_effects_if_affordable():
     pilot = prepare(simulate().assign(site="a"), **GLM)
     assert pilot.settings.table.glm.site_effects == ()
     assert start(pilot).settings.table.glm.site_effects == ("genoa", "basel", "lyon")
@@ -149,13 +152,14 @@ def test_a_private_survival_study_can_be_repeated_without_noise():
 
 def fit_reference(family, frame, more=""):
     if family == "cox":
-        found = smf.phreg(
+        reference = smf.phreg(
             "days ~ treated + age", frame, frame.died.values, strata=frame.site.values, ties="efron"
         ).fit()
-        return found.params[0], found.bse[0]
+        return reference.params[0], reference.bse[0]
     families = {"binomial": ("died", sm.families.Binomial()), "gaussian": ("days", sm.families.Gaussian())}
-    found = smf.glm(f"{families[family][0]} ~ treated + age{more}", frame, family=families[family][1]).fit(tol=1e-12)
-    return found.params["treated"], found.bse["treated"]
+    target, distribution = families[family]
+    reference = smf.glm(f"{target} ~ treated + age{more}", frame, family=distribution).fit(tol=1e-12)
+    return reference.params["treated"], reference.bse["treated"]
 
 
 FAMILIES = {"binomial": GLM, "gaussian": GLM | {"target": "days", "bounds": (0, 2000)}, "cox": SURVIVAL}
@@ -163,20 +167,22 @@ WITH_BEDS = {"inputs": ["treated", "age", "beds"], "site_effects": True}
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_an_exact_fit_withholds_only_the_term_that_is_inseparable_from_site(family):
+def test_exact_fit_withholds_only_the_site_level_term(family):
     frame = simulate(200)
     result = fit(prepare(frame, **FAMILIES[family] | WITH_BEDS, private=False))
-    found = read_data(result, "coefficients").loc["treated: 1"]
-    assert (found.estimate, found.standard_error) == pytest.approx(fit_reference(family, frame, " + site"), rel=1e-6)
+    treatment = read_data(result, "coefficients").loc["treated: 1"]
+    assert (treatment.estimate, treatment.standard_error) == pytest.approx(
+        fit_reference(family, frame, " + site"), rel=1e-6
+    )
     assert "beds. It cannot be separated from site" in read_notices(result, "withheld")
 
 
-def test_a_private_fit_withholds_a_term_that_is_inseparable_from_site():
+def test_private_fit_withholds_the_site_level_term():
     prepared = prepare(simulate(), **FAMILIES["gaussian"] | WITH_BEDS)
     for seed in range(4):
-        found = read_data(fit(prepared, seed), "coefficients")
-        assert "separated from site" in found.withheld["beds"]
-        assert found.standard_error["treated: 1"] > 0
+        coefficients = read_data(fit(prepared, seed), "coefficients")
+        assert "separated from site" in coefficients.withheld["beds"]
+        assert coefficients.standard_error["treated: 1"] > 0
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -188,9 +194,9 @@ def test_per_site_estimates_and_their_summary_equal_statsmodels(family):
     )
     result = fit(prepared)
     expected = np.array([fit_reference(family, rows) for _, rows in frame.groupby("site")])
-    found = read_data(result, "by-site")
+    by_site = read_data(result, "by-site")
     summary = read_data(result, "random-effects").iloc[0]
-    np.testing.assert_allclose(found[["estimate", "standard_error"]][:3], expected, rtol=1e-5)
+    np.testing.assert_allclose(by_site[["estimate", "standard_error"]][:3], expected, rtol=1e-5)
     pooled = combine_effects(expected[:, 0], expected[:, 1] ** 2, method_re="dl")
     assert (summary.estimate, summary.i_squared) == pytest.approx((pooled.mean_effect_re, pooled.i2), rel=1e-4)
     assert (summary.low, summary.high) == pytest.approx(max(pooled.conf_int(use_t=True)[1::2], key=np.ptp), rel=1e-4)
@@ -199,7 +205,7 @@ def test_per_site_estimates_and_their_summary_equal_statsmodels(family):
     assert "whole fit" in read_notices(prepared, "per-site")
 
 
-def test_the_random_effects_interval_covers_the_mean_effect_of_sites_that_differ():
+def test_random_effects_interval_covers_the_mean_effect():
     assert 0.93 < measure_coverage("equal", sites=5, tau=0.5, studies=1000) < 0.98
 
 
@@ -207,24 +213,23 @@ def test_the_random_effects_interval_covers_the_mean_effect_of_sites_that_differ
     ("was_per_site", "is_private", "is_weaker"),
     [(True, True, False), (True, False, False), (False, True, False), (False, False, True)],
 )
-def test_site_effects_are_not_weaker_than_an_exact_study_that_revealed_more(was_per_site, is_private, is_weaker):
+def test_when_site_effects_count_as_weaker_protection(was_per_site, is_private, is_weaker):
     earlier = prepare(simulate(100), **SURVIVAL, private=False, per_site=was_per_site)
     later = prepare(simulate(100), **GLM, private=is_private, site_effects=True)
     assert bool(list_weakenings(earlier.settings, later.settings)) == is_weaker
 
 
-def test_separation_costs_a_site_its_estimate_only_if_it_is_in_the_main_input():
+def test_only_separation_in_the_main_input_drops_a_site():
     frame = simulate(300).assign(rare=lambda rows: (rows.index % 20 == 0) * 1)
     frame.loc[frame.eval("(site == 'a' and treated == 1) or (site == 'b' and rare == 1)"), "died"] = 0
     prepared = prepare(frame, **GLM | {"inputs": ["treated", "age", "rare"]}, private=False, per_site=True)
-    found = read_data(fit(prepared), "by-site")
-    assert found.problem["a"] == "separation"
-    assert found.estimate["b"] == pytest.approx(
-        fit_reference("binomial", frame.query("site == 'b' and rare == 0"))[0], rel=1e-3
-    )
+    by_site = read_data(fit(prepared), "by-site")
+    assert by_site.problem["a"] == "separation"
+    expected, _ = fit_reference("binomial", frame.query("site == 'b' and rare == 0"))
+    assert by_site.estimate["b"] == pytest.approx(expected, rel=1e-3)
 
 
-def test_a_per_site_study_runs_verifies_names_who_contributed_and_obeys_min_rows():
+def test_per_site_study_runs_verifies_and_obeys_min_rows():
     frame = simulate(100)
     prepare(frame.assign(age=frame.age.where(frame.site != "c")), **GLM, private=False, per_site=True).trial.write()
     result = read_result(json.loads(run("run", "study/federation.toml", "--json").stdout))
@@ -260,7 +265,7 @@ def test_an_option_that_cannot_apply_is_named(fields, field):
     assert raised.value.field == field
 
 
-def test_survival_leads_with_the_hazard_ratio_and_has_medians_and_a_horizon():
+def test_survival_result_has_ratio_medians_and_horizon():
     frame = simulate(300)
     prepared = prepare(frame, **SURVIVAL, private=False, horizon=1000)
     result = fit(prepared)
@@ -284,17 +289,15 @@ def test_more_steps_warn_that_event_times_can_show():
     assert "min_rows does not cover" in read_notices(prepared, "event-times")
 
 
-def test_censored_rows_without_a_time_are_announced_and_never_refused():
+def test_censored_rows_without_a_time_only_warn():
     frame = simulate(200)
     prepared = prepare(frame.assign(days=frame.days.where(frame.died == 1)), **SURVIVAL)
     assert "'died' = '0' are left out" in read_notices(prepared, "biased-exclusion")
     prepared.trial.write()
     checked = json.loads(run("check", "study/clients/a.toml", "--federation", "study/federation.toml", "--json").stdout)
     assert checked["fits"]
-    assert ["'days'" in each["detail"] for each in checked["notices"] if each["code"] == "biased-exclusion"] == [
-        True,
-        True,
-    ]
+    details = [notice["detail"] for notice in checked["notices"] if notice["code"] == "biased-exclusion"]
+    assert ["'days'" in detail for detail in details] == [True, True]
 
 
 @pytest.mark.parametrize(
@@ -308,5 +311,9 @@ def test_censored_rows_without_a_time_are_announced_and_never_refused():
 )
 def test_new_warns_of_many_or_selective_exclusions_only(lost, expected):
     frame = simulate(200)
-    text = read_notices(prepare(frame.assign(age=frame.age.mask(frame.eval(lost))), **GLM), "biased-exclusion")
-    assert text[: len(expected) or None] == expected
+    prepared = prepare(frame.assign(age=frame.age.mask(frame.eval(lost))), **GLM)
+    text = read_notices(prepared, "biased-exclusion")
+    if expected:
+        assert text.startswith(expected)
+    else:
+        assert text == ""

@@ -50,18 +50,18 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
 
 
 @pytest.mark.parametrize("name", ["binomial", "gaussian", "poisson"])
-def test_the_same_search_finds_a_breach_when_the_weights_ignore_the_response(name, monkeypatch):
+def test_search_detects_weights_that_ignore_the_response(name, monkeypatch):
     monkeypatch.setattr(PrivateSums, "largest_residual", lambda _, mean: np.full(len(mean), 0.01))
     assert largest_moves(learner_of(name), 6).max() > 1.2
 
 
-def test_the_same_search_finds_a_breach_when_the_information_is_not_bounded(monkeypatch):
+def test_search_detects_unbounded_information(monkeypatch):
     monkeypatch.setattr(_Rows, "traces", lambda rows: np.zeros(len(rows.weights)))
     assert largest_moves(learner_of("gaussian 2"), 6).max() > 1.2
 
 
 @pytest.mark.parametrize("name", ["binomial 2", "poisson 2", "poisson 3", "survival 2"])
-def test_a_person_moves_every_sum_by_at_most_its_bound_wherever_the_rows_lie(name, monkeypatch):
+def test_person_bound_holds_across_chunks(name, monkeypatch):
     monkeypatch.setattr(Columns.chunks, "__defaults__", (25,))
     learner = learner_of(name)
     generator = np.random.default_rng(0)
@@ -71,8 +71,10 @@ def test_a_person_moves_every_sum_by_at_most_its_bound_wherever_the_rows_lie(nam
             persons = generator.permutation(np.append(np.zeros(40, int), generator.integers(1, 20, 40)))
             rows = made_up_rows(TABLES[name], len(persons), generator, extreme=generator.choice([0, 0.1]))
             rows = replace(rows, persons=persons, weights=person_weights(persons))
-            with_, without = (learner.row_sum(round_, state, Split(r, r)) for r in (rows, rows.take(persons > 0)))
-            moves.append(np.linalg.norm(with_ - without))
+            with_person, without = (
+                learner.row_sum(round_, state, Split(part, part)) for part in (rows, rows.take(persons > 0))
+            )
+            moves.append(np.linalg.norm(with_person - without))
     assert 0.9 < np.max(moves) <= 1
 
 
@@ -85,14 +87,14 @@ def test_a_person_moves_every_sum_by_at_most_its_bound_wherever_the_rows_lie(nam
         *(bounded(TABLES["gaussian"], *ends) for ends in [(0, 5e-324), (-1.7e308, 1.7e308), (1e308, 1.7e308)]),
     ],
 )
-def test_no_agreed_number_lets_a_row_make_a_sum_fail(table, version):
+def test_extreme_settings_keep_the_bound(table, version):
     learner = choose_method(Study(changed(table, version=version), 6, 2000, 2.0))
     assert (largest_moves(learner, 2) <= 1).all()
 
 
 @pytest.mark.parametrize("noise_sd", [0.0, 2.0])
 @pytest.mark.parametrize("name", TABLES)
-def test_no_total_that_a_client_can_send_stops_the_parent(name, noise_sd):
+def test_parent_state_stays_finite_for_any_total(name, noise_sd):
     learner = learner_of(name, noise_sd)
     generator = np.random.default_rng(3)
     for scale in (0.0, 1.0, 1e4, 1e150):

@@ -34,17 +34,19 @@ def test_version_3_covers_the_effect_that_version_2_misses(family):
 
 
 @pytest.mark.lengthy
-def test_a_fit_that_has_settled_on_a_heap_of_zeros_still_covers():
+def test_zero_inflated_outcome_is_covered():
     random = np.random.default_rng(0)
     keen = random.random(700) < 0.4
     trips = np.minimum(keen * np.round(random.lognormal(1, 1.2, 700)), 90)
     table = bounded(table_of({"keen": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 90)
-    coverage = measure_coverage(table, [columns_of(keen=keen, y=trips)], total_noise(1.0, False, 2), studies=20)
+    coverage = measure_coverage(
+        table, [columns_of(keen=keen, y=trips)], total_noise(1.0, masked=False, clients=2), studies=20
+    )
     assert coverage.by_term()["keen: 1"] >= 0.9
 
 
 @pytest.mark.lengthy
-def test_costs_that_nearly_nobody_has_are_not_clipped_away():
+def test_rare_costs_are_not_clipped_away():
     random = np.random.default_rng(0)
     frail = random.random(2500) < 0.25
     costs = (random.random(2500) < np.where(frail, 0.08, 0.002)) * np.minimum(random.lognormal(2, 0.5, 2500), 30)
@@ -53,18 +55,20 @@ def test_costs_that_nearly_nobody_has_are_not_clipped_away():
 
 
 @pytest.mark.lengthy
-def test_an_interval_allows_for_two_counts_at_the_bound_that_the_noise_hides():
+def test_interval_allows_for_outliers_hidden_by_noise():
     random = np.random.default_rng(0)
     treated = np.arange(4000) % 2 == 0
     visits = random.poisson(3, 4000).astype(float)
     visits[[0, 2]] = 500
     table = bounded(table_of({"treated": FLAG}, 0, model="glm", glm={"family": "poisson", "version": 3}), 0, 500)
-    coverage = measure_coverage(table, [columns_of(treated=treated, y=visits)], total_noise(4.0, False, 3), studies=20)
+    coverage = measure_coverage(
+        table, [columns_of(treated=treated, y=visits)], total_noise(4.0, masked=False, clients=3), studies=20
+    )
     assert coverage.by_term()["treated: 1"] >= 0.85
 
 
 @pytest.mark.parametrize(("share", "is_given"), [(1.0, True), (0.2, False)])
-def test_a_fit_that_measured_little_of_its_information_gives_no_interval(share, is_given):
+def test_low_measured_information_withholds_intervals(share, is_given):
     table, (rows,) = stays("gaussian", 3)
     state = fit(table, rows).state
     sums = ClippedSums(Design(table))

@@ -23,18 +23,18 @@ from tests.support.learners.regression import simulate_sites
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("kind", ["binomial", "gaussian", "poisson", "survival"])
-def test_intervals_contain_the_pooled_estimate_of_a_skewed_input_that_the_model_does_not_fit(kind):
+def test_intervals_cover_under_misspecification(kind):
     table, rows = misfit(kind)
     coverage = measure_coverage(table, [rows], NOISE, studies=30)
-    found = summarise([coverage])
-    assert found["given"] >= 0.9
-    assert found["coverage"] >= 0.92
+    summary = summarise([coverage])
+    assert summary["given"] >= 0.9
+    assert summary["coverage"] >= 0.92
     assert min(coverage.by_term().values()) >= 0.85
-    assert found["width"] <= 3
-    assert found.get("bands", 1) >= 0.9
+    assert summary["width"] <= 3
+    assert summary.get("bands", 1) >= 0.9
 
 
-def test_the_same_measurement_finds_the_bias_of_version_1_whose_results_warn_of_it():
+def test_version_1_is_biased_and_warns():
     table, rows = misfit("binomial", version=1)
     assert measure_coverage(table, [rows], NOISE, studies=8).by_term()["marker"] <= 0.5
     assert estimate(fit(table, rows)).notes[0].startswith("Warning: This study uses the private method of version 1")
@@ -49,8 +49,9 @@ def test_outliers_of_a_heavy_tail_are_not_clipped_away(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", ["binomial", "gaussian", "poisson", "survival"])
-def test_with_little_noise_estimates_and_errors_are_those_of_the_pooled_rows(kind):
-    table = simulated_table(kind, public_scales=False, interactions=[["age", "sex"]], ridge=30.0 * (kind == "binomial"))
+def test_low_noise_fit_matches_the_pooled_fit(kind):
+    ridge = 30.0 if kind == "binomial" else 0.0
+    table = simulated_table(kind, public_scales=False, interactions=[["age", "sex"]], ridge=ridge)
     rows = simulate_rows(kind, 3000, np.random.default_rng(0))[0]
     pairs = zip(estimate(fit(table, rows, 0.01)).coefficients, fit_pooled(table, [rows]).coefficients, strict=True)
     for private, pooled in pairs:
@@ -70,7 +71,7 @@ def test_persons_count_by_their_rows_and_errors_are_clustered():
         assert private.standard_error == pytest.approx(pooled.standard_error, rel=0.1)
 
 
-def test_a_rare_level_loses_its_interval_and_the_other_terms_keep_theirs():
+def test_only_the_rare_level_loses_its_interval():
     table, rows = misfit("binomial", spread=0.3)
     rows = replace(rows, values={**rows.values, "treated": (np.arange(len(rows)) < 8) * 1})
     results = estimate(fit(table, rows))
@@ -83,7 +84,7 @@ def test_a_rare_level_loses_its_interval_and_the_other_terms_keep_theirs():
 
 
 @pytest.mark.lengthy
-def test_a_reference_level_with_three_events_gets_no_interval_by_lucky_noise():
+def test_reference_level_with_three_events_gets_no_interval():
     table, rows = misfit("binomial", 20_000, spread=0.3)
     order = np.arange(len(rows))
     treated = order >= 700
@@ -94,10 +95,11 @@ def test_a_reference_level_with_three_events_gets_no_interval_by_lucky_noise():
 
 
 @pytest.mark.parametrize("marker", [lambda x: 2015 + np.round(3 * np.log(x)), lambda x: 5e3 * x * (x > 1.5)])
-def test_a_calendar_year_and_a_column_of_mostly_zeros_get_an_interval(marker):
+def test_calendar_years_and_sparse_columns_get_intervals(marker):
     table, rows = misfit("binomial", 8000, spread=0.4)
     rows = replace(rows, values={**rows.values, "marker": marker(rows.values["marker"])})
-    private, pooled = (each.coefficients[1] for each in (estimate(fit(table, rows)), fit_pooled(table, [rows])))
+    private = estimate(fit(table, rows)).coefficients[1]
+    pooled = fit_pooled(table, [rows]).coefficients[1]
     assert private.low < pooled.estimate < private.high
     assert private.standard_error < 4 * pooled.standard_error
 
@@ -108,8 +110,9 @@ def test_the_forecast_tells_whether_intervals_are_given(count, is_expected):
     rows = simulate_sites("binomial", [count])[0]
     results = estimate(fit(table, rows))
     assert PlannedFit(ClippedSums(Design(table)), count, NOISE).expects_intervals == is_expected
-    assert {each.low is not None for each in results.coefficients} == {is_expected}
-    assert is_expected or "the noise is too large" in results.withheld
+    assert {coefficient.low is not None for coefficient in results.coefficients} == {is_expected}
+    if not is_expected:
+        assert "the noise is too large" in results.withheld
 
 
 @pytest.mark.lengthy
