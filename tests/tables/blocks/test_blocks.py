@@ -64,16 +64,19 @@ def assert_same_rows(source, table, **options):
     ("person", "options"), [(None, {}), (None, {"own_person": "id"}), ("id", {}), ("id", {"per_person": True})]
 )
 def test_blocks_have_the_rows_sets_weights_and_counts_of_the_table(source, holdout, person, options):
-    assert len(assert_same_rows(source, table_of(INPUTS, holdout=holdout, person=person, **OLDER), **options)) > 3
+    table = table_of(INPUTS, holdout=holdout, person=person, **OLDER)
+    parts = assert_same_rows(source, table, **options)
+    assert len(parts) > 3
 
 
-def test_a_compressed_file_is_read_as_declared_and_its_malformed_lines_are_counted(tmp_path):
+def test_compressed_file_follows_its_declaration(tmp_path):
     text = visits().eval("age = age + 0.5").rename(columns={"age": "Alter"}).to_csv(sep=";", decimal=",", index=False)
     (tmp_path / "site.csv.gz").write_bytes(gzip.compress(f"{text}1;2\n".encode()))
     declared = FileFormat.model_validate(
         {"decimal": ",", "skip_malformed": True, "columns": {"age": {"name": "Alter"}}}
     )
-    assert assert_same_rows(Source.of(tmp_path / "site.csv.gz", declared), TABLE)[0].left_out.malformed == 1
+    parts = assert_same_rows(Source.of(tmp_path / "site.csv.gz", declared), TABLE)
+    assert parts[0].left_out.malformed == 1
 
 
 @pytest.mark.parametrize("options", [{}, {"own_person": "id"}])
@@ -113,7 +116,7 @@ def test_a_folder_that_others_can_read_is_refused(source, root):
 
 
 @pytest.mark.lengthy
-def test_the_folder_of_a_killed_process_is_deleted_and_one_that_was_left_in_order_is_kept(root):
+def test_only_abandoned_folders_are_deleted(root):
     kept = Lease(root, "kept")
     kept.keep()
     (kept.path / "rows").touch()
@@ -138,7 +141,7 @@ def test_a_lost_or_damaged_block_is_an_error_and_is_rebuilt(source, root, damage
         assert_same_rows(source, TABLE)
 
 
-def test_a_disk_that_fills_up_is_named_and_left_as_it_was(source, root, monkeypatch):
+def test_full_disk_is_reported_and_cleaned_up(source, root, monkeypatch):
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 

@@ -107,7 +107,7 @@ def test_the_survey_of_a_sorted_table_is_even_and_keeps_rare_values(scratch, tmp
     assert survey.values["ward"] == {"a": 19_999, "z": 1}
 
 
-def test_whole_amounts_are_told_from_row_numbers(scratch, tmp_path):
+def test_integer_amounts_are_not_taken_for_row_numbers(scratch, tmp_path):
     random = np.random.default_rng(0)
     rows = np.arange(20_000)
     frame = pd.DataFrame({"line": 3 * rows, "income": random.integers(10**6, size=len(rows)), "y": rows % 2})

@@ -51,18 +51,18 @@ def test_repeats_within_a_protected_person_do_not_count(tmp_path, person, expect
 
 
 @pytest.mark.parametrize("form", ["{number}", "{letter}{number}"])
-def test_identifiers_with_gaps_and_a_few_missed_visits_are_found_in_any_order(tmp_path, form):
+def test_irregular_identifiers_are_found_in_any_order(tmp_path, form):
     cells = [form.format(letter="XYZ"[owner % 3], number=3 * owner) for owner in OWNERS[50:]]
     assert dict(find_repeats(write(tmp_path, {"walnut": cells, "weight": OTHERS["bmi"][50:]}), None)) == {"walnut": 4}
 
 
-def test_a_fixed_attribute_marks_an_identifier_and_a_derived_column_does_not(tmp_path):
+def test_fixed_attribute_marks_an_identifier(tmp_path):
     random = np.random.default_rng(1)
     owners = random.integers(1, 400, ROWS)
     ages = random.integers(18, 95, ROWS)
     columns = {"walnut": owners, "sex": random.integers(0, 2, 400)[owners], "age": ages, "decade": ages // 10}
-    found = find_repeats(write(tmp_path, columns | {"months": 12 * ages}), None, agreed=["sex"])
-    assert [repeat.column for repeat in found] == ["walnut"]
+    repeats = find_repeats(write(tmp_path, columns | {"months": 12 * ages}), None, agreed=["sex"])
+    assert [repeat.column for repeat in repeats] == ["walnut"]
 
 
 def test_a_measurement_from_a_coarser_unit_is_no_identifier(tmp_path):

@@ -62,14 +62,17 @@ def declared(path, **settings):
 
 def assert_rows(source, rows, tmp_path):
     """Assert that a source has these rows, split as in a plain CSV file of them, in any order."""
-    (plain := tmp_path / "plain.csv").write_text(as_csv(rows), encoding="utf-8")
-    found = read_split(source, TABLE)
-    expected = read_split(plain, TABLE)
-    for one, other in zip(found, expected, strict=True):
-        orders = [np.argsort(each.values["cost"]) for each in (one, other)]
+    plain = tmp_path / "plain.csv"
+    plain.write_text(as_csv(rows), encoding="utf-8")
+    split = read_split(source, TABLE)
+    for actual, expected in zip(split, read_split(plain, TABLE), strict=True):
+        actual_order = np.argsort(actual.values["cost"])
+        expected_order = np.argsort(expected.values["cost"])
         for name in NAMES:
-            np.testing.assert_array_equal(one.values[name][orders[0]], other.values[name][orders[1]], name)
-    assert sorted(np.concatenate([each.values["cost"] for each in found])) == sorted(row[0] for row in rows)
+            np.testing.assert_array_equal(
+                actual.values[name][actual_order], expected.values[name][expected_order], name
+            )
+    assert sorted(np.concatenate([part.values["cost"] for part in split])) == sorted(row[0] for row in rows)
 
 
 def write_dialect(path, rows, draw):
@@ -97,15 +100,18 @@ def write_dialect(path, rows, draw):
         ]
         for cost, dose, seen, ward, died in rows
     ]
-    text = draw.choice(["", "Export of admissions\n\n"]) + as_csv(
+    title = draw.choice(["", "Export of admissions\n\n"])
+    body = as_csv(
         cells,
         ["note", *map(case, NAMES)],
         delimiter=draw.choice(",;\t|"),
         lineterminator=draw.choice(["\n", "\r\n"]),
         quoting=draw.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
     )
-    data = (text + draw.choice(["", f"({len(rows)} rows)\n"])).encode(draw.choice(["utf-8", "utf-8-sig", "utf-16"]))
-    path.write_bytes(draw.choice([bytes, gzip.compress])(data))
+    footer = draw.choice(["", f"({len(rows)} rows)\n"])
+    encoding = draw.choice(["utf-8", "utf-8-sig", "utf-16"])
+    compress = draw.choice([bytes, gzip.compress])
+    path.write_bytes(compress((title + body + footer).encode(encoding)))
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -113,9 +119,9 @@ def test_a_table_in_any_text_dialect_gives_the_same_rows_and_split(tmp_path, see
     monkeypatch.setattr(delimited, "_CHUNK_CHARACTERS", 1500)
     rows = draw_rows(seed)
     write_dialect(tmp_path / "site.csv", rows, random.Random(seed))
-    found = detect(declared(tmp_path / "site.csv"), TABLE)
-    assert not found.ambiguous
-    assert_rows(found.source, rows, tmp_path)
+    detection = detect(declared(tmp_path / "site.csv"), TABLE)
+    assert not detection.ambiguous
+    assert_rows(detection.source, rows, tmp_path)
 
 
 def draw_cell(draw):
@@ -125,11 +131,11 @@ def draw_cell(draw):
 
 def parse_cells(cells, settings):
     block = parse_raw(TABLE.columns, RawBlock(dict.fromkeys(NAMES, cells), ","), FileFormat(**settings))
-    return np.column_stack([each for name in NAMES for each in (block[name].values, block[name].missing)])
+    return np.column_stack([array for name in NAMES for array in (block[name].values, block[name].missing)])
 
 
 @pytest.mark.parametrize("settings", [{}, {"decimal": ","}, {"thousands": "", "missing": ("9", "yes")}])
-def test_a_cell_has_the_same_value_alone_among_others_and_without_arrow(settings):
+def test_cell_parses_the_same_in_any_context(settings):
     draw = random.Random(0)
     cells = sorted({draw_cell(draw) for _ in range(900)} | {"1,234", "1.234", "1e999", "0" * 1001, "+1", "1.", ".5"})
     expected = parse_cells(RawColumn(cells), settings)
@@ -144,8 +150,10 @@ def test_one_more_row_changes_no_other_row_and_is_never_refused(tmp_path, seed):
     rows = draw_rows(seed, 30)
     extra = [draw.choice([draw_cell(draw), "x" * 200_000, "1,5", "13/01/2024"]) for _ in range(4)] + ["yes"]
     place = draw.randrange(len(rows))
-    (before := tmp_path / "before.csv").write_text(as_csv(rows), encoding="utf-8")
-    (after := tmp_path / "after.csv").write_text(as_csv([*rows[:place], extra, *rows[place:]]), encoding="utf-8")
+    before = tmp_path / "before.csv"
+    before.write_text(as_csv(rows), encoding="utf-8")
+    after = tmp_path / "after.csv"
+    after.write_text(as_csv([*rows[:place], extra, *rows[place:]]), encoding="utf-8")
     (one,), (other,) = (list(read_blocks(path, TABLE, NAMES)) for path in (before, after))
     for name in NAMES:
         np.testing.assert_array_equal(np.delete(other[name].values, place), one[name].values)
@@ -160,14 +168,14 @@ def test_arrow_splits_a_line_as_the_plain_splitter_does(seed):
     from fedbucket.tables.formats.arrow import split_lines
 
     draw = random.Random(seed)
-    taken = 0
+    accepted_lines = 0
     for _ in range(700):
         line = "".join(draw.choices(['"', '"', ",", ",", "a", " ", "é", "\\", "\ufeff"], k=draw.randrange(1, 8)))
-        columns = split_lines(line + "\n", ",", True, 2, [0, 1])
+        columns = split_lines(line + "\n", ",", quoting=True, width=2, places=[0, 1])
         if columns:
-            assert [each.texts()[0] for each in columns] == delimited.split_row(line, ","), line
-            taken += 1
-    assert taken > 30
+            assert [column.texts()[0] for column in columns] == delimited.split_row(line, ","), line
+            accepted_lines += 1
+    assert accepted_lines > 30
 
 
 def test_parquet_shards_with_hive_partitions_give_the_same_rows(tmp_path):
@@ -192,10 +200,10 @@ def test_a_shard_without_an_agreed_column_is_refused_by_name(tmp_path):
 def test_the_sheet_and_title_of_a_workbook_are_detected(tmp_path):
     rows = draw_rows(2)
     write_workbook(tmp_path / "book.ods", {"Notes": [["read me"]], "Data": [["Admissions"], NAMES, *rows]})
-    found = detect(declared(tmp_path / "book.ods", decimal=","), TABLE)
-    assert found.declared.sheet == "Data"
-    assert found.declared.title_lines == 1
-    assert_rows(found.source, rows, tmp_path)
+    detection = detect(declared(tmp_path / "book.ods", decimal=","), TABLE)
+    assert detection.declared.sheet == "Data"
+    assert detection.declared.title_lines == 1
+    assert_rows(detection.source, rows, tmp_path)
 
 
 @pytest.mark.parametrize("suffix", ["sav", "dta"])
@@ -206,25 +214,29 @@ def test_spss_and_stata_files_are_read_with_their_value_labels(tmp_path, suffix)
     rows = draw_rows(3)
     frame = pd.DataFrame([[*row[:4], int(row[4] == "yes") + 1] for row in rows], columns=NAMES)
     write = getattr(pyreadstat, f"write_{suffix}")
-    write(frame, str(path := tmp_path / f"site.{suffix}"), variable_value_labels={"died": {1: "no", 2: "yes"}})
+    path = tmp_path / f"site.{suffix}"
+    write(frame, str(path), variable_value_labels={"died": {1: "no", 2: "yes"}})
     assert_rows(path, rows, tmp_path)
 
 
 def test_renames_level_maps_factors_and_missing_codes_are_applied(tmp_path):
     rows = draw_rows(4)
-    own = [[cost * 4, dose or -999, seen, ward, "12"[died == "yes"]] for cost, dose, seen, ward, died in rows]
-    (path := tmp_path / "own.csv").write_bytes(as_csv(own, ["Kosten", *NAMES[1:]]).encode("mac_roman"))
+    codes = {"no": "1", "yes": "2"}
+    site_rows = [[cost * 4, dose or -999, seen, ward, codes[died]] for cost, dose, seen, ward, died in rows]
+    path = tmp_path / "own.csv"
+    path.write_bytes(as_csv(site_rows, ["Kosten", *NAMES[1:]]).encode("mac_roman"))
     columns = {"cost": {"name": "Kosten", "factor": 0.25}, "died": {"levels": {"1": "no", "2": "yes"}}}
-    found = detect(declared(path, missing=["-999"], columns=columns), TABLE)
-    assert found.declared.encoding == "mac_roman"
-    assert_rows(found.source, rows, tmp_path)
+    detection = detect(declared(path, missing=["-999"], columns=columns), TABLE)
+    assert detection.declared.encoding == "mac_roman"
+    assert_rows(detection.source, rows, tmp_path)
 
 
 def test_stray_quotation_marks_never_swallow_rows(tmp_path):
     rows = draw_rows(5)
     notes = {3: '"tall', 9: '5"'}
     lines = [",".join(map(str, [*row, notes.get(place, "")])).replace("None", "") for place, row in enumerate(rows)]
-    (path := tmp_path / "a.csv").write_text("\n".join([",".join([*NAMES, "note"]), *lines]), encoding="utf-8")
+    path = tmp_path / "a.csv"
+    path.write_text("\n".join([",".join([*NAMES, "note"]), *lines]), encoding="utf-8")
     with pytest.raises(TaskError, match=r"line 5: .*quoting = false"):
         read_split(path, TABLE)
     assert_rows(detect(declared(path), TABLE).source, rows, tmp_path)
@@ -232,7 +244,8 @@ def test_stray_quotation_marks_never_swallow_rows(tmp_path):
 
 @pytest.mark.parametrize("damage", [lambda data: data[:-20], lambda data: gzip.compress(data)[:-20]])
 def test_a_truncated_file_is_refused(tmp_path, damage):
-    (path := tmp_path / "a.csv").write_bytes(damage(as_csv(draw_rows(6)).encode()))
+    path = tmp_path / "a.csv"
+    path.write_bytes(damage(as_csv(draw_rows(6)).encode()))
     with pytest.raises(TaskError, match=r"a\.csv"):
         detect(declared(path), TABLE)
 
@@ -240,25 +253,27 @@ def test_a_truncated_file_is_refused(tmp_path, damage):
 @pytest.mark.parametrize("limit", ["delimited.MAX_TEXT", "parsing.MAX_VALUES", "sources.MAX_COLUMNS"])
 def test_a_file_beyond_a_limit_is_refused_with_the_limit(tmp_path, monkeypatch, limit):
     monkeypatch.setattr(f"fedbucket.tables.{limit}", 4)
-    (path := tmp_path / "a.csv").write_bytes(gzip.compress(as_csv(draw_rows(6)).encode()))
+    path = tmp_path / "a.csv"
+    path.write_bytes(gzip.compress(as_csv(draw_rows(6)).encode()))
     with pytest.raises(TaskError, match="at most 4 "):
         read_split(path, TABLE)
 
 
 def test_version_1_keeps_its_reading(tmp_path):
-    (path := tmp_path / "a.csv").write_text(as_csv([[1, 1, "", "", "Yes"], ["<2", 1, "", "", "no"]]))
-    costs = {
-        version: np.concatenate([each.values["cost"] for each in read_split(path, TABLE.model_copy(update=version_))])
-        for version, version_ in ((1, {"version": 1}), (2, {}))
-    }
+    path = tmp_path / "a.csv"
+    path.write_text(as_csv([[1, 1, "", "", "Yes"], ["<2", 1, "", "", "no"]]))
+    costs = {}
+    for version in (1, 2):
+        split = read_split(path, TABLE.model_copy(update={"version": version}))
+        costs[version] = np.concatenate([part.values["cost"] for part in split])
     np.testing.assert_array_equal(costs[1], [np.nan])
     assert sorted(costs[2]) == [1, 2]
 
 
 def test_numbers_are_read_as_people_write_them():
-    read = {"<0.6": 0.6, "≥ 90": 90, "(0.3)": -0.3, "−1,5": -1.5, "-$1,222.89": -1222.89, "1.222,89 €": 1222.89}
-    read |= {"1 234": 1234, "12,34,567": 1234567, "１２": 12, "97 %": 97, "5-": -5, "1,5E3": 1500, "0,123": 0.123}
-    assert {text: parse_number(text) for text in read} == read
+    expected = {"<0.6": 0.6, "≥ 90": 90, "(0.3)": -0.3, "−1,5": -1.5, "-$1,222.89": -1222.89, "1.222,89 €": 1222.89}
+    expected |= {"1 234": 1234, "12,34,567": 1234567, "１２": 12, "97 %": 97, "5-": -5, "1,5E3": 1500, "0,123": 0.123}
+    assert {text: parse_number(text) for text in expected} == expected
     assert [parse_number(text, mark) for text in ("1,234", "1.234") for mark in ",."] == [1234, 1.234, 1.234, 1234]
     assert np.isnan([parse_number(text) for text in ("1-2", "1 2", "1_0", "1.2.3", "--1", "inf", "5 mg", "")]).all()
 
@@ -272,6 +287,5 @@ def test_dates_are_read_without_guessing_the_order():
 
 
 def test_codes_keep_their_leading_zeros():
-    assert [level_key(text) for text in ("007", "1.0", "1,50", "100", " None ", "N/A")] == [
-        *("007", "1", "1.5", "100", "none", "")
-    ]
+    level_keys = [level_key(text) for text in ("007", "1.0", "1,50", "100", " None ", "N/A")]
+    assert level_keys == ["007", "1", "1.5", "100", "none", ""]

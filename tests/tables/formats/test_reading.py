@@ -1,4 +1,4 @@
-"""Tables as people save them: what is read, and what is refused in one sentence."""
+"""Reading tables in common formats, and refusing other files with a one-line error."""
 
 import random
 from pathlib import Path
@@ -13,11 +13,11 @@ PLAIN = "months,purpose\n1.5,car\n24,größe\n"
 
 
 def read(path: Path) -> dict[str, list[str]]:
-    found: dict[str, list[str]] = {name: [] for name in read_column_names(path)}
+    columns: dict[str, list[str]] = {name: [] for name in read_column_names(path)}
     for block in read_text_blocks(path):
         for name, cells in block.items():
-            found[name] += cells
-    return found
+            columns[name] += cells
+    return columns
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def read(path: Path) -> dict[str, list[str]]:
     ],
     ids=["UTF-8", "a mark", "Latin-1", "UTF-16", "Windows", "tabs", "bars", "semicolons", "empty lines"],
 )
-def test_a_table_says_the_same_however_it_was_saved(content: bytes, tmp_path: Path) -> None:
+def test_encodings_and_delimiters_give_the_same_table(content: bytes, tmp_path: Path) -> None:
     (tmp_path / "loans.csv").write_bytes(content)
     assert read(tmp_path / "loans.csv") == {"months": ["1.5", "24"], "purpose": ["car", "größe"]}
 
@@ -46,15 +46,15 @@ def test_a_cell_may_hold_separators_and_quotation_marks(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("closed", ['3,12"', '3,"12"', '3,"12'])
-def test_no_row_takes_others_into_a_cell(closed: str, tmp_path: Path) -> None:
-    """Under unit example a row must not change which others are there."""
+def test_open_quote_cannot_swallow_other_rows(closed: str, tmp_path: Path) -> None:
+    """Under example-level DP, a row must not change which other rows are read."""
     (tmp_path / "loans.csv").write_text(f'months,purpose\n1,car\n2,"12\n{closed}\n4,car\n')
     with pytest.raises(TaskError, match="line 3: a quotation mark is opened and not closed in this line"):
         read(tmp_path / "loans.csv")
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
         (b"", "got an empty file"),
         (b"PK\x03\x04" + bytes(99), "expected a CSV or Parquet file, got an Excel file or a zip: save it as CSV"),
@@ -70,17 +70,17 @@ def test_no_row_takes_others_into_a_cell(closed: str, tmp_path: Path) -> None:
         (b"PAR1" + bytes(99), "intact Parquet"),
     ],
 )
-def test_what_is_no_table_is_refused_in_one_sentence(content: bytes, said: str, tmp_path: Path) -> None:
+def test_invalid_file_is_refused_in_one_line(content: bytes, message: str, tmp_path: Path) -> None:
     path = tmp_path / "loans.csv"
     path.write_bytes(content)
     with pytest.raises(TaskError) as caught:
         read(path)
     assert str(caught.value).startswith(str(path))
-    assert said in str(caught.value)
+    assert message in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_a_missing_column_is_named_beside_those_that_are_there(tmp_path: Path) -> None:
+def test_error_names_missing_and_present_columns(tmp_path: Path) -> None:
     (tmp_path / "loans.csv").write_text(PLAIN)
     with pytest.raises(TaskError, match="'age' missing; the file has 'months', 'purpose'"):
         list(read_text_blocks(tmp_path / "loans.csv", ["months", "age"]))
@@ -107,7 +107,7 @@ def test_parquet_is_read_as_the_same_text_by_row_groups(tmp_path: Path) -> None:
     }
 
 
-def test_of_parquet_only_the_columns_that_are_wanted_are_read(tmp_path: Path) -> None:
+def test_only_requested_parquet_columns_are_read(tmp_path: Path) -> None:
     arrow = pytest.importorskip("pyarrow")
     from pyarrow import parquet
 
@@ -121,7 +121,7 @@ def test_of_parquet_only_the_columns_that_are_wanted_are_read(tmp_path: Path) ->
 
 
 def test_one_row_changes_no_other_row_whatever_it_holds(tmp_path: Path) -> None:
-    """Under unit example all that a row can change is itself: not the separator, not how others are decoded."""
+    """Under example-level DP, a row must affect neither the separator nor the decoding of other rows."""
     others = ["1.5;größe;x".encode(), b"2,5;gr\xf6\xdfe;y", b"3;a,b|c;z"]
     (tmp_path / "whole.csv").write_bytes(b"\n".join([b"a;b;c", *others]))
     whole = list(zip(*read(tmp_path / "whole.csv").values(), strict=True))
@@ -149,19 +149,13 @@ def test_numbers_are_read_as_people_write_them(cell: str, value: float) -> None:
 
 
 @pytest.mark.parametrize("cell", ["", "n/a", "seven", "inf", "1,2,3"])
-def test_what_is_no_number_is_none(cell: str) -> None:
-    assert number(cell) != number(cell)
+def test_non_number_becomes_nan(cell: str) -> None:
+    assert number(cell) != number(cell)  # only NaN differs from itself
 
 
-def test_words_are_the_same_whichever_program_wrote_them() -> None:
-    assert [word(cell) for cell in ("1", "1.0", " True ", "true", "N/A", "A 1")] == [
-        "1",
-        "1",
-        "true",
-        "true",
-        "",
-        "A 1",
-    ]
+def test_category_spellings_are_normalised() -> None:
+    categories = [word(cell) for cell in ("1", "1.0", " True ", "true", "N/A", "A 1")]
+    assert categories == ["1", "1", "true", "true", "", "A 1"]
 
 
 def test_dates_are_read_in_their_agreed_form() -> None:

@@ -56,12 +56,9 @@ def traced_memory():
 @pytest.fixture
 def shares(monkeypatch):
     """The progress that is reported, with every file counting as large and read in small blocks."""
-    for name, value in {
-        "progress._MIN_REPORTED_BYTES": 1,
-        "delimited._CHUNK_CHARACTERS": 8192,
-        "arrow.BLOCK_ROWS": 1000,
-    }.items():
-        monkeypatch.setattr(f"fedbucket.tables.formats.{name}", value)
+    monkeypatch.setattr("fedbucket.tables.formats.progress._MIN_REPORTED_BYTES", 1)
+    monkeypatch.setattr("fedbucket.tables.formats.delimited._CHUNK_CHARACTERS", 8192)
+    monkeypatch.setattr("fedbucket.tables.formats.arrow.BLOCK_ROWS", 1000)
     monkeypatch.setattr("fedbucket.tables.formats.reading._REPORTED_LINES", 1000)
     reported = []
     with report_reading(lambda path, share: reported.append(share)):
@@ -84,7 +81,7 @@ def test_progress_covers_all_shards_of_a_folder(tmp_path, shares):
     assert shares == [0, 0.25, 0.5, 0.75, 1, 1]
 
 
-def test_only_a_large_file_on_a_terminal_draws_a_line_and_an_error_erases_it(tmp_path, monkeypatch):
+def test_progress_line_needs_a_terminal_and_is_erased_on_error(tmp_path, monkeypatch):
     path = write_rows(tmp_path / "a\x1b[31m.csv", ["1", "2,3,4"])
 
     def read_to(out):
@@ -131,14 +128,16 @@ def test_no_other_declaration_is_tried_beyond_a_limit(tmp_path, shares, monkeypa
 
 def test_a_header_beyond_the_limit_of_a_row_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr("fedbucket.tables.formats.delimited.MAX_ROW", 100)
-    (path := tmp_path / "a.csv").write_text("x,y," + "z" * 200 + "\n1,no,\n")
+    path = tmp_path / "a.csv"
+    path.write_text("x,y," + "z" * 200 + "\n1,no,\n")
     with pytest.raises(TaskError, match=r"at most 100 characters.*header"):
         read_split(path, make_table())
 
 
 def test_a_workbook_is_refused_by_its_unpacked_size(tmp_path, monkeypatch):
     monkeypatch.setattr("fedbucket.tables.formats.workbooks.MAX_WORKBOOK", 100)
-    write_workbook(path := tmp_path / "a.ods", {"Data": [["x", "y"], [1.0, "no"]]})
+    path = tmp_path / "a.ods"
+    write_workbook(path, {"Data": [["x", "y"], [1.0, "no"]]})
     with pytest.raises(TaskError, match="at most 100 bytes"):
         read_split(path, make_table())
 
@@ -171,7 +170,7 @@ def test_wide_parquet_rows_are_decoded_in_smaller_blocks(tmp_path, monkeypatch):
     assert len(list(read_raw(path, ["y"]))) == 1
 
 
-def test_many_levels_take_the_memory_of_their_inputs_or_are_refused_before_it(tmp_path):
+def test_many_levels_use_bounded_memory(tmp_path):
     table = make_table({"kind": "category", "levels": [f"K{level}" for level in range(10_000)]})
     with traced_memory() as peak:
         inputs = read_rows(write_rows(tmp_path / "few.csv", ["K7"] * 500), table).inputs
@@ -185,7 +184,10 @@ def test_version_1_holds_out_by_the_shortest_form_of_each_number(tmp_path, monke
     monkeypatch.setattr("fedbucket.tables.formats.reading._TRAINING_ROWS", 1)
     draw = random.Random(0)
     cells = ["", "0", "-0", "0.0001", "0.00001", "1.50", "1.0", "01", "+1", "1.", ".5", "1e3", "9007199254740993"]
-    cells += [f"{draw.uniform(-1, 1) * 10 ** draw.randint(-6, 18):.{draw.randint(0, 18)}f}" for _ in range(1000)]
-    forms = [cell and repr(float(cell)).removesuffix(".0") for cell in cells]
+    for _ in range(1000):
+        value = draw.uniform(-1, 1) * 10 ** draw.randint(-6, 18)
+        decimals = draw.randint(0, 18)
+        cells.append(f"{value:.{decimals}f}")
+    forms = [repr(float(cell)).removesuffix(".0") if cell else "" for cell in cells]
     rows = read_rows(write_rows(tmp_path / "a.csv", cells), make_table(version=1))
     assert rows.held_out.tolist() == [crc32(f"{form}\0no".encode()) % 5 == 0 for form in forms]

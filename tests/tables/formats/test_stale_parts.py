@@ -67,7 +67,7 @@ def test_stale_parts_are_refused_with_a_remedy(place, case):
         list_shards(place(*STALE[case]))
 
 
-def test_a_clean_export_is_read_although_a_failed_job_left_its_marker(place):
+def test_stray_marker_does_not_block_a_clean_export(place):
     assert [shard.name for shard in list_shards(place("t", CLEAN | {"t/_started_3": ""}))] == [NEW]
 
 
@@ -75,10 +75,10 @@ def test_the_footer_of_an_unchanged_object_is_read_once(monkeypatch, tmp_path):
     store = MemoryStore(time.time, f"memory://{tmp_path.name}")
     reads = []
     store.create("a.parquet", bytes(20))
-    monkeypatch.setattr(store, "read_into", lambda *given: reads.append(given[-1]))
+    monkeypatch.setattr(store, "read_into", lambda *arguments: reads.append(arguments[-1]))
     info = store.stat("a.parquet")
-    for each in (info, info, replace(info, version="other")):
-        read_object_digest(store, each)
+    for object_info in (info, info, replace(info, version="other")):
+        read_object_digest(store, object_info)
     assert reads == [info.version, "other"]
 
 

@@ -1,4 +1,4 @@
-"""From cells to numbers, by the agreed section alone."""
+"""Encoding cells as numbers, using only the agreed `[table]` section."""
 
 import json
 from pathlib import Path
@@ -30,18 +30,19 @@ def table(**changes: Any) -> Table:
 
 
 def block(*rows: str) -> dict[str, tuple[str, ...]]:
-    return dict(zip(["a", "b", "c", "d", "bad"], zip(*(row.split(",") for row in rows), strict=True), strict=True))
+    columns = zip(*(row.split(",") for row in rows), strict=True)
+    return dict(zip(["a", "b", "c", "d", "bad"], columns, strict=True))
 
 
 def test_each_kind_of_column_becomes_its_inputs() -> None:
     rows = encode_block(table(), block("10,car,0,2020-01-01,no", "5,boat,,2020-01-03,yes"))
-    # a | car, house, other | c, its missing | d; four columns, so that each is divided by √4
+    # The inputs: a | car, house, other | c, c is missing | d. With four columns, each input is divided by √4.
     assert (2 * rows.inputs).tolist() == [[1, 1, 0, 0, -1, 0, -1], [0, 0, 0, 1, 0, 1, 1]]
     assert rows.targets.tolist() == [0, 1]
     assert rows.inputs.shape[1] == width(table())
 
 
-def test_what_lies_outside_counts_as_the_nearer_end_and_what_is_missing_as_agreed() -> None:
+def test_outliers_are_clipped_and_missing_values_imputed() -> None:
     agreed = table(columns=COLUMNS | {"a": {"kind": "numeric", "range": [0, 10], "missing": 10}})
     cells = block("-99,car,1,2020-01-02,no", "1e9,car,1,2020-01-02,no", ",car,1,2020-01-02,no", "x,car,1,2020-01-02,no")
     assert (2 * encode_block(agreed, cells).inputs[:, 0]).tolist() == [-1, 1, 1, 1]
@@ -57,59 +58,55 @@ def test_rows_without_a_known_target_are_left_out() -> None:
     assert encode_block(table(), block("1,car,1,,no", "1,car,1,,", "1,car,1,,maybe")).targets.tolist() == [0]
 
 
-def test_a_class_may_be_called_as_others_write_that_nothing_is_known() -> None:
+def test_level_may_be_spelled_like_a_missing_value() -> None:
     levels = Category(kind="category", levels=("none", "mild", "NA"))
     assert list(parse_level_indices(levels, ["none", "mild", "", "None", "?", "NA", " none "])) == [0, 1, 3, 3, 3, 2, 0]
-    assert list(parse_level_indices(Category(kind="category", levels=("no", "")), ["", "n/a", "None", "none"])) == [
-        1,
-        1,
-        2,
-        2,
-    ]
+    with_empty_level = Category(kind="category", levels=("no", ""))
+    assert list(parse_level_indices(with_empty_level, ["", "n/a", "None", "none"])) == [1, 1, 2, 2]
 
 
-def test_rows_that_are_alike_are_held_back_together_and_a_fifth_of_all() -> None:
+def test_a_fifth_is_held_out_with_identical_rows_together() -> None:
     rows = [f"{number},car,1,2020-01-02,no" for number in range(1000)]
     held = select_held_out(table(), block(*rows, *rows))
     assert held[:1000].tolist() == held[1000:].tolist()
     assert 150 < held[:1000].sum() < 250
 
 
-def test_a_row_keeps_its_side_when_a_program_writes_the_same_cells_in_another_way() -> None:
+def test_split_ignores_the_formatting_of_cells() -> None:
     as_typed = [f"{number},{number % 2},{number / 8:.3f},2020-01-02,no" for number in range(200)]
     as_saved = [f"{number}.0,{number % 2}.0,{number / 8},2020-01-02 00:00:00,no" for number in range(200)]
     assert select_held_out(table(), block(*as_typed)).tolist() == select_held_out(table(), block(*as_saved)).tolist()
 
 
-def test_a_row_more_leaves_the_others_as_they_were(tmp_path: Path) -> None:
+def test_extra_row_changes_no_other_row(tmp_path: Path) -> None:
     rows = [
         f"{number},{'car' if number % 3 else ''},{number / 7},2020-01-02,{'no' if number % 2 else 'yes'}"
         for number in range(50)
     ]
     path = tmp_path / "loans.csv"
-    found = []
-    for more in ([], ["1e300,unheard of,-5,1066-10-14,yes"]):
-        path.write_text("\n".join(["a,b,c,d,bad", *more, *rows]))
+    encodings = []
+    for extra_rows in ([], ["1e300,unheard of,-5,1066-10-14,yes"]):
+        path.write_text("\n".join(["a,b,c,d,bad", *extra_rows, *rows]))
         path.touch()
-        found.append([part[len(more) :] for part in _read(path, len(more))])
-    assert all(np.array_equal(one, other) for one, other in zip(*found, strict=True))
+        encodings.append([part[len(extra_rows) :] for part in _read(path, len(extra_rows))])
+    assert all(np.array_equal(one, other) for one, other in zip(*encodings, strict=True))
 
 
 def _read(path: Path, salt: int) -> Any:
-    """A file is read anew once it was changed; on a fast machine two versions may have one time."""
+    """Read the file under a new name: on a fast machine, two versions may share a timestamp and so a cache entry."""
     return read_rows(path.rename(path.with_name(f"{salt}.csv")), table())
 
 
-def test_a_copy_of_the_built_in_task_is_a_task_of_ones_own(tmp_path: Path) -> None:
+def test_copy_of_the_built_in_task_works_as_a_custom_task(tmp_path: Path) -> None:
     built_in = task_file(tmp_path, "table")
     (tmp_path / "task.py").write_text(built_in.read_text())
     (tmp_path / "loans.csv").write_text(
         "a,b,c,d,bad\n" + "".join(f"{n},car,1,,{'no' if n % 2 else 'yes'}\n" for n in range(40))
     )
-    own, ours = (load_task(path, table()) for path in (task_file(tmp_path, "task.py"), built_in))
-    rows = [task.data(str(tmp_path / "loans.csv"), "train") for task in (own, ours)]
-    assert [len(each) for each in rows] == [len(rows[0])] * 2  # type: ignore[arg-type]
-    assert own.model(0).state_dict()["weight"].shape == (2, width(table()))
+    copy, original = (load_task(path, table()) for path in (task_file(tmp_path, "task.py"), built_in))
+    datasets = [task.data(str(tmp_path / "loans.csv"), "train") for task in (copy, original)]
+    assert [len(dataset) for dataset in datasets] == [len(datasets[0])] * 2  # type: ignore[arg-type]
+    assert copy.model(0).state_dict()["weight"].shape == (2, width(table()))
 
 
 def test_the_built_in_task_needs_the_section(tmp_path: Path) -> None:
@@ -118,7 +115,7 @@ def test_the_built_in_task_needs_the_section(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         ({"target": "worse"}, "table.target: expected one of [table.columns], got 'worse'"),
         ({"task": "regression"}, 'a regression takes a column of kind "numeric", \'bad\' is of "category"'),
@@ -137,11 +134,11 @@ def test_the_built_in_task_needs_the_section(tmp_path: Path) -> None:
         ({"columns": COLUMNS | {"bad": {"kind": "category", "levels": ["x"]}}}, "expected two classes or more"),
     ],
 )
-def test_a_section_that_contradicts_itself_is_refused_by_name(change: dict[str, Any], said: str) -> None:
-    assert any(said in problem for problem in table(**change).contradictions())
+def test_a_section_that_contradicts_itself_is_refused_by_name(change: dict[str, Any], message: str) -> None:
+    assert any(message in problem for problem in table(**change).contradictions())
 
 
-def test_a_model_of_the_built_in_task_is_loaded_by_the_settings_that_have_its_section(tmp_path: Path) -> None:
+def test_built_in_model_loads_from_settings_or_summary(tmp_path: Path) -> None:
     example = Path(__file__).parents[3] / "examples" / "lenders" / "federation.toml"
     agreed = read_federation(example).table
     assert agreed is not None

@@ -13,15 +13,17 @@ from fedbucket.tables.rows.holdout import held_out_rows
 from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
 
 
-def sides(cells):
-    return Counter(zip(map(tuple, np.nan_to_num(cells, nan=-1).tolist()), held_out_rows(list(cells.T)), strict=True))
+def count_rows_by_set(cells):
+    """Count the pairs of a row's values and whether the row is held out."""
+    rows = map(tuple, np.nan_to_num(cells, nan=-1).tolist())
+    return Counter(zip(rows, held_out_rows(list(cells.T)), strict=True))
 
 
 def test_a_fifth_of_every_group_of_identical_rows_is_held_out(generator):
     cells = generator.integers(2, size=(8000, 3)).astype(float)
-    counted = sides(cells)
-    for row in {row for row, _ in counted}:
-        assert counted[row, True] / (counted[row, True] + counted[row, False]) == pytest.approx(0.2, abs=0.05)
+    counts = count_rows_by_set(cells)
+    for row in {row for row, _ in counts}:
+        assert counts[row, True] / (counts[row, True] + counts[row, False]) == pytest.approx(0.2, abs=0.05)
 
 
 @pytest.mark.parametrize("colliding", [False, True])
@@ -31,13 +33,13 @@ def test_one_more_row_in_any_place_adds_one_row_to_one_set(generator, monkeypatc
         monkeypatch.setattr(holdout, "_mix", lambda words: mix(words) % np.uint64(7))
     for _ in range(100):
         cells = generator.choice([0.0, -0.0, 1.0, np.nan], size=(60, 2))
-        without = sides(np.delete(cells, generator.integers(60), axis=0))
-        with_ = sides(cells)
+        without = count_rows_by_set(np.delete(cells, generator.integers(60), axis=0))
+        with_ = count_rows_by_set(cells)
         assert (with_ - without).total() == 1
         assert (without - with_).total() == 0
 
 
-def test_all_readers_agree_on_the_split_whatever_the_ranges_and_levels(tmp_path, generator):
+def test_all_readers_agree_on_the_split(tmp_path, generator):
     table = table_of(PATIENTS)
     file = write_csv(tmp_path / "rows.csv", table, patients(500, generator))
     ranged = {"kind": "numeric", "range": [0, 1]}

@@ -34,7 +34,8 @@ NO_PRIVACY = {"mechanism": "none"}
 
 
 def write(folder, rows, header="age,day,ward,y"):
-    (path := folder / f"{len(rows)}.csv").write_text("\n".join([header, *rows]) + "\n")
+    path = folder / f"{len(rows)}.csv"
+    path.write_text("\n".join([header, *rows]) + "\n")
     return path
 
 
@@ -58,16 +59,16 @@ def test_rows_that_fail_a_criterion_or_lack_its_value_are_left_out(tmp_path, con
 
 
 @pytest.mark.parametrize("person", [None, "id"])
-def test_excluded_rows_change_neither_the_split_nor_the_weights_of_the_others(tmp_path, person):
+def test_excluded_rows_change_neither_split_nor_weights(tmp_path, person):
     rows = [f"{16 + index % 5},2020-01-01,a,{index % 2},p{index % 37}" for index in range(200)]
     adults = [row for row in rows if int(row[:2]) >= 18]
     header = "age,day,ward,y,id"
     selected = read_split(write(tmp_path, rows, header), table_of(INPUTS, person=person, include=ADULTS), bool(person))
     expected = read_split(write(tmp_path, adults, header), table_of(INPUTS, person=person), bool(person))
-    for found, wanted in zip(selected, expected, strict=True):
-        assert len(wanted) > 0
-        np.testing.assert_array_equal(found.values["age"], wanted.values["age"])
-        np.testing.assert_array_equal(found.weights, wanted.weights)
+    for actual_part, expected_part in zip(selected, expected, strict=True):
+        assert len(expected_part) > 0
+        np.testing.assert_array_equal(actual_part.values["age"], expected_part.values["age"])
+        np.testing.assert_array_equal(actual_part.weights, expected_part.weights)
 
 
 @pytest.mark.parametrize(
@@ -125,29 +126,33 @@ def test_scoring_warns_of_the_month_after_a_long_range():
 
 
 def site(folder, min_rows, privacy, **table):
-    """Return a function that sums a round, and the findings of `check`, for 60 adults of whom 20 lack their ward."""
+    """Return a function that sums a round, the findings of `check`, and the plan. Of 60 adults, 20 have no ward."""
     path = write(folder, [f"{index},2020-01-01,{['a', 'b', ''][index % 3]},{index % 2}" for index in range(78)])
     settings = table_settings(table=schema(INPUTS, include=ADULTS, **table), privacy=privacy)
     content = {"id": "a", "data": str(path), "min_rows": min_rows}
-    own = validate(ClientSettings, content | {"agreement": [{"federation": "study", "task": "table"}]}, "client.toml")
+    client = validate(
+        ClientSettings, content | {"agreement": [{"federation": "study", "task": "table"}]}, "client.toml"
+    )
 
     def send(round_):
         model = first_table_model(settings)
-        assignment = SimpleNamespace(settings=settings, agreement=own.agreement[0], round=round_, model=model)
-        return TableSums(own, folder, None)(assignment).difference[SUM]
+        assignment = SimpleNamespace(settings=settings, agreement=client.agreement[0], round=round_, model=model)
+        return TableSums(client, folder, None)(assignment).difference[SUM]
 
-    opened = open_site(settings, SiteAccess(own, folder), None)
-    return send, check_table(assess(path, settings.table), own, settings, opened), learner_of(settings).plan
+    opened = open_site(settings, SiteAccess(client, folder), None)
+    return send, check_table(assess(path, settings.table), client, settings, opened), learner_of(settings).plan
 
 
 def test_an_exact_sum_needs_the_minimum_of_complete_included_rows(tmp_path):
     glm = {"model": "glm", "glm": {"family": "binomial"}}
-    send, found, _ = site(tmp_path, 40, NO_PRIVACY, **glm)
-    assert found["fits"]
+    send, findings, _ = site(tmp_path, 40, NO_PRIVACY, **glm)
+    assert findings["fits"]
     assert send(0).any()
-    send, found, _ = site(tmp_path, 41, NO_PRIVACY, **glm)
-    assert (found["fits"], found["excluded"], found["rows_in_exact_sums"]) == (False, 18, 40)
-    lines = "\n".join(describe_findings(found, "a.csv"))
+    send, findings, _ = site(tmp_path, 41, NO_PRIVACY, **glm)
+    assert findings["fits"] is False
+    assert findings["excluded"] == 18
+    assert findings["rows_in_exact_sums"] == 40
+    lines = "\n".join(describe_findings(findings, "a.csv"))
     assert "60 of 78 rows meet" in lines
     assert "min_rows = 41" in lines
     with pytest.raises(TaskError, match="min_rows = 41"):
@@ -161,13 +166,14 @@ def test_too_few_held_out_rows_are_left_out_of_the_evaluation(tmp_path, min_rows
     assert send(len(plan) - 1).any() == is_sent
 
 
-def test_the_minimum_never_makes_a_client_refuse_under_differential_privacy(tmp_path):
-    send, found, _ = site(tmp_path, 1000, PRIVACY)
-    assert found["fits"]
+def test_minimum_does_not_apply_under_dp(tmp_path):
+    send, findings, _ = site(tmp_path, 1000, PRIVACY)
+    assert findings["fits"]
     assert send(0).any()
 
 
-def test_a_private_pytorch_model_takes_no_criteria_because_an_empty_client_would_stop():
+def test_private_pytorch_model_takes_no_criteria():
+    """A client without included rows would stop, and the parent would see that."""
     columns = {"age": {"kind": "numeric", "range": [0, 100]}}
     train = {"learning_rate": 0.1, "batch_size": 32}
     table = schema(columns, model="logistic", include={"age": {"at_least": 99}})

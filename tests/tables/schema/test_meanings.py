@@ -50,7 +50,7 @@ def test_a_duration_is_read_in_days_whatever_its_ticks(draft, tmp_path, unit):
     assert required_version(settings) == "0.4.0"
 
 
-def test_a_study_without_the_setting_reads_ticks_as_before_and_check_finds_that(draft, tmp_path):
+def test_older_study_reads_ticks_and_check_reports_it(draft, tmp_path):
     table = draft(stay=pd.to_timedelta(DAYS, unit="D").astype("timedelta64[s]")).settings.table
     earlier = table.model_copy(update={"columns": table.columns | {"stay": Numeric(kind="numeric")}})
     assert read_split(tmp_path / "a.parquet", earlier).training.values["stay"][0] == 86_400
@@ -71,7 +71,7 @@ def test_a_duration_cannot_be_labelled_with_another_unit(draft):
         draft(scope=Scope(units={"stay": "months"}), stay=pd.to_timedelta(DAYS, unit="D"))
 
 
-def test_declared_levels_keep_their_order_but_rare_ones_stay_unpublished(draft):
+def test_declared_levels_keep_their_order_without_rare_ones(draft):
     order = ["unused", "low", "secret", "medium", "high"]
     trial = draft(
         dose=pd.Categorical(np.repeat(["high", "secret", "low", "medium"], [300, 3, 97, 200]), order, ordered=True),
@@ -118,7 +118,7 @@ def test_the_event_of_a_known_pair_is_found_in_either_order(pair):
 
 @pytest.mark.parametrize("request_", [GLM, PredictionRequest()])
 @pytest.mark.parametrize(("target", "event"), [("y", "case"), ("Y=Control", "control")])
-def test_every_model_is_of_the_event(draft, request_, target, event):
+def test_positive_class_is_the_event(draft, request_, target, event):
     table = draft(request_, Scope(target), y=np.tile(["case", "control"], ROWS // 2)).settings.table
     assert table.positive_class == table.classes[1] == event
 

@@ -46,24 +46,27 @@ def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, genera
     others = [row for n in range(60) for row in visits(f"p{n}", 1 + n % 4, generator)]
     without = read_split(write(tmp_path / "without.csv", header, others), settings.table, per_person=True)
     states = list(honest_states(learner, without.training))
-    reached = np.zeros(settings.total_rounds)
+    largest_moves = np.zeros(settings.total_rounds)
     for person in ("x1", "x2", "x3", "x4", "x5", "x6", "x7", "x8"):
         rows = [*others, *visits(person, 1, generator) * (count - count // 4), *visits(person, count // 4, generator)]
         file = write(tmp_path / "with.csv", header, [rows[index] for index in generator.permutation(len(rows))])
-        with_ = read_split(file, settings.table, per_person=True)
+        with_person = read_split(file, settings.table, per_person=True)
         for round_, honest in enumerate(states):
             for state in (honest, hostile_state(honest, generator)):
-                moved = np.linalg.norm(learner.row_sum(round_, state, with_) - learner.row_sum(round_, state, without))
-                reached[round_] = np.maximum(reached[round_], moved)
-    assert (reached <= 1).all()
-    assert (reached > 0.3).all(), "persons fell on both sides of the split"
+                moved = np.linalg.norm(
+                    learner.row_sum(round_, state, with_person) - learner.row_sum(round_, state, without)
+                )
+                largest_moves[round_] = np.maximum(largest_moves[round_], moved)
+    assert (largest_moves <= 1).all()
+    assert (largest_moves > 0.3).all(), "persons fell on both sides of the split"
     unweighted = [
-        learner.row_sum(0, states[0], read_split(each, settings.table)) for each in (file, tmp_path / "without.csv")
+        learner.row_sum(0, states[0], read_split(path, settings.table)) for path in (file, tmp_path / "without.csv")
     ]
-    assert count == 1 or np.linalg.norm(unweighted[0] - unweighted[1]) > 2, "the control: rows with full weight"
+    if count > 1:
+        assert np.linalg.norm(unweighted[0] - unweighted[1]) > 2, "the control: rows with full weight"
 
 
-def test_a_person_is_held_out_as_a_whole_and_rows_of_nobody_are_left_out(tmp_path):
+def test_persons_are_held_out_whole_and_anonymous_rows_dropped(tmp_path):
     rows = [[f"p{n}", n, 7.4, "a", visit % 2] for visit in range(3) for n in range(500)] + [["", 999, 7.4, "a", 1]]
     split = read_split(write(tmp_path / "a.csv", ["id", *PATIENTS, "y"], rows), by_person().table, per_person=True)
     trained, held_out = (set(side.values["age"]) for side in split)
@@ -73,7 +76,7 @@ def test_a_person_is_held_out_as_a_whole_and_rows_of_nobody_are_left_out(tmp_pat
     assert 70 < len(held_out) < 130
 
 
-def test_five_rows_per_person_give_a_model_no_worse_than_one_row_per_person(generator):
+def test_more_rows_per_person_do_not_hurt(generator):
     table = table_of(PATIENTS)
     test = patients(6000, generator)
     losses = []
@@ -81,7 +84,7 @@ def test_five_rows_per_person_give_a_model_no_worse_than_one_row_per_person(gene
         rows = patients(2500, generator)
         five = Columns(rows.values, person_weights(np.arange(2500) // 5))
         one = rows.take(slice(0, None, 5))
-        models = (fit(table, own, seed=seed)[0] for own in (five, one))
+        models = (fit(table, training, seed=seed)[0] for training in (five, one))
         losses.append([measure(model.outputs(test.values), test.values["y"])["log_loss"] for model in models])
     with_five, with_one = np.mean(losses, axis=0)
     assert with_five <= with_one
@@ -91,19 +94,19 @@ def test_five_rows_per_person_give_a_model_no_worse_than_one_row_per_person(gene
     ("column", "form"),
     [("MRN", "{}"), ("USUBJID", "S1-{}"), ("patient_nbr", "{}"), ("customerID", "C{}"), ("Chart", "ZH-{}")],
 )
-@pytest.mark.parametrize("each", [2, 72])
-def test_new_finds_the_person_column_and_proposes_that_unit(tmp_path, generator, column, form, each):
-    rows = [
-        [f"v{n}-{k}", *row]
-        for n in range(60)
-        for k, row in enumerate(visits(form.format(7001 + 13 * n), each, generator))
-    ]
+@pytest.mark.parametrize("rows_per_person", [2, 72])
+def test_new_finds_the_person_column_and_proposes_that_unit(tmp_path, generator, column, form, rows_per_person):
+    rows = []
+    for person in range(60):
+        identifier = form.format(7001 + 13 * person)
+        for visit, row in enumerate(visits(identifier, rows_per_person, generator)):
+            rows.append([f"v{person}-{visit}", *row])
     file = write(tmp_path / "north.csv", ["visit_id", column, *PATIENTS, "y"], rows)
     _, proposal = federation_from(tmp_path / "study", [file])
     settings = read_federation(tmp_path / "study/federation.toml")
     assert settings.table.person == column
     assert settings.guarantee.unit == "person"
-    assert proposal.persons.most_rows == each
+    assert proposal.persons.most_rows == rows_per_person
     assert read_client(tmp_path / "study/clients/north.toml").budget.unit == "person"
     assert settings.client[0].examples in (40, 50, 60)
     assert "7001" not in (tmp_path / "study/federation.toml").read_text()
@@ -114,29 +117,27 @@ def test_the_person_column_can_be_named_or_declined(tmp_path, generator):
     file = write(tmp_path / "north.csv", ["household", "MRN", *PATIENTS, "y"], rows)
     assert propose([file], person="household").table.person == "household"
     declined = propose([file], person="").table
-    assert (declined.person, "MRN" in declined.ignore) == (None, True)
+    assert declined.person is None
+    assert "MRN" in declined.ignore
     with pytest.raises(TaskError, match=r"person: .*'nobody'"):
         propose([file], person="nobody")
 
 
-def test_a_category_of_fewer_than_twenty_persons_is_not_proposed_however_many_rows_it_has(tmp_path):
+def test_level_needs_twenty_persons_to_be_proposed(tmp_path):
     rows = [[7001 + n, "isolation" if n < 19 else "ab"[n % 2], n % 3 % 2] for n in range(80) for _ in range(10)]
     proposal = propose([write(tmp_path / "a.csv", ["MRN", "ward", "y"], rows)])
     assert proposal.table.columns["ward"].levels == ("a", "b")
     assert proposal.rare_levels == {"ward": 1}
 
 
-def test_a_first_line_of_data_is_not_taken_for_a_header_and_is_not_repeated(tmp_path, generator):
+def test_missing_header_is_refused_without_quoting_the_row(tmp_path, generator):
     rows = [row for n in range(200) for row in visits(f"P{7001 + n}", 1, generator)]
     with pytest.raises(TaskError, match="header") as refusal:
         propose([write(tmp_path / "a.csv", None, rows)])
     assert "P7001" not in str(refusal.value)
     years = [[*generator.normal(50, 9, 3).round(1), n % 2] for n in range(200)]
-    assert set(propose([write(tmp_path / "b.csv", ["2019", "2020", "2021", "y"], years)]).table.features) == {
-        "2019",
-        "2020",
-        "2021",
-    }
+    table = propose([write(tmp_path / "b.csv", ["2019", "2020", "2021", "y"], years)]).table
+    assert set(table.features) == {"2019", "2020", "2021"}
 
 
 def test_a_ledger_keeps_one_person_column():
@@ -157,7 +158,7 @@ def test_a_ledger_keeps_one_person_column():
         ({"table": schema(PATIENTS, person="age")}, "cannot be an input"),
     ],
 )
-def test_a_person_as_unit_is_refused_where_it_cannot_be_kept(sections, named):
+def test_unit_person_needs_a_valid_person_column(sections, named):
     with pytest.raises(SettingsError, match=named):
         table_settings(privacy=PERSON, **sections)
 
@@ -169,7 +170,7 @@ def test_measurements_are_not_taken_for_persons_or_identifiers(tmp_path):
     assert set(table.features) == {"PT", "member", "cell_number"}
 
 
-def test_a_code_for_an_unknown_patient_does_not_hide_the_person_column(tmp_path):
+def test_unknown_patient_code_keeps_the_person_column(tmp_path):
     rows = [[row % 50 - 1, row % 7, row % 2] for row in range(400)]
     assert propose([write(tmp_path / "a.csv", ["pt_id", "x", "y"], rows)]).table.person == "pt_id"
 
@@ -180,20 +181,20 @@ def test_the_numbered_header_that_pandas_writes_is_a_header(tmp_path):
 
 
 @pytest.mark.parametrize("column", ["nr", "idcode", "ID_no"])
-def test_a_column_that_is_named_only_as_an_identifier_holds_the_persons(tmp_path, column):
+def test_generic_identifier_is_the_person_column(tmp_path, column):
     rows = [[13 * (n // 8), n % 17, n % 2] for n in range(400)]
     assert propose([write(tmp_path / "a.csv", [column, "age", "y"], rows)]).table.person == column
 
 
-@pytest.mark.parametrize(("each", "person", "warns"), [(8, None, True), (1, None, False), (8, "", False)])
-def test_an_unused_identifier_that_repeats_within_a_file_gets_a_warning(tmp_path, each, person, warns):
-    rows = [[13 * (n // each), n % 17, n % 2] for n in range(400)]
+@pytest.mark.parametrize(("repeats", "person", "warns"), [(8, None, True), (1, None, False), (8, "", False)])
+def test_unused_repeating_identifier_warns(tmp_path, repeats, person, warns):
+    rows = [[13 * (n // repeats), n % 17, n % 2] for n in range(400)]
     files = [write(tmp_path / name, ["mother_id", "age", "y"], rows) for name in ("a.csv", "b.csv")]
     assert ("up to 8 rows" in propose(files, person=person).doubtful.get("mother_id", "")) == warns
 
 
 @pytest.mark.parametrize(("rare", "kind"), [(1, "category"), (731, "numeric")])
-def test_a_flag_that_few_persons_have_is_a_category_but_another_rare_number_stays_unnamed(tmp_path, rare, kind):
-    rows = [[rare * (n < 7), n % 17, n % 2] for n in range(400)]
+def test_rare_flag_is_a_category_but_a_rare_number_is_not(tmp_path, rare, kind):
+    rows = [[rare if n < 7 else 0, n % 17, n % 2] for n in range(400)]
     table = propose([write(tmp_path / "a.csv", ["flag", "age", "y"], rows)], model="additive").table
     assert table.columns["flag"].kind == kind

@@ -1,4 +1,4 @@
-"""What `new` makes of sites that write one column differently."""
+"""How `new` treats sites that write one column differently."""
 
 import pytest
 
@@ -13,9 +13,9 @@ def write_site(folder, smoker=("no", "yes"), scale=1):
     return folder / "data.csv"
 
 
-def test_spellings_of_yes_and_no_become_two_levels_that_every_site_fits(tmp_path):
+def test_spellings_of_yes_and_no_become_two_levels(tmp_path):
     spellings = [("no", "yes"), ("False", "True"), ("N", "Y")]
-    files = [write_site(tmp_path / each[0], each) for each in spellings]
+    files = [write_site(tmp_path / spelling[0], spelling) for spelling in spellings]
     proposal = propose(files)
     assert proposal.table.columns["smoker"].levels == proposal.table.classes == ("no", "yes")
     assert not proposal.doubtful

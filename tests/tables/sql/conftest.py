@@ -41,9 +41,9 @@ def extract(tmp_path, monkeypatch):
     def run(url, query, *options, status=0, **arguments):
         Path("cohort.sql").write_bytes(query if isinstance(query, bytes) else query.encode())
         environment = {"FEDBUCKET_DATABASE_URL": url, **arguments.pop("env", {})}
-        done = CliRunner().invoke(main, ["extract", "cohort.sql", *options], env=environment, **arguments)
-        assert done.exit_code == status, f"{done.output}\n{done.exception!r}"
-        assert done.exception is None or isinstance(done.exception, SystemExit), repr(done.exception)
-        return done
+        invocation = CliRunner().invoke(main, ["extract", "cohort.sql", *options], env=environment, **arguments)
+        assert invocation.exit_code == status, f"{invocation.output}\n{invocation.exception!r}"
+        assert invocation.exception is None or isinstance(invocation.exception, SystemExit), repr(invocation.exception)
+        return invocation
 
     return run

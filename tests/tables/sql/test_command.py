@@ -27,7 +27,7 @@ def list_files():
     return {path.name for path in Path().rglob("*")} - {"site.db", "cohort.sql"}
 
 
-def test_a_query_that_fails_late_leaves_the_earlier_extract_and_nothing_else(extract, database):
+def test_late_failure_keeps_only_the_earlier_extract(extract, database):
     extract(database.url, ONE)
     before = Path("cohort.parquet").read_bytes()
     assert "the query failed" in extract(database.url, LATE_FAILURE, status=1).output
@@ -35,15 +35,18 @@ def test_a_query_that_fails_late_leaves_the_earlier_extract_and_nothing_else(ext
     assert list_files() == {"cohort.parquet"}
 
 
-def test_rows_are_streamed_and_nothing_is_published_before_the_end(database, tmp_path):
-    seen = []
+def test_rows_stream_without_early_publication(database, tmp_path):
+    existed_after_batch = []
     out = tmp_path / "cohort.parquet"
     with pytest.raises(FedbucketError):
         extract_table(
-            Database.from_url(database.url), Query(LATE_FAILURE), str(out), lambda rows: seen.append(out.exists())
+            Database.from_url(database.url),
+            Query(LATE_FAILURE),
+            str(out),
+            lambda rows: existed_after_batch.append(out.exists()),
         )
-    assert len(seen) > 5, "batches arrived before the database reached the last row"
-    assert not any(seen)
+    assert len(existed_after_batch) > 5, "batches arrived before the database reached the last row"
+    assert not any(existed_after_batch)
 
 
 def test_long_texts_get_small_batches_and_several_row_groups(sqlite, tmp_path):
@@ -58,12 +61,13 @@ def test_sigterm_removes_the_partial_file(extract, sqlite, monkeypatch):
     monkeypatch.setattr(
         "fedbucket.tables.sql.columns.RowConverter.convert", lambda *_: os.kill(os.getpid(), signal.SIGTERM)
     )
-    interrupt = signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)
+    sigint_handler = signal.getsignal(signal.SIGINT)
+    sigterm_handler = signal.getsignal(signal.SIGTERM)
     try:
         extract(sqlite.url, ONE, status=130)
     finally:
-        signal.signal(signal.SIGINT, interrupt[0])
-        signal.signal(signal.SIGTERM, interrupt[1])
+        signal.signal(signal.SIGINT, sigint_handler)
+        signal.signal(signal.SIGTERM, sigterm_handler)
     assert list_files() == set()
 
 
@@ -80,7 +84,7 @@ def test_postgresql_refuses_a_select_with_a_side_effect(extract, postgresql):
 
 
 @pytest.mark.parametrize("query", ['SELECT "agee" AS x FROM t', """SELECT age FROM t WHERE "agee" <> 'x'"""])
-def test_a_misspelt_column_in_double_quotes_is_not_read_as_a_text(extract, database, query):
+def test_misspelt_quoted_column_is_not_read_as_a_string(extract, database, query):
     database.execute("CREATE TABLE t (age INTEGER); INSERT INTO t VALUES (1)")
     assert "agee" in extract(database.url, query, status=1).output
     assert list_files() == set()
@@ -99,7 +103,7 @@ def test_an_error_of_postgresql_points_into_the_query_as_written(extract, postgr
 
 
 @pytest.mark.lengthy
-def test_a_refused_password_names_its_variable_also_with_libpqs_short_scheme(extract, postgresql):
+def test_short_scheme_works_and_names_the_password_variable(extract, postgresql):
     url = postgresql.url.replace("postgresql+psycopg", "postgres")
     assert "no read-only transaction" not in extract(url, ONE).output
     refusal = extract(url, ONE, status=1, env={"FEDBUCKET_DATABASE_PASSWORD": "Hunter2x"}).output
@@ -200,15 +204,13 @@ def test_an_extract_in_a_bucket_is_replaced_only_by_a_complete_one(extract, sqli
 
 
 @pytest.mark.lengthy
-def test_the_password_comes_from_a_variable_or_a_prompt_and_reaches_no_file_or_log(
-    extract, postgresql, monkeypatch, caplog
-):
+def test_password_reaches_no_file_or_log(extract, postgresql, monkeypatch, caplog):
     caplog.set_level(logging.DEBUG)
     password = postgres().password
-    without = postgresql.url.replace(f":{password}", "")
-    outputs = [extract(without, ONE, env={"FEDBUCKET_DATABASE_PASSWORD": password}).output]
+    url_without_password = postgresql.url.replace(f":{password}", "")
+    outputs = [extract(url_without_password, ONE, env={"FEDBUCKET_DATABASE_PASSWORD": password}).output]
     monkeypatch.setattr("fedbucket.ui.cli.study.extract.is_interactive", lambda: True)
-    outputs.append(extract(None, ONE, input=f"{without}\n{password}\n").output)
+    outputs.append(extract(None, ONE, input=f"{url_without_password}\n{password}\n").output)
     outputs.append(extract(None, ONE, input=f"{postgresql.url}\n").output)
     assert password not in "".join(outputs) + caplog.text
     assert password.encode() not in Path("cohort.parquet").read_bytes()

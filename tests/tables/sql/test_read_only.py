@@ -1,4 +1,4 @@
-"""`extract` never writes, even with an account that may. The check and the connection each suffice for a script."""
+"""`extract` never writes, even if its account may. Both the statement check and the connection prevent it."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -47,7 +47,7 @@ POSTGRESQL_QUERIES = [
     "WITH RECURSIVE a(x) AS (TABLE t UNION ALL SELECT x FROM a WHERE false) CYCLE x SET c USING p SELECT x FROM a",
     "WITH a AS (TABLE t) SELECT x FROM a, json_to_record('{}') AS (n int)",
 ]
-OWN_QUERIES = {
+QUERIES_BY_DIALECT = {
     "postgresql": POSTGRESQL_QUERIES,
     "psycopg2": POSTGRESQL_QUERIES,
     "mariadb": ["SELECT x, 'it\\'s; /*!' AS `a;`, INSERT(x, 1, 1, '') AS b, 1--1 AS c # it's; DROP\nFROM t"],
@@ -72,7 +72,7 @@ def test_anything_but_one_query_is_refused_before_it_is_sent(extract, any_databa
 
 def test_valid_queries_keep_working(extract, any_database):
     any_database.execute(TABLE)
-    for text in QUERIES + OWN_QUERIES[any_database.dialect]:
+    for text in QUERIES + QUERIES_BY_DIALECT[any_database.dialect]:
         assert "read-only" not in extract(any_database.url, text).stderr
         assert cells() == ["kept"], text
 
@@ -155,7 +155,7 @@ def test_a_refusal_names_what_it_found(backend, text, problem):
         ("bigquery", "SELECT * REPLACE (1 AS x) FROM `a.b.c`"),
     ],
 )
-def test_a_query_of_another_database_passes_only_alone(backend, text):
+def test_other_dialects_allow_only_a_single_query(backend, text):
     require_one_query(text, backend, {})
     with pytest.raises(FedbucketError, match="second statement"):
         require_one_query(f"{text}; DROP TABLE t", backend, {})

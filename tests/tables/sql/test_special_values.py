@@ -1,4 +1,4 @@
-"""No database's special value, limit or time zone gives a wrong table in silence."""
+"""A database's special values, limits and time zone never silently give a wrong table."""
 
 import os
 import subprocess
@@ -109,7 +109,7 @@ def test_a_result_that_the_server_cut_short_is_not_published(extract, mariadb):
 
 
 @pytest.mark.parametrize(("rows", "lines"), [(100, 1), (70_000, 2)])
-def test_the_servers_warnings_are_shown_once_and_dropped_ones_are_mentioned(extract, mariadb, rows, lines):
+def test_server_warnings_are_shown_once_and_overflow_is_noted(extract, mariadb, rows, lines):
     done = extract(mariadb.url, f"SELECT CAST(CONCAT('<', seq) AS DOUBLE) AS x FROM seq_1_to_{rows}")
     assert "'<1'" in done.stderr
     assert len(list_value_warnings(done)) == lines

@@ -36,10 +36,11 @@ def test_nulls_in_the_first_batches_do_not_decide_a_columns_type(extract, databa
         assert parquet.read_schema("cohort.parquet").equals(schema)
 
 
-def test_each_of_sqlites_mixed_values_is_written_as_it_would_be_alone(extract, sqlite):
+def test_mixed_sqlite_values_are_converted_independently(extract, sqlite):
     expected = {"7": "7", "2.5": "2.5", "'007'": "007", "9007199254740993": "9007199254740993", "x'00ff'": "00ff"}
     expected |= {"NULL": None, "'n/a'": "n/a", "1e300": "1e+300", "3.0": "3", "'2024-03-04'": "2024-03-04"}
-    sqlite.execute(f"CREATE TABLE t (x); INSERT INTO t VALUES {', '.join(f'({each})' for each in expected)}")
+    values = ", ".join(f"({literal})" for literal in expected)
+    sqlite.execute(f"CREATE TABLE t (x); INSERT INTO t VALUES {values}")
     extract(sqlite.url, "SELECT x FROM t")
     assert cells() == list(expected.values())
     for row, text in enumerate(expected.values(), start=1):
@@ -50,7 +51,8 @@ def test_each_of_sqlites_mixed_values_is_written_as_it_would_be_alone(extract, s
 @pytest.mark.parametrize("kind", ["BIGINT", "NUMERIC(21, 2)", "NUMERIC"])
 def test_large_identifiers_stay_distinct_beside_a_null(extract, database, kind):
     identifiers = [str(sign * (2**62 + step)) for sign in (1, -1) for step in (0, 1)]
-    database.execute(f"CREATE TABLE t (x {kind}); INSERT INTO t VALUES (NULL), ({'), ('.join(identifiers)})")
+    values = ", ".join(f"({identifier})" for identifier in identifiers)
+    database.execute(f"CREATE TABLE t (x {kind}); INSERT INTO t VALUES (NULL), {values}")
     extract(database.url, "SELECT x FROM t")
     assert parsed({}).keys == ["", *identifiers]
 
@@ -89,11 +91,12 @@ POSTGRESQL_VALUES = [
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("zone", ["UTC", "Pacific/Kiritimati"])
-def test_postgresqls_types_are_kept_whatever_the_server_and_the_host_prefer(extract, postgresql, zone, monkeypatch):
+def test_postgresql_types_ignore_server_and_host_settings(extract, postgresql, zone, monkeypatch):
     unusual = (f"TimeZone = '{zone}'", "DateStyle = 'German'", "IntervalStyle = 'iso_8601'", "extra_float_digits = 0")
     for setting in unusual:
         postgresql.execute(f"ALTER DATABASE {postgresql.name} SET {setting}")
-    query = "SELECT " + ", ".join(f"{value[0]} AS c{place}" for place, value in enumerate(POSTGRESQL_VALUES))
+    columns = [f"{expression} AS c{index}" for index, (expression, _, _) in enumerate(POSTGRESQL_VALUES)]
+    query = "SELECT " + ", ".join(columns)
     with monkeypatch.context() as host:
         host.setenv("TZ", zone)
         host.setenv("PGTZ", zone)
@@ -117,7 +120,7 @@ def draw_patients(rows):
 
 
 @pytest.mark.lengthy
-def test_the_same_rows_give_the_same_study_from_an_extract_and_from_a_csv_file(extract, database, monkeypatch):
+def test_extract_and_csv_give_the_same_study(extract, database, monkeypatch):
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
     kinds = {"patient_id": "BIGINT", "dose": "NUMERIC(6, 3)", "weight": "DOUBLE PRECISION", "smokes": "BOOLEAN"}
@@ -142,7 +145,8 @@ def test_the_same_rows_give_the_same_study_from_an_extract_and_from_a_csv_file(e
         final = max((table.parent / "runs/study").rglob("public/*/*.safetensors"))
         return read_federation(table.parent / "study/federation.toml"), final.read_bytes()
 
-    (settings, model), (from_csv, csv_model) = fit(Path("extract/site.parquet")), fit(Path("csv/site.csv"))
+    settings, model = fit(Path("extract/site.parquet"))
+    from_csv, csv_model = fit(Path("csv/site.csv"))
     assert settings.table.person == "patient_id"
     assert json.loads(settings.to_bytes()) == json.loads(from_csv.to_bytes())
     assert model == csv_model
