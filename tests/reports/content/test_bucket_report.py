@@ -1,4 +1,4 @@
-"""The report of a parent bucket: what is in it, and nothing that is not."""
+"""The report that is built from a parent bucket."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ from tests.support.settings import CLIENTS, PRIVATE, federation_settings
 ACCURACY = {"alder": 0.5, "birch": 0.75, "cedar": 1.0}
 
 
-def eventful() -> Federation:
+def run_with_incidents() -> Federation:
     """Return a run with a rejection, a withdrawal and an absence, whose clients share their metrics."""
     federation = Federation(
         federation_settings(metrics={"share": "open"}),
@@ -35,8 +35,8 @@ def page_of(federation: Federation) -> Page:
     return Page(render(*read_bucket(federation.parent_bucket, "orchard")))
 
 
-def test_the_rounds_are_told_as_they_were() -> None:
-    summary, lines = read_bucket(eventful().parent_bucket, "orchard")
+def test_rounds_record_cohorts_and_incidents() -> None:
+    summary, lines = read_bucket(run_with_incidents().parent_bucket, "orchard")
     assert summary["rounds"] == 3
     assert summary["clients"] == list(CLIENTS)
     assert summary["finished"]["reason"] == "rounds"
@@ -48,7 +48,7 @@ def test_the_rounds_are_told_as_they_were() -> None:
     assert all(line["norms"].keys() == set(line["cohort"]) and line["relative_change"] > 0 for line in lines)
 
 
-def test_an_update_that_nobody_can_read_is_no_reason_to_have_no_report() -> None:
+def test_unreadable_update_does_not_prevent_the_report() -> None:
     federation = Federation(federation_settings(privacy=PRIVATE | {"unit": "example"})).run()
     federation.parent_bucket.closed = {str(keys.Answer("orchard", "cedar", 2))}
     summary, lines = read_bucket(federation.parent_bucket, "orchard")
@@ -56,16 +56,16 @@ def test_an_update_that_nobody_can_read_is_no_reason_to_have_no_report() -> None
     assert len(lines) == 3
 
 
-def test_bytes_are_those_of_models_and_updates_also_after_pruning() -> None:
-    federation = eventful()
+def test_byte_counts_survive_pruning() -> None:
+    federation = run_with_incidents()
     bucket = federation.parent_bucket
     before = [line["bytes"] for line in read_bucket(bucket, "orchard")[1]]
     sizes = {info.key: info.size for info in bucket.list("orchard/")}
     updates = [sizes[f"orchard/updates/{client}/000000.safetensors"] for client in CLIENTS]
     model = sizes["orchard/public/models/000000.safetensors"]
     assert before[0] == {"model_down": 3 * model, "updates_up": sum(updates)}
-    for round_, found in list_removable_updates(bucket, "orchard", 2).items():
-        prune(bucket, "orchard", round_, found)
+    for round_, removable in list_removable_updates(bucket, "orchard", 2).items():
+        prune(bucket, "orchard", round_, removable)
     assert [line["bytes"] for line in read_bucket(bucket, "orchard")[1]] == before
 
 
@@ -87,7 +87,7 @@ def test_times_are_those_of_the_stores_clock() -> None:
     assert spans["record", "birch"] == (25, 28)
 
 
-def test_a_client_that_the_strategy_left_out_has_answered_all_the_same() -> None:
+def test_client_left_out_by_the_strategy_counts_as_answered() -> None:
     clients = ("alder", "birch", "cedar", "damson", "elder")
     krum = {"name": "multi-krum", "byzantine": 1}
     federation = Federation(federation_settings(clients, rounds=1, quorum=5, strategy=krum)).run()
@@ -96,7 +96,7 @@ def test_a_client_that_the_strategy_left_out_has_answered_all_the_same() -> None
     assert {client for step, client, _, _ in line["spans"] if step == "answer"} == set(clients)
 
 
-def test_a_copied_bucket_whose_times_say_nothing_still_makes_a_page() -> None:
+def test_copied_bucket_with_meaningless_times_has_a_page() -> None:
     federation = Federation().run()
     for key in sorted((info.key for info in federation.parent_bucket.list("")), reverse=True):
         federation.clock.advance(1)
@@ -108,23 +108,23 @@ def test_a_copied_bucket_whose_times_say_nothing_still_makes_a_page() -> None:
     assert all(seconds >= 0 for line in lines for seconds in line["seconds"].values())
 
 
-def test_the_page_shows_what_clients_shared_and_says_what_it_is() -> None:
-    text = page_of(eventful()).text
+def test_page_shows_and_labels_shared_metrics() -> None:
+    text = page_of(run_with_incidents()).text
     assert "by round, as clients shared it" in text
     assert "weighted by their declared examples" in text
     assert "Source The parent’s bucket alone." in text
-    rows = {row[0]: row for row in page_of(eventful()).rows}
+    rows = {row[0]: row for row in page_of(run_with_incidents()).rows}
     assert rows["round"][2:4] == ["shared AUC", "shared accuracy"]
     assert rows["0"][2:4] == ["0.500", "78.1 %"]
 
 
-def test_the_page_of_a_bucket_without_shared_metrics_says_that_a_bucket_holds_no_test_set() -> None:
+def test_page_without_metrics_explains_the_missing_test_set() -> None:
     text = page_of(Federation().run()).text
     assert "The parent’s bucket holds no test set." in text
     assert "had no common test set" not in text
 
 
-def test_the_page_of_a_private_federation_states_what_was_agreed_and_no_clients_spending() -> None:
+def test_private_page_states_the_agreement_not_the_spending() -> None:
     federation = Federation(federation_settings(rounds=2, privacy=PRIVATE)).run()
     text = page_of(federation).text
     assert "ε = 8 and δ = 1e-5 for replacing all data of one site" in text
@@ -133,7 +133,7 @@ def test_the_page_of_a_private_federation_states_what_was_agreed_and_no_clients_
     assert "An agreement is not a proof" in text
 
 
-def test_the_page_of_an_open_federation_tells_how_far_it_is() -> None:
+def test_unfinished_page_shows_progress() -> None:
     federation = Federation().start()
     assert "No round has closed yet." in page_of(federation).text
     federation.deliver_until(keys.Model("orchard", 2))
@@ -141,7 +141,7 @@ def test_the_page_of_an_open_federation_tells_how_far_it_is() -> None:
     assert "Not finished: 2 of 3 rounds so far" in text
 
 
-def test_a_federation_that_was_not_started_is_said_to_be_so() -> None:
+def test_unstarted_federation_is_an_error() -> None:
     federation = Federation()
     federation.parent_bucket.create("orchard/public/federation.json", federation.settings.to_bytes())
     with pytest.raises(NotFound, match="was not started"):
@@ -149,7 +149,7 @@ def test_a_federation_that_was_not_started_is_said_to_be_so() -> None:
 
 
 def test_reporting_changes_nothing() -> None:
-    bucket = eventful().parent_bucket
-    tried: list[Any] = list(bucket.attempts)
+    bucket = run_with_incidents().parent_bucket
+    attempts_before: list[Any] = list(bucket.attempts)
     read_bucket(bucket, "orchard")
-    assert bucket.attempts == tried
+    assert bucket.attempts == attempts_before

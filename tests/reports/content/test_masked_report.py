@@ -1,4 +1,4 @@
-"""What the report page says of masks: who was masked, who unmasked the sum, whose faults there were, and both ε."""
+"""Secure aggregation on the report page: who was masked, who unmasked the sum, any faults, and both values of ε."""
 
 import json
 
@@ -18,9 +18,8 @@ SHARED = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform
 def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
     text = page(masked()).text
     unit = "(unit: one example, add-or-remove; δ = 1e-5)"
-    assert "ε = 2 and δ = 1e-5 for adding or removing one example at one site ( ε = 4.2 if secure" in text.replace(
-        "(ε", "( ε"
-    )
+    spaced_text = text.replace("(ε", "( ε")
+    assert "ε = 2 and δ = 1e-5 for adding or removing one example at one site ( ε = 4.2 if secure" in spaced_text
     assert "spent its whole budget" not in text
     assert (
         f"Each client has spent ε = 1.999 {unit}; if secure aggregation fails, ε = 4.1 {unit}; "
@@ -29,23 +28,23 @@ def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
     assert "More than one client colluding, lying or wrong" in text
 
 
-def test_faults_stand_beside_their_round_by_name() -> None:
-    rows = [row[1:] for row in page(masked()).rows if row[1:2] and row[1].startswith(("all five", "nobody"))]
+def test_faults_are_listed_by_round_and_client() -> None:
+    rows = [row[1:] for row in page(masked()).rows if len(row) > 1 and row[1].startswith(("all five", "nobody"))]
     assert rows[0] == ["all five clients", "all but client-05", "0.50 s", "none"]
     assert rows[2][3] == f"void: {VOID_REASONS['shares']}; client-02 and client-04 dispute a share"
     assert rows[4][3] == "client-03 dealt inconsistent shares; client-05 gave shares that it was not dealt"
 
 
-def test_a_bucket_tells_who_unmasked_the_sum_when_and_whose_shares_were_wrong() -> None:
+def test_bucket_report_shows_unmasking_and_wrong_shares() -> None:
     federation = MaskedFederation(masked_settings(rounds=1, **SHARED)).start()
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
     federation.clock.advance(7)
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
-    lying = str(keys.UnmaskAnswer("orchard", "alder", 0))
-    answer = json.loads(federation.parent_bucket.read(lying))
+    answer_key = str(keys.UnmaskAnswer("orchard", "alder", 0))
+    answer = json.loads(federation.parent_bucket.read(answer_key))
     answer["shares"]["birch"]["own"] = "1" * 64
-    federation.parent_bucket.replace(lying, json.dumps(answer).encode())
+    federation.parent_bucket.replace(answer_key, json.dumps(answer).encode())
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     summary, (line,) = read_bucket(federation.parent_bucket, "orchard")
     assert line["unmasking"]["counted"] == list(FIVE[1:])
@@ -55,7 +54,7 @@ def test_a_bucket_tells_who_unmasked_the_sum_when_and_whose_shares_were_wrong() 
     assert "alder gave shares that it was not dealt" in Page(render(summary, [line])).text
 
 
-def test_masks_without_noise_are_said_to_show_the_sum_as_it_is() -> None:
+def test_secure_aggregation_without_dp_is_explained() -> None:
     federation = MaskedFederation(masked_settings(rounds=1)).run()
     text = Page(render(*read_bucket(federation.parent_bucket, "orchard"))).text
     assert "Differential privacy is off: secure aggregation hides single updates" in text

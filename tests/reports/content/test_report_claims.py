@@ -1,4 +1,4 @@
-"""What the report page claims: no more than so few examples, such a bound and such a run can bear."""
+"""The report page claims no more than the sample size, the privacy bound and the run support."""
 
 from __future__ import annotations
 
@@ -12,55 +12,55 @@ from fedbucket.ui.cli.output.results import results_in_words
 from tests.support.reports.report_runs import changed, compared, level, make_privacy, names, page, plain, private
 
 
-def head(text: str) -> str:
+def first_screen(text: str) -> str:
     return text.split("Methods We used")[0]
 
 
-def test_gains_that_may_be_chance_are_called_so() -> None:
+def test_insignificant_gains_are_marked() -> None:
     text = page(level()).text
     assert "One client does better with a local-only model (not significantly): client-10 (−0.1)." in text
     assert "No clients gain significantly" in text
 
 
 def test_the_first_screen_names_the_test_sets_size() -> None:
-    assert "On 449 test rows" in head(page(level()).text)
+    assert "On 449 test rows" in first_screen(page(level()).text)
 
 
-def test_the_first_screen_says_that_the_baselines_bore_no_noise() -> None:
-    assert "both to convergence and without noise." in head(page(private()).text)
+def test_first_screen_says_baselines_have_no_noise() -> None:
+    assert "both to convergence and without noise." in first_screen(page(private()).text)
 
 
-def test_those_who_lose_most_are_named_first() -> None:
+def test_largest_losses_are_named_first() -> None:
     alone = {client: 0.94 + 0.002 * index for index, client in enumerate(names(10))}
     scores = compared({"accuracy": 0.931}, {"accuracy": alone}, {"accuracy": 0.95}, {"accuracy": 0.1})
     text = changed(plain(), **scores).text
     assert "Ten clients do better with a local-only model (four of them significantly): client-10 (−2.7)," in text
 
 
-def test_a_run_in_which_no_round_was_whole_says_so() -> None:
+def test_run_without_a_complete_round_says_so() -> None:
     summary, rounds = plain()
     rounds = [line | {"cohort": names(10)[1:]} for line in rounds]
-    assert "None of 40 rounds averaged the updates of all ten clients." in head(page((summary, rounds)).text)
+    assert "None of 40 rounds averaged the updates of all ten clients." in first_screen(page((summary, rounds)).text)
 
 
 def test_the_first_screen_says_who_took_part_and_what_went_wrong() -> None:
     assert (
         "35 of 40 rounds averaged the updates of all ten clients; three void rounds (7 and 12–13), one absence, "
-        "one skipped round, one rejection and one update left out." in head(page(private()).text)
+        "one skipped round, one rejection and one update left out." in first_screen(page(private()).text)
     )
 
 
-def test_clients_whose_updates_were_never_averaged_are_named_on_the_first_screen() -> None:
+def test_first_screen_names_clients_never_averaged() -> None:
     summary, rounds = plain()
     cohort = names(10)[2:]
     rounds = [line | {"cohort": cohort, "rejected": dict.fromkeys(names(2), "non-finite")} for line in rounds]
-    assert "Never averaged: client-01 and client-02." in head(page((summary, rounds)).text)
+    assert "Never averaged: client-01 and client-02." in first_screen(page((summary, rounds)).text)
 
 
 @pytest.mark.parametrize(("finished", "wrong"), [("rounds", False), ("patience", False), ("void", True), (None, True)])
-def test_an_end_that_nobody_wanted_stands_out(finished: str | None, wrong: bool) -> None:
-    shown = changed(plain(), finished={"reason": finished, "round": 40})
-    assert ('class="ending wrong"' in shown.source) == wrong
+def test_abnormal_ending_is_highlighted(finished: str | None, wrong: bool) -> None:
+    report = changed(plain(), finished={"reason": finished, "round": 40})
+    assert ('class="ending wrong"' in report.source) == wrong
 
 
 @pytest.mark.parametrize(
@@ -72,13 +72,13 @@ def test_the_factor_of_the_guarantee_is_never_rounded_down(epsilon: float, facto
     assert float(factor.replace(" ", "")) >= math.exp(epsilon)
 
 
-def test_a_budget_that_is_all_spent_is_called_so() -> None:
+def test_exhausted_budget_is_stated() -> None:
     assert "Each client has spent its whole budget: ε = 4 (unit" in (
         changed(private(), privacy=make_privacy(names(10), spent=(3.9999,))).text
     )
 
 
-def test_clients_with_nothing_left_are_named_where_others_have_some() -> None:
+def test_clients_with_exhausted_budgets_are_named() -> None:
     text = changed(private(), privacy=make_privacy(names(3), spent=(4.0, 2.0, 1.0))).text
     assert "Clients have spent from ε = 1 (unit: one example, add-or-remove; δ = 1e-5) to ε = 4" in text
     assert "client-01 has nothing left." in text

@@ -20,12 +20,14 @@ from fedbucket.reports.render.svg_files import draw_exhibit
 
 COORDINATES = {"x", "y", "x1", "x2", "y1", "y2", "cx", "cy", "width", "height", "points"}
 EXTREMES = [0.0, 5e-324, 1e-300, 1e-12, 0.7, 1.0, 1e15, 1e300, 1.7e308]
-FINITE = st.sampled_from([*EXTREMES, *(-each for each in EXTREMES)]) | st.floats(allow_nan=False, allow_infinity=False)
+FINITE = st.sampled_from([*EXTREMES, *(-value for value in EXTREMES)]) | st.floats(
+    allow_nan=False, allow_infinity=False
+)
 SHARES = st.sampled_from([0.0, 5e-324, 1e-12, 1.0]) | st.floats(0, 1)
 MISSING = st.sampled_from([None, math.nan, math.inf, -math.inf])
 SCALES = st.sampled_from(["linear", "log", "percent", "date"])
 METRICS = st.sampled_from(["accuracy", "log_loss", "auc"])
-quickly = settings(max_examples=60, deadline=None)
+few_examples = settings(max_examples=60, deadline=None)
 
 
 @st.composite
@@ -41,7 +43,12 @@ def series(draw, values=FINITE, size=6):
 @st.composite
 def scores(draw):
     values = draw(series())[: draw(st.integers(1, 6))]
-    return [(at, draw(st.just(value) | MISSING) if draw(st.booleans()) else value) for at, value in enumerate(values)]
+    points = []
+    for round_, value in enumerate(values):
+        may_be_missing = draw(st.booleans())
+        score = draw(st.just(value) | MISSING) if may_be_missing else value
+        points.append((round_, score))
+    return points
 
 
 def assert_drawn(svg):
@@ -50,10 +57,10 @@ def assert_drawn(svg):
     for element in elements:
         for name in COORDINATES & element.attrib.keys():
             numbers = element.attrib[name].replace("%", "").replace(",", " ").split()
-            assert all(abs(float(each)) < 1e7 for each in numbers), (name, element.attrib)
+            assert all(abs(float(number)) < 1e7 for number in numbers), (name, element.attrib)
 
 
-@quickly
+@few_examples
 @given(series())
 @example([0.4321, 0.4321 + 1e-10])
 def test_an_axis_spans_its_values_and_has_distinct_labels(values):
@@ -64,7 +71,7 @@ def test_an_axis_spans_its_values_and_has_distinct_labels(values):
     assert 1 <= len(set(labels)) == len(labels) <= 6
 
 
-@quickly
+@few_examples
 @given(METRICS, scores(), series())
 @example("log_loss", [(0, 0.52), (1, 0.5), (2, 0.5 + 1e-12), (3, 0.5)], [0.5] * 6)
 def test_a_metric_by_round(name, scored, others):
@@ -74,7 +81,7 @@ def test_a_metric_by_round(name, scored, others):
     assert_drawn(curve_chart(Result(name, {}, {}), scored, [], "constant", 200).svg)
 
 
-@quickly
+@few_examples
 @given(METRICS, scores(), scores())
 def test_a_comparison_of_runs(name, first, second):
     assert_drawn(runs_chart(name, {"first": first, "second": second}, 200).svg)
@@ -86,7 +93,7 @@ def assert_drawn_alike(plot):
     assert_drawn(draw_exhibit(Figure("figure", "A figure", (plot,))))
 
 
-@quickly
+@few_examples
 @given(series(), SCALES)
 def test_a_forest_plot(values, scale):
     marks = [Mark(*values[:3]), None, Mark(values[3]), Mark(1.0, is_reference=True)]
@@ -96,7 +103,7 @@ def test_a_forest_plot(values, scale):
         assert_drawn(svg)
 
 
-@quickly
+@few_examples
 @given(series(), series(), SCALES, SCALES, st.integers(1, 6), st.booleans())
 def test_lines_and_points(places, values, x, y, count, is_scatter):
     points = [Point(at, value, min(values), max(values)) for at, value in zip(sorted(places), values, strict=True)]
@@ -104,14 +111,14 @@ def test_lines_and_points(places, values, x, y, count, is_scatter):
     assert_drawn_alike(LinePlot("Plot", Axis("x", x), Axis("y", y), drawn, footer=(("a", ((places[0], "7"),)),)))
 
 
-@quickly
+@few_examples
 @given(series(), SCALES, st.booleans())
 def test_dots_and_bars(values, scale, has_bars):
     rows = (("a", (Mark(*values[:3]), None)), ("b", (Mark(values[3]), Mark(values[4]))))
     assert_drawn_alike(DotPlot("Plot", Axis("x", scale), ("one", "other"), rows, has_bars))
 
 
-@quickly
+@few_examples
 @given(series(st.sampled_from([0.0, 1e-300, 1e-9, 1e12]) | st.floats(0, 1e12)))
 def test_a_time_line(times):
     first = sorted(times[:2])

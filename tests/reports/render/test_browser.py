@@ -1,4 +1,4 @@
-"""The report page in a browser: on phones and laptops, light and dark, without a mouse, and while a run goes on."""
+"""The report page in a browser: on phones and laptops, light and dark, without a mouse, and during a run."""
 
 from __future__ import annotations
 
@@ -23,12 +23,10 @@ pytestmark = pytest.mark.lengthy  # the first of them starts the browser
 
 
 browser = chromium.browser
-
-
 show = chromium.show
 
 
-def written(run: tuple[Any, Any], folder: Path) -> str:
+def write_page(run: tuple[Any, Any], folder: Path) -> str:
     """Write the page of a run, and return its address."""
     page = folder / "report.html"
     page.write_text(render(*run))
@@ -38,30 +36,28 @@ def written(run: tuple[Any, Any], folder: Path) -> str:
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [PHONE, LAPTOP])
 @pytest.mark.parametrize("run", [private, masked])
-def test_axe_finds_no_barrier_in_the_page(
+def test_axe_finds_no_accessibility_violation(
     run: Callable[[], Any], width: int, scheme: str, show: Open, tmp_path: Path
 ) -> None:
     from axe_playwright_python.sync_playwright import Axe
 
-    page = show(written(run(), tmp_path), width, scheme)
+    page = show(write_page(run(), tmp_path), width, scheme)
     open_all(page)
-    found = Axe().run(page)
-    assert not found.response["violations"], found.generate_report()
+    audit = Axe().run(page)
+    assert not audit.response["violations"], audit.generate_report()
 
 
 @pytest.mark.parametrize("run", [private, masked, regression])
-def test_from_a_phone_to_a_laptop_nothing_lies_beyond_the_edge(
-    run: Callable[[], Any], show: Open, tmp_path: Path
-) -> None:
-    page = show(written(run(), tmp_path))
+def test_page_never_overflows_horizontally(run: Callable[[], Any], show: Open, tmp_path: Path) -> None:
+    page = show(write_page(run(), tmp_path))
     open_all(page)
     for width in range(PHONE, LAPTOP + 1, 40):
         page.set_viewport_size({"width": width, "height": 800})
         assert page.evaluate("document.documentElement.scrollWidth") <= width
 
 
-def test_the_keyboard_reaches_all_that_opens_or_scrolls_and_shows_where_it_is(show: Open, tmp_path: Path) -> None:
-    page = show(written(private(), tmp_path), PHONE)
+def test_keyboard_reaches_all_controls_with_visible_focus(show: Open, tmp_path: Path) -> None:
+    page = show(write_page(private(), tmp_path), PHONE)
     page.keyboard.press("Tab")
     while page.evaluate("document.activeElement !== document.body"):
         assert page.evaluate("getComputedStyle(document.activeElement).outline").endswith("solid 2px")
@@ -69,16 +65,16 @@ def test_the_keyboard_reaches_all_that_opens_or_scrolls_and_shows_where_it_is(sh
         if page.evaluate("document.activeElement.matches('details:not([open]) > summary')"):
             page.keyboard.press("Enter")
         page.keyboard.press("Tab")
-    reacting = """[...document.querySelectorAll("*")].filter(each => each.matches("summary")
+    controls = """[...document.querySelectorAll("*")].filter(each => each.matches("summary")
         || getComputedStyle(each).overflowX === "auto" && each.scrollWidth > each.clientWidth)"""
-    reached = page.evaluate(f"{reacting}.map(each => each.reached)")
+    reached = page.evaluate(f"{controls}.map(each => each.reached)")
     assert len(reached) > 4
     assert all(reached)
 
 
 @contextmanager
-def served(look: Callable[[], Recorded]) -> Iterator[str]:
-    with page_server(look, pause=1) as server:
+def serve_page(read_run: Callable[[], Recorded]) -> Iterator[str]:
+    with page_server(read_run, pause=1) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         try:
             yield f"http://127.0.0.1:{server.server_port}/"
@@ -86,10 +82,10 @@ def served(look: Callable[[], Recorded]) -> Iterator[str]:
             server.shutdown()
 
 
-def test_the_live_page_gets_new_rounds_and_keeps_what_its_reader_has_opened(show: Open) -> None:
+def test_live_page_updates_and_keeps_open_sections(show: Open) -> None:
     summary, rounds = private()
-    looks = [Recorded(summary | {"finished": None}, rounds[:20], {}), Recorded(summary, rounds, {})]
-    with served(lambda: looks.pop(0)) as address:
+    snapshots = [Recorded(summary | {"finished": None}, rounds[:20], {}), Recorded(summary, rounds, {})]
+    with serve_page(lambda: snapshots.pop(0)) as address:
         page = show(address)
         page.locator("#protocol > summary").click()
         page.locator("#rounds summary").focus()
@@ -99,18 +95,18 @@ def test_the_live_page_gets_new_rounds_and_keeps_what_its_reader_has_opened(show
         assert page.evaluate("document.activeElement.textContent") == "Every round"
 
 
-def test_the_live_page_says_when_nobody_brings_it_up_to_date(browser: Any) -> None:
+def test_live_page_alerts_when_the_server_stops(browser: Any) -> None:
     summary, rounds = private()
-    page = browser.new_page()  # whose console says that nobody answers
-    with served(lambda: Recorded(summary | {"finished": None}, rounds, {})) as address:
+    page = browser.new_page()  # not `show`, because this page logs connection errors to its console
+    with serve_page(lambda: Recorded(summary | {"finished": None}, rounds, {})) as address:
         page.goto(address)
     page.get_by_role("alert").wait_for(timeout=1000 * PATIENCE)
 
 
-def test_the_benchmark_of_the_page_measures_a_page_with_everything_on_it(browser: Any, tmp_path: Path) -> None:
-    found = measure(browser, clients=3, rounds=2)
-    assert found["clients"] == 3
-    assert found["rounds"] == 2
-    assert len(found["ms"]) == 5
-    assert found["bytes"] > 15_000
-    assert found["median_ms"] > 0
+def test_page_benchmark_measures_a_full_page(browser: Any, tmp_path: Path) -> None:
+    measurement = measure(browser, clients=3, rounds=2)
+    assert measurement["clients"] == 3
+    assert measurement["rounds"] == 2
+    assert len(measurement["ms"]) == 5
+    assert measurement["bytes"] > 15_000
+    assert measurement["median_ms"] > 0

@@ -24,31 +24,31 @@ def _in_a_folder_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.chdir(tmp_path)
 
 
-def test_to_import_it_loads_neither_torch_nor_a_clouds_sdk_nor_pandas() -> None:
+def test_import_loads_no_heavy_library() -> None:
     heavy = ("torch", "pandas", "numpy", "pydantic", "google.cloud.storage", "azure.core", "boto3")
     code = f"import sys, fedbucket; print([name for name in {heavy} if name in sys.modules])"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "[]\n"
 
 
 @pytest.mark.lengthy
-def test_functions_make_the_model_that_their_file_makes() -> None:
+def test_functions_and_task_file_give_the_same_model() -> None:
     functions = new_federation()
     threads = torch.get_num_threads()
-    here = fedbucket.run("clinic", functions, changes=ROUNDS, baselines=False, quiet=True)
+    run = fedbucket.run("clinic", functions, changes=ROUNDS, baselines=False, quiet=True)
     said("run", "clinic/federation.toml", "--set", "rounds=2", "--no-baselines", "--out", "by-command")
-    assert here.summary["model_sha256"] == fedbucket.open("by-command").summary["model_sha256"]
+    assert run.summary["model_sha256"] == fedbucket.open("by-command").summary["model_sha256"]
     assert torch.get_num_threads() == threads, "torch is left to its owner as it was"
-    assert here.summary["task"] is None
+    assert run.summary["task"] is None
     with torch.no_grad():
-        torch.testing.assert_close(here.model().state_dict(), fedbucket.open("by-command").model().state_dict())
-    assert {(each.round, each.client) for each in here.receipts} == {
-        (round_, client) for round_ in range(2) for client in here.summary["clients"]
+        torch.testing.assert_close(run.model().state_dict(), fedbucket.open("by-command").model().state_dict())
+    assert {(receipt.round, receipt.client) for receipt in run.receipts} == {
+        (round_, client) for round_ in range(2) for client in run.summary["clients"]
     }
-    assert not np.array_equal(here.weights(0)["0.weight"], here.weights()["0.weight"])
+    assert not np.array_equal(run.weights(0)["0.weight"], run.weights()["0.weight"])
 
 
 @pytest.mark.lengthy
-def test_a_script_needs_no_guard_around_its_call_and_no_torch() -> None:
+def test_script_needs_no_main_guard_and_no_torch() -> None:
     """Worker processes would run the script again, each with workers of its own."""
     new_federation()
     Path("script.py").write_text(
@@ -59,9 +59,9 @@ def test_a_script_needs_no_guard_around_its_call_and_no_torch() -> None:
     assert done.stdout == "finished after 2 rounds\nFalse\n", done.stderr
 
 
-def test_a_run_is_plain_objects_and_frames() -> None:
+def test_run_exposes_plain_objects_and_frames() -> None:
     run = fedbucket.open(write_run("first", spent=2.5))
-    assert [each.number for each in run.rounds] == [0, 1, 2, 3, 4]
+    assert [round_.number for round_ in run.rounds] == [0, 1, 2, 3, 4]
     frame = run.metrics.frame()
     assert frame[frame.name == "shared/accuracy"].client.dropna().unique().tolist() == [CLIENTS[1]]
     assert run.ledger.frame().to_dict("records") == [
@@ -79,9 +79,7 @@ def test_a_run_is_plain_objects_and_frames() -> None:
     ],
     ids=["no such run", "no such setting", "no buckets"],
 )
-def test_a_mistake_raises_the_sentence_that_the_command_prints(
-    call: Callable[[], object], command: tuple[str, ...]
-) -> None:
+def test_api_and_command_give_the_same_error(call: Callable[[], object], command: tuple[str, ...]) -> None:
     new_federation()
     write_run("first")
     with pytest.raises(FedbucketError) as raised:
@@ -89,18 +87,18 @@ def test_a_mistake_raises_the_sentence_that_the_command_prints(
     assert f"Error: {raised.value}" in said(*command, status=1)
 
 
-def test_what_is_not_there_is_an_error_of_fedbuckets_own() -> None:
+def test_missing_file_is_a_fedbucket_error() -> None:
     with pytest.raises(FedbucketError, match="`fedbucket new NAME` writes"):
         fedbucket.run("federation.toml")
 
 
-def test_functions_by_other_names_are_refused() -> None:
+def test_unknown_function_names_are_refused() -> None:
     functions = new_federation()
     with pytest.raises(TaskError, match=r'expected the functions "model" and "data".*got \[\'dat\', \'model\'\]'):
         fedbucket.run("clinic", {"model": functions["model"], "dat": functions["data"]}, quiet=True)
 
 
-def test_a_run_that_learned_nothing_is_an_error_and_a_client_left_out_a_warning() -> None:
+def test_void_run_raises_and_a_rejected_client_warns() -> None:
     functions = new_federation()
     broken = functions | {"loss": lambda output, target: output.sum() * float("nan")}
     with pytest.raises(RunStopped, match="nothing was learned"):
@@ -118,13 +116,13 @@ def test_a_run_that_learned_nothing_is_an_error_and_a_client_left_out_a_warning(
 
 
 def add_one(model: torch.nn.Module, source: str, round_: int) -> None:
-    """Train as no optimizer does."""
+    """Add 1 to every weight, so that the result of training is known."""
     with torch.no_grad():
         for weights in model.parameters():
             weights += 1
 
 
-def test_a_task_that_trains_itself_decides_what_is_learned() -> None:
+def test_custom_train_determines_the_update() -> None:
     functions = new_federation() | {"train": add_one, "data": lambda source, split: None}
     Path("clinic/local.toml").unlink()  # it names a test set, and this task has no rows to give
     run = fedbucket.run("clinic", functions, changes=ROUNDS, quiet=True)
@@ -132,22 +130,22 @@ def test_a_task_that_trains_itself_decides_what_is_learned() -> None:
         np.testing.assert_allclose(weights, run.weights(0)[name] + 2, rtol=1e-5)
 
 
-def test_a_task_that_trains_itself_draws_anew_in_every_round_and_the_same_in_the_same() -> None:
-    drawn: list[tuple[str, int, float]] = []
+def test_custom_train_is_seeded_per_client_and_round() -> None:
+    draws: list[tuple[str, int, float]] = []
 
     def draw(model: torch.nn.Module, source: str, round_: int) -> None:
-        drawn.append((source, round_, torch.rand(()).item()))
+        draws.append((source, round_, torch.rand(()).item()))
         add_one(model, source, round_)
 
     functions = new_federation() | {"train": draw, "data": lambda source, split: None}
     Path("clinic/local.toml").unlink()
     for out in ("one", "two"):
         fedbucket.run("clinic", functions, changes=ROUNDS, out=out, quiet=True)
-    assert sorted(drawn[:6]) == sorted(drawn[6:])
-    assert len({number for *_, number in drawn}) == 6
+    assert sorted(draws[:6]) == sorted(draws[6:])
+    assert len({number for *_, number in draws}) == 6
 
 
-def test_single_rows_are_not_promised_where_a_task_trains_itself() -> None:
+def test_custom_train_is_refused_under_example_level_dp() -> None:
     functions = new_federation() | {"train": add_one}
     said("new", "private", "--model", "logistic", "--from", "clinic/data/hospital-a.csv", "clinic/data/hospital-b.csv")
     with pytest.raises(RunStopped, match=r"hospital-a and hospital-b: .*impossible with a custom train"):
@@ -155,7 +153,7 @@ def test_single_rows_are_not_promised_where_a_task_trains_itself() -> None:
     assert not list(Path("runs/private/buckets").glob("parent/*")), "nothing was begun"
 
 
-def test_the_update_of_a_task_that_trains_itself_can_be_protected_as_a_whole() -> None:
+def test_custom_train_works_under_client_level_dp() -> None:
     functions = new_federation() | {"train": add_one, "data": lambda source, split: None}
     said("new", "private", "--model", "logistic", "--from", "clinic/data/hospital-a.csv", "clinic/data/hospital-b.csv")
     for settings in Path("private").rglob("*.toml"):

@@ -1,4 +1,4 @@
-"""`fedbucket watch`: what is seen of a federation while it goes on, from its bucket and its run's folder."""
+"""`fedbucket watch`: the view of a running federation, from its bucket and its run folder."""
 
 import json
 import os
@@ -42,38 +42,39 @@ def after_one_round(**sections: object) -> Federation:
     return federation
 
 
-def test_a_look_tells_who_is_waited_for_how_good_the_model_is_and_how_long_it_takes() -> None:
+def test_poll_reports_waiting_clients_metrics_and_time_left() -> None:
     view = Watch(after_one_round().parent_bucket, "orchard", None).poll()
     assert {answer.client: answer.state for answer in view.status.answers} == dict.fromkeys(CLIENTS, "waiting")
     assert view.metrics == {0: {"accuracy": 0.5}}
     assert view.left == 110
-    told = in_words(view).replace("\N{NO-BREAK SPACE}", " ")
-    assert "orchard: round 2/3, open for 10.0 s" in told
-    assert "accuracy 50.0 %" in told
-    assert "about 1 min 50 s left" in told
+    text = in_words(view).replace("\N{NO-BREAK SPACE}", " ")
+    assert "orchard: round 2/3, open for 10.0 s" in text
+    assert "accuracy 50.0 %" in text
+    assert "about 1 min 50 s left" in text
 
 
-def test_since_when_a_client_has_answered_or_is_late_is_told() -> None:
+def test_poll_reports_the_age_of_each_state() -> None:
     federation = Federation().start()
     federation.upload("alder", 0, None)
     federation.clock.advance(107)
-    found = {answer.client: answer for answer in Watch(federation.parent_bucket, "orchard", None).poll().status.answers}
-    assert found["alder"].state == "uploaded"
-    assert found["alder"].since == 107
-    assert found["birch"].state == "late"
-    assert found["birch"].since == 7
+    view = Watch(federation.parent_bucket, "orchard", None).poll()
+    answers = {answer.client: answer for answer in view.status.answers}
+    assert answers["alder"].state == "uploaded"
+    assert answers["alder"].since == 107
+    assert answers["birch"].state == "late"
+    assert answers["birch"].since == 7
 
 
-def test_the_epsilon_that_is_told_is_that_of_a_clients_account_with_its_unit_and_delta() -> None:
+def test_reported_epsilon_matches_the_ledger() -> None:
     federation = after_one_round(privacy=PRIVATE)
-    account = federation._account("alder", federation.states["alder"])
-    spent = epsilon(events_of(account.read()[1]), PRIVATE["delta"])
+    ledger = federation._account("alder", federation.states["alder"])
+    spent = epsilon(events_of(ledger.read()[1]), PRIVATE["delta"])
     assert spent == pytest.approx(gaussian_epsilon(3**-0.5 * gaussian_mu(8.0, 1e-5), 1e-5), rel=1e-3)
-    told = Watch(federation.parent_bucket, "orchard", None).poll().privacy
-    assert told == f"ε = {spent:.3g} of the agreed ε = 8 (unit: one client, replace-one; δ = 1e-05)"
+    statement = Watch(federation.parent_bucket, "orchard", None).poll().privacy
+    assert statement == f"ε = {spent:.3g} of the agreed ε = 8 (unit: one client, replace-one; δ = 1e-05)"
 
 
-def test_metrics_on_the_test_set_are_read_from_the_runs_log_also_where_a_crash_tore_its_last_line(
+def test_metrics_are_read_from_a_truncated_log(
     tmp_path: Path,
 ) -> None:
     run = RunFolder(tmp_path)
@@ -81,7 +82,7 @@ def test_metrics_on_the_test_set_are_read_from_the_runs_log_also_where_a_crash_t
     assert Watch(after_one_round().parent_bucket, "orchard", run).poll().metrics == {0: {"accuracy": 0.75}}
 
 
-def test_a_run_that_no_process_goes_on_with_is_told_to_be_interrupted(tmp_path: Path) -> None:
+def test_unlocked_run_is_reported_as_interrupted(tmp_path: Path) -> None:
     run = RunFolder(tmp_path)
     watched = Watch(after_one_round().parent_bucket, "orchard", run)
     with lock_run(run):
@@ -89,7 +90,7 @@ def test_a_run_that_no_process_goes_on_with_is_told_to_be_interrupted(tmp_path: 
     assert in_words(watched.poll()).endswith("interrupted: `fedbucket run` resumes it")
 
 
-def test_clients_that_do_not_fit_a_terminal_are_told_by_state_what_may_need_a_person_first(
+def test_many_clients_are_grouped_by_state_late_ones_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clients = [f"client-{number:02d}" for number in range(40)]
@@ -109,36 +110,34 @@ def test_a_curve_has_a_bar_for_each_value() -> None:
     assert curve([0.5, 0.5]) == "▁▁"
 
 
-def test_a_terminal_is_drawn_over_until_the_federation_ends(tmp_path: Path) -> None:
+def test_terminal_is_redrawn_until_the_federation_ends(tmp_path: Path) -> None:
     bucket = FileStore(tmp_path / "bucket")
     federation = after_one_round(privacy=PRIVATE)
     for key, data in contents(federation.parent_bucket).items():
         bucket.create(key, data)
     command = [sys.executable, "-m", "fedbucket", "watch", bucket.url]
-    with terminal(60) as (out, looking):
+    with terminal(60) as (out, reader):
         process = subprocess.Popen(command, stdout=out, cwd=tmp_path, env=os.environ | {"COLUMNS": "", "LINES": ""})
-        drawn = until(" left", looking)
+        drawn = read_until(" left", reader)
         assert drawn.startswith("\x1b[H\x1b[J")
         assert "δ = 1e-05" in re.sub(r"\s+", " ", drawn)
         assert max(len(line) for line in re.split(r"\r\n|\x1b\[H\x1b\[J", drawn)) < 60
         rest = contents(Federation(federation.settings).run().parent_bucket)
         for key in sorted(rest.keys() - contents(bucket).keys(), key=lambda key: "/models/" in key):  # the commit last
             bucket.create(key, rest[key])
-        until("finished after 3 rounds", looking)
+        read_until("finished after 3 rounds", reader)
         assert process.wait(PATIENCE) == 0
 
 
-def until(text: str, looking: int) -> str:
-    """Return what is drawn up to a text, which must come."""
+def read_until(text: str, reader: int) -> str:
+    """Read from the terminal until `text` appears, and return all output."""
     drawn = ""
     while text not in drawn:
-        drawn += os.read(looking, 10_000).decode()
+        drawn += os.read(reader, 10_000).decode()
     return drawn
 
 
-def test_without_a_terminal_one_look_is_printed_and_what_is_no_run_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_without_a_terminal_prints_once_or_refuses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     bucket = FileStore(tmp_path / "bucket")
     for key, data in contents(Federation().run().parent_bucket).items():
@@ -148,14 +147,14 @@ def test_without_a_terminal_one_look_is_printed_and_what_is_no_run_is_refused(
     assert "expected a federation in its parent bucket" in said("watch", (tmp_path / "empty").as_uri(), status=1)
 
 
-def test_the_live_page_is_for_this_machine_and_asks_again_until_the_run_has_finished() -> None:
+def test_live_page_is_local_and_polls_until_finished() -> None:
     buckets = [after_one_round().parent_bucket, Federation().run().parent_bucket]
-    looks = [Recorded(*read_bucket(bucket, "orchard"), {}) for bucket in buckets]
-    with page_server(lambda: looks.pop(0), 5) as server:
+    snapshots = [Recorded(*read_bucket(bucket, "orchard"), {}) for bucket in buckets]
+    with page_server(lambda: snapshots.pop(0), 5) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         try:
-            under_way, finished = (asked(server.server_port) for _ in range(2))
-            assert asked(server.server_port, Host="rebound.example").status == 403
+            under_way, finished = (get_page(server.server_port) for _ in range(2))
+            assert get_page(server.server_port, Host="rebound.example").status == 403
         finally:
             server.shutdown()
     first, last = (answer.read().decode() for answer in (under_way, finished))
@@ -164,7 +163,7 @@ def test_the_live_page_is_for_this_machine_and_asks_again_until_the_run_has_fini
     assert "<script" not in last
 
 
-def asked(port: int, **headers: str) -> HTTPResponse:
+def get_page(port: int, **headers: str) -> HTTPResponse:
     connection = HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
     connection.request("GET", "/", headers=headers)
     return connection.getresponse()
