@@ -19,7 +19,7 @@ WITH_AGE = TABLE | {"method": 2, "columns": TABLE["columns"] | {"age": {"kind": 
 ALL_ROWS = {name: value for name, value in WITH_AGE.items() if name != "holdout"}
 
 
-class Alone(MemberFolders):
+class SingleMember(MemberFolders):
     def __init__(self, root):
         super().__init__(root, clients=("alder",), budget=30.0)
         self.client = self.file("alder")
@@ -39,7 +39,7 @@ class Alone(MemberFolders):
 @pytest.fixture
 def alone(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "index"))
-    return Alone(tmp_path)
+    return SingleMember(tmp_path)
 
 
 @pytest.fixture
@@ -70,9 +70,9 @@ def test_the_epsilon_and_its_warning_are_those_of_the_ledger(alone, sections):
     alone.start(**sections)
     screen = text(alone.approve("alder"))
     reserved = read_json("privacy", "ledger", alone.client)["epsilon_with_reservations"]
-    shown = float(re.search(r"ε = ([\d.]+) per row, δ = 1e-5", screen)[1])
-    assert 10 < reserved <= shown < reserved + 0.1
-    assert f"ε = {shown:g} is a weak guarantee" in screen
+    printed_epsilon = float(re.search(r"ε = ([\d.]+) per row, δ = 1e-5", screen)[1])
+    assert 10 < reserved <= printed_epsilon < reserved + 0.1
+    assert f"ε = {printed_epsilon:g} is a weak guarantee" in screen
 
 
 def test_the_screen_says_if_no_collusion_is_allowed_for(three):
@@ -80,7 +80,7 @@ def test_the_screen_says_if_no_collusion_is_allowed_for(three):
     assert list_codes(three) == {"no-collusion"}
 
 
-def test_the_screen_names_the_inputs_the_person_and_an_identifier_across_persons(alone):
+def test_screen_names_inputs_person_and_shared_identifier(alone):
     alone.rows.write_text(
         "mother,visit,smoker,sick\n" + "".join(f"M{n // 10},{n},no,{('no', 'yes')[n % 2]}\n" for n in range(400))
     )
@@ -109,7 +109,7 @@ def test_a_table_beyond_its_offer_is_a_warning_and_no_refusal(alone, offered, co
         (ALL_ROWS | {"model": "logistic", "method": 1}, 1),
     ],
 )
-def test_a_private_study_of_a_table_without_rows_is_approved_and_answered(alone, table, rounds):
+def test_private_study_of_an_empty_table_is_answered(alone, table, rounds):
     alone.rows.write_text("smoker,sick,age\n")
     settings = alone.start(table=table, rounds=rounds)
     approved = alone.approve("alder")
@@ -149,7 +149,7 @@ def test_an_approval_binds_the_declarations_of_its_own_columns(alone, released, 
 
 
 @pytest.mark.parametrize("way", ["confirmed", "approved by 0.3.0"])
-def test_a_changed_declaration_answers_once_it_is_confirmed_or_if_none_was_bound(alone, way):
+def test_changed_declaration_answers_if_confirmed_or_unbound(alone, way):
     alone.start()
     alone.approve("alder")
     append(alone.client, '[file]\nmissing = ["-9"]')
@@ -193,7 +193,7 @@ def test_a_member_limits_the_epsilon_if_masks_fail_at_its_own_delta(three, limit
 @pytest.mark.parametrize(
     ("metrics", "named"), [({"share": "open"}, ["grove.first"]), ({"share": "noised", "noise_multiplier": 9.0}, [])]
 )
-def test_the_total_names_the_studies_that_shared_metrics_without_noise(alone, metrics, named):
+def test_total_names_studies_with_open_metrics(alone, metrics, named):
     table = {name: value for name, value in TABLE.items() if name != "holdout"} | {"model": "logistic"}
     alone.start(
         table=table, rounds=1, metrics=metrics, client=[{"id": "alder", "examples": 400, "validation_examples": 400}]

@@ -30,7 +30,7 @@ def parties(tmp_path):
     return parties
 
 
-def test_a_member_that_requires_privacy_cannot_approve_a_study_without(parties):
+def test_member_that_requires_dp_refuses_an_exact_study(parties):
     parties.join("basel", "--require-dp")
     parties.admit("basel", "genoa")  # joining again keeps the choice
     parties.parent(FIRST)
@@ -44,12 +44,13 @@ def test_a_member_that_requires_privacy_cannot_approve_a_study_without(parties):
 
 
 @pytest.mark.parametrize(("answer", "accepted"), [(True, ("dp-sgd", "ornstein-uhlenbeck")), (False, None)])
-def test_an_interactive_join_offers_that_once(parties, monkeypatch, answer, accepted):
+def test_interactive_join_asks_about_dp_once(parties, monkeypatch, answer, accepted):
     answers = [answer]
     monkeypatch.setattr(join, "is_interactive", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: answers.pop())
     monkeypatch.setattr("click.prompt", lambda *_, **__: 0)
-    parties.join("basel"), parties.join("basel")
+    parties.join("basel")
+    parties.join("basel")
     assert read_client(parties.root / "basel/client.toml").consortium[0].mechanisms == accepted
 
 
@@ -59,11 +60,12 @@ def test_an_interactive_join_offers_a_minimum_for_exact_studies(parties, monkeyp
     monkeypatch.setattr(join, "is_interactive", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: requires_dp)
     monkeypatch.setattr("click.prompt", lambda *_, **__: answers.pop())
-    parties.join("basel"), parties.join("basel")
+    parties.join("basel")
+    parties.join("basel")
     assert read_client(parties.root / "basel/client.toml").min_rows == min_rows
 
 
-def test_a_study_without_privacy_needs_an_answer_of_its_own(tmp_path, monkeypatch):
+def test_study_without_dp_needs_a_separate_confirmation(tmp_path, monkeypatch):
     grove = MemberFolders(tmp_path)
     grove.start(privacy=NO_PRIVACY)
     member = open_member(grove.file("alder"))
@@ -72,7 +74,8 @@ def test_a_study_without_privacy_needs_an_answer_of_its_own(tmp_path, monkeypatc
         decisions.approve(member, review, [], grove.fingerprint, "tester", 60)
     monkeypatch.setattr(approve, "is_interactive", lambda: True)
     words = ("approve", grove.file("alder"), "--fingerprint", grove.fingerprint)
-    assert run(*words, input="first\nn\n").exit_code == run(*words, input="y\ny\n").exit_code == 1
+    assert run(*words, input="first\nn\n").exit_code == 1
+    assert run(*words, input="y\ny\n").exit_code == 1
     assert run(*words, input="first\ny\n").exit_code == 0
 
 
@@ -84,9 +87,11 @@ def test_the_review_shows_every_value_of_the_schema_and_of_privacy():
         "seen": {"kind": "date", "format": "%d.%m.%Y"},
     }
     settings = table_settings(rounds=8, table=schema(inputs, model="survival", survival=survival))
-    shown = str(describe_study(settings, brief=False))
+    review_text = str(describe_study(settings, brief=False))
     values = by_path(settings.model_dump(mode="json", include={"table", "privacy", "round"}, exclude_none=True))
-    assert [path for path, value in values.items() if f"= {json.dumps(value)}" not in shown.replace('": ', " = ")] == []
+    assert [
+        path for path, value in values.items() if f"= {json.dumps(value)}" not in review_text.replace('": ', " = ")
+    ] == []
     assert "71.25" in str(describe_study(settings, brief=True))
 
 
@@ -103,7 +108,7 @@ def test_changes_are_sentences():
     ]
 
 
-def test_the_sheet_of_a_study_and_of_its_draft_say_who_coordinates_what_epsilon_means_and_what_is_kept(parties):
+def test_sheets_state_coordinator_epsilon_and_retention(parties):
     parties.run("parent", "sheet federation.toml --purpose Audit --coordinator 'Heart <Network>'")
     parties.admit("basel", "genoa")
     parties.parent(FIRST)
@@ -114,19 +119,17 @@ def test_the_sheet_of_a_study_and_of_its_draft_say_who_coordinates_what_epsilon_
             assert fact in page, sheet
 
 
-def test_a_grown_consortium_is_told_why_its_fallback_is_weaker_and_what_keeps_it(parties):
+def test_grown_consortium_gets_a_remedy_for_its_fallback(parties):
     parties.admit("basel", "genoa", "lyon")
     parties.parent(FIRST)
     parties.admit("porto", "quito", "riga", "sofia")
     refusal = parties.parent("start --from readmission --name next", 1)
     assert "The guarantee stays ε = 4" in refusal
     assert "--without porto" in refusal
-    parties.parent(
-        f"start --from readmission --name next {re.search(r'--set privacy.epsilon=[0-9.]*[0-9]', refusal)[0]}"
-    )
-    first, second = (
-        epsilon_if_masks_fail(read_settings(parties.store, f"cardio.{each}")) for each in ("readmission", "next")
-    )
+    suggested_option = re.search(r"--set privacy.epsilon=[0-9.]*[0-9]", refusal)[0]
+    parties.parent(f"start --from readmission --name next {suggested_option}")
+    first = epsilon_if_masks_fail(read_settings(parties.store, "cardio.readmission"))
+    second = epsilon_if_masks_fail(read_settings(parties.store, "cardio.next"))
     assert 0.98 * first < second <= first
 
 
@@ -134,7 +137,10 @@ def test_a_grown_consortium_is_told_why_its_fallback_is_weaker_and_what_keeps_it
 def test_studies_counts_how_many_more_the_budget_allows(tmp_path, budget, further):
     grove = MemberFolders(tmp_path, budget=budget)
     grove.start()
-    count = lambda: read_json("studies", grove.file("alder"))["budget"]["further_studies"]["count"]  # noqa: E731
+
+    def count():
+        return read_json("studies", grove.file("alder"))["budget"]["further_studies"]["count"]
+
     assert count() == further
     approved = [grove.approve("alder").exit_code == 0]
     assert count() == max(further - 1, 0)
@@ -148,20 +154,25 @@ def test_studies_counts_how_many_more_the_budget_allows(tmp_path, budget, furthe
 def test_after_a_survival_study_a_member_evaluates_and_predicts(tmp_path):
     grove = MemberFolders(tmp_path)
     for client in ("alder", "birch"):
-        rows = [
-            f"{'yes' if n % 2 else 'no'},{'yes' if n % 7 else 'no'},{1 + n % 13 + 6 * (1 - n % 2)}" for n in range(400)
-        ]
+        rows = []
+        for n in range(400):
+            smoker = "yes" if n % 2 else "no"
+            sick = "yes" if n % 7 else "no"
+            days = 1 + n % 13 + 6 * (1 - n % 2)
+            rows.append(f"{smoker},{sick},{days}")
         (tmp_path / client / "rows.csv").write_text("\n".join(["smoker,sick,days", *rows]))
     survival = {"time": "days", "event": "yes", "grid": [5, 10, 20]}
     table = TABLE | {"model": "survival", "survival": survival, "columns": TABLE["columns"] | {"days": NUMERIC}}
     grove.start(table=table, privacy=NO_PRIVACY, rounds=6)
-    grove.approve("alder"), grove.approve("birch")
+    grove.approve("alder")
+    grove.approve("birch")
     grove.step(13)
     for client in ("alder", "birch"):
-        found = read_json("client", "evaluate", grove.file(client))
-        assert (found["federated"]["rows"], found["held_out"]) == (400, False)
-        assert 0.6 < found["federated"]["metrics"]["concordance"] < 0.8
-        assert "without noise" in found["privacy"]
+        evaluation = read_json("client", "evaluate", grove.file(client))
+        assert evaluation["federated"]["rows"] == 400
+        assert evaluation["held_out"] is False
+        assert 0.6 < evaluation["federated"]["metrics"]["concordance"] < 0.8
+        assert "without noise" in evaluation["privacy"]
     assert "without noise" in text(run("client", "evaluate", grove.file("alder")))
     predicted = run("predict", tmp_path / "alder/models/grove.first", tmp_path / "alder/rows.csv")
     assert len(predicted.stdout.splitlines()) == 401

@@ -42,7 +42,7 @@ def test_the_others_finish_without_a_member_whose_rounds_are_over(sections, stay
     consortium.settle()
     assert consortium.ending(settings) == ("rounds", 4)
     assert consortium.charged_rounds(settings)["alder"] == consortium.learners["alder"].calls == [0, 1]
-    assert {each.verdict for each in inspection.verify(consortium.bucket, settings.name)} == {"good"}
+    assert {check.verdict for check in inspection.verify(consortium.bucket, settings.name)} == {"good"}
     for store in (consortium.bucket, consortium.states["birch"]):
         assert "approved only up to round 2: alder" in status_table(status_of(store, settings.name, None))
 
@@ -68,14 +68,14 @@ def test_a_plan_whose_fitting_is_not_approved_ends_uncharged():
     consortium.assert_clean()
 
 
-@pytest.mark.parametrize(("shown", "reason"), [(1, "too few of its rounds"), (None, "not signed")])
-def test_a_parent_can_neither_ignore_nor_hide_the_limit(shown, reason):
+@pytest.mark.parametrize(("published_rounds", "reason"), [(1, "too few of its rounds"), (None, "not signed")])
+def test_a_parent_can_neither_ignore_nor_hide_the_limit(published_rounds, reason):
     consortium, settings = table_study()
     approve_partly(consortium, settings, 1)
     consortium.sweep_clients()
     uploaded = {client: consortium.bucket.read(str(keys.Decision(settings.name, client))) for client in CLIENTS}
     ready = {client: relay.Decision.from_bytes(data, client) for client, data in uploaded.items()}
-    ready["alder"] = ready["alder"].model_copy(update={"rounds": shown})
+    ready["alder"] = ready["alder"].model_copy(update={"rounds": published_rounds})
     opening = Opening(federation=settings.name, outcome="started", ready=ready, declined={}, silent=())
     consortium.bucket.create(str(keys.Opening(settings.name)), opening.to_bytes())
     with pytest.raises(ConsentRefused, match=reason):

@@ -52,7 +52,7 @@ def test_a_usual_study_has_no_warning(grove):
     assert "ε = 6.0 if secure aggregation fails" in str(summary.facts["Costs"])
 
 
-def test_labels_and_nouns_appear_only_as_the_coordinators_words_and_the_sheet_has_every_setting(grove):
+def test_labels_appear_only_as_quotes_in_the_full_review(grove):
     columns = TABLE["columns"] | {"sick": TABLE["columns"]["sick"] | {"label": "Harmless"}}
     include = {"smoker": {"one_of": ["yes"]}}
     grove.start("words", table=TABLE | {"columns": columns, "noun": "invoice", "include": include})
@@ -63,11 +63,11 @@ def test_labels_and_nouns_appear_only_as_the_coordinators_words_and_the_sheet_ha
     assert summary.count("invoice") == 0
     full = text(run("approve", grove.file("alder"), "words", "--show"))
     sheet = html.unescape(grove.file("alder").with_name("approval-grove.words.html").read_text())
-    for shown in (full, " ".join(sheet.split())):
-        assert shown.count("Harmless") == 1
-        assert shown.count("invoice") == 1
-        assert "'sick' has the label “Harmless”" in shown
-        assert "clip_norm = 1.0" in shown
+    for review_text in (full, " ".join(sheet.split())):
+        assert review_text.count("Harmless") == 1
+        assert review_text.count("invoice") == 1
+        assert "'sick' has the label “Harmless”" in review_text
+        assert "clip_norm = 1.0" in review_text
 
 
 def test_a_study_without_privacy_qualifies_the_cost_of_later_ones(tmp_path):

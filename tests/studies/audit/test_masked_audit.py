@@ -1,4 +1,4 @@
-"""The audit plays against the sum that a parent reads: it must see noise that is missing there."""
+"""The audit of the sum that the parent reads under secure aggregation detects missing noise."""
 
 import numpy as np
 import pytest
@@ -15,8 +15,8 @@ from tests.support.settings import PRIVATE
 EXAMPLE = PRIVATE | {"unit": "example", "epsilon": 4.0}
 
 
-def audited(skipping: bool = False, **sections: object) -> tuple[AuditResult, float]:
-    """Return what the audit finds of a single round in which ε = 4 is spent, and what is claimed."""
+def run_audit(skipping: bool = False, **sections: object) -> tuple[AuditResult, float]:
+    """Return the audit's result for a single round that spends ε = 4, and the claimed ε."""
     mechanism = mechanism_of(masked_settings(rounds=1, privacy=EXAMPLE, **sections), "alder")
     assert mechanism is not None
     draws = np.random.default_rng(1)
@@ -30,21 +30,21 @@ def audited(skipping: bool = False, **sections: object) -> tuple[AuditResult, fl
     return audit_sum(mechanism, "alder", 40_000, 0.99, normals), epsilon([mechanism.event], EXAMPLE["delta"])
 
 
-def test_the_sum_of_shared_noises_keeps_the_claim_and_nearly_spends_it() -> None:
-    found, claimed = audited()
-    assert 0.9 * claimed < found.epsilon <= claimed
+def test_shared_noise_is_audited_just_below_the_claim() -> None:
+    audit, claimed = run_audit()
+    assert 0.9 * claimed < audit.epsilon <= claimed
 
 
 def test_the_sum_is_audited_before_a_server_optimizer_changes_it() -> None:
-    assert audited(strategy={"name": "fedadam", "learning_rate": 0.015, "tau": 1e-6}) == audited()
+    assert run_audit(strategy={"name": "fedadam", "learning_rate": 0.015, "tau": 1e-6}) == run_audit()
 
 
 def test_noise_that_forgets_the_colluding_client_is_refuted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(numbers, "honest_noises", lambda *of: honest_noises(*of) + 1)
-    found, claimed = audited()
-    assert found.epsilon > claimed
+    monkeypatch.setattr(numbers, "honest_noises", lambda *arguments: honest_noises(*arguments) + 1)
+    audit, claimed = run_audit()
+    assert audit.epsilon > claimed
 
 
-def test_a_client_that_adds_no_noise_is_seen() -> None:
-    found, claimed = audited(skipping=True)
-    assert found.epsilon > claimed
+def test_client_without_noise_is_detected() -> None:
+    audit, claimed = run_audit(skipping=True)
+    assert audit.epsilon > claimed

@@ -1,4 +1,4 @@
-"""The audit of a table model covers every kind of round, and sees too little noise and a broken bound."""
+"""The audit of a table model covers every kind of round, and detects too little noise and a broken bound."""
 
 import numpy as np
 import pytest
@@ -10,20 +10,22 @@ from tests.support.data.tables import table_settings
 pytestmark = pytest.mark.lengthy
 
 
-def audited(generator, noise=1.0, **settings):
-    normals = lambda count: noise * generator.standard_normal(count)  # noqa: E731
+def run_audit(generator, noise=1.0, **settings):
+    def normals(count):
+        return noise * generator.standard_normal(count)
+
     return audit_plan(table_settings(rounds=5, **settings), "a", 20_000, 0.9999, normals, generator.random)
 
 
 @pytest.mark.parametrize("settings", [{}, {"masked": True, "quorum": 3}])
-def test_the_claim_of_every_kind_of_round_stands_and_falls_with_too_little_noise(generator, settings):
-    rounds = audited(generator, **settings)
-    assert {each.round[1] for each in rounds} == {"ranges", "marginals", "fit", "evaluation"}
-    assert all(each.kept for each in rounds)
-    assert not any(each.kept for each in audited(generator, 0.3, **settings))
+def test_every_round_passes_only_with_enough_noise(generator, settings):
+    rounds = run_audit(generator, **settings)
+    assert {audit.round[1] for audit in rounds} == {"ranges", "marginals", "fit", "evaluation"}
+    assert all(audit.kept for audit in rounds)
+    assert not any(audit.kept for audit in run_audit(generator, 0.3, **settings))
 
 
-def test_a_row_that_counts_twice_refutes_the_claim_of_its_round_alone(generator, monkeypatch):
+def test_doubled_row_refutes_only_its_round(generator, monkeypatch):
     honest = RangeFinder.sum_rows
-    monkeypatch.setattr(RangeFinder, "sum_rows", lambda *given: np.multiply(honest(*given), 2))
-    assert [each.round[1] for each in audited(generator) if not each.kept] == ["ranges"]
+    monkeypatch.setattr(RangeFinder, "sum_rows", lambda *arguments: np.multiply(honest(*arguments), 2))
+    assert [audit.round[1] for audit in run_audit(generator) if not audit.kept] == ["ranges"]

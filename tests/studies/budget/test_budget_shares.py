@@ -29,7 +29,7 @@ def test_the_shares_of_studies_add_up_to_that_of_the_ledger(tmp_path):
         cost = read_json("approve", grove.file("alder"), "--yes", "--fingerprint", grove.fingerprint)["cost"]
         assert cost["share"] == pytest.approx(SHARES[epsilon], rel=1e-3)
     budget = read_json("studies", grove.file("alder"))["budget"]
-    assert {round(each["epsilon"], 3): each["share"] for each in budget["costs"]} == pytest.approx(SHARES, rel=1e-3)
+    assert {round(entry["epsilon"], 3): entry["share"] for entry in budget["costs"]} == pytest.approx(SHARES, rel=1e-3)
     assert budget["share_with_reservations"] == cost["share_after"] == pytest.approx(sum(SHARES.values()), rel=1e-3)
     assert budget["share_spent"] == 0
     assert "left: 71 %" in text(run("studies", grove.file("alder")))

@@ -17,7 +17,7 @@ def spent(consortium, client="alder"):
     return epsilon(events_of(consortium.ledger(client).read()[1]), 1e-5)
 
 
-def test_a_second_study_cannot_be_approved_with_budget_that_the_first_has_reserved():
+def test_reserved_budget_cannot_be_approved_again():
     consortium = Consortium(budget=10.0)
     first = consortium.start("first")
     second = consortium.start("second")
@@ -50,12 +50,12 @@ def test_the_estimate_is_what_two_concurrent_studies_then_spend():
 def test_a_stand_alone_federation_cannot_spend_what_is_reserved():
     consortium = Consortium(budget=8.1)
     consortium.approve(consortium.start(), "alder")
-    (spending, *_) = plan_spending("alder", federation_settings(privacy=PRIVATE))
+    spending, *_ = plan_spending("alder", federation_settings(privacy=PRIVATE))
     with pytest.raises(BudgetExceeded, match=r"reserved for grove\.first"):
         consortium.ledger("alder").charge(consortium.budget, spending)
 
 
-def test_a_partly_approved_study_stops_paying_before_it_takes_the_budget_of_another():
+def test_partial_approval_leaves_other_reservations_intact():
     consortium = Consortium(budget=10.0)
     first = consortium.start("first")
     second = consortium.start("second", rounds=10)

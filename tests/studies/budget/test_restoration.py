@@ -1,4 +1,4 @@
-"""A ledger that was restored from a backup is noticed, and one command makes it true again."""
+"""A ledger that was restored from a backup is detected, and one command restores its lost charges."""
 
 import shutil
 
@@ -31,6 +31,7 @@ def spent(consortium):
 
 
 def lose_a_study(when="before the approval", prefix="", **fields):
+    """Run a study and then restore alder's earlier backup. Return the consortium, the settings and the true ε."""
     consortium = Consortium()
     settings = consortium.start(quorum=2)
     restore = back_up(consortium, prefix)
@@ -39,16 +40,16 @@ def lose_a_study(when="before the approval", prefix="", **fields):
     if when == "after the approval":
         restore = back_up(consortium, prefix)
     consortium.settle()
-    true = spent(consortium)
+    true_epsilon = spent(consortium)
     restore()
-    return consortium, settings, true
+    return consortium, settings, true_epsilon
 
 
 @pytest.mark.parametrize("prefix", ["", keys.LEDGERS], ids=["all state", "only the ledger"])
 @pytest.mark.parametrize("when", ["before the approval", "after the approval"])
 @pytest.mark.parametrize("rounds", [None, 2])
 def test_nothing_is_sent_until_the_approved_cost_is_restored(when, prefix, rounds):
-    consortium, _, true = lose_a_study(when, prefix, rounds=rounds)
+    consortium, _, true_epsilon = lose_a_study(when, prefix, rounds=rounds)
     second = consortium.start("second")
     consortium.approve(second)
     with pytest.raises(ExceptionGroup) as raised:
@@ -57,20 +58,20 @@ def test_nothing_is_sent_until_the_approved_cost_is_restored(when, prefix, round
     assert not exists(consortium.bucket, str(keys.Decision(second.name, "alder")))
     assert [finding.sound for finding in _check_ledger(consortium.member("alder").client)] == [False]
     restore_all(consortium)
-    assert spent(consortium) == pytest.approx(true)
+    assert spent(consortium) == pytest.approx(true_epsilon)
     consortium.settle()
     assert consortium.charged_rounds(second)["alder"] == [0, 1, 2]
 
 
 def test_a_signed_decision_is_enough_when_the_updates_were_pruned():
-    consortium, settings, true = lose_a_study()
+    consortium, settings, true_epsilon = lose_a_study()
     for round_ in range(3):
         consortium.bucket.remove(str(keys.Answer(settings.name, "alder", round_)))
     restore_all(consortium)
-    assert spent(consortium) == pytest.approx(true)
+    assert spent(consortium) == pytest.approx(true_epsilon)
 
 
-def test_a_study_that_runs_stops_when_the_charges_of_another_are_lost():
+def test_running_study_stops_when_other_charges_are_lost():
     consortium = Consortium()
     first = consortium.start(quorum=2)
     second = consortium.start("second", quorum=2)
@@ -99,7 +100,8 @@ def test_a_study_that_runs_stops_when_the_charges_of_another_are_lost():
 def test_a_lost_study_that_cost_nothing_blocks_nothing(case):
     consortium = Consortium()
     restore = back_up(consortium)
-    settings = consortium.start(**{"privacy": {"mechanism": "none"}} if case == "no privacy" else {})
+    sections = {"privacy": {"mechanism": "none"}} if case == "no privacy" else {}
+    settings = consortium.start(**sections)
     consortium.approve(settings, "alder", "birch")
     consortium.approve(settings, "cedar", answer="declined" if case == "declined" else "ready")
     consortium.settle()
@@ -118,7 +120,7 @@ def test_a_parent_cannot_make_a_lost_study_cheaper():
 
 @pytest.mark.parametrize("entry", [1, 2, 3])
 def test_an_interrupted_restoration_is_completed_by_a_second_one(entry):
-    consortium, settings, true = lose_a_study()
+    consortium, settings, true_epsilon = lose_a_study()
     for round_ in (1, 2):
         consortium.bucket.remove(str(keys.Answer(settings.name, "alder", round_)))
     plan = Crash(f"create {keys.LedgerEntry('data', entry)}")
@@ -126,7 +128,7 @@ def test_an_interrupted_restoration_is_completed_by_a_second_one(entry):
     with pytest.raises(Unavailable):
         restore_all(consortium)
     restore_all(consortium)
-    assert spent(consortium) == pytest.approx(true)
+    assert spent(consortium) == pytest.approx(true_epsilon)
 
 
 @pytest.mark.parametrize("privacy", [PRIVATE, {"mechanism": "none"}], ids=["private", "exact"])
@@ -147,12 +149,12 @@ def test_a_withdrawal_survives_a_backup_from_before_it(privacy, is_deleted):
         consortium.bucket.remove(str(keys.Departure(settings.name, "alder")))
     consortium.settle()
     assert consortium.ending(settings) == ("rounds", 3)
-    assert not any(exists(consortium.bucket, str(keys.Answer(settings.name, "alder", each))) for each in range(3))
+    assert not any(exists(consortium.bucket, str(keys.Answer(settings.name, "alder", round_))) for round_ in range(3))
     assert consortium.charged_rounds(settings)["alder"] == []
     consortium.assert_clean()
 
 
-def test_a_second_approval_after_a_restored_backup_does_not_extend_the_signed_one():
+def test_approval_after_a_restore_keeps_the_signed_limit():
     consortium = Consortium()
     settings = consortium.start(quorum=2)
     restore = back_up(consortium)
@@ -194,7 +196,8 @@ def test_the_commands_report_and_restore_a_lost_study(tmp_path, client):
     grove = MemberFolders(tmp_path, budget=5.0)
     shutil.copytree(tmp_path / client, tmp_path / "backup")
     grove.start(rounds=1)
-    grove.approve("alder"), grove.approve("birch")
+    grove.approve("alder")
+    grove.approve("birch")
     grove.step(7)
     shutil.rmtree(tmp_path / client)
     (tmp_path / "backup").rename(tmp_path / client)
@@ -205,7 +208,7 @@ def test_the_commands_report_and_restore_a_lost_study(tmp_path, client):
     assert "grove.first" in read_json("studies", grove.file(client))["warning"]
     assert run("privacy", "restore", grove.file(client)).exit_code == 1
     assert run("privacy", "restore", grove.file(client), "--yes").exit_code == 0
-    found = read_json("studies", grove.file(client))
-    assert found["warning"] is None
-    assert found["budget"]["epsilon_spent"] == pytest.approx(4, rel=1e-3)
+    overview = read_json("studies", grove.file(client))
+    assert overview["warning"] is None
+    assert overview["budget"]["epsilon_spent"] == pytest.approx(4, rel=1e-3)
     assert "Confirm with --partial" in text(grove.approve(client, "second"))

@@ -28,7 +28,7 @@ CHOSEN_MODELS = {
 
 @pytest.mark.parametrize("model", CHOSEN_MODELS)
 @pytest.mark.parametrize("privacy", [NO_PRIVACY, PRIVACY], ids=["exact", "private"])
-def test_exact_sums_under_a_chosen_model_warn_that_rows_can_be_reconstructed(model, privacy):
+def test_exact_model_studies_warn_of_reconstruction(model, privacy):
     table = schema({"age": NUMERIC, "days": NUMERIC}, model=model, method=2, **CHOSEN_MODELS[model])
     study = table_settings(table=table, privacy=privacy, rounds=1 if model == "validation" else 8)
     is_warned = any("reconstruct single rows" in warning for warning in kind_of(study).describe().warnings)
@@ -72,7 +72,7 @@ def test_only_a_study_that_got_an_update_without_noise_is_named():
     assert list_without_dp(consortium.states["alder"], "other-data") == []
 
 
-def test_a_study_of_an_earlier_version_is_found_from_its_releases_or_its_approval():
+def test_older_study_is_found_from_releases_or_approval():
     consortium, _ = run_both_kinds()
     state = consortium.states["alder"]
     state.remove(str(keys.WithoutDp("data", "grove.exact")))
@@ -97,7 +97,8 @@ def test_every_command_that_shows_the_total_names_the_study(tmp_path, has_budget
         client.write_text("\n".join(line for line in client.read_text().splitlines() if "budget" not in line[:6]))
         shutil.rmtree(tmp_path / "alder/state/ledger")
     grove.start("exact", privacy=NO_PRIVACY)
-    grove.approve("alder"), grove.approve("birch")
+    grove.approve("alder")
+    grove.approve("birch")
     grove.step(2)
     grove.start("next", privacy=NO_PRIVACY)
     for command in (["privacy", "ledger"], ["studies"], ["approve", "--show"]):

@@ -15,9 +15,7 @@ from tests.support.studies.parties import Parties, write_table
         ("visit_id", lambda row: row, 100),  # visits say nothing about persons
     ],
 )
-def test_identical_rows_count_as_one_persons_only_if_no_identifier_tells_them_apart(
-    tmp_path, column, identify, most_rows
-):
+def test_identifier_distinguishes_identical_rows(tmp_path, column, identify, most_rows):
     grove = MemberFolders(tmp_path, clients=("birch",))
     guarantee = grove.start().guarantee
     cells = ["no,no", "no,yes", "yes,no", "yes,yes"]
@@ -27,12 +25,12 @@ def test_identical_rows_count_as_one_persons_only_if_no_identifier_tells_them_ap
     if most_rows == 1:
         assert "one person" not in details
     else:
-        shown = details.partition(f"{most_rows} rows has ε = ")[2].partition(" instead of 4")[0]
-        assert float(shown) == pytest.approx(guarantee.epsilon_together(most_rows), rel=0.005)
-        assert "e+" not in shown
+        printed_epsilon = details.partition(f"{most_rows} rows has ε = ")[2].partition(" instead of 4")[0]
+        assert float(printed_epsilon) == pytest.approx(guarantee.epsilon_together(most_rows), rel=0.005)
+        assert "e+" not in printed_epsilon
 
 
-def test_the_size_that_join_declared_gets_no_advice_until_the_table_has_grown(tmp_path):
+def test_declared_size_gets_advice_only_after_growth(tmp_path):
     parties = Parties(tmp_path)
     parties.invite()
     parties.admit("basel")

@@ -17,7 +17,7 @@ def with_parent(member, store):
     return replace(member, client=replace(member.client, open_parent=lambda _: store))
 
 
-def test_a_denied_member_waits_until_it_has_seen_a_study_and_then_fails(caplog):
+def test_denial_is_an_error_only_after_the_first_study(caplog):
     grove = Consortium()
     denied = with_parent(grove.member(CLIENTS[0]), permitted(grove.bucket, (), ()))
     relay.sweep(denied)
@@ -30,7 +30,7 @@ def test_a_denied_member_waits_until_it_has_seen_a_study_and_then_fails(caplog):
 
 
 @pytest.mark.parametrize(("refused", "named"), [("/study.", "partial name"), ("probe-absent", "missing object")])
-def test_the_doctor_finds_a_bucket_that_refuses_a_request_of_discovery(refused, named):
+def test_doctor_finds_a_refused_discovery_request(refused, named):
     def refuse(call):
         if call.endswith(refused) or f"/{refused}/" in call:
             raise AccessDenied(f"403: {call}")
@@ -38,19 +38,19 @@ def test_the_doctor_finds_a_bucket_that_refuses_a_request_of_discovery(refused, 
 
     grove = Consortium()
     member = with_parent(grove.member(CLIENTS[0]), WatchedStore(grove.bucket, refuse, lambda _: None))
-    findings = {each.check: each.sound for each in make_responder(member.client, grove.clock, {}).checks()}
+    findings = {finding.check: finding.sound for finding in make_responder(member.client, grove.clock, {}).checks()}
     discovery = {check: sound for check, sound in findings.items() if "partial" in check or "missing" in check}
     assert sorted(discovery.values()) == [False, True]
     assert named in next(check for check, sound in discovery.items() if not sound)
 
 
-def test_the_doctor_blames_neither_membership_nor_permissions_for_a_blocked_network():
+def test_doctor_blames_the_network_for_a_blocked_request():
     def block(_call):
         raise StoreUnavailable("a web filter blocked the request")
 
     grove = Consortium()
     member = with_parent(grove.member(CLIENTS[0]), WatchedStore(grove.bucket, block, lambda _: None))
     findings = make_responder(member.client, grove.clock, {}).checks()
-    remedies = [each.todo for each in findings if "web filter" in each.came]
+    remedies = [finding.todo for finding in findings if "web filter" in finding.came]
     assert len(remedies) >= 3
     assert [remedy for remedy in remedies if "network path" not in remedy] == []

@@ -1,4 +1,4 @@
-"""Signs of life: when they are sent, what they hold, and what the parent does about silence."""
+"""Heartbeats: when they are sent, what they contain, and how the parent treats a silent member."""
 
 import json
 import os
@@ -44,16 +44,17 @@ def approve_then_stop(consortium, settings, stopped, silence=2 * DAY):
 
 
 @pytest.mark.parametrize("party", [FIRST, None])
-def test_cold_instances_leave_one_heartbeat_per_hour_also_across_midnight(party):
+def test_cold_instances_send_one_heartbeat_per_hour(party):
     consortium = Consortium([FIRST])
     for _ in range(6 * 26):
-        consortium.sweep_clients(), consortium.sweep_parent()
+        consortium.sweep_clients()
+        consortium.sweep_parent()
         consortium.clock.advance(600)
     created = sorted(info.created for info in heartbeats(consortium.bucket, party))
     assert created == [created[0] + HOUR * hour for hour in range(26)]
 
 
-def test_a_running_client_makes_no_request_until_the_next_one_is_due():
+def test_running_client_waits_until_a_heartbeat_is_due():
     consortium = Consortium([FIRST])
     member = consortium.member(FIRST)
     relay.send_heartbeats(member)
@@ -67,7 +68,7 @@ def test_a_running_client_makes_no_request_until_the_next_one_is_due():
 
 
 @pytest.mark.parametrize("error", [-400 * DAY, 400 * DAY])
-def test_a_wrong_clock_at_the_member_changes_neither_the_rate_nor_the_age(error):
+def test_wrong_member_clock_changes_neither_rate_nor_age(error):
     consortium = Consortium([FIRST])
     for _ in range(3):
         relay.send_heartbeats(replace(consortium.member(FIRST), clock=lambda: consortium.clock() + error))
@@ -75,27 +76,28 @@ def test_a_wrong_clock_at_the_member_changes_neither_the_rate_nor_the_age(error)
     assert read_presence(consortium.bucket, NAME, FIRST, consortium.clock()) == Presence(1800, fedbucket.__version__)
 
 
-def test_a_heartbeat_precedes_the_data_and_is_the_same_if_the_sweep_fails():
+def test_heartbeat_is_sent_before_the_data_are_read():
     consortium = Consortium()
-    seen = []
+    heartbeat_counts = []
     settings = consortium.start()
     consortium.approve(settings)
-    consortium.sweep_clients(), consortium.sweep_parent()
+    consortium.sweep_clients()
+    consortium.sweep_parent()
     consortium.clock.advance(HOUR)
 
     def fail(_):
-        seen.append(len(heartbeats(consortium.bucket, FIRST)))
+        heartbeat_counts.append(len(heartbeats(consortium.bucket, FIRST)))
         raise MemoryError("row 17")
 
     consortium.learners[FIRST] = fail
     with pytest.raises(ExceptionGroup):
         relay.sweep(consortium.member(FIRST))
-    assert seen == [2]
+    assert heartbeat_counts == [2]
     contents = [json.loads(consortium.bucket.read(info.key)) for info in heartbeats(consortium.bucket, FIRST)]
     assert contents == [{"version": fedbucket.__version__}] * 2
 
 
-def test_a_timer_sends_it_before_the_doctor_reads_the_data():
+def test_timer_sends_the_heartbeat_before_the_doctor_runs():
     calls = []
 
     class Responder:
@@ -130,7 +132,7 @@ def test_a_damaged_or_extended_heartbeat_still_counts(content, version):
 
 
 @pytest.mark.parametrize("sections", [{}, MASKED])
-def test_a_study_waits_for_a_silent_member_that_it_needs_and_nobody_pays(sections):
+def test_study_waits_for_a_needed_silent_member_at_no_cost(sections):
     consortium = Consortium()
     settings = consortium.start(**sections)
     approve_then_stop(consortium, settings, FIRST)
@@ -156,14 +158,14 @@ def test_at_the_end_of_the_wait_the_approvals_decide():
 
 
 @pytest.mark.parametrize(("quorum", "silence"), [(len(CLIENTS) - 1, 2 * DAY), (len(CLIENTS), DAY - 1)])
-def test_a_member_that_is_not_needed_or_only_slow_holds_nothing_up(quorum, silence):
+def test_unneeded_or_slow_member_does_not_block(quorum, silence):
     consortium = Consortium()
     settings = consortium.start(quorum=quorum)
     approve_then_stop(consortium, settings, FIRST, silence)
     assert opening(consortium, settings).outcome == "started"
 
 
-def test_a_member_that_has_never_sent_one_holds_nothing_up(monkeypatch):
+def test_member_without_any_heartbeat_does_not_block(monkeypatch):
     monkeypatch.setattr(relay, "send_heartbeats", lambda _: None)
     consortium = Consortium()
     settings = consortium.start()
@@ -184,15 +186,16 @@ def test_a_member_sees_only_its_own_heartbeats_and_the_parents():
 def parties(tmp_path):
     """A consortium in which everybody runs, except lyon, which stopped three days ago."""
     parties = Parties(tmp_path)
-    parties.invite(), parties.admit("lyon", "genoa")
+    parties.invite()
+    parties.admit("lyon", "genoa")
     for client in ("lyon", "genoa"):
         parties.run(client, "client run client.toml --once")
     parties.run("parent", f"parent run {parties.url} --once")
-    set_back(parties, "lyon", 3 * DAY + 60)
+    backdate_heartbeats(parties, "lyon", 3 * DAY + 60)
     return parties
 
 
-def set_back(parties, client, seconds):
+def backdate_heartbeats(parties, client, seconds):
     for info in heartbeats(parties.store, client, "cardio"):
         os.utime(parties.root / "bucket" / info.key, (time.time(), info.created - seconds))
 
@@ -213,7 +216,8 @@ def test_start_and_status_show_when_each_member_was_last_seen(parties):
 @pytest.mark.lengthy
 def test_a_new_consortium_says_that_no_sign_of_life_has_come_yet(tmp_path):
     parties = Parties(tmp_path)
-    parties.invite(), parties.admit("lyon", "genoa")
+    parties.invite()
+    parties.admit("lyon", "genoa")
     assert "found none. `fedbucket start` publishes one" in parties.parent("status", status=1)
     assert "Last seen no member has sent a sign of life yet" in parties.parent("start federation.toml --purpose why")
     assert "Last seen (genoa, lyon and the parent): no sign of life yet" in parties.parent("status")
@@ -223,18 +227,18 @@ def test_a_new_consortium_says_that_no_sign_of_life_has_come_yet(tmp_path):
 
 
 @pytest.mark.lengthy
-def test_leaving_out_a_member_that_may_run_the_first_version_does_not_skip_the_question(parties):
+def test_excluded_member_of_unknown_version_still_prompts(parties):
     parties.admit("basel")
     start = "start federation.toml --purpose why --without basel"
     assert "version of basel is unknown" in parties.parent(f"{start} --name first")
-    parties.store.create(str(keys.Answer("cardio.first", "basel", 0, False)), b"")
+    parties.store.create(str(keys.Answer("cardio.first", "basel", 0, withdrawn=False)), b"")
     assert "basel may still run 0.2.0" in parties.parent(start, status=1)
     parties.run("basel", "client run client.toml --once")
     assert "0.2.0" not in parties.parent(start)
 
 
 @pytest.mark.lengthy
-def test_a_study_that_the_first_version_reads_warns_once_a_newer_one_exists(parties):
+def test_old_format_study_warns_once_a_newer_one_exists(parties):
     parties.admit("basel")
     draft = parties.root / "parent/federation.toml"
     (draft.parent / "old.toml").write_text(draft.read_text().replace('"secret"', '"inputs"'))
@@ -251,7 +255,7 @@ def test_prune_keeps_only_each_partys_newest_heartbeat(parties, options):
     parties.parent("start federation.toml --purpose why")
     for _ in range(3):
         parties.run("lyon", "client run client.toml --once")
-        set_back(parties, "lyon", 2 * DAY)
+        backdate_heartbeats(parties, "lyon", 2 * DAY)
     newest = heartbeats(parties.store, "lyon", "cardio")[-1].key
     assert "three old heartbeats" in parties.parent(f"prune {options} --yes")
     assert [info.key for info in heartbeats(parties.store, "lyon", "cardio")] == [newest]

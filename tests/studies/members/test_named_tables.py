@@ -44,7 +44,7 @@ def test_a_declared_size_is_the_next_of_100_200_500_and_so_on(count, declared):
 
 @pytest.mark.lengthy
 class TestOffers:
-    def test_two_studies_on_two_tables_run_side_by_side_and_share_the_ledger(self, network):
+    def test_studies_on_two_tables_share_the_ledger(self, network):
         members = read_members(network.bucket, "one")
         card = Path("hill.card.json").read_bytes()
         network.offer()
@@ -74,7 +74,7 @@ class TestOffers:
         assert Path("client.toml").read_text() == before
         assert read_offers(network.bucket, read_members(network.bucket, "one")) == []
 
-    def test_only_a_new_offer_changes_the_size_and_a_retraction_ends_it(self, network):
+    def test_size_changes_only_by_a_new_offer_or_retraction(self, network):
         def sizes():
             return [offer.examples for offer in read_offers(network.bucket, read_members(network.bucket, "one"))]
 
@@ -97,7 +97,7 @@ class TestOffers:
         (offer,) = read_offers(network.bucket, members)
         label = "births" if "examples" in change else "deaths"
         network.bucket.create(str(keys.Offer("one", "hill", label, 1)), offer.model_copy(update=change).to_bytes())
-        assert label not in [each.table for each in read_offers(network.bucket, members)]
+        assert label not in [valid_offer.table for valid_offer in read_offers(network.bucket, members)]
 
     def test_start_names_the_members_without_an_offer(self, network):
         network.offer()
@@ -109,15 +109,15 @@ class TestOffers:
         assert "not offered by dale." in refusal
         network.start_births(options=f"{COUNT} --without dale")
 
-    def test_a_derived_study_keeps_the_table_or_takes_the_sizes_of_another(self, network):
+    def test_derived_study_keeps_or_switches_its_table(self, network):
         network.offer()
         network.start("patients")
         for name, options in {"b": "--from patients --table births", "c": "--from b", "d": "--from c --table="}.items():
             network.run(f"start --parent {network.url} --yes --name {name} {options}")
         studies = [read_settings(network.bucket, f"one.{name}") for name in "bcd"]
         card = read_settings(network.bucket, "one.patients").declared("hill").examples
-        found = [(each.study.table, each.declared("hill").examples) for each in studies]
-        assert found == [("births", 200), ("births", 200), (None, card)]
+        tables_and_sizes = [(settings.study.table, settings.declared("hill").examples) for settings in studies]
+        assert tables_and_sizes == [("births", 200), ("births", 200), (None, card)]
 
     @pytest.mark.parametrize("label", ["default", "births", "first"])
     def test_a_label_selects_only_what_was_offered_to_that_consortium(self, network, label):
@@ -131,16 +131,17 @@ class TestOffers:
 
     @pytest.mark.parametrize("label", ["../first.csv", "first.csv", "/etc"])
     def test_a_label_is_never_a_path(self, network, label):
-        before = {each.key for each in network.bucket.list("")}
+        before = {info.key for info in network.bucket.list("")}
         assert label in network.start("s", f"{COUNT} --table {label} --set client.hill.examples=100", status=1)
-        assert {each.key for each in network.bucket.list("")} == before
+        assert {info.key for info in network.bucket.list("")} == before
 
-    def test_a_function_relays_an_offer_only_once_its_own_settings_have_the_table(self, network):
+    def test_function_relays_an_offer_only_after_redeployment(self, network):
         network.edit(f'parent = "{network.url}"', f'parent = "{network.url}"\nrelayed = true')
         deployed_before = network.member()
         assert "Deploy" in network.offer()
         relay.sweep(deployed_before)
-        assert not exists(network.bucket, key := str(keys.Offer("one", "hill", "births", 0)))
+        key = str(keys.Offer("one", "hill", "births", 0))
+        assert not exists(network.bucket, key)
         for _ in range(2):
             relay.sweep(network.member())
         assert Offer.read(network.bucket, key).examples == 200
@@ -167,7 +168,7 @@ class TestOffers:
 
 @pytest.mark.lengthy
 class TestJoin:
-    def test_a_second_consortium_gets_its_own_table_and_the_first_keeps_its(self, network):
+    def test_each_consortium_keeps_its_own_table(self, network):
         network.start("patients")
         network.approve("patients")
         network.invite("two", target="ventilated")
@@ -179,14 +180,14 @@ class TestJoin:
         assert network.count("births", "two") == near(130)
         assert network.charged() == {"one.patients", "two.births"}
 
-    def test_a_second_consortium_with_a_new_ledger_leaves_the_first_ones_ledger(self, network):
+    def test_second_consortium_can_get_a_new_ledger(self, network):
         network.invite("two", target="ventilated")
         network.run("join two.invitation.json --data births.csv --dataset babies --budget 3", status=1)
         network.run("join two.invitation.json --data births.csv --dataset babies --budget 3 --new-ledger")
         tables = read_client(Path("client.toml")).list_tables().values()
         assert [(table.dataset, table.budget.epsilon) for table in tables] == [("data", 20), ("babies", 3)]
 
-    def test_joining_again_with_other_data_names_the_studies_that_it_stops(self, network):
+    def test_rejoining_with_other_data_names_stopped_studies(self, network):
         network.start("patients")
         network.approve("patients")
         write_table("second.csv", 150)
@@ -241,23 +242,25 @@ class TestApprovals:
         return lambda: Path("client.toml").write_text(before)
 
     @pytest.mark.parametrize("what", ["source", "ledger", "query"])
-    def test_before_the_first_release_a_change_sends_nothing_until_it_is_confirmed(self, approved, what):
+    def test_change_before_the_first_release_needs_confirmation(self, approved, what):
         self.change(approved, what)
         approved.step(2)
         assert approved.uploads("births") == []
         assert approved.charged() == set()
         table = approved.review("births")["table"]
-        assert (len(table["changes"]), table["can_confirm"]) == (1, True)
+        assert len(table["changes"]) == 1
+        assert table["can_confirm"] is True
         approved.run("approve client.toml --study births --confirm-table", status=1)
         approved.run("approve client.toml --study births --confirm-table --yes")
         approved.step()
         assert len(approved.uploads("births")) == 1
         ledger = "births" if what == "ledger" else "data"
         assert approved.charged(ledger) == approved.reserved(ledger) == {"one.births"}
-        assert ledger == "data" or approved.reserved() == set()
+        if ledger != "data":
+            assert approved.reserved() == set()
 
     @pytest.mark.parametrize("what", ["source", "ledger", "query", "assignment"])
-    def test_after_the_first_release_only_restoring_the_table_resumes_the_study(self, approved, what):
+    def test_change_after_the_first_release_must_be_undone(self, approved, what):
         approved.step()
         restore = self.change(approved, what)
         approved.run("approve client.toml --study births --confirm-table --yes", status=1)
@@ -288,7 +291,12 @@ class TestApprovals:
         from fedbucket.deployment.runtime.sites import SiteUpdates
 
         train = SiteUpdates.__call__
-        monkeypatch.setattr(SiteUpdates, "__call__", lambda *each: (approved.extract("n < 50"), train(*each))[1])
+
+        def change_query_and_train(*arguments):
+            approved.extract("n < 50")
+            return train(*arguments)
+
+        monkeypatch.setattr(SiteUpdates, "__call__", change_query_and_train)
         approved.step()
         assert approved.uploads("births") == []
         assert approved.charged() == set()
@@ -309,7 +317,7 @@ class TestApprovals:
         network.extract("n < 90")
         assert network.count("births") == near(270)
 
-    def test_an_approval_of_an_earlier_version_holds_for_the_table_that_the_client_first_sees(self, network):
+    def test_older_approval_binds_the_first_table_seen(self, network):
         network.start("model", options="")
         network.approve("model")
         Path("private/hill/approvals", str(keys.TableApproval("one.model", 1))).unlink()
@@ -322,7 +330,7 @@ class TestApprovals:
 
 @pytest.mark.lengthy
 class TestLedgers:
-    def test_disjoint_persons_get_their_own_ledger_budget_and_hold_out_key(self, network):
+    def test_new_ledger_has_its_own_budget_and_holdout_key(self, network):
         assert "--new-ledger" in network.offer("--dataset babies --budget 5", status=1)
         network.offer("--new-ledger --budget 5")
         network.start_births(options="")
@@ -347,10 +355,10 @@ class TestLedgers:
         network.approve("births")
         assert network.count("births") == 130
         budgets = network.review("births")["budgets"]
-        noted = {each["dataset"]: each["studies_without_dp"] for each in budgets}
-        assert noted == {"data": [], "births": ["one.births"]}
+        exact_studies = {budget["dataset"]: budget["studies_without_dp"] for budget in budgets}
+        assert exact_studies == {"data": [], "births": ["one.births"]}
 
-    def test_join_sets_the_limit_if_masks_fail_and_a_later_join_keeps_it(self, network):
+    def test_join_sets_and_keeps_the_fallback_limit(self, network):
         flag = "--max-epsilon-if-masks-fail"
         for options, status, limit in [
             (f"{flag} 6.5", 0, 6.5),
@@ -411,7 +419,7 @@ class TestPersons:
         assert "one.births" not in network.reserved()
 
     @pytest.mark.parametrize("named", ["visit", "Mother ID"])
-    def test_a_study_that_names_another_column_is_refused_before_any_charge(self, network, named):
+    def test_other_person_column_is_refused_before_any_charge(self, network, named):
         header, *lines = Path("births.csv").read_text().splitlines()
         Path("births.csv").write_text(
             "\n".join([f"{named},{header}", *(f"{n},{line}" for n, line in enumerate(lines))])
@@ -421,7 +429,7 @@ class TestPersons:
         assert "'mother_id'" in network.approve("births", status=1)
         assert network.reserved("births") == set()
 
-    def test_the_client_itself_refuses_a_column_that_is_no_longer_the_declared_one(self, network):
+    def test_client_refuses_a_changed_person_column(self, network):
         network.offer("--person mother_id --new-ledger --budget 9")
         network.start_births(person="mother_id")
         network.approve("births")

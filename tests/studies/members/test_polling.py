@@ -13,18 +13,18 @@ from tests.support.studies.member_folders import MemberFolders
 from tests.support.studies.polling import Enough, run_client
 
 
-def test_pauses_grow_with_the_wait_up_to_a_minute_unless_they_are_fixed():
+def test_pauses_grow_to_a_minute_unless_fixed():
     pacing = Pacing()
-    pauses = [pacing.next_pause(has_progressed=not number) for number in range(60)]
+    pauses = [pacing.next_pause(has_progressed=number == 0) for number in range(60)]
     assert pauses[0] == 1
     assert pauses[-1] == 60
     assert sorted(pauses) == pauses
     assert all(pause <= max(1, waited / 8) for pause, waited in zip(pauses[1:], accumulate(pauses), strict=False))
     assert pacing.next_pause(has_progressed=True) == 1
-    assert {Pacing(7).next_pause(has_progressed=each) for each in (True, False)} == {7}
+    assert {Pacing(7).next_pause(has_progressed=has_progressed) for has_progressed in (True, False)} == {7}
 
 
-def test_the_parent_slows_down_while_approvals_take_long_and_keeps_up_with_the_rounds():
+def test_parent_polls_slowly_when_idle_and_fast_in_rounds():
     consortium = Consortium()
     pauses = []
     settings = consortium.start()
@@ -41,7 +41,7 @@ def test_the_parent_slows_down_while_approvals_take_long_and_keeps_up_with_the_r
 
 
 @pytest.mark.lengthy
-def test_a_member_slows_down_and_keeps_up_too(tmp_path, monkeypatch):
+def test_member_polls_slowly_when_idle_and_fast_in_rounds(tmp_path, monkeypatch):
     grove = MemberFolders(tmp_path)
     pauses = []
     grove.start(rounds=1)
@@ -50,7 +50,8 @@ def test_a_member_slows_down_and_keeps_up_too(tmp_path, monkeypatch):
     def between_polls(number, seconds):
         pauses.append(seconds)
         if number == 49:
-            grove.approve("alder"), grove.approve("birch")
+            grove.approve("alder")
+            grove.approve("birch")
         if number >= 49:
             grove.step()
         if exists(grove.bucket, str(keys.Finished("grove.first"))):
@@ -63,12 +64,11 @@ def test_a_member_slows_down_and_keeps_up_too(tmp_path, monkeypatch):
 
 
 @pytest.mark.lengthy
-def test_a_running_client_sends_nothing_while_its_settings_are_invalid_and_then_uses_the_new_ones(
-    tmp_path, monkeypatch
-):
+def test_running_client_waits_for_valid_settings(tmp_path, monkeypatch):
     grove = MemberFolders(tmp_path)
     grove.start(rounds=1)
-    grove.approve("alder"), grove.approve("birch")
+    grove.approve("alder")
+    grove.approve("birch")
     grove.entries.pop(0)
     file = grove.file("alder")
     answered = []

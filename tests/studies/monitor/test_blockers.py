@@ -20,11 +20,11 @@ def test_the_silent_member_is_named_with_the_real_wait(step, awaited):
     consortium, settings = go_offline_at(STEPS[step])
     consortium.settle()
     consortium.settle(after=3 * DAY)
-    found = status(consortium, settings)
-    assert found.blocking == Blocking(awaited, ["cedar"], 3 * DAY, 14 * DAY)
-    assert found.parent_due is None
-    assert "of cedar: for 3 days so far, and at most 14 days" in status_table(found)
-    assert ("only once there is a quorum" in status_table(found)) == (awaited == "update")
+    report = status(consortium, settings)
+    assert report.blocking == Blocking(awaited, ["cedar"], 3 * DAY, 14 * DAY)
+    assert report.parent_due is None
+    assert "of cedar: for 3 days so far, and at most 14 days" in status_table(report)
+    assert ("only once there is a quorum" in status_table(report)) == (awaited == "update")
     consortium.clock.advance(12 * DAY)
     assert status(consortium, settings).parent_due == DAY
 
@@ -34,10 +34,10 @@ def test_undecided_members_are_named():
     settings = consortium.start()
     consortium.approve(settings, "alder")
     consortium.settle()
-    found = status(consortium, settings)
-    assert found.blocking.awaited == "decision"
-    assert found.blocking.clients == ["birch", "cedar"]
-    assert found.parent_due is None
+    report = status(consortium, settings)
+    assert report.blocking.awaited == "decision"
+    assert report.blocking.clients == ["birch", "cedar"]
+    assert report.parent_due is None
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_undecided_members_are_named():
     ],
     ids=lambda key: type(key).__name__,
 )
-def test_a_parent_that_has_stopped_is_overdue_and_no_client_is_blamed(unhandled):
+def test_stopped_parent_is_overdue_and_no_client_is_blamed(unhandled):
     consortium = Consortium()
     settings = consortium.start(**MASKED)
     consortium.approve(settings)
@@ -60,7 +60,7 @@ def test_a_parent_that_has_stopped_is_overdue_and_no_client_is_blamed(unhandled)
     consortium.clock.advance(DAY)
     for client in settings.roster:
         relay.send_heartbeats(consortium.member(client))
-    found = status(consortium, settings)
-    assert found.blocking is None
-    assert found.parent_due == DAY
-    assert "The parent is overdue" in status_table(found)
+    report = status(consortium, settings)
+    assert report.blocking is None
+    assert report.parent_due == DAY
+    assert "The parent is overdue" in status_table(report)

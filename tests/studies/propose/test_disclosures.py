@@ -1,4 +1,4 @@
-"""What people are told of the limits of secure aggregation."""
+"""Notices about the limits of secure aggregation."""
 
 import pytest
 

@@ -39,14 +39,15 @@ def test_the_review_says_what_site_effects_show(privacy, words):
         (EXACT, {"model": "counts"}, True),
     ],
 )
-def test_new_site_effects_are_weaker_protection_unless_noised_ones_follow_a_count(privacy, earlier, is_weaker):
+def test_when_new_site_effects_count_as_weaker(privacy, earlier, is_weaker):
     assert bool(list_weakenings(study(privacy, **earlier), study(privacy, site_effects=True))) == is_weaker
 
 
 @pytest.mark.lengthy
-def test_start_leaves_out_what_a_member_cannot_run_and_adds_nothing_unasked(tmp_path, monkeypatch):
+def test_start_omits_features_that_a_member_cannot_run(tmp_path, monkeypatch):
     parties = Parties(tmp_path)
-    parties.invite(), parties.admit("lyon", "genoa")
+    parties.invite()
+    parties.admit("lyon", "genoa")
     (tmp_path / "parent/new.toml").write_text(DRAFT.replace("[table]", '[table]\npairs = "auto"\nsite_effects = true'))
 
     def start(name, words):
@@ -54,25 +55,25 @@ def test_start_leaves_out_what_a_member_cannot_run_and_adds_nothing_unasked(tmp_
         table = read_settings(parties.store, f"cardio.{name}").table
         return output, (table.pairs, table.site_effects, read_requirement(parties.store, f"cardio.{name}").version)
 
-    whole = ("auto", True, "0.4.0")
-    plain = (False, False, "0.3.0")
-    assert start("whole", "new.toml")[1] == whole
-    assert start("old-draft", "federation.toml")[1] == plain
-    assert start("old-again", "--from old-draft")[1] == plain
+    all_features = ("auto", True, "0.4.0")
+    no_features = (False, False, "0.3.0")
+    assert start("whole", "new.toml")[1] == all_features
+    assert start("old-draft", "federation.toml")[1] == no_features
+    assert start("old-again", "--from old-draft")[1] == no_features
     assert start("count", "--from whole --set table.model=counts")[1] == (False, False, "0.2.0")
     with monkeypatch.context() as patch:
         patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.3.0")
         parties.run("lyon", "client run client.toml --once")
     output, features = start("reduced", "new.toml")
-    assert features == plain
+    assert features == no_features
     assert "leaves out pairwise interactions and the effect per site, which lyon (0.3.0) cannot run" in output
     output, features = start("insisted", "new.toml --set table.site_effects=true")
-    assert features == whole
+    assert features == all_features
     assert "must upgrade first: lyon (0.3.0)" in output
 
 
 @pytest.mark.lengthy
-def test_client_evaluate_warns_a_miscalibrated_site_and_names_the_remedy(tmp_path):
+def test_client_evaluate_warns_of_miscalibration(tmp_path):
     folders = MemberFolders(tmp_path)
     rows = ["yes,yes"] * 20 + ["yes,no", "no,no"] * 190
     (tmp_path / "alder/rows.csv").write_text("\n".join(["smoker,sick", *rows]))
