@@ -18,8 +18,12 @@ def write_local_study(folder, model):
     settings.write_text(settings.read_text().replace("[table]\n", "[table]\nversion = 2\n"))
     clean = list(rows(200, seed=7))
     write_table(study / "clean.csv", clean)
-    own = [[*row[:1], row[1] * 4, *row[2:5], {"yes": "ja", "no": "nein"}[row[5]]] for row in clean]
-    (study / "own.csv").write_text("Export of 2026\n\n" + write_table(study / "own.csv", own).read_text())
+    german = {"yes": "ja", "no": "nein"}
+    site_rows = [
+        [row_id, age * 4, dose, ward, seen, german[outcome]] for row_id, age, dose, ward, seen, outcome in clean
+    ]
+    site_file = write_table(study / "own.csv", site_rows)
+    site_file.write_text("Export of 2026\n\n" + site_file.read_text())
     return study
 
 
@@ -31,7 +35,7 @@ def run_with(study, local):
 
 
 @pytest.mark.parametrize("model", ["additive", "logistic"])
-def test_a_test_file_is_refused_until_it_is_declared_and_then_scores_like_a_clean_one(tmp_path, model, monkeypatch):
+def test_test_file_needs_its_declaration(tmp_path, model, monkeypatch):
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     study = write_local_study(tmp_path, model)
     with pytest.raises(FedbucketError, match=r"(?s)local\.toml, test.*file\.columns\.outcome.*title_lines = ") as error:

@@ -1,4 +1,4 @@
-"""What a run's last model is measured against, and on which rows."""
+"""The baselines of a run's final model, and the rows on which they are scored."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -16,26 +16,26 @@ from fedbucket.reports.runs.folder import RunFolder, read_folder
 from fedbucket.studies.create import new_federation
 from tests.support.settings import federation_settings
 
-QUICKLY = '\n[baseline_train]\noptimizer = "adam"\nlearning_rate = 1.0\n'
+FAST_BASELINES = '\n[baseline_train]\noptimizer = "adam"\nlearning_rate = 1.0\n'
 ROSTER = ["hospital-a", "hospital-b", "hospital-c"]
 
 
 def worker(folder: Path, more: str = "") -> LocalSites:
     """Return a worker for a new federation that has only its first model; `more` is added to its task."""
     new_federation(folder / "clinic")
-    for name, text in {"task.py": more, "local.toml": QUICKLY}.items():
+    for name, text in {"task.py": more, "local.toml": FAST_BASELINES}.items():
         path = folder / "clinic" / name
         path.write_text(path.read_text() + text)
     federation = read_folder(folder / "clinic" / "federation.toml")
     run = RunFolder(folder / "run")
-    found = LocalSites(federation, run)
-    rounds.start(run.parent, federation.settings, found.first_model())
-    return found
+    sites = LocalSites(federation, run)
+    rounds.start(run.parent, federation.settings, sites.first_model())
+    return sites
 
 
 @pytest.fixture
 def one_thread() -> Iterator[None]:
-    """As a run's workers train: on a busy machine, threads that wait for each other are many times slower."""
+    """Use one thread, as a run's workers do. On a busy machine, several threads are many times slower."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
@@ -43,63 +43,66 @@ def one_thread() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("one_thread")
-def test_each_client_is_measured_on_rows_that_it_holds_back(tmp_path: Path) -> None:
-    tried = worker(tmp_path)
-    alone = dict(tried.baseline(["hospital-b"], 60))
-    compared = Comparison(
-        constant=tried.constant(), federated=tried.last_model(0), pooled={}, alone={"hospital-b": alone}
+def test_each_client_is_scored_on_its_held_out_rows(tmp_path: Path) -> None:
+    sites = worker(tmp_path)
+    alone = dict(sites.baseline(["hospital-b"], 60))
+    comparison = Comparison(
+        constant=sites.constant(), federated=sites.last_model(0), pooled={}, alone={"hospital-b": alone}
     )
-    summary = in_summary(compared, ROSTER)
+    summary = in_summary(comparison, ROSTER)
     assert summary["test_examples"] == 400
     assert summary["constant"] == "majority class"
     assert list(summary["by_client"]) == ROSTER
-    assert all(found["own"] and 10 < found["rows"] < 50 for found in summary["by_client"].values())
-    found = summary["by_client"]["hospital-b"]
-    assert found["metrics"]["alone"] == alone["hospital-b"].metrics
-    assert found["metrics"]["alone"]["accuracy"] > found["metrics"]["constant"]["accuracy"]
+    assert all(scores["own"] and 10 < scores["rows"] < 50 for scores in summary["by_client"].values())
+    scores = summary["by_client"]["hospital-b"]
+    assert scores["metrics"]["alone"] == alone["hospital-b"].metrics
+    assert scores["metrics"]["alone"]["accuracy"] > scores["metrics"]["constant"]["accuracy"]
     assert summary["gains"]["alone"]["accuracy"]["high"] < 0  # of an untrained model over a trained one
-    assert Comparison.from_bytes(compared.to_bytes(), "kept") == compared
+    assert Comparison.from_bytes(comparison.to_bytes(), "kept") == comparison
 
 
-def test_clients_that_hold_nothing_back_are_measured_on_the_test_set(tmp_path: Path) -> None:
-    whole = (
+def test_clients_without_held_out_rows_use_the_test_set(tmp_path: Path) -> None:
+    no_validation_split = (
         "\nsplits = data\ndef data(source, split): return None if split == 'validation' else splits(source, split)\n"
     )
-    tried = worker(tmp_path, whole)
-    compared = Comparison(constant=tried.constant(), federated=tried.last_model(0), pooled={}, alone={})
-    found = in_summary(compared, ROSTER)["by_client"]["hospital-b"]
-    assert (found["own"], found["rows"], found["gains"]) == (False, 400, {})
+    sites = worker(tmp_path, no_validation_split)
+    comparison = Comparison(constant=sites.constant(), federated=sites.last_model(0), pooled={}, alone={})
+    scores = in_summary(comparison, ROSTER)["by_client"]["hospital-b"]
+    assert scores["own"] is False
+    assert scores["rows"] == 400
+    assert scores["gains"] == {}
 
 
 @pytest.mark.lengthy
-def test_models_to_compare_with_can_be_trained_later(tmp_path: Path) -> None:
+def test_baselines_can_be_trained_later(tmp_path: Path) -> None:
     new_federation(tmp_path / "clinic")
     settings = tmp_path / "clinic" / "federation.toml"
-    (local := tmp_path / "clinic" / "local.toml").write_text(local.read_text() + QUICKLY)
+    local = tmp_path / "clinic" / "local.toml"
+    local.write_text(local.read_text() + FAST_BASELINES)
     for baselines in (False, True):
         _, summary = run_federation(settings, tmp_path / "run", baselines=baselines, changes={"rounds": 1})
         assert set(summary["alone"]) == (set(ROSTER) if baselines else set())
 
 
-def test_rows_that_a_metric_does_not_take_are_told_and_left_out(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    few = "\ndef metrics(output, target):\n    assert len(target) > 100, 'too few'\n    return {'auc': 0.5}\n"
-    assert list(worker(tmp_path, few).last_model(0)) == [""]
+def test_rows_on_which_a_metric_fails_are_logged_and_skipped(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    failing_metric = (
+        "\ndef metrics(output, target):\n    assert len(target) > 100, 'too few'\n    return {'auc': 0.5}\n"
+    )
+    assert list(worker(tmp_path, failing_metric).last_model(0)) == [""]
     assert "not measured on the rows of hospital-c" in caplog.text
     assert "too few" in caplog.text
 
 
 @pytest.mark.usefixtures("one_thread")
-def test_under_dp_sgd_a_baseline_takes_the_expected_sample_as_its_batch(tmp_path: Path) -> None:
+def test_dp_sgd_baseline_uses_the_expected_batch_size(tmp_path: Path) -> None:
     new_federation(tmp_path / "clinic")
     with (tmp_path / "clinic/task.py").open("a") as task:
         task.write("\ndef loss(output, target):\n    raise ValueError(f'a batch of {len(target)} rows')\n")
     privacy = {"mechanism": "dp-sgd", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
     folder = read_folder(tmp_path / "clinic/federation.toml")
     settings = federation_settings(ROSTER, privacy=privacy | {"sampling_probability": 0.1})
-    tried = LocalSites(
+    sites = LocalSites(
         replace(folder, settings=settings.model_copy(update={"name": "clinic"})), RunFolder(tmp_path / "run")
     )
     with pytest.raises(TaskError, match=f"a batch of {settings.declared(ROSTER[1]).examples // 10} rows"):
-        tried.baseline([ROSTER[1]], 60)
+        sites.baseline([ROSTER[1]], 60)

@@ -1,4 +1,4 @@
-"""`fedbucket run --simulate` on all cores: clients are trained by copies of the process."""
+"""`fedbucket run --simulate` on all cores: clients are trained in forks of the process."""
 
 import os
 import signal
@@ -18,7 +18,7 @@ from tests.support.patience import PATIENCE
 from tests.support.ui.command_line import ROUNDS, model_of, new_federation
 
 # The federation is small, and the machine may have one core.
-THREE_COPIES = """
+THREE_FORKS = """
 from fedbucket.local import simulator
 simulator._MIN_FORK_SECONDS, simulator.cores = 0, lambda: 3
 from fedbucket.ui.cli import main
@@ -32,7 +32,7 @@ def train(model, source, round_):
     next(model.parameters()).data += 0.1
 """
 DIES_AS_IT_SENDS = "import os, sys; sys.modules['fedbucket.local.forked_clients'].open = lambda *_, **__: os._exit(1)"
-ONLY_IN_COPIES = "    if __import__('multiprocessing').parent_process() and not Path({mark!r}).exists():\n"
+ONLY_IN_FORKS = "    if __import__('multiprocessing').parent_process() and not Path({mark!r}).exists():\n"
 
 
 @pytest.fixture
@@ -44,9 +44,9 @@ def clinic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return settings.parent
 
 
-def simulation(clinic: Path) -> "subprocess.Popen[str]":
-    """Begin a simulation with three copies in runs/simulated."""
-    command = [sys.executable, "-c", THREE_COPIES, "run", "clinic/federation.toml", "--simulate", "--no-baselines"]
+def start_simulation(clinic: Path) -> "subprocess.Popen[str]":
+    """Start a simulation with three forks in runs/simulated."""
+    command = [sys.executable, "-c", THREE_FORKS, "run", "clinic/federation.toml", "--simulate", "--no-baselines"]
     return subprocess.Popen(
         [*command, "--out", "runs/simulated"],
         cwd=clinic.parent,
@@ -57,10 +57,10 @@ def simulation(clinic: Path) -> "subprocess.Popen[str]":
     )
 
 
-def in_copies(clinic: Path, mark: Path, statement: str) -> None:
-    """Let the first training in a copy leave a mark and run a statement."""
+def inject_into_forks(clinic: Path, mark: Path, statement: str) -> None:
+    """Make the first training in a fork create the file `mark` and run a statement."""
     task = clinic / "task.py"
-    condition = ONLY_IN_COPIES.format(mark=str(mark))
+    condition = ONLY_IN_FORKS.format(mark=str(mark))
     loss = f"{condition}        Path({str(mark)!r}).touch()\n        {statement}\n"
     loss += "    return torch.nn.functional.cross_entropy(output, target)\n"
     task.write_text(f"{task.read_text()}\n\ndef loss(output, target):\n{loss}")
@@ -72,62 +72,64 @@ def in_copies(clinic: Path, mark: Path, statement: str) -> None:
     ["pass", "__import__('os')._exit(1)", DIES_AS_IT_SENDS, "__import__('multiprocessing').Process().start()"],
     ids=["sound", "one dies", "one dies as it sends", "one starts a process"],
 )
-def test_copies_make_the_model_of_one_process(clinic: Path, tmp_path: Path, statement: str) -> None:
-    in_copies(clinic, mark := tmp_path / "trained", statement)
-    said = simulation(clinic).communicate(timeout=PATIENCE)[1]
+def test_forks_give_the_model_of_a_single_process(clinic: Path, tmp_path: Path, statement: str) -> None:
+    mark = tmp_path / "trained"
+    inject_into_forks(clinic, mark, statement)
+    stderr = start_simulation(clinic).communicate(timeout=PATIENCE)[1]
     assert mark.exists(), "no client was trained in a copy"
-    assert model_of(tmp_path / "runs/simulated") == model_of(tmp_path / "runs/clinic"), said
+    assert model_of(tmp_path / "runs/simulated") == model_of(tmp_path / "runs/clinic"), stderr
 
 
 @pytest.mark.lengthy
-def test_a_simulation_keeps_the_updates_of_the_last_rounds_alone(
+def test_simulation_keeps_only_the_latest_updates(
     clinic: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fedbucket.local.disk_limit._SIMULATION_LIMIT", 1)
     run, _ = run_federation(clinic / "federation.toml", tmp_path / "runs/small", simulate=True)
-    kept = {keys.parse(info.key) for info in run.parent.list(keys.all_updates("clinic"))}
-    assert {key.round for key in kept if isinstance(key, keys.Answer)} == {ROUNDS - 1}
+    remaining_keys = {keys.parse(info.key) for info in run.parent.list(keys.all_updates("clinic"))}
+    assert {key.round for key in remaining_keys if isinstance(key, keys.Answer)} == {ROUNDS - 1}
     assert model_of(tmp_path / "runs/small") == model_of(tmp_path / "runs/clinic")
 
 
 @pytest.mark.lengthy
-def test_copies_end_with_the_process_that_made_them(clinic: Path, tmp_path: Path) -> None:
-    in_copies(clinic, mark := tmp_path / "trains", "__import__('time').sleep(600)")
-    with simulation(clinic) as process:
+def test_interrupt_ends_all_forks(clinic: Path, tmp_path: Path) -> None:
+    mark = tmp_path / "trains"
+    inject_into_forks(clinic, mark, "__import__('time').sleep(600)")
+    with start_simulation(clinic) as process:
         deadline = time.monotonic() + PATIENCE
         while not mark.exists() and time.monotonic() < deadline:
             time.sleep(0.01)
         os.killpg(process.pid, signal.SIGINT)  # as a terminal does: to the copies as well
-        said = process.communicate(timeout=PATIENCE)[1]
-    assert process.returncode == 130, said
-    assert "Traceback" not in said
+        stderr = process.communicate(timeout=PATIENCE)[1]
+    assert process.returncode == 130, stderr
+    assert "Traceback" not in stderr
     with pytest.raises(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
 
 
 @pytest.mark.lengthy
-def test_no_copy_outlives_a_process_that_is_killed(clinic: Path, tmp_path: Path) -> None:
+def test_no_fork_outlives_a_killed_process(clinic: Path, tmp_path: Path) -> None:
     kills = f"import os, time; os.kill(os.getsid(0), 9); time.sleep({2 * PATIENCE})"
-    in_copies(clinic, tmp_path / "kills", kills)
-    with simulation(clinic) as process:
+    inject_into_forks(clinic, tmp_path / "kills", kills)
+    with start_simulation(clinic) as process:
         process.communicate(timeout=PATIENCE)  # until the last copy has closed its standard error
     assert process.returncode == -signal.SIGKILL
 
 
 @pytest.mark.lengthy
-def test_a_task_that_asks_for_threads_hangs_no_copy(clinic: Path) -> None:
+def test_multithreaded_task_hangs_no_fork(clinic: Path) -> None:
     with (clinic / "task.py").open("a") as task:
         task.write(THREADS)
-    with simulation(clinic) as process:
+    with start_simulation(clinic) as process:
         try:
-            said = process.communicate(timeout=PATIENCE)[1]
+            stderr = process.communicate(timeout=PATIENCE)[1]
         finally:
             process.kill()
-    assert process.returncode == 0, said
+    assert process.returncode == 0, stderr
 
 
 @pytest.mark.lengthy
-def test_where_a_client_trains_on_a_gpu_nobody_is_copied(clinic: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_client_disables_forking(clinic: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("threading.active_count", lambda: 1)
     assert can_fork(read_folder(clinic / "federation.toml"))
     client = clinic / "clients/hospital-b.toml"

@@ -1,4 +1,4 @@
-"""A whole run with masked updates on one machine: killed, or woken unkindly, it ends with the same bytes."""
+"""A local run with secure aggregation gives the same bytes after kills, and with delayed or repeated events."""
 
 import os
 import signal
@@ -21,8 +21,8 @@ def command(out: str, *options: str) -> list[str]:
     return [sys.executable, "-m", "fedbucket", "run", "clinic/federation.toml", "--out", out, *options]
 
 
-def model(folder: Path, out: str, *options: str) -> bytes:
-    """Return the last model of a run that goes on to its end."""
+def run_to_end(folder: Path, out: str, *options: str) -> bytes:
+    """Run the federation to its end, and return the final model."""
     subprocess.run(command(out, *options), cwd=folder, check=True, capture_output=True, timeout=PATIENCE)
     return (folder / out / "model.safetensors").read_bytes()
 
@@ -36,16 +36,16 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, bytes]:
     settings.write_text(settings.read_text().replace("rounds = 20", f"rounds = {ROUNDS}"))
     (folder / "clinic" / "local.toml").write_text("baselines = false\n")
     mask(settings, colluding=0)
-    return folder, model(folder, "undisturbed")
+    return folder, run_to_end(folder, "undisturbed")
 
 
 @pytest.mark.parametrize("seed", [3, 7])
-def test_chaos_changes_no_byte_of_a_model_made_under_masks(undisturbed: tuple[Path, bytes], seed: int) -> None:
+def test_chaos_does_not_change_the_model(undisturbed: tuple[Path, bytes], seed: int) -> None:
     folder, expected = undisturbed
-    assert model(folder, f"chaos-{seed}", "--chaos", str(seed)) == expected
+    assert run_to_end(folder, f"chaos-{seed}", "--chaos", str(seed)) == expected
 
 
-def test_a_masked_run_that_is_killed_at_every_step_of_a_round_ends_with_the_same_bytes(
+def test_kills_at_every_step_do_not_change_the_model(
     undisturbed: tuple[Path, bytes],
 ) -> None:
     folder, expected = undisturbed
@@ -57,4 +57,4 @@ def test_a_masked_run_that_is_killed_at_every_step_of_a_round_ends_with_the_same
             while not any(parent.glob(kind)) and process.poll() is None and time.monotonic() < deadline:
                 time.sleep(0.002)
             os.kill(process.pid, signal.SIGKILL)
-    assert model(folder, "killed") == expected
+    assert run_to_end(folder, "killed") == expected

@@ -1,4 +1,4 @@
-"""Worker processes: on Linux they are forks of one process, and must not be taken for it."""
+"""Worker processes. On Linux they are forks of one server process, whose state they must not share."""
 
 import multiprocessing
 import signal
@@ -35,31 +35,33 @@ for here in ("first", "second"):
 
 
 @pytest.mark.lengthy
-def test_workers_have_the_environment_of_their_run_and_random_numbers_of_their_own(tmp_path: Path) -> None:
+def test_workers_get_the_runs_environment_and_fresh_seeds(tmp_path: Path) -> None:
     settings = new_federation(tmp_path)
-    (notes := tmp_path / "notes").mkdir()
+    notes = tmp_path / "notes"
+    notes.mkdir()
     with (settings.parent / "task.py").open("a") as task:
         task.write(NOTES)
     subprocess.run([sys.executable, "-c", TWO_RUNS], cwd=tmp_path, check=True, timeout=PATIENCE)
-    found = [note.read_text().split() for note in notes.iterdir()]
-    assert {here for here, _ in found} == {"first", "second"}
-    assert len({number for _, number in found}) == len(found) > 2
+    records = [note.read_text().split() for note in notes.iterdir()]
+    assert {run_name for run_name, _ in records} == {"first", "second"}
+    assert len({number for _, number in records}) == len(records) > 2
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere no worker is a fork")
-def test_workers_start_wherever_temporary_files_lie(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_temporary_path_falls_back_to_spawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     federation = read_folder(new_federation(tmp_path))
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         monkeypatch.setattr(tempfile, "tempdir", folder)
         assert pool._choose_context(federation).get_start_method() == "forkserver"
-        (long := Path(folder, "long" * 30)).mkdir()
+        long = Path(folder, "long" * 30)
+        long.mkdir()
         monkeypatch.setattr(tempfile, "tempdir", str(long))
         assert pool._choose_context(federation).get_start_method() == "spawn"
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("reason", [KeyboardInterrupt, RunStopped])
-def test_what_ends_a_run_ends_its_trainings_and_nothing_else(tmp_path: Path, reason: type[BaseException]) -> None:
+def test_stopping_a_run_ends_only_its_workers(tmp_path: Path, reason: type[BaseException]) -> None:
     settings = new_federation(tmp_path)
     trains = tmp_path / "trains"
     with (settings.parent / "task.py").open("a") as task:
@@ -95,7 +97,8 @@ def test_no_more_workers_train_than_fit_into_memory(
     monkeypatch.setattr(pool, "cores", lambda: 3)
     monkeypatch.setattr(executor, "memory_bytes", lambda: 400 * 2**20)
     settings = new_federation(tmp_path)
-    (notes := tmp_path / "notes").mkdir()
+    notes = tmp_path / "notes"
+    notes.mkdir()
     with (settings.parent / "task.py").open("a") as task:
         task.write(TRAINS.format(notes=str(notes)))
     run_federation(settings, tmp_path / "run", changes={"rounds": 1})
@@ -113,12 +116,13 @@ def test_a_large_model_or_base_leaves_room_for_fewer_workers(monkeypatch: pytest
 def test_after_a_worker_was_killed_fewer_are_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "cores", lambda: 2)
     settings = new_federation(tmp_path)
-    sound = (task := settings.parent / "task.py").read_text()
+    task = settings.parent / "task.py"
+    original_source = task.read_text()
     task.write_text("import signal; signal.raise_signal(signal.SIGKILL)")
     with pool.Pool(read_folder(settings), RunFolder(tmp_path / "run")) as workers:
         with pytest.raises(RunStopped, match="a worker process died"):
             workers.call("first_model")
-        task.write_text(sound)
+        task.write_text(original_source)
         assert workers.call("first_model")
         assert workers.size == 1
 
@@ -166,7 +170,7 @@ def test_a_script_without_a_main_guard_runs_once(tmp_path: Path, more: str) -> N
 
 
 @pytest.mark.lengthy
-def test_when_one_worker_dies_the_others_end_and_the_run_continues(tmp_path: Path) -> None:
+def test_run_continues_after_a_worker_dies(tmp_path: Path) -> None:
     assert "with 1" in run_unguarded_script(tmp_path, ONE_WAITS_AND_ONE_DIES)
 
 

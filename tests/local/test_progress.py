@@ -1,4 +1,4 @@
-"""What a person sees of a run on a terminal, and what a log file gets."""
+"""The progress of a run, on a terminal and in a log file."""
 
 import os
 import re
@@ -15,32 +15,32 @@ from tests.support.ui.terminal import terminal
 CLIENTS = [f"client-{number:02d}" for number in range(1, 11)]
 
 
-def shown(columns: int) -> str:
-    """What is drawn at the 13th of 40 rounds, after all ten clients have answered."""
-    with terminal(columns) as (out, looking):
+def draw_progress(columns: int) -> str:
+    """Return the terminal's output in the 13th of 40 rounds, after all ten clients have answered."""
+    with terminal(columns) as (out, reader):
         progress = Progress(out, 40)
         progress.evaluated(11, {"accuracy": 0.788})
         progress.answered(12, CLIENTS, CLIENTS)
-        return os.read(looking, 10_000).decode()
+        return os.read(reader, 10_000).decode()
 
 
 @pytest.mark.parametrize("columns", [12, 20, 40, 60, 80, 200])
-def test_the_live_line_never_wraps_so_that_the_next_draws_over_it(columns: int) -> None:
-    for line in re.split(r"\r\x1b\[K", shown(columns)):
+def test_live_line_never_wraps(columns: int) -> None:
+    for line in re.split(r"\r\x1b\[K", draw_progress(columns)):
         assert len(line) < columns
 
 
-def test_a_wide_terminal_shows_who_has_answered_and_a_narrow_one_how_many() -> None:
-    assert "round 13/40  ●●●●●●●●●● 10/10 answered  accuracy 0.788" in shown(80)
-    assert shown(40).endswith("round 13/40  10/10 answered")
+def test_narrow_terminal_shows_only_the_count() -> None:
+    assert "round 13/40  ●●●●●●●●●● 10/10 answered  accuracy 0.788" in draw_progress(80)
+    assert draw_progress(40).endswith("round 13/40  10/10 answered")
 
 
-def test_a_terminal_that_does_not_know_its_size_gets_the_whole_line() -> None:
-    assert "●●●●●●●●●● 10/10 answered  accuracy 0.788" in shown(0)
+def test_terminal_of_unknown_size_gets_the_whole_line() -> None:
+    assert "●●●●●●●●●● 10/10 answered  accuracy 0.788" in draw_progress(0)
 
 
 @pytest.mark.parametrize("rounds", [1, 4, 40, 1000])
-def test_off_a_terminal_progress_takes_a_few_lines_and_ends_with_the_last_round(rounds: int) -> None:
+def test_log_gets_a_few_lines_and_the_last_round(rounds: int) -> None:
     out = StringIO()
     progress = Progress(out, rounds)
     for round_ in range(rounds):
@@ -57,18 +57,18 @@ def test_off_a_terminal_progress_takes_a_few_lines_and_ends_with_the_last_round(
 WARNS = "import logging; from fedbucket.local.progress import *; log_beside_the_line(); logging.warning('a withdrawal')"
 
 
-def test_a_warning_on_a_terminal_is_written_over_the_live_line_and_not_behind_it() -> None:
-    with terminal(80) as (out, looking):
+def test_warning_replaces_the_live_line() -> None:
+    with terminal(80) as (out, reader):
         subprocess.run([sys.executable, "-c", WARNS], stderr=out, check=True, timeout=PATIENCE)
-        assert os.read(looking, 10_000).decode() == "\r\x1b[Ka withdrawal\r\n"
+        assert os.read(reader, 10_000).decode() == "\r\x1b[Ka withdrawal\r\n"
 
 
-def test_a_warning_in_a_log_file_is_the_warning_alone() -> None:
+def test_logged_warning_has_no_control_codes() -> None:
     done = subprocess.run([sys.executable, "-c", WARNS], capture_output=True, check=True, timeout=PATIENCE)
     assert done.stderr == b"a withdrawal\n"
 
 
-def test_metrics_are_shown_where_accuracy_is_none_of_them() -> None:
+def test_other_metrics_are_shown_without_accuracy() -> None:
     out = StringIO()
     progress = Progress(out, 2)
     progress.evaluated(0, {"mse": 0.25, "mae": 0.5, "r2": 0.1})

@@ -43,9 +43,7 @@ def test_an_update_takes_no_room_beside_its_release(xfs: Path) -> None:
 
 @pytest.mark.parametrize("disk", ["tmp_path", pytest.param("xfs", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("uploaded", [DATA, DATA[::-1], b"less"], ids=["the release", "as long", "shorter"])
-def test_the_parent_gets_what_was_uploaded_and_cannot_change_the_release(
-    request: pytest.FixtureRequest, disk: str, uploaded: bytes
-) -> None:
+def test_upload_and_release_stay_independent(request: pytest.FixtureRequest, disk: str, uploaded: bytes) -> None:
     run = RunFolder(request.getfixturevalue(disk))
     run.state("birch").create(RELEASE, DATA)
     run.parent.create(UPDATE, uploaded)

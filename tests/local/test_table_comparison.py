@@ -37,7 +37,7 @@ def crossed(tmp_path_factory):
     return run_crossed(tmp_path_factory.mktemp("crossed"), (401, 302))
 
 
-def test_gains_are_judged_against_boosting_and_earlier_fields_keep_their_meaning(crossed):
+def test_gains_over_boosting_leave_older_fields_unchanged(crossed):
     run, summary = crossed
     for row in summary["by_client"].values():
         r2 = {model: metrics["r2"] for model, metrics in row["metrics"].items()}
@@ -52,7 +52,7 @@ def test_gains_are_judged_against_boosting_and_earlier_fields_keep_their_meaning
     assert "Pooled boosting" in run.report.read_text()
 
 
-def test_the_run_leads_with_what_it_measured_and_word_with_what_was_released(crossed):
+def test_run_shows_exact_figures_and_word_released_ones(crossed):
     run, summary = crossed
     summary = summary | {"evaluation": {"withheld": "too few rows"}}
     result = read_result(summary, read_rounds(run.rounds))
@@ -67,7 +67,7 @@ def test_the_run_leads_with_what_it_measured_and_word_with_what_was_released(cro
     assert fedbucket.load(run.model).results["evaluation"] == crossed[1]["evaluation"]
 
 
-def test_a_pytorch_table_model_gets_the_same_baselines_beside_a_site_too_small_for_them(tmp_path):
+def test_pytorch_table_model_gets_boosting_baselines(tmp_path):
     _, summary = run_crossed(tmp_path, (400, 9), "--model", "linear")
     large, small = summary["by_client"].values()
     assert large["metrics"]["best_alone"]["r2"] > 0.8

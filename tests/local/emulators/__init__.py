@@ -1,1 +1,1 @@
-"""The clouds on one machine do as the clouds do."""
+"""The local emulators behave like the clouds."""

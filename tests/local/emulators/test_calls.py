@@ -1,4 +1,4 @@
-"""Calls to functions, which can be broken off at any point."""
+"""Calls to functions, which can be aborted at any point."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}"
 
 
 @contextmanager
-def called(caller: Caller) -> Iterator[tuple[socket.socket, Future[tuple[int, Failed | None]]]]:
+def pending_call(caller: Caller) -> Iterator[tuple[socket.socket, Future[tuple[int, Failed | None]]]]:
     """Post from another thread, to a host that has read the request and not answered."""
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as other:
         host = cast(Host, SimpleNamespace(port=server.getsockname()[1]))
@@ -30,22 +30,22 @@ def called(caller: Caller) -> Iterator[tuple[socket.socket, Future[tuple[int, Fa
             yield connection, answer
 
 
-def test_who_waits_for_an_answer_gets_none_once_calls_are_broken_off() -> None:
+def test_aborted_call_is_lost() -> None:
     caller = Caller()
-    with called(caller) as (_, answer):
+    with pending_call(caller) as (_, answer):
         caller.break_off()
         assert answer.result(timeout=PATIENCE) == (0, "lost")
 
 
-def test_an_answer_that_was_just_read_is_nothing_to_break_off() -> None:
+def test_completed_call_survives_an_abort() -> None:
     caller: Any = Caller()
-    caller._lock = RLock()  # held here, so that the other thread stands right behind the end of its answer
-    with called(caller) as (connection, answer):
+    caller._lock = RLock()  # held below, so that the other thread blocks just after it has read its answer
+    with pending_call(caller) as (connection, answer):
         with caller._lock:
             connection.sendall(ANSWER)
             (waiting,) = caller._open_sockets
-            until = time.monotonic() + PATIENCE
-            while waiting.fileno() != -1 and time.monotonic() < until:
+            deadline = time.monotonic() + PATIENCE
+            while waiting.fileno() != -1 and time.monotonic() < deadline:
                 time.sleep(0.001)
             assert waiting.fileno() == -1
             caller.break_off()

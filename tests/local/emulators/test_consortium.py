@@ -16,11 +16,11 @@ from tests.support.studies.member_folders import run
 
 @pytest.mark.lengthy
 @pytest.mark.skipif(emulation.find_azurite() is None, reason="Azurite is not installed: make azurite")
-def test_a_second_study_needs_no_restart_and_its_approvers_no_access_to_the_parents_bucket(tmp_path):
+def test_relayed_members_run_several_studies_without_restart(tmp_path):
     studies = STUDIES | {"readmission": f"{STUDIES['readmission']} --statistics --set privacy.epsilon=4"}  # few rounds
     outcome = run_consortium(tmp_path / "run", studies)
-    assert {study: each.reason for study, each in outcome.endings.items()} == dict.fromkeys(STUDIES, "rounds")
-    assert len({each.sha256 for each in outcome.endings.values()}) == 3
+    assert {study: ending.reason for study, ending in outcome.endings.items()} == dict.fromkeys(STUDIES, "rounds")
+    assert len({ending.sha256 for ending in outcome.endings.values()}) == 3
     assert outcome.processes == 6
     assert outcome.refused_requests == []
     assert outcome.masking_keys_left == 0
@@ -32,7 +32,7 @@ def test_a_second_study_needs_no_restart_and_its_approvers_no_access_to_the_pare
 
 @pytest.mark.lengthy
 @pytest.mark.skipif(emulation.find_azurite() is None, reason="Azurite is not installed: make azurite")
-def test_an_image_study_runs_in_the_functions_of_both_clouds_with_the_encoder_from_their_buckets(tmp_path):
+def test_image_study_runs_in_the_functions_of_both_clouds(tmp_path):
     pytest.importorskip("transformers")
     from tests.support.learners.tiny_encoders import save_encoder, write_images
 

@@ -38,7 +38,7 @@ def score_as_deployed(folder, emulated):
 
 
 @pytest.mark.lengthy
-def test_a_rejection_has_its_line_and_an_early_stop_keeps_the_uploads(tmp_path, monkeypatch):
+def test_rejection_is_printed_and_a_stop_keeps_the_uploads(tmp_path, monkeypatch):
     create(tmp_path)
     behind_proxy = os.environ | {"http_proxy": f"http://127.0.0.1:{free_port()}", "no_proxy": ""}
     with Emulating([*EMULATE, "loop/federation.toml"], tmp_path, behind_proxy) as emulator:
@@ -104,12 +104,14 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
 
 def test_the_notices_of_a_study_are_shown_before_it_is_emulated(tmp_path):
     create(tmp_path, "--epsilon", 50)
-    said = []
-    LocalCloud(read_folder(tmp_path / "loop/federation.toml"), "gcp", EmulatedRun(tmp_path / "run"), None, said.append)
-    assert "warning: ε = 50 is a weak guarantee." in said
+    messages = []
+    LocalCloud(
+        read_folder(tmp_path / "loop/federation.toml"), "gcp", EmulatedRun(tmp_path / "run"), None, messages.append
+    )
+    assert "warning: ε = 50 is a weak guarantee." in messages
 
 
-def test_an_earlier_run_is_kept_and_a_users_own_folder_is_left_alone(tmp_path):
+def test_earlier_run_and_foreign_folder_are_preserved(tmp_path):
     emulated = EmulatedRun(tmp_path / "run")
     with claim_folder(emulated, keep_earlier=True):
         emulated.parent.create("key", b"first")
@@ -121,7 +123,7 @@ def test_an_earlier_run_is_kept_and_a_users_own_folder_is_left_alone(tmp_path):
         pass
 
 
-def test_the_azure_option_names_what_it_lacks_with_the_commands(tmp_path, monkeypatch):
+def test_azure_option_names_missing_tools(tmp_path, monkeypatch):
     create(tmp_path)
     monkeypatch.setenv("PATH", "")
     monkeypatch.setitem(sys.modules, "azure_functions_runtime", None)
@@ -133,7 +135,7 @@ def test_the_azure_option_names_what_it_lacks_with_the_commands(tmp_path, monkey
 
 
 @pytest.mark.parametrize("url", ["gs://fedbucket-emulator", "az://emulator/fedbucket-emulator"])
-def test_without_its_environment_the_emulated_bucket_is_not_sought_in_a_real_cloud(monkeypatch, url):
+def test_emulated_bucket_never_reaches_a_real_cloud(monkeypatch, url):
     for name in ("STORAGE_EMULATOR_HOST", "AZURE_STORAGE_CONNECTION_STRING"):
         monkeypatch.delenv(name, raising=False)
     for store in ("gcs.GcsStore", "azure.AzureStore"):

@@ -1,4 +1,4 @@
-"""One federation across two emulated clouds and a client's own machine: the very model of a run in one process."""
+"""A federation across two emulated clouds and a client's own machine gives the same model as a local run."""
 
 from __future__ import annotations
 
@@ -32,9 +32,7 @@ def run(*arguments: str) -> Result:
 @pytest.mark.parametrize(
     ("parent", "chaos"), [("gcp", None), pytest.param("azure", 5, marks=pytest.mark.slow)], ids=["gcp", "azure-chaos"]
 )
-def test_a_federation_across_clouds_makes_the_very_model_of_a_run_in_one_process(
-    parent: Any, chaos: int | None, tmp_path: Path
-) -> None:
+def test_cross_cloud_model_equals_the_local_model(parent: Any, chaos: int | None, tmp_path: Path) -> None:
     out = tmp_path / "run"
     folder, summary = run_emulated(federation(tmp_path, rounds=2), parent, out, chaos=chaos)
     assert summary["same_model_as_embedded"] is True
@@ -50,18 +48,18 @@ def test_a_federation_across_clouds_makes_the_very_model_of_a_run_in_one_process
     for line in read_rounds(folder.rounds):
         assert len(line["cohort"]) == 3
         assert {step for step, *_ in line["spans"]} >= {"publish", "train", "record", "aggregate"}
-    # What is kept of the buckets is a run like any other.
+    # The saved buckets form an ordinary run.
     assert "2 rounds, 0 bad" in run("verify", str(out)).output
     assert "finished after 2 rounds" in run("status", str(out)).output
-    # Tickets went to those with an inbox; the client without one saw the model by itself.
+    # Clients with an inbox got tickets. The client without one polled for the model.
     tickets = {client: list(folder.inbox(client).list("")) for client in summary["clients"]}
-    assert {client for client, found in tickets.items() if found} == {"hospital-a", "hospital-b"}
+    assert {client for client, client_tickets in tickets.items() if client_tickets} == {"hospital-a", "hospital-b"}
     assert not [info.key for info in folder.parent.list("") if keys.parse(info.key) is None]
 
 
 @pytest.mark.slow
 @needs_azurite
-def test_masked_updates_across_clouds_make_the_very_model_of_a_run_in_one_process(tmp_path: Path) -> None:
+def test_masked_cross_cloud_model_equals_the_local_model(tmp_path: Path) -> None:
     settings = federation(tmp_path, rounds=2)
     mask(settings, colluding=0)
     folder, summary = run_emulated(settings, "gcp", tmp_path / "run")
@@ -92,7 +90,7 @@ def test_the_wait_for_a_model_begins_with_the_last_upload() -> None:
     assert results.seconds_to_model(created, "trial") == [1.25]
 
 
-def test_steps_are_taken_from_whole_objects_in_the_functions_log_also_from_two_in_one_line(tmp_path: Path) -> None:
+def test_log_reader_takes_only_complete_json_objects(tmp_path: Path) -> None:
     logs = RunFolder(tmp_path).path / "logs"
     logs.mkdir()
     done = {"step": "record", "outcome": "done", "round": 0}
@@ -103,7 +101,7 @@ def test_steps_are_taken_from_whole_objects_in_the_functions_log_also_from_two_i
 
 @pytest.mark.lengthy
 @needs_azurite
-def test_a_private_table_study_runs_across_clouds_in_packages_without_torch(tmp_path: Path) -> None:
+def test_private_table_study_runs_across_clouds(tmp_path: Path) -> None:
     table = table_of(PATIENTS)
     generator = np.random.default_rng(0)
     files = [write_csv(tmp_path / f"site-{name}.csv", table, patients(1500, generator)) for name in "abc"]

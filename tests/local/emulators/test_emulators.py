@@ -1,4 +1,4 @@
-"""The emulators: each ends with whoever started it, and where there is none, a test says so."""
+"""The storage emulators: their lifetime, preconditions and durability, and skipping tests when one is missing."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ with emulation.{cloud}() as environment:
 """
 
 
-def answers(address: str) -> bool:
+def is_answering(address: str) -> bool:
     try:
         urllib.request.urlopen(f"http://{address}", timeout=5).close()
     except urllib.error.HTTPError as answer:
@@ -41,24 +41,24 @@ def answers(address: str) -> bool:
 
 
 @pytest.mark.parametrize("cloud", ["gcs", "s3", "azure"])
-def test_an_emulator_ends_with_the_process_that_started_it_even_if_that_is_killed(cloud: str) -> None:
+def test_emulator_ends_with_its_killed_parent(cloud: str) -> None:
     if cloud == "azure" and emulation.find_azurite() is None:
         pytest.skip("Azurite is not installed: make azurite (it needs Node)")
     command = [sys.executable, "-c", START.format(cloud=cloud)]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         address = process.stdout.readline().strip().rstrip(";")
-        assert answers(address)
+        assert is_answering(address)
         process.kill()
-    until = time.monotonic() + PATIENCE
-    while answers(address) and time.monotonic() < until:
+    deadline = time.monotonic() + PATIENCE
+    while is_answering(address) and time.monotonic() < deadline:
         time.sleep(0.05)
-    assert not answers(address)
+    assert not is_answering(address)
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("strict", [False, True])
-def test_a_machine_without_node_skips_what_needs_azurite_by_name_or_fails(strict: bool) -> None:
+def test_missing_azurite_skips_or_fails_in_strict_mode(strict: bool) -> None:
     environment = {**os.environ, "PATH": "", "FEDBUCKET_NO_SKIPS": "1"}
     if not strict:
         del environment["FEDBUCKET_NO_SKIPS"]
@@ -76,7 +76,7 @@ def test_a_machine_without_node_skips_what_needs_azurite_by_name_or_fails(strict
     assert "Azurite is not installed: make azurite" in done.stdout
 
 
-def test_of_fifty_racers_the_guarded_emulator_lets_one_win_and_no_stale_generation_is_found() -> None:
+def test_gcs_enforces_generations_under_a_race() -> None:
     with emulation.gcs() as environment:
         url = environment["STORAGE_EMULATOR_HOST"]
         request(url, "POST", "/storage/v1/b?project=p", b'{"name": "bucket"}')
@@ -89,7 +89,7 @@ def test_of_fifty_racers_the_guarded_emulator_lets_one_win_and_no_stale_generati
 
 @pytest.mark.parametrize("listening", ["nobody", "badly"])
 @pytest.mark.parametrize("cloud", ["gcs", "azure"])
-def test_an_emulator_goes_on_though_nobody_takes_what_it_tells(
+def test_emulator_survives_an_absent_or_failing_listener(
     cloud: str, listening: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if cloud == "azure" and emulation.find_azurite() is None:
@@ -111,9 +111,7 @@ def test_an_emulator_goes_on_though_nobody_takes_what_it_tells(
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("cloud", ["gcs", "azure"])
-def test_what_an_emulator_with_a_folder_has_acknowledged_is_there_after_it_was_killed(
-    cloud: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_acknowledged_writes_survive_a_kill(cloud: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if cloud == "azure" and emulation.find_azurite() is None:
         pytest.skip("Azurite is not installed: make azurite (it needs Node)")
     make = {"gcs": emulation.gcs_emulator, "azure": emulation.azure_emulator}[cloud]
@@ -131,7 +129,7 @@ def test_what_an_emulator_with_a_folder_has_acknowledged_is_there_after_it_was_k
             store.remove(f"removed-{number}")
             store.create(f"key-{number}", bytes(range(number)))
             before = {info.key: (info.version, info.created) for info in store.list("")}
-            emulator.restart()  # at once: there is no time in which it could write down later what it said it has
+            emulator.restart()  # immediately, so that a delayed write would be lost
             assert {info.key: (info.version, info.created) for info in store.list("")} == before
         assert [store.read(f"key-{number}") for number in range(5)] == [bytes(range(number)) for number in range(5)]
         with pytest.raises(AlreadyExists):
@@ -144,12 +142,12 @@ def refuse(payload: object) -> None:
 
 def request(url: str, method: str, path: str, body: bytes | None = None) -> int:
     if path.startswith("/upload/"):
-        kind = "text/plain"
+        content_type = "text/plain"
     else:
-        kind = "application/json"
-    asked = urllib.request.Request(url + path, body, {"Content-Type": kind}, method=method)
+        content_type = "application/json"
+    http_request = urllib.request.Request(url + path, body, {"Content-Type": content_type}, method=method)
     try:
-        with urllib.request.urlopen(asked, timeout=PATIENCE) as answer:
+        with urllib.request.urlopen(http_request, timeout=PATIENCE) as answer:
             return int(answer.status)
     except urllib.error.HTTPError as error:
         error.close()

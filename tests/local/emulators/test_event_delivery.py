@@ -28,7 +28,7 @@ from tests.support.stores.behind import behind
 ROOT = Path(__file__).parents[3]
 EVENTS = ROOT / "tests/protocol/triggers/payloads"
 
-# What both functions do: keep what came, then what the object's key tells them to. "fails-2-…" fails twice.
+# Both functions record each event, and then behave as the object's key says: "fails-2-…" fails twice.
 WORK = """
 import json, os, time
 
@@ -104,9 +104,13 @@ class Cloud:
         self.name = name
 
     def created(self, payload: Any) -> None:
-        """Told by the emulator."""
-        if self.router is not None:
-            (self.router.gcs_object if self.name == "gcs" else self.router.blob)(payload)
+        """Forward the emulator's notification of a new object to the router."""
+        if self.router is None:
+            return
+        if self.name == "gcs":
+            self.router.gcs_object(payload)
+        else:
+            self.router.blob(payload)
 
     def use_new_bucket(self, monkeypatch: pytest.MonkeyPatch, environment: dict[str, str]) -> None:
         for variable, value in environment.items():
@@ -117,7 +121,8 @@ class Cloud:
 
     @property
     def url(self) -> str:
-        return f"{'gs' if self.name == 'gcs' else 'az'}://{self.bucket}"
+        scheme = "gs" if self.name == "gcs" else "az"
+        return f"{scheme}://{self.bucket}"
 
     def subscription(self, **settings: Any) -> PubSub | StorageQueue:
         if self.name == "gcs":
@@ -125,7 +130,7 @@ class Cloud:
         return StorageQueue(self.bucket, self.host, "objects", **settings)
 
     def deliver(self, router: Router, **settings: Any) -> None:
-        """Have the router bring what is created in the bucket to the host."""
+        """Subscribe the host to the bucket's events."""
         self.router = router
         router.subscribe(self.subscription(**settings))
 
@@ -134,10 +139,9 @@ class Cloud:
 
     def lines(self, file: str, key: str | None = None) -> list[dict[str, Any]]:
         path = self.host.folder / file
-        if path.exists():
-            lines = [json.loads(line) for line in path.read_text().splitlines()]
-        else:
-            lines = []
+        if not path.exists():
+            return []
+        lines = [json.loads(line) for line in path.read_text().splitlines()]
         return [line for line in lines if key in (None, line["key"])]
 
 
@@ -176,35 +180,37 @@ def azure_cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Clou
 
 @pytest.fixture(params=["gcs", "azure"])
 def cloud(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cloud]:
-    found, environment = request.getfixturevalue(f"{request.param}_cloud")
-    found.use_new_bucket(monkeypatch, environment)
-    yield found
-    found.router = None
+    emulated, environment = request.getfixturevalue(f"{request.param}_cloud")
+    emulated.use_new_bucket(monkeypatch, environment)
+    yield emulated
+    emulated.router = None
 
 
 @pytest.fixture
 def only_gcs(gcs_cloud: tuple[Cloud, dict[str, str]], monkeypatch: pytest.MonkeyPatch) -> Cloud:
-    gcs_cloud[0].use_new_bucket(monkeypatch, gcs_cloud[1])
-    return gcs_cloud[0]
+    emulated, environment = gcs_cloud
+    emulated.use_new_bucket(monkeypatch, environment)
+    return emulated
 
 
 @pytest.fixture
 def only_azure(azure_cloud: tuple[Cloud, dict[str, str]], monkeypatch: pytest.MonkeyPatch) -> Cloud:
-    azure_cloud[0].use_new_bucket(monkeypatch, azure_cloud[1])
-    return azure_cloud[0]
+    emulated, environment = azure_cloud
+    emulated.use_new_bucket(monkeypatch, environment)
+    return emulated
 
 
 def event_of(cloud: Cloud, line: dict[str, Any]) -> ObjectCreated:
-    """What came, as our functions will read it."""
+    """Parse a recorded delivery, as the production functions do."""
     if cloud.name == "gcs":
-        came = from_gcs(line["headers"], line["body"])
+        events = from_gcs(line["headers"], line["body"])
     else:
-        came = from_event_grid(line["body"])
-    (event,) = came
+        events = from_event_grid(line["body"])
+    (event,) = events
     return event
 
 
-def test_an_object_created_by_the_sdk_wakes_the_function_with_the_clouds_own_event(cloud: Cloud) -> None:
+def test_new_object_triggers_the_function(cloud: Cloud) -> None:
     with Router() as router:
         cloud.deliver(router)
         version = cloud.create("updates/a.bin", b"12345")
@@ -225,12 +231,13 @@ def test_an_object_created_by_the_sdk_wakes_the_function_with_the_clouds_own_eve
 def test_an_object_may_have_any_name(cloud: Cloud) -> None:
     with Router() as router:
         cloud.deliver(router)
-        behind(cloud.url).replace(name := "a cat/ü%2F&?#+.txt", b"data")
+        name = "a cat/ü%2F&?#+.txt"
+        behind(cloud.url).replace(name, b"data")
         until(lambda: cloud.lines("done.jsonl", name))
     assert {event_of(cloud, line).key for line in cloud.lines("came.jsonl", name)} == {name}
 
 
-def test_what_is_created_elsewhere_wakes_nobody(cloud: Cloud) -> None:
+def test_object_in_another_bucket_triggers_nothing(cloud: Cloud) -> None:
     with Router() as router:
         cloud.deliver(router)
         behind(f"{cloud.url}-2").make()
@@ -256,7 +263,7 @@ def resource_of(line: dict[str, Any]) -> dict[str, Any]:
     return resource
 
 
-def test_gcs_tells_the_whole_resource_of_an_object(only_gcs: Cloud) -> None:
+def test_gcs_event_has_the_recorded_fields(only_gcs: Cloud) -> None:
     with Router() as router:
         only_gcs.deliver(router)
         only_gcs.create("resource")
@@ -269,7 +276,7 @@ def test_gcs_tells_the_whole_resource_of_an_object(only_gcs: Cloud) -> None:
     assert resource_of(line).keys() >= resource_of(recorded).keys()
 
 
-def test_azure_tells_what_event_grid_tells(only_azure: Cloud) -> None:
+def test_azure_event_has_the_fields_of_event_grid(only_azure: Cloud) -> None:
     with Router() as router:
         only_azure.deliver(router)
         only_azure.create("told")
@@ -281,7 +288,7 @@ def test_azure_tells_what_event_grid_tells(only_azure: Cloud) -> None:
     assert line["body"]["data"]["api"] == "PutBlob"
 
 
-def test_a_large_object_wakes_the_function_once_when_it_is_whole(cloud: Cloud) -> None:
+def test_large_object_triggers_once_when_complete(cloud: Cloud) -> None:
     size = 65 * 2**20 if cloud.name == "azure" else 9 * 2**20  # above the sizes at which the SDKs would split it
     with Router() as router:
         cloud.deliver(router)
@@ -315,7 +322,7 @@ def test_the_recorded_messages_of_a_queue_reach_the_function(only_azure: Cloud, 
     assert line["inserted"] == "2025-11-20 10:01:03+00:00"
 
 
-def test_a_host_answers_404_where_no_function_is_called(only_azure: Cloud) -> None:
+def test_unknown_function_gives_404(only_azure: Cloud) -> None:
     assert post(only_azure.host, "/queue/another", {}, {}) == 404
     assert post(only_azure.host, "/admin/functions/another", {}, {}) == 404
 
@@ -350,7 +357,7 @@ def test_a_function_that_raises_is_called_again_until_it_returns(cloud: Cloud) -
     assert len({event_of(cloud, line).id for line in lines}) == 1
 
 
-def test_pubsub_waits_twice_as_long_each_time_and_gives_up_after_a_hundred_deliveries(only_gcs: Cloud) -> None:
+def test_pubsub_backs_off_and_stops_after_100_deliveries(only_gcs: Cloud) -> None:
     subscription = only_gcs.subscription()
     waits = [subscription.wait(attempt, 0.0, "raised") for attempt in range(1, 101)]
     assert [wait / emulation.SCALE for wait in waits[:7] if wait] == [10, 20, 40, 80, 160, 270, 270]
@@ -370,9 +377,10 @@ def test_a_queue_is_governed_by_host_json(only_azure: Cloud, tmp_path: Path) -> 
     assert ours.wait(2, 0.0, "raised") is None
 
 
-def test_what_always_fails_ends_as_a_dead_letter(cloud: Cloud, tmp_path: Path) -> None:
+def test_persistent_failure_becomes_a_dead_letter(cloud: Cloud, tmp_path: Path) -> None:
     with Router(dead_letters=tmp_path / "dead.jsonl") as router:
-        cloud.deliver(router, **({"tries": 5} if cloud.name == "gcs" else {}))
+        settings = {"tries": 5} if cloud.name == "gcs" else {}
+        cloud.deliver(router, **settings)
         cloud.create("fails-99")
         until(lambda: router.dead_letters)
         until(lambda: router.idle)
@@ -383,8 +391,10 @@ def test_what_always_fails_ends_as_a_dead_letter(cloud: Cloud, tmp_path: Path) -
     (line,) = (tmp_path / "dead.jsonl").read_text().splitlines()
     assert json.loads(line)["created"]["key"] == "fails-99"
     lines = cloud.lines("came.jsonl", "fails-99")
-    told = [line["body"]["deliveryAttempt"] if cloud.name == "gcs" else line["dequeue_count"] for line in lines]
-    assert told == [1, 2, 3, 4, 5]
+    attempt_numbers = [
+        line["body"]["deliveryAttempt"] if cloud.name == "gcs" else line["dequeue_count"] for line in lines
+    ]
+    assert attempt_numbers == [1, 2, 3, 4, 5]
 
 
 def test_a_killed_host_gets_its_events_when_it_is_back(cloud: Cloud) -> None:
@@ -397,13 +407,14 @@ def test_a_killed_host_gets_its_events_when_it_is_back(cloud: Cloud) -> None:
         cloud.host.start()
         until(lambda: cloud.lines("done.jsonl", "while-away"))
     assert {attempt.status for attempt in attempts[:2]} == {0}
-    if cloud.name == "azure":  # nobody fetched while it was away: those were no tries
+    if cloud.name == "azure":  # a host that is down dequeues nothing, so those attempts do not count
         assert cloud.lines("done.jsonl", "while-away")[0]["dequeue_count"] == 1
 
 
 def test_a_host_killed_while_it_works_gets_the_event_again(cloud: Cloud) -> None:
     with Router() as router:
-        cloud.deliver(router, **({"lease": 0.1} if cloud.name == "azure" else {}))
+        settings = {"lease": 0.1} if cloud.name == "azure" else {}
+        cloud.deliver(router, **settings)
         cloud.create("hangs")
         until(lambda: cloud.lines("came.jsonl", "hangs"))
         assert not router.idle
@@ -433,15 +444,15 @@ def test_chaos_doubles_and_reorders_and_loses_nothing(cloud: Cloud) -> None:
             cloud.create(name)
         until(lambda: {line["key"] for line in cloud.lines("done.jsonl")} >= set(names))
         until(lambda: router.idle)
-    came = [line for line in cloud.lines("came.jsonl") if line["key"] in names]
+    deliveries = [line for line in cloud.lines("came.jsonl") if line["key"] in names]
     # Each attempt that was answered is a delivery; one without an answer may have reached the function, or not.
     answered = [attempt for attempt in attempts if attempt.status]
-    assert len(names) < len(answered) <= len(came) <= len(attempts)
-    assert [line["key"] for line in came] != sorted(line["key"] for line in came)
-    assert len({event_of(cloud, line).id for line in came}) == len(names)
+    assert len(names) < len(answered) <= len(deliveries) <= len(attempts)
+    assert [line["key"] for line in deliveries] != sorted(line["key"] for line in deliveries)
+    assert len({event_of(cloud, line).id for line in deliveries}) == len(names)
 
 
-def test_chaos_fails_what_has_done_its_work_and_gives_up_nothing(cloud: Cloud) -> None:
+def test_chaos_retries_finished_work_and_drops_nothing(cloud: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
     with Router(Chaos(seed=1, duplicate=0, fail=1), tell=attempts.append) as router:
         cloud.deliver(router)
@@ -453,7 +464,7 @@ def test_chaos_fails_what_has_done_its_work_and_gives_up_nothing(cloud: Cloud) -
     assert router.dead_letters == []
 
 
-def test_an_azure_host_calls_as_many_functions_at_once_as_host_json_says(only_azure: Cloud) -> None:
+def test_azure_concurrency_follows_host_json(only_azure: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
     recorded = json.loads((EVENTS / "event_grid.json").read_text().replace("readmissionparent", emulation.ACCOUNT))[0]
     container = only_azure.bucket.rpartition("/")[2]
@@ -463,7 +474,9 @@ def test_an_azure_host_calls_as_many_functions_at_once_as_host_json_says(only_az
             subject = f"/blobServices/default/containers/{container}/blobs/{number}/naps"
             router.blob({**recorded, "subject": subject})
         until(lambda: sum(attempt.outcome == "done" for attempt in attempts) == 12)
-    moments = sorted([(a.started, 1) for a in attempts] + [(a.started + a.seconds, -1) for a in attempts])
+    starts = [(attempt.started, 1) for attempt in attempts]
+    ends = [(attempt.started + attempt.seconds, -1) for attempt in attempts]
+    moments = sorted(starts + ends)
     at_once = [sum(step for _, step in moments[:count]) for count in range(len(moments))]
     assert 1 < max(at_once) <= 3
 
@@ -471,7 +484,7 @@ def test_an_azure_host_calls_as_many_functions_at_once_as_host_json_says(only_az
 # Timers
 
 
-def test_timers_call_their_function_again_and_again(cloud: Cloud, tmp_path: Path) -> None:
+def test_timers_fire_repeatedly(cloud: Cloud, tmp_path: Path) -> None:
     with ExitStack() as stack:
         host = cloud.host
         path = "/admin/functions/on_timer"
@@ -489,7 +502,7 @@ def test_timers_call_their_function_again_and_again(cloud: Cloud, tmp_path: Path
 # Hosts
 
 
-def test_the_formatter_that_an_app_sets_on_the_root_logger_writes_its_log(only_azure: Cloud) -> None:
+def test_host_log_uses_the_apps_formatter(only_azure: Cloud) -> None:
     message = json.loads((EVENTS / "queue_message.json").read_bytes())
     assert post(only_azure.host, "/queue/objects", message, {}) == 200
     assert '{"said": "an event came"}' in only_azure.host.log.read_text().splitlines()
@@ -523,7 +536,7 @@ with context as host:
 
 
 @pytest.mark.parametrize("kind", ["gcp", "azure"])
-def test_a_host_ends_with_the_process_that_started_it_even_if_that_is_killed(kind: str, tmp_path: Path) -> None:
+def test_host_ends_with_its_killed_parent(kind: str, tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "function", main_py=GCP, function_app_py=AZURE, host_json=json.dumps(HOST_JSON))
     command = [sys.executable, "-c", START, str(folder), kind]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
@@ -534,7 +547,7 @@ def test_a_host_ends_with_the_process_that_started_it_even_if_that_is_killed(kin
     until(lambda: not listens(port))
 
 
-def test_an_app_with_a_queue_trigger_needs_the_bundle_that_knows_it(tmp_path: Path) -> None:
+def test_queue_trigger_needs_an_extension_bundle(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "function", function_app_py=AZURE, host_json='{"version": "2.0"}')
     with (
         pytest.raises(RuntimeError, match="expected an extensionBundle"),

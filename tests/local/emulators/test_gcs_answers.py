@@ -1,8 +1,8 @@
 """The emulator of Cloud Storage answers as Google's own test server does.
 
-`gcs_answers.json` has requests and what https://github.com/googleapis/storage-testbench answers to them, one after the
-other. That server is in no package registry, so its answers are kept here. Two things are left out on purpose: it tells
-no size of an empty object, and takes the bytes behind a gap for those that are missing.
+`gcs_answers.json` has a sequence of requests, with the answers of https://github.com/googleapis/storage-testbench.
+That server is in no package registry, so its answers are stored here. Two of its quirks are left out on purpose: it
+reports no size for an empty object, and it treats the bytes after a gap as the missing ones.
 """
 
 import json
@@ -21,39 +21,46 @@ ANSWERS = json.loads(Path(__file__).with_name("gcs_answers.json").read_text(enco
 
 def test_raw_requests_are_answered_as_by_googles_test_server() -> None:
     url = environment("gcs")["STORAGE_EMULATOR_HOST"]
-    kept = {"bucket": f"test-{uuid.uuid4().hex[:12]}"}
+    variables = {"bucket": f"test-{uuid.uuid4().hex[:12]}"}
     with requests.Session() as session:
-        session.post(f"{url}/storage/v1/b?project=p", json={"name": kept["bucket"]}).raise_for_status()
-        differences = [difference for each in ANSWERS if (difference := compare(session, url, each, kept))]
-    assert differences == []
+        session.post(f"{url}/storage/v1/b?project=p", json={"name": variables["bucket"]}).raise_for_status()
+        differences = [compare(session, url, case, variables) for case in ANSWERS]
+    assert [difference for difference in differences if difference] == []
 
 
-def compare(session: requests.Session, url: str, each: dict[str, Any], kept: dict[str, str]) -> str | None:
-    """Send a request; return how the answer differs. What later requests need of the answer goes into `kept`."""
-    method, path = each["request"].split(" ", 1)
-    for name, value in kept.items():
+def compare(session: requests.Session, url: str, case: dict[str, Any], variables: dict[str, str]) -> str | None:
+    """Send a request, and describe how its answer differs. Values that later requests need go into `variables`."""
+    method, path = case["request"].split(" ", 1)
+    for name, value in variables.items():
         path = path.replace(f"{{{name}}}", value)
-    if "zeros" in each:
-        body = bytes(each["zeros"])
+    if "zeros" in case:
+        body = bytes(case["zeros"])
     else:
-        body = each.get("body", "").encode()
-    content: dict[str, Any] = {"json": each["json"]} if "json" in each else {"data": body}
-    where = path if path.startswith("http") else url + path
-    answer = session.request(method, where, headers=each.get("headers"), allow_redirects=False, **content)
-    found: dict[str, Any] = {"status": answer.status_code}
-    found |= {"bytes": len(answer.content)} if "bytes" in each else {}
-    found |= {"answers": {name: answer.headers.get(name) for name in each["answers"]}} if "answers" in each else {}
-    found |= {"holds": {name: answer.json().get(name) for name in each["holds"]}} if "holds" in each else {}
-    found |= {"equals": answer.json()} if "equals" in each else {}
-    wrong = {name: value for name, value in found.items() if value != each[name]}
-    if wrong:
-        return f"{each['what']}: {wrong}, expected { {name: each[name] for name in wrong} }"
-    for name, source in each.get("keep", {}).items():
-        kept[name] = answer.headers[source] if source in answer.headers else answer.json()[source]
+        body = case.get("body", "").encode()
+    content: dict[str, Any] = {"json": case["json"]} if "json" in case else {"data": body}
+    address = path if path.startswith("http") else url + path
+    answer = session.request(method, address, headers=case.get("headers"), allow_redirects=False, **content)
+
+    actual: dict[str, Any] = {"status": answer.status_code}
+    if "bytes" in case:
+        actual["bytes"] = len(answer.content)
+    if "answers" in case:
+        actual["answers"] = {name: answer.headers.get(name) for name in case["answers"]}
+    if "holds" in case:
+        actual["holds"] = {name: answer.json().get(name) for name in case["holds"]}
+    if "equals" in case:
+        actual["equals"] = answer.json()
+
+    mismatches = {name: value for name, value in actual.items() if value != case[name]}
+    if mismatches:
+        expected = {name: case[name] for name in mismatches}
+        return f"{case['what']}: {mismatches}, expected {expected}"
+    for name, source in case.get("keep", {}).items():
+        variables[name] = answer.headers[source] if source in answer.headers else answer.json()[source]
     return None
 
 
-def test_requests_that_no_sdk_of_ours_sends_lose_nothing() -> None:
+def test_unusual_requests_lose_no_data() -> None:
     """These answers are those of Cloud Storage's documentation."""
     url = environment("gcs")["STORAGE_EMULATOR_HOST"]
     bucket = f"test-{uuid.uuid4().hex[:12]}"
@@ -62,8 +69,8 @@ def test_requests_that_no_sdk_of_ours_sends_lose_nothing() -> None:
     with requests.Session() as session:
         session.post(f"{url}/storage/v1/b?project=p", json={"name": bucket}).raise_for_status()
 
-        def send(method: str, where: str, **content: Any) -> int:
-            return session.request(method, where, **content).status_code
+        def send(method: str, address: str, **content: Any) -> int:
+            return session.request(method, address, **content).status_code
 
         assert send("POST", f"{upload}?uploadType=media&name=old", data=b"precious") == 200
         assert send("POST", f"{upload}?uploadType=media&name=new", data=iter([b"abc", b"def"])) == 200  # in chunks
@@ -92,14 +99,18 @@ def test_requests_that_no_sdk_of_ours_sends_lose_nothing() -> None:
         for name in ("", "..", "a%0Ab", "a" * 1025):
             assert send("POST", f"{upload}?uploadType=media&name={name}", data=b"of no name") == 400
         assert send("GET", f"{objects}?maxResults=x") == 400
-        assert [each["name"] for each in session.get(f"{objects}?maxResults=0").json()["items"]] == ["new", "old"]
+        assert [resource["name"] for resource in session.get(f"{objects}?maxResults=0").json()["items"]] == [
+            "new",
+            "old",
+        ]
         for offset, name in (("startOffset", "old"), ("endOffset", "new")):
-            assert [each["name"] for each in session.get(f"{objects}?{offset}=old").json()["items"]] == [name]
-        assert (found := session.head(f"{objects}/old")).status_code == 200
-        assert int(found.headers["Content-Length"]) > 0
+            assert [resource["name"] for resource in session.get(f"{objects}?{offset}=old").json()["items"]] == [name]
+        head = session.head(f"{objects}/old")
+        assert head.status_code == 200
+        assert int(head.headers["Content-Length"]) > 0
         assert send("PUT", f"{objects}/old", json={"contentType": "text/plain"}) == 200
         assert session.get(f"{objects}/old").json()["contentType"] == "text/plain"
         assert send("POST", f"{objects}/whole/compose", json=parts) == 200
         assert session.get(f"{objects}/whole?alt=media").content == b"abcdef"
-        begun = session.post(f"{upload}?uploadType=resumable&name=short", headers={"X-Upload-Content-Length": "9"})
-        assert send("PUT", begun.headers["Location"], data=b"x", headers={"Content-Range": "bytes 0-0/1"}) == 400
+        resumable = session.post(f"{upload}?uploadType=resumable&name=short", headers={"X-Upload-Content-Length": "9"})
+        assert send("PUT", resumable.headers["Location"], data=b"x", headers={"Content-Range": "bytes 0-0/1"}) == 400

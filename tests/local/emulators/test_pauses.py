@@ -1,4 +1,4 @@
-"""Training that takes longer than a function may run, in Google's own host: pauses, and nothing that alarms anybody."""
+"""In Google's function host, training that exceeds the time limit pauses and resumes without logging an error."""
 
 import json
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ SETTINGS = federation_settings(["alder"], quorum=1, train={"learning_rate": 0.1,
 
 
 def client_toml(folder: Path) -> str:
-    """Twenty steps of a tenth of a second for a function that stops after three quarters of one."""
+    """Return settings under which the function pauses after 0.75 s. The task takes twenty steps of 0.1 s."""
     return (
         f'id = "alder"\ndata = "{write_data(folder / "own.npz")}"\nstate = "{(folder / "state").as_uri()}"\n'
         f'inbox = "gs://alder"\ntime_limit = 1\n[[agreement]]\nfederation = "orchard"\ntask = "task.py"\n'
@@ -42,14 +42,15 @@ def client_toml(folder: Path) -> str:
 
 def outcomes(log: Path) -> Iterator[dict[str, Any]]:
     for line in log.read_text().splitlines():
-        if line.startswith("{") and "outcome" in (said := json.loads(line)):
-            yield said
+        if not line.startswith("{"):
+            continue
+        record = json.loads(line)
+        if "outcome" in record:
+            yield record
 
 
 @pytest.mark.slow
-def test_a_training_longer_than_its_function_goes_on_by_its_event_and_nothing_fails(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
+def test_long_training_resumes_by_redelivery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     model = initial_model(task(tmp_path, SLOW), SETTINGS)
     zips = package("gcp", tmp_path / "zips", [tmp_path / "task.py"])
     with ZipFile(next(path for path in zips if path.stem.endswith("client"))) as content:
