@@ -16,7 +16,7 @@ BLOCK_ROWS = 300
 
 
 def use_tiny_blocks(monkeypatch, folder):
-    """Put narrow tables of more than 500 rows into blocks, and return the folder of these."""
+    """Put narrow tables of more than 500 rows into blocks, and return the scratch folder."""
     monkeypatch.setattr(limits, "LARGE_VALUES", 8 * 500)
     monkeypatch.setattr(limits, "SAMPLE_VALUES", 8 * 500)
     monkeypatch.setattr(limits, "BLOCK_VALUES", 8 * BLOCK_ROWS)
@@ -35,7 +35,7 @@ def visits(seed=0, rows=1200):
     frame.loc[:1, "age"] = np.nan
     frame = frame.iloc[np.append([0, 1], random.integers(rows, size=rows - 2))].reset_index(drop=True)
     persons = random.integers(rows // 3, size=rows)
-    frame["id"] = [f"{random.choice(['p', 'P'])}{seed}x{each}" if each > 3 else "" for each in persons]
+    frame["id"] = [f"{random.choice(['p', 'P'])}{seed}x{person}" if person > 3 else "" for person in persons]
     frame["rare"] = np.where(frame.index.isin([5, 6, 7]), "yes", "no")
     return frame
 

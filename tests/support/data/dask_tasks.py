@@ -1,4 +1,4 @@
-"""What tests run on Dask workers."""
+"""Functions that tests run on Dask workers."""
 
 import os
 import signal

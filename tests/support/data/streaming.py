@@ -7,7 +7,7 @@ from tests.support.data.blocks import use_tiny_blocks
 
 
 def use_tiny_limits(monkeypatch, folder):
-    """Set them, and return the scratch folder."""
+    """Lower the limits, and return the scratch folder."""
     monkeypatch.setattr(tally, "_HELD_VALUES", 64)
     monkeypatch.setattr(tally, "_PAGE", 4)
     monkeypatch.setattr(survey, "_MOST_KEPT", 1000)

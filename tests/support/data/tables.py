@@ -28,9 +28,9 @@ PATIENTS = {"age": NUMERIC, "ph": NUMERIC, "ward": {"kind": "category", "levels"
 
 
 def schema(inputs, classes=2, **more):
-    """Return the content of a [table] with the target y: so many classes, or a number for 0."""
+    """Return the content of a [table] whose target y has `classes` levels, or is numeric if `classes` is 0."""
     if classes:
-        target = {"kind": "category", "levels": [str(each) for each in range(classes)]}
+        target = {"kind": "category", "levels": [str(level) for level in range(classes)]}
     else:
         target = NUMERIC
     task = "classification" if classes else "regression"
@@ -42,7 +42,10 @@ def table_of(inputs, classes=2, **more):
 
 
 def columns_of(**values):
-    arrays = {name: each.astype(np.float64 if each.dtype.kind == "f" else np.int32) for name, each in values.items()}
+    arrays = {}
+    for name, column in values.items():
+        dtype = np.float64 if column.dtype.kind == "f" else np.int32
+        arrays[name] = column.astype(dtype)
     return Columns(arrays, np.ones(len(arrays["y"])))
 
 
@@ -75,9 +78,7 @@ def write_csv(path, table, rows):
 
 
 def table_settings(clients="abc", rounds=3, quorum=2, masked=False, examples=800, **sections):
-    roster = [
-        {"id": name, "examples": examples} | ({"key": public_line(key_of(name))} if masked else {}) for name in clients
-    ]
+    roster = [{"id": name, "examples": examples} for name in clients]
     content = {
         "name": "study",
         "rounds": rounds,
@@ -85,7 +86,11 @@ def table_settings(clients="abc", rounds=3, quorum=2, masked=False, examples=800
         "privacy": PRIVACY,
         "table": schema(PATIENTS),
         "client": roster,
-    } | ({"secure_aggregation": {"unmask_deadline": 60}} if masked else {})
+    }
+    if masked:
+        content["secure_aggregation"] = {"unmask_deadline": 60}
+        for entry in roster:
+            entry["key"] = public_line(key_of(entry["id"]))
     return validate(FederationSettings, content | sections, "federation.toml")
 
 
@@ -97,8 +102,8 @@ class TableFederation(Federation):
         self.files = {}
         self._sums = {}
         for seed, name in enumerate(settings.roster):
-            own = patients(rows, np.random.default_rng(seed))
-            self.files[name] = write_csv(folder / f"{name}.csv", settings.table, own)
+            site_rows = patients(rows, np.random.default_rng(seed))
+            self.files[name] = write_csv(folder / f"{name}.csv", settings.table, site_rows)
 
     def client(self, name):
         client = super().client(name)

@@ -18,25 +18,29 @@ def draw(count, seed, classes=2, level=0.0, mean_age=0.0, interaction=0.0):
     age, dose, noise = generator.normal([mean_age, 0, 0], 1, (count, 3)).T
     ward = generator.integers(3, size=count)
     score = level + dose + interaction * age * (dose + 1.5 * (ward == 2)) + generator.logistic(size=count)
-    return columns_of(
-        age=age, dose=dose, noise=noise, ward=ward, y=np.digitize(score, range(classes - 1)) if classes else score
-    )
+    target = np.digitize(score, range(classes - 1)) if classes else score
+    return columns_of(age=age, dose=dose, noise=noise, ward=ward, y=target)
 
 
 def fit_sites(sites, classes=2, noise_sd=1.3, pair_rounds=0, site_effects=True, absent=lambda round_, kind: ()):
     """Return the model and its tensors. It is evaluated on its training rows."""
     table = table_of(INPUTS, classes, method=2, site_effects=site_effects)
-    rows = sum(map(len, sites.values()))
-    learner = learner_for(Study(table, 15, rows, noise_sd, tuple(sites), pair_rounds))
+    row_count = sum(map(len, sites.values()))
+    learner = learner_for(Study(table, 15, row_count, noise_sd, tuple(sites), pair_rounds))
     state = learner.initial_state()
     generator = np.random.default_rng(0)
-    own = {site: learner.for_site(site) for site in sites}
+    site_learners = {site: learner.for_site(site) for site in sites}
     for round_, planned in enumerate(learner.plan):
         missing = tuple(absent(round_, planned.kind))
-        deviation = learner.study.noise_at(planned.share)
-        present = {site: each for site, each in sites.items() if site not in missing}
-        values = sum(own[site].row_sum(round_, state, Split(each, each)) for site, each in present.items())
-        coverage = sum(map(len, present.values())) / rows
-        total = Total(values + generator.normal(0, deviation, planned.size), deviation, coverage, absent=missing)
+        round_noise_sd = learner.study.noise_at(planned.share)
+        present = {site: site_rows for site, site_rows in sites.items() if site not in missing}
+        values = sum(
+            site_learners[site].row_sum(round_, state, Split(site_rows, site_rows))
+            for site, site_rows in present.items()
+        )
+        coverage = sum(map(len, present.values())) / row_count
+        total = Total(
+            values + generator.normal(0, round_noise_sd, planned.size), round_noise_sd, coverage, absent=missing
+        )
         state = learner.advance(round_, state, total if present else None)
     return AdditiveKind.load(TableModelFile(table, state, "a test"), "the model"), state

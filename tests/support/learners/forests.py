@@ -1,4 +1,4 @@
-"""Generated rows with interactions, gaps and categories, and boosted trees fitted on them in memory."""
+"""Generated rows with interactions, missing values and categories, and boosted trees fitted on them in memory."""
 
 import numpy as np
 
@@ -35,10 +35,14 @@ def generate(count, classes=2, seed=0):
 def fit(table, sites, rounds=8, held_out=None, absent=lambda round_: ()):
     """Return the model and the final state, from the sums of several sites. `absent` gives those missing in a round."""
     learner = TreesLearner(Study(table, rounds, sum(map(len, sites)), 0.0))
-    nothing = sites[0].take(slice(0))
-    splits = [Split(rows, each) for rows, each in zip(sites, held_out or [nothing] * len(sites), strict=True)]
+    if not held_out:
+        held_out = [sites[0].take(slice(0))] * len(sites)
+    splits = [Split(training, evaluation) for training, evaluation in zip(sites, held_out, strict=True)]
+
     state = learner.initial_state()
     for round_ in range(len(learner.plan)):
-        sums = [learner.row_sum(round_, state, split) for at, split in enumerate(splits) if at not in absent(round_)]
+        sums = [
+            learner.row_sum(round_, state, split) for site, split in enumerate(splits) if site not in absent(round_)
+        ]
         state = learner.advance(round_, state, Total(sum(sums), 0.0) if sums else None)
     return BoostedTrees.from_state(table, learner.schedule, state), state

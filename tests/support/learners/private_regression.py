@@ -11,7 +11,10 @@ FLAG = {"kind": "category", "levels": ["0", "1"]}
 
 
 def misfit(kind, count=5000, spread=0.8, **more):
-    """A skewed marker acts by its logarithm, and the model takes it as it is. Counts are overdispersed."""
+    """Return a table and rows for a misspecified model.
+
+    A skewed marker acts through its logarithm, but enters the model linearly. Counts are overdispersed.
+    """
     random = np.random.default_rng(0)
     marker = random.lognormal(0, spread, count)
     treated = random.integers(2, size=count)
@@ -25,13 +28,20 @@ def misfit(kind, count=5000, spread=0.8, **more):
         values |= {"years": np.minimum(event, censoring), "y": (event <= censoring) * 1}
         section |= {"time": "years", "event": "1", "grid": [1, 2, 3, 4, 5]}
         return table_of(inputs | {"years": NUMERIC}, model=kind, survival=section), Columns(values, np.ones(count))
-    table = table_of(inputs, 2 * (kind == "binomial"), model="glm", glm=section | {"family": kind})
+
+    classes = 2 if kind == "binomial" else 0
+    table = table_of(inputs, classes, model="glm", glm=section | {"family": kind})
     if kind == "binomial":
         values["y"] = (linear + random.logistic(size=count) > 0) * 1
     else:
         counts = random.poisson(random.gamma(1, 5 * np.exp(linear))) * 1.0
-        values["y"] = counts if kind == "poisson" else linear + random.standard_normal(count)
-        target = table.columns["y"].model_copy(update={"range": (0.0, 40.0) if kind == "poisson" else (-8.0, 8.0)})
+        if kind == "poisson":
+            values["y"] = counts
+            target_range = (0.0, 40.0)
+        else:
+            values["y"] = linear + random.standard_normal(count)
+            target_range = (-8.0, 8.0)
+        target = table.columns["y"].model_copy(update={"range": target_range})
         table = table.model_copy(update={"columns": {**table.columns, "y": target}})
     return table, Columns(values, np.ones(count))
 

@@ -29,22 +29,32 @@ def write_sites(folder, frame):
     return sorted(folder.glob("site*.csv"))
 
 
+def _normalise_statsmodels_term(term):
+    """Turn a term such as `age:C(stage)[T.2]` into `age × stage: 2`, with sorted factors."""
+    factors = [factor.replace("C(", "").replace(")[T.", ": ").rstrip("]") for factor in term.split(":")]
+    return " × ".join(sorted(factors)).lower()
+
+
+def _normalise_term(term):
+    factors = term.strip("()").lower().split(" × ")
+    return " × ".join(sorted(factors))
+
+
 def assert_equals_reference(coefficients, reference, tolerance=1e-6):
     """Compare estimates and standard errors with a statsmodels result, term by term."""
-    names = [
-        " × ".join(sorted(part.replace("C(", "").replace(")[T.", ": ").rstrip("]") for part in name.split(":")))
-        for name in reference.model.exog_names
-    ]
-    found = {" × ".join(sorted(each["term"].strip("()").lower().split(" × "))): each for each in coefficients}
-    assert sorted(found) == sorted(name.lower() for name in names)
+    terms = [_normalise_statsmodels_term(name) for name in reference.model.exog_names]
+    by_term = {_normalise_term(coefficient["term"]): coefficient for coefficient in coefficients}
+    assert sorted(by_term) == sorted(terms)
     for field, expected in (("estimate", reference.params), ("standard_error", reference.bse)):
-        np.testing.assert_allclose([found[name.lower()][field] for name in names], expected, rtol=tolerance)
+        np.testing.assert_allclose([by_term[term][field] for term in terms], expected, rtol=tolerance)
 
 
 def bounded(table, low, high):
+    """Return the table with an agreed range for its target."""
     target = table.columns["y"].model_copy(update={"range": (low, high)})
     return table.model_copy(update={"columns": {**table.columns, "y": target}})
 
 
 def changed(table, **changes):
+    """Return the table with changes to its regression section."""
     return table.model_copy(update={table.model: table.regression.model_copy(update=changes)})

@@ -16,18 +16,19 @@ INPUTS = {
 
 
 def largest_moves(learner, probes, seed=0):
-    """Return by round the most that one more row, put in any place, moved the sum."""
+    """Return, for each round, the largest change of the sum from inserting one row at a random position."""
     generator = np.random.default_rng(seed)
     table = learner.study.table
     moves = []
     for round_, honest in enumerate(honest_states(learner, made_up_rows(table, 300, generator))):
-        found = []
+        round_moves = []
         for state in (honest, *(hostile_state(honest, generator) for _ in range(probes))):
             rows = made_up_rows(table, 37, generator, extreme=0.15)
-            place = generator.integers(38)
+            position = generator.integers(38)
             extra = made_up_rows(table, 1, generator, extreme=0.25)
-            more = join_columns([rows.take(slice(place)), extra, rows.take(slice(place, None))])
-            without, with_ = (learner.row_sum(round_, state, Split(each, each)) for each in (rows, more))
-            found.append(np.linalg.norm(with_ - without))
-        moves.append(np.max(found))  # NaN stays NaN
+            extended = join_columns([rows.take(slice(position)), extra, rows.take(slice(position, None))])
+            sum_before = learner.row_sum(round_, state, Split(rows, rows))
+            sum_after = learner.row_sum(round_, state, Split(extended, extended))
+            round_moves.append(np.linalg.norm(sum_after - sum_before))
+        moves.append(np.max(round_moves))  # NaN stays NaN
     return np.array(moves)

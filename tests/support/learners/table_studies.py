@@ -33,7 +33,18 @@ AWKWARD = """id,age,dose,ward,seen
 """
 
 
+def _choose_outcome(risk, target):
+    if target == "binary":
+        return "yes" if risk > 60 else "no"
+    if target == "multiclass":
+        if risk > 75:
+            return "high"
+        return "mid" if risk > 45 else "low"
+    return round(risk, 2)
+
+
 def rows(count, target="binary", seed=0):
+    """Yield random rows with the columns of HEADER."""
     draw = random.Random(seed)
     for number in range(count):
         age = round(draw.uniform(20, 90), 1)
@@ -41,8 +52,7 @@ def rows(count, target="binary", seed=0):
         seen = date(2010, 1, 1) + timedelta(draw.randrange(3650))
         dose = "" if draw.random() < 0.2 else round(draw.uniform(0, 5), 2)
         risk = age + 20 * (ward == "south") + 2 * (seen.year - 2015) + 10 * (dose == "") + draw.gauss(0, 10)
-        labels = {"binary": ["no", "yes"][risk > 60], "multiclass": ["low", "mid", "high"][(risk > 45) + (risk > 75)]}
-        yield [number, age, dose, ward, f"{seen:%d.%m.%Y}", labels.get(target, round(risk, 2))]
+        yield [number, age, dose, ward, f"{seen:%d.%m.%Y}", _choose_outcome(risk, target)]
 
 
 def write_table(path, content):
@@ -100,13 +110,15 @@ def run_study(folder: Path, model, target):
 
 
 def cli(*arguments, status=0):
-    done = CliRunner().invoke(main, [str(argument) for argument in arguments], catch_exceptions=False)
-    assert done.exit_code == status, done.output
-    return done
+    invocation = CliRunner().invoke(main, [str(argument) for argument in arguments], catch_exceptions=False)
+    assert invocation.exit_code == status, invocation.output
+    return invocation
 
 
 def predicted(model, table, *options):
-    return list(csv.DictReader(io.StringIO(cli("predict", model, table, *options).stdout, newline="")))
+    """Run `fedbucket predict`, and return its rows as dictionaries."""
+    output = cli("predict", model, table, *options).stdout
+    return list(csv.DictReader(io.StringIO(output, newline="")))
 
 
 def outputs(scored):

@@ -13,7 +13,9 @@ PROJECT = {
 
 
 def write(folder, files=PROJECT, **changed):
-    for name, text in (files | {f"{name}.py": text for name, text in changed.items()}).items():
+    """Write `files` into the folder. Each keyword adds or replaces the module of that name."""
+    changed_files = {f"{module}.py": text for module, text in changed.items()}
+    for name, text in (files | changed_files).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
     return folder

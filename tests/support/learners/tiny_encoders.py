@@ -41,14 +41,16 @@ def save_encoder(folder, reads, **settings):
 
 
 def write_images(folder, count, seed=0):
-    """Write so many images of each colour, and return their paths."""
+    """Write `count` images of each colour, and return their paths."""
     generator = np.random.default_rng(seed)
     paths = []
     for name, colour in COLOURS.items():
         (folder / name).mkdir(parents=True)
         for number in range(count):
-            paths.append(folder / name / f"{number}.png")
-            Image.fromarray((colour + generator.integers(-30, 30, (8, 8, 3))).astype(np.uint8)).save(paths[-1])
+            path = folder / name / f"{number}.png"
+            pixels = colour + generator.integers(-30, 30, (8, 8, 3))
+            Image.fromarray(pixels.astype(np.uint8)).save(path)
+            paths.append(path)
     return paths
 
 
@@ -58,11 +60,16 @@ def write_notes(path, count, seed=0):
     lines = ["patient_id,age,note,urgent"]
     for row in range(count):
         urgent = generator.choice(list(WORDS))
-        note = " ".join(generator.choice(WORDS[urgent], 6)) + ",\n" * (row % 7 == 3) + " calm" * 300 * (row == 5)
+        note = " ".join(generator.choice(WORDS[urgent], 6))
+        if row % 7 == 3:
+            note += ",\n"
+        if row == 5:
+            note += " calm" * 300
         lines.append(f'P{seed}-{row // 2},{generator.integers(10, 90)},"{note}",{urgent}')
     path.write_text("\n".join(lines))
     return path
 
 
 def embed(folder, reads, cells):
-    return Embedder(pin_encoder(str(folder), reads, "x"), None, EmbeddingCache(), "test").embed(cells, Path())
+    encoder = pin_encoder(str(folder), reads, "x")
+    return Embedder(encoder, None, EmbeddingCache(), "test").embed(cells, Path())

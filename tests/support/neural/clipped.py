@@ -18,7 +18,7 @@ from fedbucket.learners.neural.per_example.slots import HOLE, Slots, enough_slot
 
 @contextmanager
 def narrow_sums(wanted: bool = True) -> Iterator[None]:
-    """Let small models take the way of large ones, in float32, if that is `wanted`."""
+    """Make small models use the float32 sums of large models, unless `wanted` is false."""
     with pytest.MonkeyPatch.context() as patch:
         if wanted:
             patch.setattr(narrow, "_WEIGHTS", (1, narrow._WEIGHTS[1]))
@@ -26,13 +26,13 @@ def narrow_sums(wanted: bool = True) -> Iterator[None]:
 
 
 def in_order(rows: int, declared: int | None = None) -> Slots:
-    """Return `rows` rows in the first slots of as many as `declared` examples have: no secret at all."""
+    """Return slots for `declared` examples, with `rows` rows in order at the start and padding after them."""
     places = np.arange(enough_slots(declared or rows or 1))
     return np.where(places < rows, places, HOLE)
 
 
 def without(slots: Slots, row: int) -> Slots:
-    """Return the slots of the neighbour that lacks one row: all others stay where they sit."""
+    """Return the slots of the neighbouring dataset that lacks one row. All other rows keep their slots."""
     return np.where(slots == row, HOLE, slots - (slots > row))
 
 
@@ -51,6 +51,7 @@ def clipped_gradient_sum(
 
 
 def one_by_one(model, x, y, clip_norm):
+    """Return the reference clipped sum, from one backward pass per example."""
     parameters = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
     sums = {name: torch.zeros(parameter.shape, dtype=torch.float64) for name, parameter in parameters.items()}
     for i in range(len(x)):

@@ -40,7 +40,7 @@ def answer(round_, call, rows, **options):
 
 
 def compute_step(federation, call, rows, weights=None):
-    """Return the step that north would noise, at the global weights or at these."""
+    """Return the step of client north before noise, at `weights` or else at the global weights."""
     round_ = poll(federation.connect())
     client = read_client(federation.file())
     settings = federation.settings

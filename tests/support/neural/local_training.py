@@ -15,8 +15,8 @@ def no_noise(count: int) -> Any:
 
 
 def learning(folder: Path, settings: FederationSettings, client: str = "birch") -> LocalTraining:
-    own = client_settings(client, settings).model_copy(update={"data": "own.npz"})
-    return LocalTraining(own, folder, no_noise, no_noise)
+    site_settings = client_settings(client, settings).model_copy(update={"data": "own.npz"})
+    return LocalTraining(site_settings, folder, no_noise, no_noise)
 
 
 def assigned(settings: FederationSettings, model: bytes) -> Assignment:

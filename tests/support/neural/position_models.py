@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 
 class Last(nn.Module):
-    """Keeps what a recurrent or attending layer gives, and leaves its state out."""
+    """Returns only the output of a recurrent or attention layer, without its state or attention weights."""
 
     def __init__(self, layer: nn.Module) -> None:
         super().__init__()
@@ -19,8 +19,8 @@ class Last(nn.Module):
             arguments = (x, x, x)
         else:
             arguments = (x,)
-        found: Tensor = self.layer(*arguments)[0]
-        return found
+        output: Tensor = self.layer(*arguments)[0]
+        return output
 
 
 class Tied(nn.Module):
@@ -35,8 +35,8 @@ class Tied(nn.Module):
         self.again.weight = self.encoder.weight
 
     def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self.again(self.decoder(torch.tanh(self.encoder(x))))
-        return found
+        output: Tensor = self.again(self.decoder(torch.tanh(self.encoder(x))))
+        return output
 
 
 class Tokens(nn.Module):
@@ -48,12 +48,12 @@ class Tokens(nn.Module):
         self.mix = nn.Linear(width, width)
 
     def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self.mix(self.embedding((x * 5).abs().long() % 17).flatten(1, 2))
-        return found
+        indices = (x * 5).abs().long() % 17
+        return self.mix(self.embedding(indices).flatten(1, 2))
 
 
 class Encoder(nn.Module):
-    """A transformer's layer; in every second model, a row's own values say which of its tokens are padding."""
+    """A transformer layer. In half of the models, a row's values determine which of its tokens are padding."""
 
     def __init__(self, draw: Random, tokens: int, width: int) -> None:
         super().__init__()
@@ -61,8 +61,8 @@ class Encoder(nn.Module):
         self.masks = draw.choice((False, True))
 
     def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self.layer(x, src_key_padding_mask=x[:, :, 0] > 1 if self.masks else None)
-        return found
+        is_padding = x[:, :, 0] > 1 if self.masks else None
+        return self.layer(x, src_key_padding_mask=is_padding)
 
 
 def _heads(draw: Random, width: int) -> int:

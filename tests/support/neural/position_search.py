@@ -1,4 +1,4 @@
-"""One random comparison after another: a model, weights that magnify last bits, and neighbours that lack one row."""
+"""A random search for rows that affect other rows, with weights that magnify rounding errors."""
 
 import math
 from collections.abc import Callable, Iterator
@@ -20,30 +20,30 @@ from tests.support.neural.clipped import clipped_gradient_sum, in_order, narrow_
 from tests.support.neural.position_models import BODIES
 from tests.support.neural.uneven import uneven_rounding
 
-KINDS = 4  # of rows: their places decide, not their contents
+KINDS = 4  # distinct rows; few suffice, because the search is about their positions
 MICRO_BATCHES = (1, 16, 48, 64, 100, 1024)
-ROWS = ((5, 40), (5, 40), (5, 40), (100, 400))  # of each kind: fewest and most
+ROWS = ((5, 40), (5, 40), (5, 40), (100, 400))  # the fewest and the most copies of each distinct row
 DTYPES = (torch.float32, torch.float32, torch.float32, torch.float64)
 THREADS = (1, 2, 16)
-SCALES = (1e-30, 1.0, 1e9, 1e9, 1e12)  # of the last layer's weights: dead, ordinary, and magnifying
-STRANGERS = (1.0, 1e30, math.nan, 1e-42)  # what the row that leaves is multiplied by
-CONTROL = 5.0  # in C: with slots off, one row must move a sum by more, or the search is blind on this machine
-PATIENCE = 200
-UNEVEN = 1 / 3  # the share of comparisons in which places matter, whatever the kernels do
+SCALES = (1e-30, 1.0, 1e9, 1e9, 1e12)  # the scales of the last layer's weights: negligible, ordinary, and magnifying
+OUTLIER_FACTORS = (1.0, 1e30, math.nan, 1e-42)  # the removed row is multiplied by one of these
+CONTROL = 5.0  # in clip norms: without slots, a row must move a sum by more, or the search has no power on this machine
+PATIENCE = 200  # the most comparisons that wait for the control to exceed that value
+UNEVEN = 1 / 3  # the share of comparisons in which rounding is forced to depend on a row's position
 NARROW = 1 / 2  # the share in which gradients are added in float32, as those of large models are
 SPARSE = 1 / 2  # the share in which a third of the slots are empty, as under DP-SGD
-CONTROLLED = 64  # the micro-batch of the control, at which places matter on most processors
+CONTROL_MICRO_BATCH = 64  # at this size, rounding depends on a row's position on most processors
 
 
 @dataclass(frozen=True)
 class Compared:
-    """How far one row moved what it is claimed to move by 1.
+    """How far removing one row moved the results whose claimed sensitivity is 1.
 
     Attributes:
         layer: the kind of layer.
-        movement: of the sum of clipped gradients, in C.
-        count: of the number of right answers.
-        control: of the sum with slots off, where all rows after the one that leaves move up by a place.
+        movement: the change of the sum of clipped gradients, in clip norms.
+        count: the change of the number of correct predictions.
+        control: the change of the sum without slots, where all later rows move up by one position.
     """
 
     layer: str
@@ -53,7 +53,7 @@ class Compared:
 
 
 def search(seed: int, device: str = "cpu") -> Iterator[Compared]:
-    """Yield comparisons without end: the same for the same seed, but for what the machine's kernels round."""
+    """Yield comparisons forever. The seed determines them, apart from the rounding of the machine's kernels."""
     draw = Random(seed)
     while True:
         for layer in BODIES:
@@ -74,40 +74,47 @@ def compare(draw: Random, layer: str, device: str) -> Compared:
     rows = len(x)
     row = draw.randrange(len(x))
     uniforms = np.random.default_rng(draw.getrandbits(32)).random
-    sparse = draw.random() < SPARSE
-    slots = random_slots(rows, enough_slots(rows + sparse * rows // 2), uniforms)
-    stranger = x.clone()
-    stranger[row] *= draw.choice(STRANGERS)
+    spare_slots = rows // 2 if draw.random() < SPARSE else 0
+    slots = random_slots(rows, enough_slots(rows + spare_slots), uniforms)
+    with_outlier = x.clone()
+    with_outlier[row] *= draw.choice(OUTLIER_FACTORS)
     micro_batch = draw.choice(MICRO_BATCHES)
     others = torch.arange(rows, device=device) != row
 
-    def movement(x: Tensor, slots: Slots, fewer: Slots, size: int) -> float:
-        return float((_sum(model, x, y, slots, size) - _sum(model, x[others], y[others], fewer, size)).norm())
+    def movement(x: Tensor, slots: Slots, neighbour_slots: Slots, size: int) -> float:
+        full_sum = _sum(model, x, y, slots, size)
+        neighbour_sum = _sum(model, x[others], y[others], neighbour_slots, size)
+        return float((full_sum - neighbour_sum).norm())
 
-    moved = movement(stranger, slots, without(slots, row), micro_batch)
-    control = movement(x, in_order(rows), in_order(rows - 1, rows), CONTROLLED)
-    count = _count(model, stranger, y, slots) - _count(model, x[others], y[others], without(slots, row))
+    moved = movement(with_outlier, slots, without(slots, row), micro_batch)
+    control = movement(x, in_order(rows), in_order(rows - 1, rows), CONTROL_MICRO_BATCH)
+    count = _count(model, with_outlier, y, slots) - _count(model, x[others], y[others], without(slots, row))
     return Compared(layer, moved, abs(count), control)
 
 
 def timed(seconds: float, comparisons: Iterator[Compared], clock: Callable[[], float]) -> list[Compared]:
-    """Return the comparisons of so many seconds; of more, while the control has not shown that the search can see."""
+    """Collect comparisons for `seconds`, and then until the control shows that the search has power."""
     end = clock() + seconds
-    found = [next(comparisons)]
-    while clock() < end or (max(each.control for each in found) <= CONTROL and len(found) < PATIENCE):
-        found.append(next(comparisons))
-    return found
+    results = [next(comparisons)]
+
+    def awaits_control() -> bool:
+        largest_control = max(comparison.control for comparison in results)
+        return largest_control <= CONTROL and len(results) < PATIENCE
+
+    while clock() < end or awaits_control():
+        results.append(next(comparisons))
+    return results
 
 
 def hostile(draw: Random, layer: str, scale: float) -> tuple[nn.Module, Tensor, Tensor]:
-    """Return a model whose outputs are what is left of a cancellation, and rows of a few kinds with their targets.
+    """Return a model whose outputs are pure rounding error, and copies of a few distinct rows with their targets.
 
-    The last layer is orthogonal to the features of every kind of row: but for what is rounded off, all outputs are 0.
-    What a parent needs for it is a guess of what rows look like.
+    The last layer is orthogonal to the features of every distinct row, so in exact arithmetic all outputs are 0.
+    To build such a model, a parent only needs to guess what rows look like.
 
     Args:
-        layer: which of `models.BODIES` makes the features.
-        scale: of the last layer's weights; magnifies what is rounded off.
+        layer: the key in `BODIES` of the layer that computes the features.
+        scale: the scale of the last layer's weights, which magnifies rounding errors.
     """
     tokens = draw.randint(5, 40)
     width = draw.randint(4, 40)
@@ -122,12 +129,13 @@ def hostile(draw: Random, layer: str, scale: float) -> tuple[nn.Module, Tensor, 
         head.weight.copy_(torch.stack([torch.zeros_like(weights), scale * weights]))
         head.bias.copy_(-(features.float() @ head.weight.T).mean(0))
     order = draw.sample(range(KINDS), KINDS) * draw.randint(*draw.choice(ROWS))
-    return nn.Sequential(body, head), kinds[order], torch.tensor(draw.choices((0, 1), k=KINDS))[order]
+    targets = torch.tensor(draw.choices((0, 1), k=KINDS))
+    return nn.Sequential(body, head), kinds[order], targets[order]
 
 
 def _sum(model: nn.Module, x: Tensor, y: Tensor, slots: Slots, micro_batch: int) -> Tensor:
-    found = clipped_gradient_sum(model, cross_entropy, x, y, 1.0, micro_batch, slots).tensors
-    return torch.cat([total.flatten() for total in found.values()])
+    sums = clipped_gradient_sum(model, cross_entropy, x, y, 1.0, micro_batch, slots).tensors
+    return torch.cat([total.flatten() for total in sums.values()])
 
 
 def _count(model: nn.Module, x: Tensor, y: Tensor, slots: Slots) -> int:

@@ -24,7 +24,7 @@ def data(source, split):
 
 
 def write_task(folder: Path, *more: str, name: str = "task.py") -> Path:
-    """Write the task and `more` after it, which may define its functions anew; return its path."""
+    """Write the task, followed by the code in `more`, which may redefine its functions. Return the path."""
     path = folder / name
     path.write_text("\n".join([TASK, *map(dedent, more)]))
     return path

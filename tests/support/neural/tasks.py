@@ -41,8 +41,8 @@ def make_task(**functions):
 
 def trainer(task, settings, deployed=False):
     random = np.random.default_rng(0)
-    own = client_settings("alder", settings)
-    return LocalTraining(own, Path(), random.standard_normal, random.random, load=lambda *_: task, tells=deployed)
+    client = client_settings("alder", settings)
+    return LocalTraining(client, Path(), random.standard_normal, random.random, load=lambda *_: task, tells=deployed)
 
 
 def assignment(settings, model, round_=0, is_first=False):
@@ -57,12 +57,15 @@ def train_rounds(task, settings):
     model = initial_model(task, settings)
     training.look(settings)
     for round_ in range(settings.rounds):
-        learned = training(assignment(settings, model, round_))
-        old = layout.load(model)
-        moved = {name: (old[name] + each).astype(old[name].dtype) for name, each in learned.difference.items()}
-        moved |= {name: moved[first] for name, first in learned.tied.items() if first in moved}
-        model = layout.dump({**old, **moved, **learned.weights}, layout.layout_of(model).metadata)
-    load_into(module := task.model(0), model)
+        update = training(assignment(settings, model, round_))
+        weights = layout.load(model)
+        updated = {
+            name: (weights[name] + change).astype(weights[name].dtype) for name, change in update.difference.items()
+        }
+        updated |= {name: updated[first] for name, first in update.tied.items() if first in updated}
+        model = layout.dump({**weights, **updated, **update.weights}, layout.layout_of(model).metadata)
+    module = task.model(0)
+    load_into(module, model)
     return module
 
 

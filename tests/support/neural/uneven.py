@@ -1,7 +1,7 @@
-"""Last bits that depend on a row's place, on every processor.
+"""Make the last bits of a row depend on its position, on every processor.
 
-Many kernels round a row by its place in the batch. Intel's for AVX-512 have not been seen to, and with them alone a
-test of slots would pass without slots.
+Many kernels round a row according to its position in the batch. Intel's AVX-512 kernels have not been seen to, so on
+those a test of slots would also pass without slots.
 """
 
 from collections.abc import Iterator
@@ -18,15 +18,15 @@ from fedbucket.learners.neural.privacy import correct_count
 
 @contextmanager
 def uneven_rounding(wanted: bool = True) -> Iterator[None]:
-    """Round up every second row of each batch by its last bit, if that is `wanted`."""
+    """Round up every second row of each batch by its last bit, unless `wanted` is false."""
     with pytest.MonkeyPatch.context() as patch:
         if wanted:
-            patch.setattr(example_level, "fill_slots", _seated_unevenly)
-            patch.setattr(correct_count, "fill_slots", _seated_unevenly)
+            patch.setattr(example_level, "fill_slots", _fill_slots_unevenly)
+            patch.setattr(correct_count, "fill_slots", _fill_slots_unevenly)
         yield
 
 
-def _seated_unevenly(examples: Tensor, slots: Slots) -> Tensor:
+def _fill_slots_unevenly(examples: Tensor, slots: Slots) -> Tensor:
     batch = fill_slots(examples, slots)
     if batch.is_floating_point():
         batch[1::2] *= 1 + torch.finfo(batch.dtype).eps

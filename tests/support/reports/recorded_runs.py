@@ -1,4 +1,4 @@
-"""Run folders as a finished run leaves them, written in no time: nothing is trained for them."""
+"""Write the folder of a finished run, without training anything."""
 
 import json
 from pathlib import Path
@@ -14,19 +14,21 @@ CLIENTS = names(3)
 
 
 def said(*arguments: object, status: int = 0) -> str:
-    """Run the command line, hold it to its exit status, and return what it says."""
-    done = CliRunner().invoke(main, list(map(str, arguments)))
-    assert done.exit_code == status, f"status {done.exit_code}\n{done.output}\n{done.exception!r}"
-    return done.output
+    """Run a command, assert its exit status, and return its output."""
+    invocation = CliRunner().invoke(main, list(map(str, arguments)))
+    assert invocation.exit_code == status, (
+        f"status {invocation.exit_code}\n{invocation.output}\n{invocation.exception!r}"
+    )
+    return invocation.output
 
 
 def write_run(name: str, correct: int = 90, answer: int = 30, spent: float | None = None, **sections: Any) -> Path:
-    """Write runs/NAME, whose model gives the first `correct` of 100 test rows their classes.
+    """Write runs/NAME, whose model classifies the first `correct` of 100 test rows correctly.
 
     Args:
-        answer: of how many rows the majority class is right; other rows would have another number.
+        answer: the number of test rows in the majority class. Another number stands for another test set.
         spent: the ε of the first client; None for a run without privacy.
-        sections: of the settings.
+        sections: sections of the federation's settings.
     """
     folder = Path("runs") / name
     folder.mkdir(parents=True)

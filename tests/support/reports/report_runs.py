@@ -1,4 +1,4 @@
-"""Runs to make report pages of, the usual and the odd ones; and a reader for the pages."""
+"""Usual and unusual runs for report pages, and a parser of those pages."""
 
 from __future__ import annotations
 
@@ -31,20 +31,27 @@ def make_rounds(
     rng = random.Random(seed)
     clock = 0.2
     rounds = []
-    moved = {"model_down": size, "updates_up": size, "receipts": 900}
+    bytes_per_client = {"model_down": size, "updates_up": size, "receipts": 900}
     for number in range(amount):
         spans, clock = make_spans(clients, clock, rng)
         accuracy = 0.931 - 0.6 * math.exp(-6 * (number + 1) / amount) + rng.uniform(-0.006, 0.006)
         rounds.append(
             {
-                "round": number, "void": number in void, "cohort": [] if number in void else list(clients),
-                "absent": [], "withdrawn": [], "rejected": {}, "metrics": {"accuracy": accuracy},
-                "shared_metrics": {}, "norms": {client: rng.uniform(0.3, 0.6) for client in clients},
+                "round": number,
+                "void": number in void,
+                "cohort": [] if number in void else list(clients),
+                "absent": [],
+                "withdrawn": [],
+                "rejected": {},
+                "metrics": {"accuracy": accuracy},
+                "shared_metrics": {},
+                "norms": {client: rng.uniform(0.3, 0.6) for client in clients},
                 "relative_change": 0.4 / (number + 1),
-                "bytes": {kind: each * len(clients) for kind, each in moved.items()},
-                "seconds": {"train": 1.2, "total": spans[-1][3] - spans[0][2]}, "spans": spans,
+                "bytes": {kind: byte_count * len(clients) for kind, byte_count in bytes_per_client.items()},
+                "seconds": {"train": 1.2, "total": spans[-1][3] - spans[0][2]},
+                "spans": spans,
             }
-        )  # fmt: skip
+        )
     rounds[-1] |= {"metrics": {"accuracy": 0.931}}
     for number in void:
         rounds[number] |= {"metrics": rounds[number - 1]["metrics"], "relative_change": 0.0}
@@ -73,13 +80,28 @@ def make_summary(clients: Sequence[str], rounds: Sequence[Mapping[str, Any]], **
     rng = random.Random(1)
     alone = {client: rng.uniform(0.41, 0.55) for client in clients}
     summary: Json = {
-        "name": "digits", "date": "2026-03-09", "version": "0.1.0", "rounds": len(rounds), "clients": list(clients),
-        "test_examples": 449, "constant": "majority class", "task": "federation/task.py",
-        **compared({"accuracy": 0.931, "auc": 0.994}, {"accuracy": alone, "auc": dict.fromkeys(clients, 0.81)},
-                   {"accuracy": 0.95, "auc": 0.997}, {"accuracy": 0.102, "auc": 0.5}),
-        "privacy": {"mechanism": "none"}, "seconds": 41.2, "settings_sha256": "5e" * 32, "model_sha256": "a7" * 32,
-        "finished": {"reason": "rounds", "round": len(rounds)}, "data_split": SPLIT, "seed": 0,
-    }  # fmt: skip
+        "name": "digits",
+        "date": "2026-03-09",
+        "version": "0.1.0",
+        "rounds": len(rounds),
+        "clients": list(clients),
+        "test_examples": 449,
+        "constant": "majority class",
+        "task": "federation/task.py",
+        **compared(
+            {"accuracy": 0.931, "auc": 0.994},
+            {"accuracy": alone, "auc": dict.fromkeys(clients, 0.81)},
+            {"accuracy": 0.95, "auc": 0.997},
+            {"accuracy": 0.102, "auc": 0.5},
+        ),
+        "privacy": {"mechanism": "none"},
+        "seconds": 41.2,
+        "settings_sha256": "5e" * 32,
+        "model_sha256": "a7" * 32,
+        "finished": {"reason": "rounds", "round": len(rounds)},
+        "data_split": SPLIT,
+        "seed": 0,
+    }
     return summary | changed
 
 
@@ -91,31 +113,38 @@ def compared(
     half: float = 0.02,
     rows: int = 449,
 ) -> Json:
-    """What summary.json says of how models compare; every client is measured on the common test set.
+    """Return the fields of summary.json that compare models. Every client is scored on the common test set.
 
     Args:
-        alone: by metric and client.
-        half: of each interval.
+        alone: the scores of the local-only models, by metric and client.
+        half: the half-width of each interval.
     """
     clients = list(next(iter(alone.values())))
-    own = {client: {name: values[client] for name, values in alone.items()} for client in clients}
-    better = {name: -1 if is_error(name) else 1 for name in federated}
-    others = {"pooled": pooled, "constant": constant, "alone": {n: fmean(alone[n].values()) for n in alone}}
+    alone_by_client = {client: {name: values[client] for name, values in alone.items()} for client in clients}
+    signs = {name: -1 if is_error(name) else 1 for name in federated}
+    baselines = {"pooled": pooled, "constant": constant, "alone": {n: fmean(alone[n].values()) for n in alone}}
 
     def gains(over: Mapping[str, float]) -> Json:
-        return {name: gain(better[name] * (federated[name] - over[name]), half) for name in federated}
+        return {name: gain(signs[name] * (federated[name] - over[name]), half) for name in federated}
 
     return {
-        "metrics": {"federated": federated, "pooled": pooled, "constant": constant, "alone": own},
-        "gains": {model: gains(values) for model, values in others.items()},
+        "metrics": {"federated": federated, "pooled": pooled, "constant": constant, "alone": alone_by_client},
+        "gains": {model: gains(values) for model, values in baselines.items()},
         "by_client": {
             client: {
-                "rows": rows, "own": False, "gains": gains(own[client]),
-                "metrics": {"constant": constant, "alone": own[client], "federated": federated, "pooled": pooled},
+                "rows": rows,
+                "own": False,
+                "gains": gains(alone_by_client[client]),
+                "metrics": {
+                    "constant": constant,
+                    "alone": alone_by_client[client],
+                    "federated": federated,
+                    "pooled": pooled,
+                },
             }
             for client in clients
         },
-    }  # fmt: skip
+    }
 
 
 def make_privacy(clients: Sequence[str], epsilon: float = 4.0, spent: Sequence[float] = (3.991,)) -> Json:
@@ -137,8 +166,8 @@ def private() -> tuple[Json, list[Json]]:
     rounds[9] |= {"withdrawn": ["client-02"], "rejected": {"client-05": "non-finite"}, "cohort": names(10)[5:]}
     rounds[9] |= {"left_out": ["client-04"]}
     rounds[11] |= {"seconds": {}, "spans": []}
-    for each in rounds:
-        each["shared_metrics"] = {"client-01": {"accuracy": 0.7}, "client-02": {"accuracy": 0.6}}
+    for line in rounds:
+        line["shared_metrics"] = {"client-01": {"accuracy": 0.7}, "client-02": {"accuracy": 0.6}}
     return make_summary(names(10), rounds, privacy=make_privacy(names(10))), rounds
 
 
@@ -161,7 +190,7 @@ def masked() -> tuple[Json, list[Json]]:
 
 def unscored() -> tuple[Json, list[Json]]:
     clients = names(3)
-    rounds = [each | {"metrics": {}} for each in make_rounds(clients, 12)]
+    rounds = [line | {"metrics": {}} for line in make_rounds(clients, 12)]
     return make_summary(clients, rounds, **UNSCORED, data_split=None), rounds
 
 
@@ -175,9 +204,10 @@ def hostile() -> tuple[Json, list[Json]]:
     rounds = make_rounds(clients, 6)
     rounds[1] |= {"rejected": {clients[0]: "<b>bad</b>"}, "cohort": clients[1:]}
     split = "<img src=x onerror=alert(3)>"
-    return make_summary(
+    summary = make_summary(
         clients, rounds, name="<script>alert(0)</script>", data_split=split, privacy=make_privacy(clients)
-    ), rounds
+    )
+    return summary, rounds
 
 
 def crowd() -> tuple[Json, list[Json]]:
@@ -200,8 +230,8 @@ def regression() -> tuple[Json, list[Json]]:
     """Days in hospital: an error and r², and no accuracy; one client is better off alone."""
     clients = ["north", "south", "valley"]
     rounds = make_rounds(clients, 15)
-    for at, line in enumerate(rounds):
-        line["metrics"] = {"mae": 1.62 + 3 * math.exp(-at), "r2": 0.71 - 4 * math.exp(-1.2 * at)}
+    for round_, line in enumerate(rounds):
+        line["metrics"] = {"mae": 1.62 + 3 * math.exp(-round_), "r2": 0.71 - 4 * math.exp(-1.2 * round_)}
     alone = {"mae": {"north": 1.95, "south": 2.31, "valley": 1.55}, "r2": {"north": 0.6, "south": 0.44, "valley": 0.74}}
     federated = rounds[-1]["metrics"]
     scores = compared(federated, alone, {"mae": 1.58, "r2": 0.73}, {"mae": 3.4, "r2": -0.001}, half=0.06, rows=212)
@@ -219,7 +249,7 @@ def untrained() -> tuple[Json, list[Json]]:
 
 
 def level() -> tuple[Json, list[Json]]:
-    """Data spread evenly: what is gained may be chance."""
+    """Evenly spread data, with gains that are not statistically significant."""
     clients = names(10)
     alone = {client: 0.9 + 0.003 * index for index, client in enumerate(clients)}
     rounds = make_rounds(clients, 40)
@@ -228,14 +258,22 @@ def level() -> tuple[Json, list[Json]]:
 
 
 RUNS = {
-    "plain": plain, "private": private, "unscored": unscored, "hostile": hostile,
-    "crowd": crowd, "single": single, "unstarted": unstarted, "regression": regression, "level": level,
-    "untrained": untrained, "masked": masked,
-}  # fmt: skip
+    "plain": plain,
+    "private": private,
+    "unscored": unscored,
+    "hostile": hostile,
+    "crowd": crowd,
+    "single": single,
+    "unstarted": unstarted,
+    "regression": regression,
+    "level": level,
+    "untrained": untrained,
+    "masked": masked,
+}
 
 
 class Page(HTMLParser):
-    """What a reader gets: text, tables and figures; and whether every element is closed in order."""
+    """A page's text, tables and figures. Parsing asserts that elements are closed in order."""
 
     def __init__(self, source: str) -> None:
         super().__init__()
@@ -248,7 +286,8 @@ class Page(HTMLParser):
         self.close()
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.elements.append((tag, dict(attrs), sum(1 for each in self.open if each == "svg")))
+        svg_depth = self.open.count("svg")
+        self.elements.append((tag, dict(attrs), svg_depth))
         if tag not in VOID_ELEMENTS:
             self.open.append(tag)
         if tag == "dd":
@@ -277,8 +316,9 @@ class Page(HTMLParser):
 
     @property
     def figures(self) -> list[dict[str, str | None]]:
-        """What a screen reader is told of; marks beside numbers in a table are hidden from it."""
-        return [a for tag, a, depth in self.elements if tag == "svg" and not depth and a.get("aria-hidden") != "true"]
+        """The attributes of the figures that a screen reader announces, which excludes the marks in tables."""
+        outermost = [attrs for tag, attrs, depth in self.elements if tag == "svg" and not depth]
+        return [attrs for attrs in outermost if attrs.get("aria-hidden") != "true"]
 
     def attributes(self, name: str) -> list[str]:
         return [attrs[name] or "" for _, attrs, _ in self.elements if name in attrs]
@@ -289,4 +329,6 @@ def page(run: tuple[Json, list[Json]]) -> Page:
 
 
 def changed(run: tuple[Json, list[Json]], **values: Any) -> Page:
-    return page((run[0] | values, run[1]))
+    """Return the page of a run with these values replaced in its summary."""
+    summary, rounds = run
+    return page((summary | values, rounds))

@@ -91,7 +91,10 @@ class Consortium:
 
     @property
     def parent(self) -> Parent:
-        return Parent(self.watch(self.bucket), lambda url: self.watch(self.inboxes[url[5:]]), TIME_LIMIT)
+        def open_inbox(url: str) -> Store:
+            return self.watch(self.inboxes[url[len("gs://") :]])
+
+        return Parent(self.watch(self.bucket), open_inbox, TIME_LIMIT)
 
     def member(self, name: str) -> Member:
         settings = ClientSettings(
@@ -110,15 +113,15 @@ class Consortium:
         )
         masking_keys = self.watch(self.masking_keys[name])
         return Member(
-            client, self.watch(self.approvals[name]), masking_keys, self.clock, lambda: self.tasks[name], True
+            client, self.watch(self.approvals[name]), masking_keys, self.clock, lambda: self.tasks[name], has_torch=True
         )
 
     def settings(self, study: str = "first", **sections: Any) -> FederationSettings:
         """Return a study of all members, private and with everyone in its quorum, unless `sections` say otherwise."""
         clients = sections.pop("clients", [entry.id for entry in self.entries])
-        own = {"purpose": "A test", "members_sha256": read_members(self.bucket, NAME).sha256, "task_sha256": TASK}
-        own |= sections.pop("terms", {})  # go over the [study] section
-        sections = {"privacy": PRIVATE, "quorum": len(clients), "study": own} | sections
+        terms = {"purpose": "A test", "members_sha256": read_members(self.bucket, NAME).sha256, "task_sha256": TASK}
+        terms |= sections.pop("terms", {})  # overrides of the [study] section
+        sections = {"privacy": PRIVATE, "quorum": len(clients), "study": terms} | sections
         return federation_settings(clients, name=keys.study_name(NAME, study), **sections)
 
     def start(self, study: str = "first", **sections: Any) -> FederationSettings:
@@ -127,7 +130,7 @@ class Consortium:
         return settings
 
     def approval(self, client: str, settings: FederationSettings, **fields: Any) -> Approval:
-        usual = {
+        defaults = {
             "federation": settings.name,
             "client": client,
             "settings_sha256": settings.sha256,
@@ -138,10 +141,10 @@ class Consortium:
             "decided_at": int(self.clock()),
             "expires_at": int(self.clock()) + 60 * DAY,
         }
-        return Approval(**usual | fields)
+        return Approval(**defaults | fields)
 
     def approve(self, settings: FederationSettings, *clients: str, **fields: Any) -> None:
-        """Let a person at each of these clients decide; at all of the roster if none is named."""
+        """Record a decision at each of these clients, or at every client of the roster if none is named."""
         for client in clients or settings.roster:
             member = self.member(client)
             copy_proposal(member, settings.name)
@@ -173,8 +176,9 @@ class Consortium:
     def settle(self, after: float = 0) -> None:
         """Move the clock on, then fire all timers and deliver all events until nothing more is created."""
         self.clock.advance(after)
-        before = None
-        while before != (before := self._count_objects()):
+        previous_count = None
+        while (count := self._count_objects()) != previous_count:
+            previous_count = count
             self.sweep_clients()
             self.deliver_until()
             self.sweep_parent()
@@ -190,7 +194,9 @@ class Consortium:
 
     def ending(self, settings: FederationSettings) -> tuple[str, int] | None:
         finished = find(self.bucket, str(keys.Finished(settings.name)), Finished)
-        return finished and (finished.reason, finished.round)
+        if finished is None:
+            return None
+        return finished.reason, finished.round
 
     def assert_clean(self) -> None:
         """Assert that no masking key and no reservation is left."""

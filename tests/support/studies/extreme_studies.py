@@ -42,14 +42,15 @@ def validations(draw, is_numeric):
         "link": "log" if is_numeric else "logit",
         "coefficients": {"age": draw(slopes), "ward": {"a": draw(slopes)}},
     }
-    section = draw(st.sampled_from([{"column": "age"}, {"score": score}])) | {
-        "by": draw(st.sampled_from([None, "ward"]))
-    }
+    source = draw(st.sampled_from([{"column": "age"}, {"score": score}]))
+    section = source | {"by": draw(st.sampled_from([None, "ward"]))}
     if is_numeric:
-        horizon = None
-    else:
-        horizon = draw(st.sampled_from([None, 1e-9, 5.0, 1e12]))
-    return section | ({"time": "days", "horizon": horizon} if horizon else {})
+        return section
+
+    horizon = draw(st.sampled_from([None, 1e-9, 5.0, 1e12]))
+    if horizon:
+        section |= {"time": "days", "horizon": horizon}
+    return section
 
 
 @st.composite
@@ -69,16 +70,22 @@ def studies(draw, model):
         regression |= {"inputs": ["log(age)", "ward"], "interactions": [["log(age)", "ward"]]}
     grid = draw(st.lists(magnitudes, min_size=1, max_size=3, unique=True).map(sorted))
     sections = {
-        "glm": regression | {"family": family} | ({"exposure": "days"} if family == "poisson" else {}),
+        "glm": regression | {"family": family},
         "survival": regression | {"time": "days", "event": "1", "grid": grid, "group": "ward"},
     }
+    if family == "poisson":
+        sections["glm"]["exposure"] = "days"
     if MODELS[model].is_report and (model != "statistics" or table["method"] == 2):
         table |= {"method": 2, "per_site": draw(st.booleans())}
         sections["validation"] = draw(validations(is_numeric))
-    table |= {model: sections[model]} if model in sections else {}
-    table |= {"baseline": {"by": "ward"}} if model == "statistics" and draw(st.booleans()) else {}
+    if model in sections:
+        table[model] = sections[model]
+    if model == "statistics" and draw(st.booleans()):
+        table["baseline"] = {"by": "ward"}
+
     unit = draw(st.sampled_from(["example", "person"]))
-    table |= {"person": "id"} if unit == "person" else {}
+    if unit == "person":
+        table["person"] = "id"
     table["holdout"] = draw(st.sampled_from(["secret", "inputs"]))
     privacy = PRIVACY | {"unit": unit, "epsilon": draw(st.sampled_from([4.0, 0.01, 1000.0]))}
     return {"table": table, "privacy": privacy, "rounds": 1 if MODELS[model].is_report else 8}

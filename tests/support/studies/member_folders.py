@@ -87,12 +87,14 @@ class MemberFolders:
         rows = zip(smokers, smokers ^ (random.random(ROWS) < 0.2), strict=True)
         lines = [",".join("yes" if cell else "no" for cell in row) for row in rows]
         (folder / "rows.csv").write_text("\n".join(["smoker,sick", *lines]))
-        own = CLIENT.format(client=client, folder=folder.as_uri(), budget=self.budget, id=ID, parent=self.bucket.url)
-        (folder / "function.toml").write_text(own)
+        client_toml = CLIENT.format(
+            client=client, folder=folder.as_uri(), budget=self.budget, id=ID, parent=self.bucket.url
+        )
+        (folder / "function.toml").write_text(client_toml)
         if client == "birch":
-            own = own.replace(self.bucket.url, "file://nowhere/parent") + "relayed = true\n"
-            own = own.replace(f"{folder.as_uri()}/keys", "file://nowhere/keys")
-        self.file(client).write_text(own)
+            client_toml = client_toml.replace(self.bucket.url, "file://nowhere/parent") + "relayed = true\n"
+            client_toml = client_toml.replace(f"{folder.as_uri()}/keys", "file://nowhere/keys")
+        self.file(client).write_text(client_toml)
         state = self.member(client).state
         Ledger(state, "data").open("example", "add-or-remove", os.urandom(32))
         key = create_signing_key(state, NAME, os.urandom)
@@ -110,7 +112,9 @@ class MemberFolders:
         return read_members(self.bucket, NAME).fingerprint
 
     def start(self, study="first", terms=None, model=None, task=BUILT_IN["table"], **sections):
-        own = {"purpose": "Who falls ill?", "members_sha256": read_members(self.bucket, NAME).sha256} | (terms or {})
+        study_section = {"purpose": "Who falls ill?", "members_sha256": read_members(self.bucket, NAME).sha256} | (
+            terms or {}
+        )
         content = {
             "name": f"{NAME}.{study}",
             "rounds": 2,
@@ -118,7 +122,7 @@ class MemberFolders:
             "train": {"learning_rate": 1.0},
             "privacy": PRIVACY,
             "table": TABLE,
-            "study": own,
+            "study": study_section,
             "client": [{"id": entry.id, "examples": ROWS} for entry in self.entries],
         }
         settings = validate(FederationSettings, content | sections, "test")

@@ -55,9 +55,9 @@ class Network:
         self.run(f"admit hill.card.json --parent {self.url}")
 
     def run(self, line, status=0, **options):
-        done = CliRunner().invoke(main, line.split(), catch_exceptions=False, **options)
-        assert done.exit_code == status, done.output
-        return " ".join(done.output.split())
+        invocation = CliRunner().invoke(main, line.split(), catch_exceptions=False, **options)
+        assert invocation.exit_code == status, invocation.output
+        return " ".join(invocation.output.split())
 
     def draft(self, target="sick", person=None, unit=None):
         unit = unit or self.unit
@@ -65,7 +65,8 @@ class Network:
             privacy = '{ mechanism = "none" }'
         else:
             privacy = PRIVATE.format(unit)
-        person = person or ("patient_id" if unit == "person" else None)
+        if not person and unit == "person":
+            person = "patient_id"
         line = f'person = "{person}"' if person else ""
         Path("draft.toml").write_text(SCHEMA.format(privacy=privacy, target=target, person=line))
         return "draft.toml"
@@ -116,7 +117,8 @@ class Network:
         return {charge.federation for charge in Ledger(self.member().state, dataset).chain().charges.values()}
 
     def reserved(self, dataset="data"):
-        return {each.federation for each in Ledger(self.member().state, dataset).chain().reservations.values()}
+        reservations = Ledger(self.member().state, dataset).chain().reservations
+        return {reservation.federation for reservation in reservations.values()}
 
     def edit(self, old, new):
         text = Path("client.toml").read_text()

@@ -42,7 +42,7 @@ examples = 77
 
 def write_table(path: Path, seed, rows=150):
     days = random.Random(seed).choices(range(31), k=rows)
-    lines = ["days,readmitted", *(f"{each},{'yes' if each > 12 else 'no'}" for each in days)]
+    lines = ["days,readmitted", *(f"{stay},{'yes' if stay > 12 else 'no'}" for stay in days)]
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("\n".join(lines) + "\n")
 
@@ -73,10 +73,12 @@ class Parties:
         return self.parent("invite federation.toml --name cardio")
 
     def join(self, client, options="", status=0, folder=None):
-        if not (table := self.root / (folder or client) / "rows.csv").exists():
-            write_table(table, folder or client)
+        folder = folder or client
+        table = self.root / folder / "rows.csv"
+        if not table.exists():
+            write_table(table, folder)
         line = f"join {self.invitation} --id {client} --data rows.csv --budget 10 {options}"
-        return self.run(folder or client, line, status)
+        return self.run(folder, line, status)
 
     def card(self, client, folder=None):
         return self.root / (folder or client) / f"{client}.card.json"

@@ -9,7 +9,7 @@ from tests.support.studies.member_folders import run
 
 
 class Enough(Exception):
-    pass
+    """Raised by a test to end the polling loop."""
 
 
 def run_client(grove, monkeypatch, between_polls):
