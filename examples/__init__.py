@@ -1,4 +1,4 @@
-"""Federations to try: each prepares real data, a folder of settings, and runs it."""
+"""Example federations. Each prepares its data and a folder of settings, and runs the federation."""
 
 import sys
 from importlib.util import find_spec

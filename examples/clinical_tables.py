@@ -17,7 +17,8 @@ def write_tables(folder: Path) -> None:
     """Write visits-1.csv to visits-3.csv, and transplants-1.csv and transplants-2.csv."""
     rand = sm.datasets.randhie.load_pandas().data
     visits = rand[["disea", "lncoins"]].set_axis(["diseases", "log_coinsurance"], axis=1)
-    visits["health"] = rand[["hlthg", "hlthf", "hlthp"]].dot([1, 2, 3]).map(_HEALTH)
+    health_codes = rand["hlthg"] + 2 * rand["hlthf"] + 3 * rand["hlthp"]  # from three indicator columns
+    visits["health"] = health_codes.map(_HEALTH)
     visits["visited"] = (rand["mdvis"] > 0).astype(int)
     transplants = sm.datasets.heart.load_pandas().data.rename(columns={"survival": "days", "censors": "died"})
     folder.mkdir(parents=True, exist_ok=True)

@@ -56,13 +56,13 @@ class Parties:
     def run(self, party: str, line: str) -> str:
         """Run a command to its end, and return its output."""
         command, environment = self._prepare(party, line)
-        done = subprocess.run(
+        process = subprocess.run(
             command, cwd=self.root / party, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True
         )
-        if done.returncode:
-            raise click.ClickException(f"exit status {done.returncode}:\n{done.stdout}{done.stderr}")
+        if process.returncode:
+            raise click.ClickException(f"exit status {process.returncode}:\n{process.stdout}{process.stderr}")
         self._settings = self._read_settings()
-        return done.stdout
+        return process.stdout
 
     def serve(self, party: str, line: str) -> None:
         """Start a command that keeps running, with its output in the party's service.log."""
@@ -91,16 +91,20 @@ class Parties:
         """Wait until these files exist."""
         deadline = time.monotonic() + _PATIENCE
         while missing := [path for path in paths if not path.exists()]:
-            if time.monotonic() > deadline or any(each.poll() is not None for each in self._services.values()):
+            has_crashed = any(service.poll() is not None for service in self._services.values())
+            if has_crashed or time.monotonic() > deadline:
                 raise click.ClickException(f"{missing[0]} did not appear: see service.log in {self.root}/*/")
             time.sleep(0.1)
 
     def _prepare(self, party: str, line: str) -> tuple[list[str], dict[str, str]]:
+        """Print and count a command, and return its arguments and its environment."""
         click.echo(f"{party:>7}$ fedbucket {line}")
-        self.commands.setdefault(self.phase, Counter())[line.split()[0]] += 1
+        command_name = line.split()[0]
+        counts = self.commands.setdefault(self.phase, Counter())
+        counts[command_name] += 1
         self.edited |= {path for path, text in self._read_settings().items() if self._settings.get(path) != text}
-        own = {"XDG_STATE_HOME": str(self.root / party / ".state"), **self.environments.get(party, {})}
-        return [sys.executable, "-m", "fedbucket", *shlex.split(line)], os.environ | own
+        variables = {"XDG_STATE_HOME": str(self.root / party / ".state"), **self.environments.get(party, {})}
+        return [sys.executable, "-m", "fedbucket", *shlex.split(line)], os.environ | variables
 
     def _read_settings(self) -> dict[Path, bytes]:
         return {path: path.read_bytes() for path in self.root.glob("**/*.toml")}
@@ -112,9 +116,8 @@ def write_admissions(path: Path, seed: int) -> None:
     ages = generator.integers(30, 95, _ROWS)
     days = generator.integers(1, 21, _ROWS)
     readmitted = generator.logistic(size=_ROWS) < (ages - 62) / 10 + (days - 10) / 4
-    rows = (
-        f"{age},{stay},{'yes' if again else 'no'}\n" for age, stay, again in zip(ages, days, readmitted, strict=True)
-    )
+    labels = np.where(readmitted, "yes", "no")
+    rows = (f"{age},{stay},{label}\n" for age, stay, label in zip(ages, days, labels, strict=True))
     path.parent.mkdir(parents=True)
     path.write_text("age,days,readmitted\n" + "".join(rows), encoding="utf-8")
 
@@ -132,7 +135,8 @@ def admit(parties: Parties, bucket: str, hospitals: tuple[str, ...], grant: Gran
         parties.send("parent", "cardio.invitation.json", hospital)
         parties.run(hospital, f"join cardio.invitation.json --id {hospital} --data admissions.csv --budget 10")
         parties.send(hospital, f"{hospital}.card.json", "parent")
-    admitted = parties.run("parent", f"admit {' '.join(f'{each}.card.json' for each in hospitals)} --parent {bucket}")
+    cards = " ".join(f"{hospital}.card.json" for hospital in hospitals)
+    admitted = parties.run("parent", f"admit {cards} --parent {bucket}")
     for hospital in hospitals:
         if grant is not None:
             parties.environments[hospital] = grant(hospital, parties.root / f"parent/policies/client-{hospital}.json")

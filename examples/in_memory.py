@@ -1,13 +1,12 @@
-"""An example's federation in this process: the production handlers and the examples' own training, buckets in memory.
+"""Run an example's federation in this process, with the production handlers and with buckets in memory.
 
-Nothing is simulated but the events: in each turn every client's timer fires, then the parent's.
+Only the events are simulated: in each turn, every client's timer fires, and then the parent's.
 """
 
 import tomllib
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
@@ -45,7 +44,7 @@ from fedbucket.protocol.settings import (
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.stores.memory import MemoryStore
 
-_ACCOUNT = "data"
+_LEDGER = "data"
 
 
 @dataclass(frozen=True)
@@ -54,7 +53,7 @@ class Example:
 
     Attributes:
         path: its folder, with task.py and the settings.
-        dealt: seed → each client's examples, and those of the test set.
+        dealt: given a seed, returns each client's examples and the test set.
     """
 
     path: Path
@@ -63,7 +62,7 @@ class Example:
 
 @dataclass(frozen=True)
 class Dealt:
-    """An example's data for one seed, written to `folder`, one file a client."""
+    """An example's data for one seed, divided among the clients and written to one file each in `folder`."""
 
     example: Example
     seed: int
@@ -76,19 +75,17 @@ class Dealt:
         return load_task(self.example.path / "task.py")
 
     def settings(self, epsilon: float | None, rounds: int | None = None) -> FederationSettings:
-        """Return the example's own settings for ε, in its own unit and at its own δ; None is without noise.
-
-        Args:
-            rounds: in place of the example's own.
-        """
-        found = tomllib.loads(settings_toml(self.example.path, "priced", self.seed, epsilon, self.clients))
-        return validate(FederationSettings, found | {"rounds": rounds or found["rounds"]}, str(self.example.path))
+        """Return the example's settings with this ε, or without privacy for None. `rounds` overrides the example's."""
+        content = tomllib.loads(settings_toml(self.example.path, "priced", self.seed, epsilon, self.clients))
+        if rounds:
+            content["rounds"] = rounds
+        return validate(FederationSettings, content, str(self.example.path))
 
     def metrics(self, model: torch.nn.Module, test: Data | None = None) -> dict[str, float]:
-        """Return the task's metrics of `model` on `test`; on the test set, which no client holds, if None."""
+        """Return the task's metrics of `model` on `test`, which defaults to the common test set."""
         test = test or self.test
-        inputs, targets = (torch.from_numpy(part) for part in (test.inputs, test.targets))
-        return evaluate(self.task, model, TensorDataset(inputs, targets), "cpu")
+        dataset = TensorDataset(torch.from_numpy(test.inputs), torch.from_numpy(test.targets))
+        return evaluate(self.task, model, dataset, "cpu")
 
     def accuracy(self, model: torch.nn.Module) -> float:
         """Return the accuracy of `model` on the test set."""
@@ -115,7 +112,7 @@ class Dealt:
         learning: "Learning" = lambda _, learn: learn,
         secrets: Mapping[str, X25519PrivateKey] = MappingProxyType({}),
     ) -> list[bytes]:
-        """Return the global models of a whole run, model 0 first; `learning` and `secrets` as of `run`."""
+        """Return the global models of a whole run, model 0 first. The last two arguments are passed on to `run`."""
         return run(settings, self.task, {client: self._data(client) for client in self.clients}, learning, secrets)
 
     def loaded(self, file: bytes) -> torch.nn.Module:
@@ -133,7 +130,7 @@ class Dealt:
 
 
 def deal(example: Example, seed: int, folder: Path) -> Dealt:
-    """Deal the example's data out and write them to `folder`."""
+    """Divide the example's data among its clients, and write them to `folder`."""
     clients, test = example.dealt(seed)
     write_data(folder, clients)
     return Dealt(example, seed, folder, clients, test)
@@ -153,41 +150,45 @@ def run(
 
     Args:
         data: each client's file.
-        learning: (client, its honest training) → what it does instead.
-        secrets: by client, the private half of its key for secure aggregation.
+        learning: given a client and its honest training function, returns the function to use instead.
+        secrets: each client's private masking key.
     """
     parent = MemoryStore(lambda: 0.0)
     inboxes = defaultdict[str, MemoryStore](lambda: MemoryStore(lambda: 0.0))
-    clients = [
-        replace(
-            _client(settings, name, task, data[name], parent, learning),
-            open_key=partial(lambda client, _: secrets[client], name),
-        )
-        for name in settings.roster
-    ]
+    clients = []
+    for name in settings.roster:
+        client = _client(settings, name, task, data[name], parent, learning)
+        if name in secrets:
+            client = _with_masking_key(client, secrets[name])
+        clients.append(client)
+
     parent_rounds.start(parent, settings, initial_model(task, settings))
-    turns = settings.total_rounds * (2 if secrets else 1)  # to unmask a sum takes a turn of its own
-    for turn in range(turns + 1):  # one more, in which the parent says that it is over
+    turns_per_round = 2 if secrets else 1  # unmasking takes a second turn
+    for turn in range(settings.total_rounds * turns_per_round + 1):  # in the extra turn, the parent finishes the run
         for client in clients:
             client_rounds.sweep(client)
-        parent_rounds.sweep(Parent(parent, inboxes.__getitem__, time_limit=0), f"timer:{turn}")
+        parent_rounds.sweep(Parent(parent, lambda url: inboxes[url], time_limit=0), f"timer:{turn}")
     assert exists(parent, str(keys.Finished(settings.name)))
     return [parent.read(info.key) for info in parent.list(keys.models(settings.name))]
+
+
+def _with_masking_key(client: Client, key: X25519PrivateKey) -> Client:
+    return replace(client, open_key=lambda _: key)
 
 
 def _client(
     settings: FederationSettings, name: str, task: Task, data: str, parent: MemoryStore, learning: Learning
 ) -> Client:
-    own = _client_settings(settings, name, task, data)
+    client_settings = _client_settings(settings, name, task, data)
     state = MemoryStore(lambda: 0.0)
-    if own.budget is not None:
-        Ledger(state, _ACCOUNT).open(own.budget.unit, own.budget.adjacency, bytes(32))
+    if client_settings.budget is not None:
+        Ledger(state, _LEDGER).open(client_settings.budget.unit, client_settings.budget.adjacency, bytes(32))
     return Client(
-        settings=own,
+        settings=client_settings,
         open_parent=lambda _: parent,
         inbox=None,
         state=state,
-        learn=learning(name, LocalTraining(own, Path(), system_normals, system_uniforms)),
+        learn=learning(name, LocalTraining(client_settings, Path(), system_normals, system_uniforms)),
         normals=system_normals,
         time_limit=0,
         pace=Pace(lambda: 0.0),
@@ -208,4 +209,4 @@ def _client_settings(settings: FederationSettings, name: str, task: Task, data: 
     budget = None
     if private is not None:
         budget = Budget(unit=private.unit, adjacency=private.adjacency, epsilon=private.epsilon, delta=private.delta)
-    return ClientSettings(id=name, data=data, dataset=_ACCOUNT, budget=budget, agreement=(agreement,))
+    return ClientSettings(id=name, data=data, dataset=_LEDGER, budget=budget, agreement=(agreement,))

@@ -1,4 +1,4 @@
-"""From arrays to a federation's folder: settings, task, and each organisation's data in a file of its own."""
+"""Write an example's federation folder from arrays: the settings, the task, and one data file per client."""
 
 import shutil
 from collections.abc import Callable, Mapping, Sequence
@@ -31,15 +31,15 @@ def privacy_options(epsilon: float) -> Callable[[Callable[..., None]], Callable[
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         command = click.option("--no-privacy", "epsilon", flag_value=None, type=float, help="No noise at all.")(command)
-        said = "ε of each client's data: unit one example, added or removed; δ = 1e-5."
-        return click.option("--epsilon", type=float, default=epsilon, show_default=True, help=said)(command)
+        help_text = "ε of each client's data: unit one example, added or removed; δ = 1e-5."
+        return click.option("--epsilon", type=float, default=epsilon, show_default=True, help=help_text)(command)
 
     return decorate
 
 
 @dataclass(frozen=True)
 class Data:
-    """Inputs, one row an example, and their classes."""
+    """Inputs, with one row per example, and their classes."""
 
     inputs: NDArray[Any]
     targets: Labels
@@ -53,7 +53,7 @@ class Data:
 
 
 def hold_out(data: Data, share: float, random: np.random.Generator) -> tuple[Data, Data]:
-    """Return the examples shuffled and cut: (all but `share` of them, `share` of them)."""
+    """Split the examples at random, and return the remaining ones and the held-out `share`."""
     order = random.permutation(len(data.targets))
     cut = round(len(order) * share)
     return data.part(order[cut:]), data.part(order[:cut])
@@ -78,16 +78,15 @@ def federate(
 
     Args:
         example: the folder with the example's task.py and its settings, which lack only the clients.
-        epsilon: what each client grants on its data; None runs without privacy.
+        epsilon: the privacy loss for one example; None runs without privacy.
         clients: each client's training examples.
         test: examples that no client trains on.
         split: how the examples were dealt out, in words.
         emulators: run across emulated clouds, with the parent in this one.
         masked: whether clients mask their updates, and share the noise.
-        options: more of `fedbucket run`.
-        baseline: how the models that the federated one is compared with are trained, as TOML.
-        held_back: what each client is tried on; None is for the test examples of its own classes, since it meets no
-            others.
+        options: further arguments of `fedbucket run`.
+        baseline: the training settings of the pooled and local-only models, as TOML.
+        held_back: each client's held-out examples; by default, the test examples of that client's classes.
     """
     folder = out / "federation"
     (folder / "clients").mkdir(parents=True, exist_ok=True)
@@ -105,19 +104,24 @@ def federate(
     if emulators is None:
         fedbucket(["run", *arguments])
     else:
-        from emulation.__main__ import main as emulated  # here and not above: it needs every cloud's SDK
+        from emulation.__main__ import main as emulated  # needs every cloud's SDK
 
         emulated([*arguments, "--parent", emulators])
 
 
 def _of_own_classes(clients: Mapping[str, Data], test: Data) -> dict[str, Data]:
     """Return the test examples of each client's own classes."""
-    return {client: test.part(np.flatnonzero(np.isin(test.targets, part.targets))) for client, part in clients.items()}
+    held_out = {}
+    for client, part in clients.items():
+        has_client_class = np.isin(test.targets, part.targets)
+        held_out[client] = test.part(np.flatnonzero(has_client_class))
+    return held_out
 
 
 def settings_toml(example: Path, name: str, seed: int, epsilon: float | None, clients: dict[str, Data]) -> str:
     """Return the federation.toml of the example in the folder `example` with these clients."""
-    template = Template((example / ("without-privacy.toml" if epsilon is None else "federation.toml")).read_text())
+    file_name = "without-privacy.toml" if epsilon is None else "federation.toml"
+    template = Template((example / file_name).read_text())
     settings = template.substitute(name=name, seed=seed, epsilon=epsilon)
     for client, part in clients.items():
         settings += f'\n[[client]]\nid = "{client}"\nexamples = {len(part.targets)}\ninbox = "gs://{name}-{client}"\n'
@@ -135,14 +139,14 @@ def write_data(folder: Path, clients: dict[str, Data], held_back: Mapping[str, D
 
 
 def _client_toml(name: str, client: str, privacy: Privacy) -> str:
-    own = f'id = "{client}"\ndata = "../data/{client}.npz"\n'
+    head = f'id = "{client}"\ndata = "../data/{client}.npz"\n'
     agreement = f'\n[[agreement]]\nfederation = "{name}"\ntask = "../task.py"\nmechanisms = ["{privacy.mechanism}"]\n'
     if isinstance(privacy, NoPrivacy):
-        return own + agreement
+        return head + agreement
     budget = (
         f'\n[budget]\nunit = "{privacy.unit}"\nadjacency = "{privacy.adjacency}"\n'
         f"epsilon = {privacy.epsilon}\ndelta = {privacy.delta}\n"
     )
     # Ten clients share their noise, so one client's share alone leaves less than ten times the ε.
     limits = f"max_epsilon = {privacy.epsilon}\nmax_epsilon_if_masks_fail = {10 * privacy.epsilon}\n"
-    return own + budget + agreement + limits
+    return head + budget + agreement + limits

@@ -1,4 +1,4 @@
-"""How a data set is dealt out to organisations."""
+"""Ways to divide a data set among clients."""
 
 from collections.abc import Sized
 
@@ -23,12 +23,13 @@ def by_class(
     classes = random.permutation(np.unique(labels))
     holders: dict[int, list[int]] = {int(label): [] for label in classes}
     for client in range(clients):
-        for place in range(classes_each):
-            holders[int(classes[(client + place) % len(classes)])].append(client)
+        for offset in range(classes_each):
+            class_index = (client + offset) % len(classes)
+            holders[int(classes[class_index])].append(client)
     parts: list[list[Indices]] = [[] for _ in range(clients)]
-    for label, clients_of_it in holders.items():
+    for label, class_holders in holders.items():
         examples = random.permutation(np.flatnonzero(labels == label))
-        for client, part in zip(clients_of_it, np.array_split(examples, len(clients_of_it)), strict=True):
+        for client, part in zip(class_holders, np.array_split(examples, len(class_holders)), strict=True):
             parts[client].append(part)
     return [np.sort(np.concatenate(part)) for part in parts]
 
@@ -36,9 +37,9 @@ def by_class(
 def dirichlet(
     labels: NDArray[np.integer], clients: int, random: np.random.Generator, concentration: float
 ) -> list[Indices]:
-    """Share each class out by a draw from a symmetric Dirichlet distribution (Hsu et al. 2019); small is uneven.
+    """Divide each class by shares from a symmetric Dirichlet distribution (Hsu et al. 2019).
 
-    Drawn again until every client has at least ten examples.
+    A smaller concentration is more uneven. The draw is repeated until every client has at least ten examples.
     """
     while True:
         parts: list[list[Indices]] = [[] for _ in range(clients)]
@@ -56,16 +57,17 @@ def dirichlet(
 def case_mix(
     labels: NDArray[np.integer], shares: list[tuple[float, float]], random: np.random.Generator
 ) -> list[Indices]:
-    """Deal a data set of classes 0 and 1 out to clients of given sizes and shares of class 1, as far as it reaches.
+    """Divide examples of the classes 0 and 1 among clients with approximately the given sizes and case mixes.
 
     Args:
-        shares: for each client (its share of all examples, the share of class 1 that it should see).
+        shares: for each client, its share of all examples and the share of class 1 among its own.
     """
-    wanted = np.array([[size * (1 - positive), size * positive] for size, positive in shares])
+    demand = np.array([[size * (1 - positive), size * positive] for size, positive in shares])
     parts: list[list[Indices]] = [[] for _ in shares]
     for label in (0, 1):
         examples = random.permutation(np.flatnonzero(labels == label))
-        cuts = (np.cumsum(wanted[:, label])[:-1] / wanted[:, label].sum() * len(examples)).round().astype(int)
+        boundaries = np.cumsum(demand[:, label])[:-1] / demand[:, label].sum()
+        cuts = (boundaries * len(examples)).round().astype(int)
         for client, part in enumerate(np.split(examples, cuts)):
             parts[client].append(part)
     return [np.sort(np.concatenate(part)) for part in parts]

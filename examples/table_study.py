@@ -29,7 +29,8 @@ def main(out: Path, emulators: str | None) -> None:
         raise click.ClickException(f"{out} exists already: remove it, or name another folder with --out")
     malignant = write_files(out)
     run_command(out, "new", "study", "--from", *(f"{name}.csv" for name in _FILES[:-1]))
-    run_command(out, "run", "study/federation.toml", "--out", "run", *(["--emulators", emulators] if emulators else []))
+    options = ["--emulators", emulators] if emulators else []
+    run_command(out, "run", "study/federation.toml", "--out", "run", *options)
     run_command(out, "predict", "run", "test.csv", "--out", "risks.csv")
     with (out / "risks.csv").open(encoding="utf-8-sig", newline="") as file:
         auc = roc_auc_score(malignant, [float(row["probability_malignant"]) for row in csv.DictReader(file)])
@@ -48,10 +49,11 @@ def write_files(folder: Path) -> list[bool]:
     folder.mkdir(parents=True)
     for name, part in zip(_FILES, parts, strict=True):
         with (folder / f"{name}.csv").open("w", encoding="utf-8", newline="") as file:
-            csv.writer(file).writerows(
-                [[*data.feature_names[:_COLUMNS], "diagnosis"], *(rows[index] for index in part)]
-            )
-    return [rows[index][-1] == "malignant" for index in parts[-1]]
+            writer = csv.writer(file)
+            writer.writerow([*data.feature_names[:_COLUMNS], "diagnosis"])
+            writer.writerows(rows[index] for index in part)
+    test_diagnoses = data.target_names[data.target[parts[-1]]]
+    return [diagnosis == "malignant" for diagnosis in test_diagnoses]
 
 
 def run_command(folder: Path, *words: str) -> None:

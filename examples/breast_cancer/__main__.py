@@ -27,7 +27,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
     random = np.random.default_rng(seed)
     measurements, benign = load_breast_cancer(return_X_y=True)
     rest, reference = hold_out(Data(measurements, 1 - benign), REFERENCE_SHARE, random)
-    # Everyone scales by what a public reference sample shows: no statistic of anybody's patients is shared for it.
+    # All hospitals standardise by a public reference sample, so that none shares statistics of its patients.
     scaled = (rest.inputs - reference.inputs.mean(axis=0)) / reference.inputs.std(axis=0)
     train, test = hold_out(Data(scaled.astype(np.float32), rest.targets), TEST_SHARE / (1 - REFERENCE_SHARE), random)
     parts = case_mix(train.targets, list(HOSPITALS.values()), random)

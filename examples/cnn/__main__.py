@@ -11,7 +11,9 @@ from examples.splits import by_class
 
 CLIENTS = 10
 TEST_SHARE = 0.25
-MEAN_INK, INK_SPREAD = 5, 8  # of 16; constants that all agree on, taken from nobody's data
+# For standardising grey values from 0 to 16: public constants, which come from no client's data.
+MEAN_INK = 5
+INK_SPREAD = 8
 
 
 def dealt(seed: int) -> tuple[dict[str, Data], Data]:

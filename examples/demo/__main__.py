@@ -12,7 +12,9 @@ from examples.splits import dirichlet
 SITES = 20
 EPSILON = 4.0
 TEST_SHARE = 0.25
-MEAN_INK, INK_SD = 5, 6  # of 16: constants that all sites agree on
+# For standardising grey values from 0 to 16: public constants, which come from no site's data.
+MEAN_INK = 5
+INK_SD = 6
 
 LOOP = """\
 Twenty sites train one network on handwritten digits. Each of the 40 rounds is this loop:
@@ -34,15 +36,16 @@ def deal(seed: int) -> tuple[dict[str, Data], Data]:
     """Return each site's training examples, and the test set."""
     random = np.random.default_rng(seed)
     pixels, labels = load_digits(return_X_y=True)
-    train, test = hold_out(Data(((pixels - MEAN_INK) / INK_SD).astype(np.float32), labels), TEST_SHARE, random)
+    images = ((pixels - MEAN_INK) / INK_SD).astype(np.float32)
+    train, test = hold_out(Data(images, labels), TEST_SHARE, random)
     parts = dirichlet(train.targets, SITES, random, concentration=1.0)
     return {f"site-{number:02d}": train.part(part) for number, part in enumerate(parts, start=1)}, test
 
 
-def match_class_mix(test: Data, own: Data) -> Data:
-    """Return as many test examples as can have the class mix of `own`, none twice."""
+def match_class_mix(test: Data, training: Data) -> Data:
+    """Return the largest subset of the test set that has the same class mix as `training`."""
     available = np.bincount(test.targets)
-    shares = np.bincount(own.targets, minlength=len(available)) / len(own)
+    shares = np.bincount(training.targets, minlength=len(available)) / len(training)
     total = np.min(available[shares > 0] / shares[shares > 0])
     rows = [np.flatnonzero(test.targets == label)[: round(total * share)] for label, share in enumerate(shares)]
     return test.part(np.concatenate(rows))
@@ -54,11 +57,11 @@ def match_class_mix(test: Data, own: Data) -> Data:
 def main(seed: int, out: Path) -> None:
     """Train one network over twenty sites, with secure aggregation and differential privacy."""
     sites, test = deal(seed)
-    written = {file.stem for file in out.glob("federation/clients/*.toml")}
-    if written - sites.keys():
+    existing_sites = {file.stem for file in out.glob("federation/clients/*.toml")}
+    if existing_sites - sites.keys():
         raise click.ClickException(f"{out} holds another example's run: remove it, or name another folder with --out")
     click.echo(LOOP)
-    held_out = {site: match_class_mix(test, own) for site, own in sites.items()}
+    held_out = {site: match_class_mix(test, training) for site, training in sites.items()}
     federate(Path(__file__).parent, out, "demo", seed, EPSILON, sites, test, SPLIT, masked=True, held_back=held_out)
 
 

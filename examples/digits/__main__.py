@@ -11,7 +11,7 @@ from examples.splits import Indices, by_class, dirichlet, even
 
 CLIENTS = 10
 TEST_SHARE = 0.25
-MEAN_INK = 5  # of 16, about what a scanned digit has; a constant that all agree on, taken from nobody's data
+MEAN_INK = 5  # a typical grey value, from 0 to 16: a public constant, which comes from no client's data
 SPLITS = {
     "by-class": "each of the ten clients holds five of the ten classes",
     "dirichlet": "each class is shared out unevenly, by a Dirichlet distribution with concentration 0.3",

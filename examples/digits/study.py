@@ -1,4 +1,4 @@
-"""`python -m examples.digits.study`: the digits over 200 clients with two classes each, of which a round asks 20."""
+"""`python -m examples.digits.study`: the digits at 200 clients with two classes each. Each round samples 20 clients."""
 
 from pathlib import Path
 
@@ -16,8 +16,9 @@ _SETTINGS = {"rounds": 100, "round.quorum": 15, "round.sample": 20}
 def main(seed: int, out: Path) -> None:
     """Simulate 100 rounds in memory, without privacy."""
     clients, test = dealt(seed, "by-class", clients=200, classes_each=2)
-    changed = [word for name, value in _SETTINGS.items() for word in ("--set", f"{name}={value}")]
-    options = ["--simulate", "--no-baselines", *changed]
+    options = ["--simulate", "--no-baselines"]
+    for name, value in _SETTINGS.items():
+        options += ["--set", f"{name}={value}"]
     split = "each of 200 clients holds two of the ten classes"
     federate(Path(__file__).parent, out, "study", seed, None, clients, test, split, options=options)
 

@@ -6,7 +6,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 
 def model() -> torch.nn.Module:
-    return torch.nn.Linear(64, 10, bias=False)  # clipping is for the whole gradient: a bias would use half of it up
+    return torch.nn.Linear(64, 10, bias=False)  # a bias would take half of the clipped gradient's squared norm
 
 
 def data(source: str, split: str) -> Dataset[tuple[torch.Tensor, ...]] | None:

@@ -10,7 +10,9 @@ from examples.splits import by_class
 
 CLIENTS = 10
 TEST_SHARE = 0.2
-MEAN_INK, INK_SPREAD = 25, 75  # of 255; constants that all agree on, taken from nobody's data
+# For standardising grey values from 0 to 255: public constants, which come from no client's data.
+MEAN_INK = 25
+INK_SPREAD = 75
 BASELINE = """
 [baseline_train]
 learning_rate = 0.01
@@ -22,7 +24,7 @@ batch_size = 32
 def dealt(seed: int) -> tuple[dict[str, Data], Data]:
     """Return each client's examples, and those of the test set."""
     try:
-        from mlxtend.data import mnist_data  # here and not above: only this example needs it
+        from mlxtend.data import mnist_data  # only this example needs it
     except ModuleNotFoundError as error:
         raise click.ClickException("the digits come with mlxtend: pip install '.[images]'") from error
     random = np.random.default_rng(seed)

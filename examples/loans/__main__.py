@@ -14,9 +14,11 @@ from examples.splits import Indices, even
 
 DATA = Path(__file__).parents[1] / "lenders" / "data"
 TEST_SHARE = 0.25
-PURPOSE, OUTCOME = 4, 21  # columns of the CSV files, counted from 1
-# The codes of the attributes that are words. Left out: sex, age, dependants and foreign workers, by which borrowers are
-# not to be told apart; and the purpose, which here is the lender.
+# Columns of the CSV files are numbered from 1, as in the data set's documentation.
+PURPOSE = 4
+OUTCOME = 21
+# The codes of the categorical columns. Sex, age, dependants and foreign-worker status are left out, because a lender
+# must not discriminate by them. So is the purpose, which determines the lender here.
 CODES = {
     1: ("A11", "A12", "A13", "A14"),  # balance of the current account
     3: ("A30", "A31", "A32", "A33", "A34"),  # earlier loans
@@ -29,7 +31,7 @@ CODES = {
     17: ("A171", "A172", "A173", "A174"),  # kind of job
     19: ("A191", "A192"),  # telephone
 }
-# The attributes that are numbers, and what is 1 of each: constants that all agree on, taken from nobody's data.
+# The numeric columns, with their divisors: public constants, which come from no client's data.
 UNITS = {2: 24, 5: 5000, 8: 4, 11: 4, 16: 4}  # months, marks, share of income, years at the address, loans here
 LENDERS = {
     "household": ("A42", "A43", "A44", "A45"),  # furniture, television, appliances, repairs
@@ -44,15 +46,15 @@ SPLITS = {
 
 
 def read() -> NDArray[np.str_]:
-    """Return the loans, one a row, as they stand in the files: 20 attributes and the outcome."""
+    """Return one row of strings per loan: 20 attributes and the outcome."""
     return np.vstack([np.loadtxt(DATA / f"{lender}.csv", dtype=str, delimiter=",", skiprows=1) for lender in LENDERS])
 
 
 def encode(loans: NDArray[np.str_]) -> Data:
-    """Return one row of unit norm a loan, made of nothing but that loan; its class is 1 if it went bad."""
-    words = [(loans[:, [attribute - 1]] == np.array(codes)).astype(float) for attribute, codes in CODES.items()]
+    """Encode each loan, independently of the others, as a row of unit norm. Its class is 1 if it went bad."""
+    one_hot = [(loans[:, [attribute - 1]] == np.array(codes)).astype(float) for attribute, codes in CODES.items()]
     numbers = [loans[:, [attribute - 1]].astype(float) / unit for attribute, unit in UNITS.items()]
-    rows = np.hstack(words + numbers)
+    rows = np.hstack(one_hot + numbers)
     rows /= np.linalg.norm(rows, axis=1, keepdims=True)
     return Data(rows.astype(np.float32), (loans[:, OUTCOME - 1] == "bad").astype(np.int64))
 
@@ -65,20 +67,20 @@ def deal(split: str, loans: NDArray[np.str_], random: np.random.Generator) -> li
 
 
 def lenders(seed: int, split: str = "purpose") -> dict[str, tuple[Data, Data]]:
-    """Return each lender's loans: those that it trains on, and a quarter that it holds back."""
+    """Return each lender's training loans and its held-out quarter."""
     random = np.random.default_rng(seed)
     loans = read()
     data = encode(loans)
-    kept = [hold_out(data.part(part), TEST_SHARE, random) for part in deal(split, loans, random)]
-    return dict(zip(LENDERS, kept, strict=True))
+    splits = [hold_out(data.part(part), TEST_SHARE, random) for part in deal(split, loans, random)]
+    return dict(zip(LENDERS, splits, strict=True))
 
 
 def dealt(seed: int, split: str = "purpose") -> tuple[dict[str, Data], Data]:
-    """Return each client's examples, and those of the test set: what the lenders hold back, taken together."""
-    kept = lenders(seed, split)
-    held = [test for _, test in kept.values()]
-    test = Data(np.concatenate([part.inputs for part in held]), np.concatenate([part.targets for part in held]))
-    return {lender: train for lender, (train, _) in kept.items()}, test
+    """Return each client's examples, and the test set, which joins all lenders' held-out loans."""
+    splits = lenders(seed, split)
+    held_out = [test for _, test in splits.values()]
+    test = Data(np.concatenate([part.inputs for part in held_out]), np.concatenate([part.targets for part in held_out]))
+    return {lender: train for lender, (train, _) in splits.items()}, test
 
 
 @click.command()

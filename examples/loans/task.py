@@ -1,4 +1,4 @@
-"""Will a loan go bad? From 43 numbers of its application, scaled to unit norm: softmax regression."""
+"""Predict whether a loan goes bad: softmax regression on 43 features of its application, scaled to unit norm."""
 
 import numpy as np
 import torch
@@ -7,7 +7,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 
 def model() -> torch.nn.Module:
-    return torch.nn.Linear(43, 2, bias=False)  # every row has a code of every attribute: together they are a bias
+    return torch.nn.Linear(43, 2, bias=False)  # the one-hot columns of an attribute already act as a bias
 
 
 def data(source: str, split: str) -> Dataset[tuple[torch.Tensor, ...]] | None:
@@ -18,6 +18,6 @@ def data(source: str, split: str) -> Dataset[tuple[torch.Tensor, ...]] | None:
 
 
 def metrics(output: torch.Tensor, target: torch.Tensor) -> dict[str, float]:
-    # Most loans are good, and whoever grants them all is right in 70 of 100: the AUC says who is told from whom.
+    # Always predicting "good" has an accuracy of 0.7, so the AUC is the more informative metric.
     accuracy = (output.argmax(dim=1) == target).double().mean().item()
     return {"accuracy": accuracy, "auc": roc_auc_score(target, output[:, 1] - output[:, 0])}

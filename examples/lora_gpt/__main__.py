@@ -13,13 +13,18 @@ TOPICS = (
     ("screen", "battery", "motor", "hinge"),
 )
 FORMS = ("Help with my {}.", "I have a question about the {}.", "The {} is a problem again.", "What about my {}?")
-TRAINED, TESTED = 96, 48  # messages of each client, and of the test set
+TRAINED = 96  # messages per client
+TESTED = 48  # messages in the test set
 
 
 def write_messages(count: int, random: np.random.Generator) -> Data:
     """Return messages, each with the number of the team that handles its topic."""
     teams = random.integers(len(TOPICS), size=count)
-    return Data(np.array([random.choice(FORMS).format(random.choice(TOPICS[team])) for team in teams]), teams)
+    messages = []
+    for team in teams:
+        form = random.choice(FORMS)
+        messages.append(form.format(random.choice(TOPICS[team])))
+    return Data(np.array(messages), teams)
 
 
 @click.command()

@@ -31,6 +31,6 @@ def data(source: str, split: str) -> list[dict[str, Any]] | None:
 
 def example(prompt: str, answer: str) -> dict[str, Any]:
     """Return the tokens of both, with labels for the answer only."""
-    asked = tokenizer(prompt)["input_ids"]
-    answered = tokenizer(answer)["input_ids"]
-    return {"input_ids": asked + answered, "labels": [-100] * len(asked) + answered}
+    prompt_tokens = tokenizer(prompt)["input_ids"]
+    answer_tokens = tokenizer(answer)["input_ids"]
+    return {"input_ids": prompt_tokens + answer_tokens, "labels": [-100] * len(prompt_tokens) + answer_tokens}

@@ -20,9 +20,10 @@ CLIENTS = {
     "messages": "tweets",
     "press": "nytEditorialSnippets",
 }
-CLEAR = 0.5  # who is rated between −.5 and .5 has no clear opinion, and is left out
-TRAINED, TESTED = 500, 250  # texts of each client
-LENGTH = 24  # tokens of a text that count
+CLEAR = 0.5  # a text with a rating between −0.5 and 0.5 has no clear opinion, and is left out
+TRAINED = 500  # training texts per client
+TESTED = 250  # test texts per client
+LENGTH = 24  # texts are cut or padded to this many tokens
 BASELINE = """
 [baseline_train]
 optimizer = "adam"
@@ -32,24 +33,24 @@ batch_size = 32
 
 
 def opinions() -> dict[str, list[tuple[str, bool]]]:
-    """Return each client's texts, and whether people found the opinion in them good."""
+    """Return each client's texts, each with whether people rated it as positive."""
     if not TEXTS.exists():
         command = f"pip download --no-deps --no-binary :all: --dest {TEXTS.parent} vaderSentiment==0.5"
         raise click.ClickException(f"{TEXTS} is missing; it comes by: {command}")
     with ZipFile(TEXTS) as archive, tarfile.open(fileobj=BytesIO(archive.read(INSIDE))) as files:
-        found = {}
+        rated_texts = {}
         for client, name in CLIENTS.items():
             file = files.extractfile(f"hutto_ICWSM_2014/{name}_GroundTruth.txt")
             assert file is not None
             rows = [line.split("\t") for line in file.read().decode("utf-8", errors="replace").splitlines()]
-            found[client] = [(text, float(rating) > 0) for _, rating, text in rows if abs(float(rating)) > CLEAR]
-    return found
+            rated_texts[client] = [(text, float(rating) > 0) for _, rating, text in rows if abs(float(rating)) > CLEAR]
+    return rated_texts
 
 
 def dealt(seed: int) -> tuple[dict[str, Data], Data]:
-    """Return each client's examples, and those of the test set: as many of each client's kind."""
+    """Return each client's examples, and a test set with equally many texts of each client's kind."""
     try:
-        from transformers import AutoTokenizer  # here and not above: only this example needs it
+        from transformers import AutoTokenizer  # only this example needs it
 
         from fedbucket.studies.create.lora_text_task import ENCODER
     except ModuleNotFoundError as error:
@@ -58,15 +59,17 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
     tokenizer = AutoTokenizer.from_pretrained(ENCODER)
     train = {}
     tests = []
-    for client, found in opinions().items():
-        chosen = [found[index] for index in random.permutation(len(found))[: TRAINED + TESTED]]
-        tokens = tokenizer(
-            [text for text, _ in chosen], padding="max_length", truncation=True, max_length=LENGTH, return_tensors="np"
-        )["input_ids"]
-        data = Data(tokens.astype(np.int64), np.array([good for _, good in chosen], np.int64))
+    for client, rated_texts in opinions().items():
+        indices = random.permutation(len(rated_texts))[: TRAINED + TESTED]
+        sample = [rated_texts[index] for index in indices]
+        texts = [text for text, _ in sample]
+        labels = [is_positive for _, is_positive in sample]
+        tokens = tokenizer(texts, padding="max_length", truncation=True, max_length=LENGTH, return_tensors="np")
+        data = Data(tokens["input_ids"].astype(np.int64), np.array(labels, np.int64))
         train[client] = data.part(np.arange(TRAINED))
         tests.append(data.part(np.arange(TRAINED, TRAINED + TESTED)))
-    inputs, targets = (np.concatenate([getattr(part, of) for part in tests]) for of in ("inputs", "targets"))
+    inputs = np.concatenate([part.inputs for part in tests])
+    targets = np.concatenate([part.targets for part in tests])
     return train, Data(inputs, targets)
 
 
@@ -77,7 +80,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 def main(seed: int, epsilon: float | None, out: Path) -> None:
     """Train an adapter over four clients, each with another kind of texts."""
     clients, test = dealt(seed)
-    own = {client: test.part(np.arange(TESTED) + TESTED * number) for number, client in enumerate(clients)}
+    held_out = {client: test.part(np.arange(TESTED) + TESTED * number) for number, client in enumerate(clients)}
     split = "four clients: opinions on films, on goods, in messages and in the press"
     federate(
         Path(__file__).parent,
@@ -89,7 +92,7 @@ def main(seed: int, epsilon: float | None, out: Path) -> None:
         test,
         split,
         baseline=BASELINE,
-        held_back=own,
+        held_back=held_out,
     )
 
 

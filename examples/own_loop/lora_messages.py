@@ -51,7 +51,9 @@ def take_part(settings: str) -> None:
         client.final_model().load_into(model)
     model.eval()
     test = torch.utils.data.default_collate(read_rows("test"))
-    print(f"test accuracy: {(model(**test).logits.argmax(dim=1) == test['labels']).float().mean():.2f}")
+    predictions = model(**test).logits.argmax(dim=1)
+    accuracy = (predictions == test["labels"]).float().mean()
+    print(f"test accuracy: {accuracy:.2f}")
 
 
 if __name__ == "__main__":

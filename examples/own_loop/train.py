@@ -52,7 +52,8 @@ def broadcast(model: nn.Module, has_round: bool = False) -> bool:
 
 
 def take_part(settings: Path, rank: int, ranks: int) -> None:
-    inputs, labels = read_rows(tomllib.loads(settings.read_text(encoding="utf-8"))["id"])
+    site = tomllib.loads(settings.read_text(encoding="utf-8"))["id"]
+    inputs, labels = read_rows(site)
     shard = inputs[rank::ranks], labels[rank::ranks]
     model = build_model()
     parallel = nn.parallel.DistributedDataParallel(model) if ranks > 1 else model
@@ -70,7 +71,8 @@ def take_part(settings: Path, rank: int, ranks: int) -> None:
         broadcast(model, has_round=False)
         model.load_state_dict(client.final_model().state_dict())
     inputs, labels = read_rows("test")
-    print(f"accuracy on other points: {(model(inputs).argmax(1) == labels).float().mean():.2f}")
+    accuracy = (model(inputs).argmax(1) == labels).float().mean()
+    print(f"accuracy on other points: {accuracy:.2f}")
 
 
 def main(path: Path) -> None:

@@ -1,1 +1,1 @@
-"""Handwritten digits among ten clients, one of which lies."""
+"""Handwritten digits among ten clients, one of which sends poisoned updates."""

@@ -1,9 +1,9 @@
-"""`python -m examples.poisoned`: handwritten digits, ten clients, one of which lies in every round.
+"""`python -m examples.poisoned`: handwritten digits at ten clients, one of which is Byzantine in every round.
 
-The digits are dealt out evenly, and the liar does one of three things: it scales its difference from the global model
-by 100, turns its sign, or sends weights that are all the same. Each of them against the weighted mean and against the
-robust rules; and the first against `round.max_update_norm`, which keeps it out before any rule sees it. In one process,
-with the production handlers; buckets are in memory. `python -m benchmarks.poison` draws what comes of it.
+The digits are divided evenly. The Byzantine client scales its update by 100, flips its sign, or sends constant weights.
+Each attack is tried against the weighted mean, against the robust rules, and against `round.max_update_norm`, which
+rejects a large update before the aggregation. Everything runs in one process, with the production handlers and buckets
+in memory. `python -m benchmarks.poison` draws the results.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -27,16 +27,16 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 
 LIAR = "client-03"
-CONSTANT = 1.0  # all of the weights that it sends; honest ones are mostly within ±1
-LARGEST_NORM = 3.0  # seed 0: honest differences are between .4 and 1.4, a hundred times them above 50
+CONSTANT = 1.0  # the value of every weight in the constant attack; honest weights are mostly within ±1
+LARGEST_NORM = 3.0  # with seed 0, honest updates have norms from 0.4 to 1.4, and scaled ones above 50
 Weights = Mapping[str, NDArray[np.float64]]
 Lie = Callable[[Weights, Weights], Weights]  # (global model, honest difference) → the difference that is sent
 
 LIES: dict[str, Lie | None] = {
     "nobody lies": None,
-    "scaled by 100": lambda _, moved: {name: 100 * u for name, u in moved.items()},
-    "sign turned": lambda _, moved: {name: -u for name, u in moved.items()},
-    "a constant": lambda model, moved: {name: CONSTANT - model[name].astype(np.float64) for name in moved},
+    "scaled by 100": lambda _, update: {name: 100 * delta for name, delta in update.items()},
+    "sign turned": lambda _, update: {name: -delta for name, delta in update.items()},
+    "a constant": lambda model, update: {name: CONSTANT - model[name].astype(np.float64) for name in update},
 }
 STRATEGIES: dict[str, dict[str, Any]] = {
     "mean": {"strategy": {"name": "fedavg"}},
@@ -57,7 +57,7 @@ EXAMPLE = Example(Path(__file__).parent, dealt)
 
 @dataclass(frozen=True)
 class Lying:
-    """Local training, and a lie about what came of it."""
+    """A training function that trains honestly, and then replaces the update by a poisoned one."""
 
     honest: Learn
     lie: Lie
@@ -65,43 +65,41 @@ class Lying:
     def __call__(self, assignment: Assignment, /) -> Learned:
         learned = self.honest(assignment)
         model = layout.load(assignment.model)
-        moved = {name: weights.astype(np.float64) - model[name] for name, weights in learned.weights.items()}
-        return Learned(self.lie(model, moved), learned.metrics)
+        update = {name: weights.astype(np.float64) - model[name] for name, weights in learned.weights.items()}
+        return Learned(self.lie(model, update), learned.metrics)
 
 
-def accuracy(found: Dealt, lie: str, strategy: str, rounds: int | None = None) -> float:
-    """Return the accuracy of the last model on examples that no client holds.
+def accuracy(data: Dealt, lie: str, strategy: str, rounds: int | None = None) -> float:
+    """Return the last model's test accuracy under one of `LIES` and `STRATEGIES`. `rounds` overrides the example's."""
+    settings = data.settings(None, rounds).model_dump()
+    defence = STRATEGIES[strategy]
+    settings["strategy"] = defence["strategy"]
+    settings["round"]["max_update_norm"] = defence.get("max_update_norm")
+    attack = LIES[lie]
 
-    Args:
-        rounds: in place of the example's own.
-    """
-    settings = found.settings(None).model_dump()
-    asked = STRATEGIES[strategy]
-    settings["strategy"] = asked["strategy"]
-    settings["round"]["max_update_norm"] = asked.get("max_update_norm")
-    settings["rounds"] = rounds or settings["rounds"]
-    told = LIES[lie]
-    models = found.models(
-        FederationSettings.model_validate(settings),
-        lambda client, honest: Lying(honest, told) if told and client == LIAR else honest,
-    )
-    return round(found.accuracy_of(models[-1]), 4)
+    def choose_training(client: str, honest: Learn) -> Learn:
+        if attack is None or client != LIAR:
+            return honest
+        return Lying(honest, attack)
+
+    models = data.models(FederationSettings.model_validate(settings), choose_training)
+    return round(data.accuracy_of(models[-1]), 4)
 
 
 def measure(seeds: int) -> Iterator[dict[str, Any]]:
     """Yield a row for each lie and strategy: the accuracies by seed, and their mean."""
     with TemporaryDirectory() as folder:
-        found = [deal(EXAMPLE, seed, Path(folder) / str(seed)) for seed in range(seeds)]
+        data_by_seed = [deal(EXAMPLE, seed, Path(folder) / str(seed)) for seed in range(seeds)]
         for lie in LIES:
             for strategy in STRATEGIES:
-                accuracies = [accuracy(each, lie, strategy) for each in found]
+                accuracies = [accuracy(data, lie, strategy) for data in data_by_seed]
                 yield {"lie": lie, "strategy": strategy, "mean": round(mean(accuracies), 4), "accuracies": accuracies}
 
 
 @click.command()
-@click.option("--seeds", default=1, show_default=True, help="How many: 0, 1, …")
+@click.option("--seeds", default=1, show_default=True, help="The number of seeds.")
 def main(seeds: int) -> None:
-    """Let one of ten clients lie, and print what becomes of the model under each rule."""
+    """Print the model's accuracy under each attack and aggregation rule."""
     torch.set_num_threads(1)
     for row in measure(seeds):
         click.echo(f"{row['lie']}, {row['strategy']}: {row['mean']:.3f}")
