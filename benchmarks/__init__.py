@@ -30,7 +30,10 @@ class _ShortNameFinder:
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         package, _, module = name.rpartition(".")
-        if package != __name__ or (file := next(_FOLDER.glob(f"*/{module}.py"), None)) is None:
+        if package != __name__:
+            return None
+        file = next(_FOLDER.glob(f"*/{module}.py"), None)
+        if file is None:
             return None
         import_module(f"{package}.{file.parent.name}")  # a subject checks its own requirements
         return spec_from_file_location(name, file)

@@ -1,4 +1,4 @@
-"""Environments for what is compared with: one a peer, made once, under a cache folder."""
+"""One virtual environment for each library that fedbucket is compared with. Each is created on first use."""
 
 import subprocess
 import sysconfig
@@ -15,46 +15,52 @@ NVFLARE = ("nvflare==2.9.0",)
 
 def opacus_python(cache: Path) -> Path:
     """Return the interpreter of an environment with Opacus and with this environment's torch, made if it is missing."""
-    return _python(cache.resolve() / "opacus-1.6", OPACUS)
+    return _ensure_environment(cache.resolve() / "opacus-1.6", OPACUS)
 
 
 def flower_python(cache: Path) -> Path:
     """Return the interpreter of an environment with Flower and this one's NumPy."""
-    return _python(cache.resolve() / "flower-1.42", FLOWER)
+    return _ensure_environment(cache.resolve() / "flower-1.42", FLOWER)
 
 
 def flower_simulation_python(cache: Path) -> Path:
     """Return the interpreter of an environment with all of Flower's simulation, and this one's torch."""
-    return _python(cache.resolve() / "flower-simulation-1.42", FLOWER_SIMULATION)
+    return _ensure_environment(cache.resolve() / "flower-simulation-1.42", FLOWER_SIMULATION)
 
 
 def pfl_python(cache: Path) -> Path:
     """Return the interpreter of an environment with pfl-research, and this one's torch."""
-    return _python(cache.resolve() / "pfl-0.6", PFL)
+    return _ensure_environment(cache.resolve() / "pfl-0.6", PFL)
 
 
 def nvflare_python(cache: Path) -> Path:
     """Return the interpreter of an environment with NVFlare and this one's NumPy."""
-    return _python(cache.resolve() / "nvflare-2.9", NVFLARE)
+    return _ensure_environment(cache.resolve() / "nvflare-2.9", NVFLARE)
 
 
-def _python(home: Path, packages: tuple[str, ...]) -> Path:
+def _ensure_environment(home: Path, packages: tuple[str, ...]) -> Path:
+    """Create the environment `home` with these packages, unless it is up to date, and return its interpreter."""
     # The peer borrows this environment's packages, so both sides run the same build of torch and NumPy. pip adds the
     # dependencies that are missing here, and runs again whenever the borrowed packages have changed.
     python = home / "bin" / "python"
     ready = home / "ready"
     borrowed = sysconfig.get_path("purelib")
-    present = sorted(f"{each.name}=={each.version}" for each in distributions(path=[borrowed]))
-    state = "\n".join([borrowed, *packages, *present])
+    installed = sorted(f"{package.name}=={package.version}" for package in distributions(path=[borrowed]))
+    state = "\n".join([borrowed, *packages, *installed])
     if ready.exists() and ready.read_text() == state:
         return python
+
     venv.create(home, with_pip=True, clear=True)
     site = next((home / "lib").glob("python*/site-packages"))
     # addsitedir reads the .pth files there too: an editable fedbucket is one.
     (site / "borrowed.pth").write_text(f"import site; site.addsitedir({borrowed!r})\n")
-    shared = [each.partition("+")[0] for each in present if each.startswith(("numpy==", "torch=="))]
+    pins = []
+    for requirement in installed:
+        if requirement.startswith(("numpy==", "torch==")):
+            pins.append(requirement.split("+")[0])  # without a local version such as +cpu
     options = ("--quiet", "--disable-pip-version-check", "--no-warn-conflicts")
-    if subprocess.run([python, "-m", "pip", "install", *options, *packages, *shared], check=False).returncode:
+    pip = subprocess.run([python, "-m", "pip", "install", *options, *packages, *pins], check=False)
+    if pip.returncode:
         raise RuntimeError(f"could not install {', '.join(packages)} into {home}; see pip's message above")
     ready.write_text(state)
     return python

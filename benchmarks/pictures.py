@@ -1,4 +1,4 @@
-"""What the benchmarks' pictures are made of: self-contained SVG, readable on light and on dark pages."""
+"""Building blocks of the benchmarks' figures: self-contained SVG, readable on light and on dark pages."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -33,7 +33,7 @@ circle.mean { stroke: var(--page); stroke-width: 1.5; }
 
 
 def share(value: float, digits: int = 2) -> str:
-    """Return a number between 0 and 1 as the pictures write it: 0, .89, 1."""
+    """Format a number between 0 and 1 without a leading zero: 0, .89, 1."""
     rounded = f"{value:.{digits}f}"
     if float(rounded) in (0, 1):
         return rounded[0]
@@ -41,24 +41,24 @@ def share(value: float, digits: int = 2) -> str:
 
 
 def power(value: float) -> str:
-    """Return a small number as people write it: 1e-5."""
+    """Format a small number without a padded exponent: 1e-5."""
     return f"{value:g}".replace("e-0", "e-")
 
 
 def picture(title: str, description: str, height: float, parts: Sequence[Markup]) -> str:
     """Return the SVG file."""
     frame = tag("rect", class_="page", x=0.5, y=0.5, width=WIDTH - 1, height=height - 1, rx=10)
-    said = [tag("title", title, id="title"), tag("desc", description, id="description"), tag("style", Markup(STYLE))]
-    about = {"role": "img", "aria_labelledby": "title description", "width": WIDTH, "height": height}
-    inside = [Markup("\n  ") + part for part in (*said, frame, *parts)]
-    svg = tag("svg", *inside, Markup("\n"), **about)
-    # attributes that are not written as Python names are
+    head = [tag("title", title, id="title"), tag("desc", description, id="description"), tag("style", Markup(STYLE))]
+    attributes = {"role": "img", "aria_labelledby": "title description", "width": WIDTH, "height": height}
+    children = [Markup("\n  ") + part for part in (*head, frame, *parts)]
+    svg = tag("svg", *children, Markup("\n"), **attributes)
+    # `tag` cannot write these attributes, so they are inserted as text.
     return str(svg).replace("<svg", f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}"', 1) + "\n"
 
 
 @dataclass(frozen=True)
 class Plot:
-    """A panel in which `x` runs over `across` and a share of 1 over `up`, drawn at these pixels."""
+    """A panel: its position and size in pixels, and the ranges of its x axis (`across`) and its y axis (`up`)."""
 
     left: float
     top: float
@@ -89,9 +89,8 @@ class Plot:
         """Labels along the bottom."""
         bottom = self.top + self.height
         line = tag("line", class_="axis", x1=self.left, x2=self.left + self.width, y1=bottom, y2=bottom)
-        return [line] + [
-            text(label, class_="small dim middle", x=self.x(value), y=bottom + 20) for value, label in values
-        ]
+        labels = [text(label, class_="small dim middle", x=self.x(value), y=bottom + 20) for value, label in values]
+        return [line, *labels]
 
     def curve(self, points: Sequence[tuple[float, float]], class_: str) -> Markup:
         """A line through the means, in order."""
@@ -99,7 +98,7 @@ class Plot:
         return tag("path", class_=f"line {class_}", d=path)
 
     def spread(self, at: float, values: Sequence[float], mean: float, class_: str, number: bool = True) -> list[Markup]:
-        """The range of the seeds as a bar, their mean as a dot, and, if asked for, its number below the bar."""
+        """A bar for the range of `values`, a dot for their mean and, with `number`, the mean as text below the bar."""
         x = self.x(at)
         bottom = self.y(min(values))
         bar = tag("line", class_=f"range {class_}", x1=x, x2=x, y1=self.y(max(values)), y2=bottom)
@@ -110,7 +109,7 @@ class Plot:
         return [bar, dot, text(share(mean), class_=f"small middle strong halo {class_}", x=x, y=below)]
 
     def band(self, begin: float, label: str) -> list[Markup]:
-        """A tinted part, from `begin` to the right end, with a word at its foot."""
+        """A tinted area from x = `begin` to the right edge, with a label at the bottom."""
         right = self.left + self.width
         bottom = self.top + self.height
         box = {"x": self.x(begin), "y": self.top, "width": round(right - self.x(begin), 1), "height": self.height}

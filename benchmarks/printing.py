@@ -1,4 +1,4 @@
-"""How every benchmark tells what it found."""
+"""The output of every benchmark."""
 
 import json
 from pathlib import Path
@@ -7,9 +7,9 @@ from typing import Any
 import click
 
 
-def publish(found: Any, out: Path | None) -> None:
-    """Print `found` as JSON, and also write it to the file `out` if there is one."""
-    text = json.dumps(found, indent=2, ensure_ascii=False)
+def publish(figures: Any, out: Path | None) -> None:
+    """Print the figures as JSON, and also write them to the file `out` if there is one."""
+    text = json.dumps(figures, indent=2, ensure_ascii=False)
     click.echo(text)
     if out is not None:
         out.write_text(text + "\n", encoding="utf-8")

@@ -1,13 +1,13 @@
-"""The trainings of `benchmarks.real_models`: plain PyTorch, which every system runs as it is.
+"""The training tasks of `benchmarks.real_models`, in plain PyTorch, which every system runs unchanged.
 
-Data are drawn from seeds. What is measured is time, memory and bytes; accuracies only show that all systems learned the
-same.
+The data are synthetic. The benchmark measures time, memory and bytes, and the accuracies only confirm that all systems
+learn equally well.
 """
 
 import csv
 import importlib
 import importlib.util
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from io import StringIO
@@ -24,10 +24,12 @@ Weights = Mapping[str, Tensor]
 
 @dataclass(frozen=True)
 class Training:
-    """One federation.
+    """The model, data and settings of one federation.
 
     Attributes:
-        examples: (random, how many) → inputs and classes.
+        examples: given a generator and a number of rows, returns inputs and classes.
+        rows: the number of rows per client.
+        batch: the batch size; None for full batches.
         test: the number of test rows.
     """
 
@@ -65,28 +67,28 @@ def _sequences(random: np.random.Generator, rows: int) -> tuple[Tensor, Tensor]:
 
 
 def _perceptron(*widths: int) -> nn.Module:
-    layers: Iterator[nn.Module] = (
-        layer for wide, next_ in pairwise(widths) for layer in (nn.Linear(wide, next_), nn.ReLU())
-    )
-    return nn.Sequential(*list(layers)[:-1])
+    layers: list[nn.Module] = []
+    for in_features, out_features in pairwise(widths):
+        layers += [nn.Linear(in_features, out_features), nn.ReLU()]
+    return nn.Sequential(*layers[:-1])  # no ReLU after the last layer
 
 
 class _Residual(nn.Module):
-    def __init__(self, before: int, channels: int, stride: int) -> None:
+    def __init__(self, in_channels: int, channels: int, stride: int) -> None:
         super().__init__()
         convolve = partial(nn.Conv2d, kernel_size=3, padding=1, bias=False)
-        first = [convolve(before, channels, stride=stride), nn.GroupNorm(32, channels), nn.ReLU()]
+        first = [convolve(in_channels, channels, stride=stride), nn.GroupNorm(32, channels), nn.ReLU()]
         self.body = nn.Sequential(*first, convolve(channels, channels), nn.GroupNorm(32, channels))
-        same = before == channels and stride == 1
-        self.shortcut = nn.Identity() if same else nn.Conv2d(before, channels, 1, stride, bias=False)
+        keeps_shape = in_channels == channels and stride == 1
+        self.shortcut = nn.Identity() if keeps_shape else nn.Conv2d(in_channels, channels, 1, stride, bias=False)
 
     def forward(self, images: Tensor) -> Tensor:
-        found: Tensor = (self.body(images) + self.shortcut(images)).relu()
-        return found
+        outputs: Tensor = (self.body(images) + self.shortcut(images)).relu()
+        return outputs
 
 
 def resnet(*first: nn.Module) -> nn.Module:
-    """Return ResNet-18 with group norm, 11.2 million weights, after layers that make 64 channels of an image."""
+    """Return ResNet-18 with group norm (11.2 million weights). The layers `first` map an image to 64 channels."""
     stages = [(64, 64, 1), (64, 64, 1), (64, 128, 2), (128, 128, 1), (128, 256, 2), (256, 256, 1), (256, 512, 2)]
     blocks = [_Residual(*stage) for stage in [*stages, (512, 512, 1)]]
     norm = [nn.GroupNorm(32, 64), nn.ReLU()]
@@ -94,12 +96,12 @@ def resnet(*first: nn.Module) -> nn.Module:
 
 
 def _small_resnet() -> nn.Module:
-    """Return it as it is usual for 32 × 32 pixels: the first layer keeps their number."""
+    """Return the usual ResNet-18 for 32 × 32 pixels, whose first layer does not downsample."""
     return resnet(nn.Conv2d(3, 64, 3, padding=1, bias=False))
 
 
 class Transformer(nn.Module):
-    """Reads 64 words and tells one of 4 classes: 1.5 million weights, half of them in its words."""
+    """Classifies 64 words into 4 classes. It has 1.5 million weights, half of them in the embedding."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -109,57 +111,93 @@ class Transformer(nn.Module):
         self.head = nn.Linear(192, 4)
 
     def forward(self, words: Tensor) -> Tensor:
-        found: Tensor = self.head(self.layers(self.words(words)).mean(1))
-        return found
+        logits: Tensor = self.head(self.layers(self.words(words)).mean(1))
+        return logits
 
 
 def _adapter() -> ModuleType:
     """Return the task that `fedbucket new --template lora-text` writes; its libraries must be installed."""
-    return importlib.import_module("fedbucket.studies.create.lora_text_task")  # not above: it loads an encoder
+    return importlib.import_module("fedbucket.studies.create.lora_text_task")  # slow: it imports transformers
 
 
 def _messages(random: np.random.Generator, rows: int) -> tuple[Tensor, Tensor]:
-    from fedbucket.studies.create.templates import (
-        texts,
-    )  # here and not above: other systems' environments lack fedbucket
+    from fedbucket.studies.create.templates import texts  # the other systems do not need fedbucket
 
     task = _adapter()
-    found = list(csv.DictReader(StringIO(texts(random, rows, 3).decode())))
-    tokens = task.AutoTokenizer.from_pretrained(task.ENCODER)(
-        [row["text"] for row in found], padding="max_length", truncation=True, max_length=32, return_tensors="pt"
+    content = texts(random, rows, client=3).decode()
+    messages = list(csv.DictReader(StringIO(content)))
+    tokenizer = task.AutoTokenizer.from_pretrained(task.ENCODER)
+    tokens = tokenizer(
+        [row["text"] for row in messages], padding="max_length", truncation=True, max_length=32, return_tensors="pt"
     )
-    return tokens["input_ids"], torch.tensor([task.LABELS.index(row["label"]) for row in found])
+    return tokens["input_ids"], torch.tensor([task.LABELS.index(row["label"]) for row in messages])
 
 
 TRAININGS = {
-    "mlp-1m": Training(partial(_perceptron, 784, 768, 512, 10), partial(_classes, features=784), 8, 500, 10, 50, 0.05),
+    "mlp-1m": Training(
+        partial(_perceptron, 784, 768, 512, 10),
+        partial(_classes, features=784),
+        clients=8,
+        rows=500,
+        rounds=10,
+        batch=50,
+        learning_rate=0.05,
+    ),
     "table-74k": Training(
-        partial(_perceptron, 32, 256, 256, 10), partial(_classes, features=32), 5, 2000, 20, 100, 0.1
+        partial(_perceptron, 32, 256, 256, 10),
+        partial(_classes, features=32),
+        clients=5,
+        rows=2000,
+        rounds=20,
+        batch=100,
+        learning_rate=0.1,
     ),
-    "resnet-11m": Training(_small_resnet, _images, 4, 128, 3, 32, 0.02, test=128),
-    "transformer-1m": Training(Transformer, _sequences, 6, 400, 4, 32, 0.05, test=200),
+    "resnet-11m": Training(
+        _small_resnet, _images, clients=4, rows=128, rounds=3, batch=32, learning_rate=0.02, test=128
+    ),
+    "transformer-1m": Training(
+        Transformer, _sequences, clients=6, rows=400, rounds=4, batch=32, learning_rate=0.05, test=200
+    ),
     "mlp-11m": Training(
-        partial(_perceptron, 784, 3072, 2688, 10), partial(_classes, features=784), 4, 64, 6, None, 0.05
+        partial(_perceptron, 784, 3072, 2688, 10),
+        partial(_classes, features=784),
+        clients=4,
+        rows=64,
+        rounds=6,
+        batch=None,
+        learning_rate=0.05,
     ),
-    "clients-1000": Training(partial(_perceptron, 64, 10), partial(_classes, features=64), 1000, 20, 5, None, 0.5),
-    "lora": Training(lambda: _adapter().model(), _messages, 4, 100, 5, 32, 0.1, test=100),
+    "clients-1000": Training(
+        partial(_perceptron, 64, 10),
+        partial(_classes, features=64),
+        clients=1000,
+        rows=20,
+        rounds=5,
+        batch=None,
+        learning_rate=0.5,
+    ),
+    "lora": Training(
+        lambda: _adapter().model(), _messages, clients=4, rows=100, rounds=5, batch=32, learning_rate=0.1, test=100
+    ),
 }
 
 
 def installed(task: str) -> bool:
-    """Return whether the libraries of a training are there."""
-    return task != "lora" or all(map(importlib.util.find_spec, ("peft", "transformers")))
+    """Return whether a task's libraries are installed."""
+    if task != "lora":
+        return True
+    return all(importlib.util.find_spec(library) for library in ("peft", "transformers"))
 
 
 def begin(name: str) -> Weights:
-    """Return the weights that a training begins with; this process computes on one thread from now on."""
+    """Limit this process to one thread, and return a task's initial weights."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     return _trainable(TRAININGS[name].model())
 
 
 def _trainable(module: torch.nn.Module) -> Weights:
-    return {key: each.detach().clone() for key, each in module.named_parameters() if each.requires_grad}
+    return {key: weight.detach().clone() for key, weight in module.named_parameters() if weight.requires_grad}
 
 
 @cache
@@ -173,15 +211,16 @@ def _rows(name: str, client: int) -> tuple[Tensor, Tensor]:
 
 
 def trained(name: str, client: int, weights: Weights) -> Weights:
-    """Return what one epoch at a client makes of the weights."""
+    """Return the weights after one epoch at a client."""
     training = TRAININGS[name]
     module = _model(name)
     inputs, targets = _rows(name, client)
     module.load_state_dict(weights, strict=False)
     module.train()
-    parameters = [each for each in module.parameters() if each.requires_grad]
+    parameters = [weight for weight in module.parameters() if weight.requires_grad]
     for rows in torch.split(torch.randperm(len(inputs)), training.batch or len(inputs)):
-        gradients = torch.autograd.grad(cross_entropy(module(inputs[rows]), targets[rows]), parameters)
+        loss = cross_entropy(module(inputs[rows]), targets[rows])
+        gradients = torch.autograd.grad(loss, parameters)
         with torch.no_grad():
             for parameter, gradient in zip(parameters, gradients, strict=True):
                 parameter.sub_(training.learning_rate * gradient)
@@ -189,9 +228,11 @@ def trained(name: str, client: int, weights: Weights) -> Weights:
 
 
 def accuracy_of(name: str, weights: Weights) -> float:
-    """Return the share of right answers on the test set."""
+    """Return the accuracy on the test set."""
     inputs, targets = _rows(name, TRAININGS[name].clients)
     module = _model(name)
     module.load_state_dict(weights, strict=False)
+    module.eval()
     with torch.no_grad():
-        return float((module.eval()(inputs).argmax(1) == targets).double().mean())
+        predictions = module(inputs).argmax(1)
+    return float((predictions == targets).double().mean())

@@ -12,7 +12,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
+from itertools import chain
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -54,7 +54,8 @@ def load_fashion() -> Examples:
 
 def load_opinions() -> Examples:
     """Return short texts, and whether people rated each as positive."""
-    texts, labels = zip(*(row for rows in opinions().values() for row in rows), strict=True)
+    rated_texts = chain.from_iterable(opinions().values())
+    texts, labels = zip(*rated_texts, strict=True)
     return np.array(texts), np.array(labels, np.int64)
 
 
@@ -74,13 +75,15 @@ def write_examples(stem: Path, inputs: NDArray[Any], labels: NDArray[np.int64]) 
         np.savez(stem.with_suffix(".npz"), images=inputs, labels=labels)
         return
     with stem.with_suffix(".csv").open("w", encoding="utf-8", newline="") as file:
-        csv.writer(file, lineterminator="\n").writerows([("text", "label"), *zip(inputs, labels, strict=True)])
+        writer = csv.writer(file, lineterminator="\n")
+        writer.writerow(["text", "label"])
+        writer.writerows(zip(inputs, labels, strict=True))
 
 
 def use_public_data(folder: Path, case: Case, seed: int) -> None:
     """Replace a new federation's data, classes and declared counts. Its other settings stay as they were written."""
     assert case.load is not None
-    (inputs, labels) = case.load()
+    inputs, labels = case.load()
     random = np.random.default_rng(seed)
     order = random.permutation(len(labels))
     train = order[: case.rows]
@@ -89,10 +92,12 @@ def use_public_data(folder: Path, case: Case, seed: int) -> None:
     parts = [train[part] for part in dirichlet(labels[train], len(roster), random, concentration=0.5)]
     for name, rows in zip([*roster, "test"], [*parts, test], strict=True):
         write_examples(folder / "data" / name, inputs[rows], labels[rows])
-    counts = iter(map(len, parts))
+
+    counts = iter([len(part) for part in parts])  # one for each line `examples = …`, in order
     _substitute(folder / "federation.toml", r"(?m)^examples = \d+", lambda _: f"examples = {next(counts)}")
     if case.task is None:
-        _substitute(folder / "task.py", r"(?m)^LABELS = .*", lambda _: f"LABELS = {tuple(map(str, np.unique(labels)))}")
+        classes = tuple(str(label) for label in np.unique(labels))
+        _substitute(folder / "task.py", r"(?m)^LABELS = .*", lambda _: f"LABELS = {classes}")
         return
     shutil.copy(case.task, folder / "task.py")
     for file in (folder / "local.toml", *folder.glob("clients/*.toml")):
@@ -136,10 +141,11 @@ def main(
                 else:
                     changes = {}
                 start = time.monotonic()
-                scores = list(map(partial(measure, CASES[name], sites, mechanism, changes), range(runs)))
-                each = ", ".join(f"{score:.3f}" for score in scores)
+                scores = [measure(CASES[name], sites, mechanism, changes, seed) for seed in range(runs)]
                 seconds = (time.monotonic() - start) / runs
-                click.echo(f"{name}, {sites} sites, {mechanism}: {fmean(scores):.3f} ({each}); {seconds:.0f} s per run")
+                by_run = ", ".join(f"{score:.3f}" for score in scores)
+                title = f"{name}, {sites} sites, {mechanism}"
+                click.echo(f"{title}: {fmean(scores):.3f} ({by_run}); {seconds:.0f} s per run")
 
 
 if __name__ == "__main__":

@@ -3,11 +3,10 @@
     python -m benchmarks.aggregate --clients 10 --parameters 25000000 --json OUT
     python -m benchmarks.aggregate --clients 100 --parameters 1000000 --rule median
 
-From the received bytes to the bytes of the global model. Every run is a process of its own and the contenders take
-turns, so that whatever else the machine does falls on all of them alike; medians of --runs. Ours runs with one thread
-and with two. The first run of each is held against ours, element by element: all compute the same mean. Peers live in
-environments of their own under --cache, made at first use. A median, a trimmed mean and multi-Krum are compared with
-Flower's; NVFlare has none.
+The time runs from the received bytes to the bytes of the global model, and is the median of --runs. Every run is a new
+process, and the contenders take turns, so that other load on the machine affects all alike. fedbucket runs with one
+thread and with two. Each contender's result is first compared with fedbucket's, element by element. The peers are
+installed under --cache on first use. The robust rules are compared only with Flower's, because NVFlare has none.
 
 `peak_mib` is what aggregating added to the process's resident memory, without the received bytes.
 """
@@ -32,12 +31,12 @@ from benchmarks.environments import FLOWER, NVFLARE, flower_python, nvflare_pyth
 from benchmarks.printing import publish
 
 RULES = ("mean", "median", "trimmed-mean", "multi-krum")
-WITHIN = 1e-5  # of one another: the others add up in float32, some of them a hundred clients
+TOLERANCE = 1e-5  # between two results; the peers add up to a hundred clients in float32
 
 
 @dataclass(frozen=True)
 class Contender:
-    """An aggregator with the interpreter that has it."""
+    """An aggregator, and the interpreter of the environment in which it is installed."""
 
     name: str
     python: Path
@@ -51,21 +50,21 @@ class Contender:
 
 
 def contenders(rule: str, cache: Path) -> list[Contender]:
-    """Return whoever knows the rule, ours with one thread first."""
-    here = Path(sys.executable)
+    """Return the contenders that implement a rule. The first is fedbucket with one thread."""
+    this_python = Path(sys.executable)
     flower = flower_python(cache)
-    found = [Contender("fedbucket", here), Contender("fedbucket", here, threads=2)]
-    found += [Contender("Flower aggregate", flower), Contender("Flower aggregate_arrayrecords", flower)]
+    entrants = [Contender("fedbucket", this_python), Contender("fedbucket", this_python, threads=2)]
+    entrants += [Contender("Flower aggregate", flower), Contender("Flower aggregate_arrayrecords", flower)]
     if rule == "mean":
         nvflare = nvflare_python(cache)
-        found.append(Contender("NVFlare in-time accumulation", nvflare))
-        found.append(Contender("NVFlare in-time accumulation, one message", nvflare))
-    return found
+        entrants.append(Contender("NVFlare in-time accumulation", nvflare))
+        entrants.append(Contender("NVFlare in-time accumulation, one message", nvflare))
+    return entrants
 
 
 @dataclass(frozen=True)
 class Task:
-    """What is to be aggregated."""
+    """The size of the updates to aggregate, and the rule."""
 
     clients: int
     parameters: int
@@ -74,61 +73,66 @@ class Task:
 
 
 def run(contender: Contender, task: Task, result: Path | None = None) -> dict[str, float]:
-    """Return what one run of it took."""
+    """Return the time and memory of one run. If `result` is given, the global model is saved there."""
     command = [str(contender.python), "-W", "ignore", "-m", "benchmarks.aggregation.aggregators", contender.name]
     command += [f"--{name}={value}" for name, value in asdict(task).items()]
     command += ["--threads", str(contender.threads)]
-    command += ["--result", str(result)] if result else []
+    if result:
+        command += ["--result", str(result)]
     root = Path(__file__).parents[2]
-    # One BLAS thread for each of ours, and as many as it likes for the others.
+    environment = dict(os.environ)
     if contender.name == "fedbucket":
-        own = {"OPENBLAS_NUM_THREADS": "1"}
-    else:
-        own = {}
-    done = subprocess.run(command, cwd=root, env=os.environ | own, capture_output=True, text=True)
-    if done.returncode:
-        raise RuntimeError(f"{contender.label}: {done.stderr[-2000:]}")
-    found: dict[str, float] = json.loads(done.stdout.splitlines()[-1])
-    return found
+        environment["OPENBLAS_NUM_THREADS"] = "1"  # the peers may use any number of BLAS threads
+    process = subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True)
+    if process.returncode:
+        raise RuntimeError(f"{contender.label}: {process.stderr[-2000:]}")
+    figures: dict[str, float] = json.loads(process.stdout.splitlines()[-1])
+    return figures
 
 
-def check(found: list[Contender], task: Task) -> Iterator[str]:
-    """Run each once, hold its result against ours, and yield what was seen."""
+def check(entrants: list[Contender], task: Task) -> Iterator[str]:
+    """Run each contender once, and yield how far its result is from the first one's; raise if it is too far."""
     with TemporaryDirectory() as folder:
         ours = None
-        for contender in found:
+        for contender in entrants:
             path = Path(folder) / "result.npy"
             run(contender, task, path)
             values = np.load(path)
-            ours = values if ours is None else ours
-            furthest = float(np.max(np.abs(values - ours)))
-            if not furthest <= WITHIN:
-                raise RuntimeError(f"{contender.label}: {furthest} from ours, expected at most {WITHIN}")
-            yield f"{contender.label}: at most {furthest:.1e} from ours"
+            if ours is None:
+                ours = values
+            difference = float(np.max(np.abs(values - ours)))
+            if not difference <= TOLERANCE:
+                raise RuntimeError(f"{contender.label}: {difference} from ours, expected at most {TOLERANCE}")
+            yield f"{contender.label}: at most {difference:.1e} from ours"
 
 
-def measure(found: list[Contender], task: Task, runs: int) -> list[dict[str, Any]]:
+def measure(entrants: list[Contender], task: Task, runs: int) -> list[dict[str, Any]]:
     """Return a row for each contender: medians over `runs` in which they take turns."""
-    taken: list[list[dict[str, float]]] = [[] for _ in found]
+    by_contender: dict[Contender, list[dict[str, float]]] = {contender: [] for contender in entrants}
     for _ in range(runs):
-        for place, contender in enumerate(found):
-            taken[place].append(run(contender, task))
+        for contender in entrants:
+            by_contender[contender].append(run(contender, task))
+
     rows: list[dict[str, Any]] = []
-    for contender, samples in zip(found, taken, strict=True):
-        middle = {figure: median(sample[figure] for sample in samples) for figure in samples[0]}
-        base = rows[0] if rows else middle
-        rows.append(
-            {"name": contender.name, "threads": contender.threads}
-            | {figure: round(value, 4 if figure != "peak_mib" else 1) for figure, value in middle.items()}
-            | {"ratio_to_fedbucket": round(middle["seconds"] / base["seconds"], 2)}
-            | {"cpu_ratio_to_fedbucket": round(middle["cpu_seconds"] / base["cpu_seconds"], 2)}
-            | {"all_seconds": [round(sample["seconds"], 4) for sample in samples]}
-        )
+    for contender, samples in by_contender.items():
+        medians = {figure: median(sample[figure] for sample in samples) for figure in samples[0]}
+        base = rows[0] if rows else medians
+        row = {
+            "name": contender.name,
+            "threads": contender.threads,
+            "seconds": round(medians["seconds"], 4),
+            "cpu_seconds": round(medians["cpu_seconds"], 4),
+            "peak_mib": round(medians["peak_mib"], 1),
+            "ratio_to_fedbucket": round(medians["seconds"] / base["seconds"], 2),
+            "cpu_ratio_to_fedbucket": round(medians["cpu_seconds"] / base["cpu_seconds"], 2),
+            "all_seconds": [round(sample["seconds"], 4) for sample in samples],
+        }
+        rows.append(row)
     return rows
 
 
 def conditions(task: Task, runs: int) -> dict[str, Any]:
-    """Return what the figures depend on."""
+    """Return the task, the machine and the versions."""
     return asdict(task) | {
         "dtype": "float32",
         "runs": runs,
@@ -145,7 +149,7 @@ def conditions(task: Task, runs: int) -> dict[str, Any]:
 @click.command()
 @click.option("--clients", default=10, show_default=True)
 @click.option("--parameters", default=25_000_000, show_default=True)
-@click.option("--tensors", default=160, show_default=True, help="That the model is cut into; ResNet-50 has 161.")
+@click.option("--tensors", default=160, show_default=True, help="The model's number of tensors; ResNet-50 has 161.")
 @click.option("--rule", type=click.Choice(RULES), default="mean", show_default=True)
 @click.option("--runs", default=5, show_default=True)
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
@@ -153,11 +157,11 @@ def conditions(task: Task, runs: int) -> dict[str, Any]:
 def main(clients: int, parameters: int, tensors: int, rule: str, runs: int, out: Path | None, cache: Path) -> None:
     """Measure, and print."""
     task = Task(clients, parameters, tensors, rule)
-    said = conditions(task, runs)
-    found = contenders(rule, cache)
-    for line in check(found, task):
+    initial_conditions = conditions(task, runs)
+    entrants = contenders(rule, cache)
+    for line in check(entrants, task):
         click.echo(line, err=True)
-    publish({"conditions": said, "rows": measure(found, task, runs)}, out)
+    publish({"conditions": initial_conditions, "rows": measure(entrants, task, runs)}, out)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What is aggregated: the same numbers for all, drawn from a seed."""
+"""The updates that every contender aggregates, drawn from fixed seeds."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -7,12 +7,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-BYZANTINE = 10  # per cent of the clients, for the rules that are told
+BYZANTINE = 10  # the percentage of Byzantine clients that the robust rules must tolerate
 Vector = NDArray[np.float32]
 
 
 def vector(seed: int, parameters: int) -> Vector:
-    """Return the weights of client `seed`, from 1, or the global model's, 0."""
+    """Return the weights of the client with the number `seed`. Number 0 is the global model."""
     return np.random.default_rng(seed).random(parameters, np.float32) - np.float32(0.5)
 
 
@@ -23,10 +23,10 @@ def examples(client: int) -> int:
 
 @dataclass(frozen=True)
 class Task:
-    """What is to be aggregated.
+    """The size of the updates to aggregate, and the rule.
 
     Attributes:
-        tensors: that the model is cut into, of equal size.
+        tensors: the number of tensors, of equal size, that the parameters are divided into.
     """
 
     clients: int
@@ -43,13 +43,14 @@ class Task:
 
     @property
     def byzantine(self) -> int:
-        """How many may lie, under the rules that are told."""
+        """The number of Byzantine clients that the robust rules must tolerate."""
         return max(1, self.clients * BYZANTINE // 100)
 
     def parts(self, client: int) -> dict[str, Vector]:
-        """Return the tensors of a client, from 1, or of the global model, 0."""
-        cut = np.array_split(vector(client, self.parameters), self.tensors)
-        return {f"layer.{number:04d}": part for number, part in enumerate(cut)}
+        """Return a client's tensors. Number 0 is the global model."""
+        pieces = np.array_split(vector(client, self.parameters), self.tensors)
+        return {f"layer.{number:04d}": part for number, part in enumerate(pieces)}
 
 
-Prepared = tuple[Callable[[], Any], Callable[[Any], Vector]]  # what is measured, and what its result holds
+# The function to time, and a function that decodes its output into the global model's weights.
+Prepared = tuple[Callable[[], Any], Callable[[Any], Vector]]

@@ -1,11 +1,13 @@
-"""One aggregator, once, in a process of its own: from the received bytes to the bytes of the global model.
+"""Time one aggregator once: `python -m benchmarks.aggregators NAME …` prints one line of JSON.
 
-`python -m benchmarks.aggregators NAME …` prints one line of JSON. It runs in our environment for ours, in Flower's for
-Flower's and in NVFlare's for NVFlare's (`benchmarks.environments`); all take the same numbers, drawn from a seed. Each
-is handed the bytes as they come out of HTTP, or what else carries them, and hands over bytes that can go there again:
-weight files in a store here, the bodies of the answers from which Flower's grid pulls objects and of the requests with
-which it pushes them, the payloads of what NVFlare's cells say to each other. What is received is made before the clock
-starts and does not count into the memory.
+It runs in that aggregator's environment (`benchmarks.environments`). Each aggregator starts from the bytes that it
+would receive over the network, and ends with the bytes that it would send:
+
+- fedbucket: weight files in a store.
+- Flower: the bodies of the messages with which its grid pulls and pushes objects.
+- NVFlare: the payloads that its cells exchange.
+
+The received bytes are prepared beforehand, and count towards neither the time nor the memory.
 """
 
 import argparse
@@ -27,7 +29,7 @@ from benchmarks.aggregation.nvflare_aggregation import nvflare_in_time
 
 
 class Sink:
-    """Memory for a file whose size is known, as a store's writer knows it."""
+    """A preallocated buffer in place of a store's writer, which also knows the file's size in advance."""
 
     def __init__(self, size: int) -> None:
         self.data = np.empty(size, np.uint8)
@@ -39,7 +41,7 @@ class Sink:
 
 
 def fedbucket(task: Task) -> Prepared:
-    """Ours: from a store in memory, whose reads are copies, to the next model's file."""
+    """Prepare fedbucket's aggregation, from an in-memory store whose reads are copies to the next model's file."""
     from fedbucket.aggregator.strategies.mean import mean_of
     from fedbucket.aggregator.strategies.multi_krum import nearest
     from fedbucket.aggregator.strategies.robust import median_of, trimmed_mean_of
@@ -61,30 +63,34 @@ def fedbucket(task: Task) -> Prepared:
         store.create(str(client), layout.dump(arrays, {"client": str(client)}))
     counts = [examples(client) for client in range(1, task.clients + 1)]
 
-    def act() -> NDArray[np.uint8]:
+    def aggregate() -> NDArray[np.uint8]:
         model = open_weights(store, "model")
-        alike = TensorCache()
-        files = [open_weights(store, str(client), alike=alike) for client in range(1, task.clients + 1)]
+        cache = TensorCache()
+        files = [open_weights(store, str(client), alike=cache) for client in range(1, task.clients + 1)]
         clients = task.clients
-        liars = task.byzantine
+        byzantine = task.byzantine
         match task.rule:
             case "mean":
-                made = mean_of(list(zip(files, counts, strict=True)))
+                rule = mean_of(list(zip(files, counts, strict=True)))
             case "median":
-                made = median_of(files)
+                rule = median_of(files)
             case "trimmed-mean":
-                made = trimmed_mean_of(files, liars)
+                rule = trimmed_mean_of(files, byzantine)
             case _:
                 # `record` has the norms from the pass that it makes over every update anyway.
                 norms = [float(task.parameters) ** 0.5] * clients
-                chosen = nearest(model, files, norms, liars, clients - liars, task.threads)
-                made = mean_of([(files[place], 1) for place in chosen])
+                selected = nearest(model, files, norms, byzantine, clients - byzantine, task.threads)
+                rule = mean_of([(files[index], 1) for index in selected])
         sink = Sink(model.layout.size)
         sink.write(model_header(model, {}))
-        write_data(model, made, sink.write, task.threads)
+        write_data(model, rule, sink.write, task.threads)
         return sink.data
 
-    return act, lambda out: np.concatenate(list(layout.load(out.tobytes()).values()))
+    def decode(file: NDArray[np.uint8]) -> NDArray[np.float32]:
+        tensors = layout.load(file.tobytes())
+        return np.concatenate(list(tensors.values()))
+
+    return aggregate, decode
 
 
 AGGREGATORS: dict[str, Callable[[Task], Prepared]] = {
@@ -96,15 +102,16 @@ AGGREGATORS: dict[str, Callable[[Task], Prepared]] = {
 }
 
 
-class Peak:
-    """The resident memory at its greatest while something runs, looked at every few milliseconds."""
+class PeakMemory:
+    """Polls this process's resident memory every few milliseconds during a `with` block."""
 
     def __init__(self) -> None:
-        self.before = self.highest = _resident()
+        self.before = _resident_mib()
+        self.highest = self.before
         self._done = threading.Event()
         self._watcher = threading.Thread(target=self._watch, daemon=True)
 
-    def __enter__(self) -> "Peak":
+    def __enter__(self) -> "PeakMemory":
         self._watcher.start()
         return self
 
@@ -114,16 +121,17 @@ class Peak:
 
     def _watch(self) -> None:
         while not self._done.wait(0.005):
-            self.highest = max(self.highest, _resident())
+            self.highest = max(self.highest, _resident_mib())
 
     @property
     def mib(self) -> float:
-        """What was added to what the process held before."""
-        return max(self.highest, _resident()) - self.before
+        """The peak above the memory at the start."""
+        return max(self.highest, _resident_mib()) - self.before
 
 
-def _resident() -> float:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize() / 2**20
+def _resident_mib() -> float:
+    _, resident_pages, *_ = Path("/proc/self/statm").read_text().split()
+    return int(resident_pages) * resource.getpagesize() / 2**20
 
 
 def main() -> None:
@@ -135,17 +143,17 @@ def main() -> None:
     parser.add_argument("--rule", required=True)
     parser.add_argument("--threads", type=int, default=1)
     parser.add_argument("--result", type=Path, help="Also write the result there, as .npy.")
-    asked = parser.parse_args()
-    task = Task(asked.clients, asked.parameters, asked.tensors, asked.rule, asked.threads)
-    act, values = AGGREGATORS[asked.name](task)
-    with Peak() as peak:
+    options = parser.parse_args()
+    task = Task(options.clients, options.parameters, options.tensors, options.rule, options.threads)
+    aggregate, decode = AGGREGATORS[options.name](task)
+    with PeakMemory() as peak:
         wall = time.perf_counter()
         cpu = time.process_time()
-        out = act()
+        output = aggregate()
         wall = time.perf_counter() - wall
         cpu = time.process_time() - cpu
-    if asked.result is not None:
-        np.save(asked.result, values(out))
+    if options.result is not None:
+        np.save(options.result, decode(output))
     json.dump({"seconds": wall, "cpu_seconds": cpu, "peak_mib": peak.mib}, sys.stdout)
 
 

@@ -32,11 +32,11 @@ def record(values: Vector) -> ArrayRecord:
     return ArrayRecord({"w": Array(values)})
 
 
-def stepped(strategy: Any, model: Vector, means: list[Vector]) -> list[Vector]:
-    """Return the models that a server optimizer makes of these means, one a round."""
-    found = []
+def run_optimizer(strategy: Any, model: Vector, means: list[Vector]) -> list[Vector]:
+    """Return a server optimizer's model after each round, given each round's mean of the updates."""
+    models = []
     for round_, mean in enumerate(means, start=1):
-        # What configure_train keeps, and what FedAvg.aggregate_train returns, without messages and their replies.
+        # There are no messages here. So set the state that configure_train would set, and patch FedAvg's result below.
         if isinstance(strategy, FedAvgM):
             strategy.current_arrays = strategy.current_arrays or record(model)
         else:
@@ -47,34 +47,39 @@ def stepped(strategy: Any, model: Vector, means: list[Vector]) -> list[Vector]:
         FedAvg.aggregate_train = lambda *_, mean=mean: (record(mean), None)
         arrays, _ = strategy.aggregate_train(round_, [])
         model = arrays["w"].numpy()
-        found.append(model)
-    return found
+        models.append(model)
+    return models
 
 
 def main() -> None:
-    with np.load(sys.argv[1]) as given:
-        model = given["model"]
-        updates = given["updates"]
-        examples = given["examples"].tolist()
-    rounds = [[([row], count) for row, count in zip(each, examples, strict=True)] for each in updates]
-    liars = BYZANTINE
+    with np.load(sys.argv[1]) as inputs:
+        model = inputs["model"]
+        updates = inputs["updates"]
+        examples = inputs["examples"].tolist()
     clients = len(examples)
-    means = [functions.aggregate(each)[0] for each in rounds]
-    uniform = [[(weights, 1) for weights, _ in each] for each in rounds]
-    found = {
+    weighted_rounds = []
+    uniform_rounds = []
+    for rows in updates:  # Flower takes each client's list of arrays with its weight
+        weighted_rounds.append([([row], count) for row, count in zip(rows, examples, strict=True)])
+        uniform_rounds.append([([row], 1) for row in rows])
+
+    means = [functions.aggregate(results)[0] for results in weighted_rounds]
+    by_rule = {
         "fedavg": means,
-        "median": [functions.aggregate_median(each)[0] for each in rounds],
-        "trimmed-mean": [trim_mean(each, liars / clients) for each in updates],
-        "multi-krum": [functions.aggregate_krum(each, liars, clients - liars)[0] for each in uniform],
-        "krum": [functions.aggregate_krum(each, liars, 0)[0] for each in uniform],
-        "fedavgm": stepped(FedAvgM(server_learning_rate=ETA, server_momentum=MOMENTUM), model, means),
-        "fedadam": stepped(FedAdam(eta=ETA, beta_1=BETA_1, beta_2=BETA_2, tau=TAU), model, means),
-        "fedyogi": stepped(FedYogi(eta=ETA, beta_1=BETA_1, beta_2=BETA_2, tau=TAU), model, means),
+        "median": [functions.aggregate_median(results)[0] for results in weighted_rounds],
+        "trimmed-mean": [trim_mean(rows, BYZANTINE / clients) for rows in updates],
+        "multi-krum": [
+            functions.aggregate_krum(results, BYZANTINE, clients - BYZANTINE)[0] for results in uniform_rounds
+        ],
+        "krum": [functions.aggregate_krum(results, BYZANTINE, 0)[0] for results in uniform_rounds],
+        "fedavgm": run_optimizer(FedAvgM(server_learning_rate=ETA, server_momentum=MOMENTUM), model, means),
+        "fedadam": run_optimizer(FedAdam(eta=ETA, beta_1=BETA_1, beta_2=BETA_2, tau=TAU), model, means),
+        "fedyogi": run_optimizer(FedYogi(eta=ETA, beta_1=BETA_1, beta_2=BETA_2, tau=TAU), model, means),
     }
     adagrad = FedAdagrad(eta=ETA, tau=TAU)
     adagrad.beta_1 = BETA_1
-    found["fedadagrad"] = stepped(adagrad, model, means)
-    arrays: dict[str, Any] = {name: np.stack(models) for name, models in found.items()}
+    by_rule["fedadagrad"] = run_optimizer(adagrad, model, means)
+    arrays: dict[str, Any] = {name: np.stack(models) for name, models in by_rule.items()}
     np.savez(sys.argv[2], **arrays)
 
 

@@ -1,16 +1,17 @@
-"""What aggregating takes in memory, whatever the model's size and the number of clients.
+"""The peak memory of an aggregation, by the model's size and the number of clients.
 
     python -m benchmarks.memory --clients 100 --megabytes 100 --json OUT
     python -m benchmarks.memory --clients 10 --megabytes 4000 --strategy fedavg
 
-Makes a parent bucket in a folder, with a frozen cohort, and lets a process of its own `commit` the round, as a cloud
-function would; prints that process's greatest resident memory, all of Python and NumPy included, and the sum that
-docs/specification/architecture.md computes for it. One sparse file stands in for the model and for every update.
+Creates a parent bucket in a folder, with a frozen cohort, and commits the round in a new process, as a cloud function
+would. Prints that process's peak resident memory, including Python and NumPy, and the prediction of
+docs/specification/architecture.md. One sparse file stands in for the model and for every update.
 """
 
 import json
 import os
 import platform
+import re
 import subprocess
 import sys
 import time
@@ -41,9 +42,10 @@ STRATEGIES: dict[str, dict[str, Any]] = {
     "multi-krum": {"name": "multi-krum", "byzantine": 1},
 }
 MIB = 2**20
-_ROUNDED = 4  # MiB: of differences rounded to whole numbers, at a time
-_HANDLER = 4  # MiB: records, headers, the store, a result on its way
-_TENSOR = 2000 / MIB  # while a header is parsed; once for all files that are laid out alike
+_ROUNDED_MIB = 4  # multi-Krum's buffer of differences that are rounded to integers
+_HANDLER_MIB = 4  # records, headers, the store and the output buffer
+_MIB_PER_TENSOR = 2000 / MIB  # for parsing a header, once for all files with the same layout
+_FLOATS_PER_MB = 250_000
 
 
 class Bucket(FileStore):
@@ -54,8 +56,9 @@ class Bucket(FileStore):
 
 
 def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, count: int) -> None:
-    """Fill the bucket up to the frozen cohort of round 0."""
-    shapes = {f"layer.{number:05d}": ("F32", (megabytes * 250_000 // count,)) for number in range(count)}
+    """Fill the bucket up to the frozen cohort of round 0, for a model of `count` tensors."""
+    shape = (megabytes * _FLOATS_PER_MB // count,)
+    shapes = {f"layer.{number:05d}": ("F32", shape) for number in range(count)}
     header = layout.encode_header(shapes, {"federation": settings.name, "round": "0"})
     bucket.create(str(keys.Settings(settings.name)), settings.to_bytes())
     model = bucket.root / str(keys.Model(settings.name, 0))
@@ -66,7 +69,8 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, cou
     for key in updates.values():
         (bucket.root / key).parent.mkdir(parents=True)
         (bucket.root / key).hardlink_to(model)
-    members = [_member(bucket, client, key) for client, key in updates.items()]  # another link is another version
+    # Each new hard link changes the file's version, so the versions are read only now.
+    members = [_member(bucket, client, key) for client, key in updates.items()]
     cohort = Cohort(
         federation=settings.name,
         round=0,
@@ -93,25 +97,23 @@ def work(root: Path, workers: int) -> dict[str, float]:
     settings = FederationSettings.from_bytes(bucket.read("memory/public/federation.json"), "federation.json")
     cohort = Cohort.from_bytes(bucket.read(str(keys.Cohort("memory", 0))), "cohort.json")
     imported = peak_mib()
-    begun = time.perf_counter()
+    start = time.perf_counter()
     commit(bucket, settings, cohort, workers)
-    return {"seconds": round(time.perf_counter() - begun, 2), "imported_mib": imported, "peak_mib": peak_mib()}
+    return {"seconds": round(time.perf_counter() - start, 2), "imported_mib": imported, "peak_mib": peak_mib()}
 
 
 def peak_mib() -> float:
-    """Return the greatest resident memory of this process so far.
-
-    From /proc: what getrusage says, a process inherits from whoever started it.
-    """
+    """Return the peak resident memory of this process. `getrusage` would include the peak of its parent process."""
     status = Path("/proc/self/status").read_text(encoding="ascii")
-    return round(int(status.partition("VmHWM:")[2].split()[0]) / 1024, 1)
+    (kibibytes,) = re.findall(r"VmHWM:\s*(\d+)", status)
+    return round(int(kibibytes) / 1024, 1)
 
 
 def computed_mib(strategy: str, clients: int, workers: int) -> float:
     """Return the memory that docs/specification/architecture.md predicts for float32 stripes, without the imports."""
     stripe = 8 * STRIPE_ELEMENTS / MIB
     gathered = 4 * GATHERED / MIB
-    each = GATHERED / clients / MIB  # elements of each update that are gathered, in units of 2²⁰
+    per_update = GATHERED / clients / MIB  # elements of each update that are gathered, in units of 2²⁰
     mean = workers * (2.5 * stripe + 1)
     match strategy:
         case "fedavg":
@@ -119,14 +121,15 @@ def computed_mib(strategy: str, clients: int, workers: int) -> float:
         case "fedadam":
             return workers * 14 * stripe / 2 + 1
         case "multi-krum":
-            return workers * (gathered + _ROUNDED + 12 * each) + mean  # what threads held, they keep for themselves
+            # The threads do not return the selection's memory before the mean is computed.
+            return workers * (gathered + _ROUNDED_MIB + 12 * per_update) + mean
         case _:
-            return workers * (gathered + 20 * each + 2)
+            return workers * (gathered + 20 * per_update + 2)
 
 
 @click.command()
 @click.option("--clients", default=100, show_default=True)
-@click.option("--megabytes", default=100, show_default=True, help="Of each weight file, float32.")
+@click.option("--megabytes", default=100, show_default=True, help="The size of each float32 weight file.")
 @click.option("--tensors", "count", default=20, show_default=True)
 @click.option("--strategy", type=click.Choice(list(STRATEGIES)), default="fedavg", show_default=True)
 @click.option("--workers", default=1, show_default=True)
@@ -156,8 +159,8 @@ def main(
         "privacy": {"mechanism": "none"},
         "client": [{"id": f"client-{number:04d}", "examples": 100} for number in range(clients)],
     }
-    with TemporaryDirectory(dir=folder) as made:
-        bucket = FileStore(Path(made) / "bucket")
+    with TemporaryDirectory(dir=folder) as scratch:
+        bucket = FileStore(Path(scratch) / "bucket")
         prepare(bucket, validate(FederationSettings, content, "benchmark"), megabytes, count)
         command = [
             sys.executable,
@@ -168,14 +171,13 @@ def main(
             "--workers",
             str(workers),
         ]
-        done = subprocess.run(command, capture_output=True, text=True, check=True)
-    asked = {"clients": clients, "megabytes": megabytes, "tensors": count, "strategy": strategy, "workers": workers}
+        process = subprocess.run(command, capture_output=True, text=True, check=True)
+    options = {"clients": clients, "megabytes": megabytes, "tensors": count, "strategy": strategy, "workers": workers}
     machine = {"python": platform.python_version(), "cores": os.cpu_count(), "store": "file://"}
-    found = asked | machine | json.loads(done.stdout)
-    found["computed_mib"] = round(
-        found["imported_mib"] + computed_mib(strategy, clients, workers) + _HANDLER + count * _TENSOR, 1
-    )
-    publish(found, out)
+    figures = options | machine | json.loads(process.stdout)
+    stripes_mib = computed_mib(strategy, clients, workers)
+    figures["computed_mib"] = round(figures["imported_mib"] + stripes_mib + _HANDLER_MIB + count * _MIB_PER_TENSOR, 1)
+    publish(figures, out)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""NVFlare's own aggregation, from the payloads that its cells send each other to those of the model."""
+"""NVFlare's aggregation, including the decoding of the received payloads and the encoding of the global model."""
 
 import logging
 from typing import Any
@@ -9,11 +9,11 @@ from benchmarks.aggregation.aggregation_task import Prepared, Task, Vector
 
 
 def nvflare_in_time(task: Task, downloads: bool) -> Prepared:
-    """NVFlare's InTimeAccumulateWeightedAggregator.
+    """Prepare NVFlare's InTimeAccumulateWeightedAggregator.
 
     Args:
-        downloads: whether its cells download updates and model from each other, as they do unless they are told not to
-            (np_download_chunk_size = 0), or have all arrays in one message.
+        downloads: whether the arrays are downloaded in chunks, which is NVFlare's default. Otherwise they are part of
+            one message, as with np_download_chunk_size = 0.
     """
     from nvflare.apis.dxo import DXO, DataKind, MetaKey, from_shareable
     from nvflare.apis.fl_constant import ReservedKey
@@ -28,61 +28,62 @@ def nvflare_in_time(task: Task, downloads: bool) -> Prepared:
     common_decomposers.register()
     aggregator = InTimeAccumulateWeightedAggregator(expected_data_kind=DataKind.WEIGHTS)
     aggregator._initialize({f"client-{client}": 1.0 for client in range(1, task.clients + 1)}, None, DataKind.WEIGHTS)
-    logging.disable()  # it misses the engine around it, and says so for every client
+    logging.disable()  # it would log the missing engine for every client
     context = FLContext()
     context.set_prop(AppConstants.CURRENT_ROUND, 0)
 
-    def sent(client: int, arrays: dict[str, Vector], count: int) -> tuple[bytes, list[bytes]]:
-        within = {} if downloads else arrays
-        shareable = DXO(DataKind.WEIGHTS, data=within, meta={MetaKey.NUM_STEPS_CURRENT_ROUND: count}).to_shareable()
+    def encode_update(client: int, arrays: dict[str, Vector], count: int) -> tuple[bytes, list[bytes]]:
+        embedded = {} if downloads else arrays
+        shareable = DXO(DataKind.WEIGHTS, data=embedded, meta={MetaKey.NUM_STEPS_CURRENT_ROUND: count}).to_shareable()
         shareable.set_peer_props({ReservedKey.IDENTITY_NAME: f"client-{client}"})
         shareable.add_cookie(AppConstants.CONTRIBUTION_ROUND, 0)
-        return bytes(fobs.dumps(shareable)), replies(arrays) if downloads else []
+        payloads = encode_payloads(arrays) if downloads else []
+        return bytes(fobs.dumps(shareable)), payloads
 
-    received = [sent(client, *each) for client, each in enumerate(task.received, start=1)]
+    received = [encode_update(client, arrays, count) for client, (arrays, count) in enumerate(task.received, start=1)]
 
-    def act() -> list[bytes]:
+    def aggregate() -> list[bytes]:
         while received:
             message, payloads = received.pop(0)
             shareable = fobs.loads(message)
             if downloads:
                 update = from_shareable(shareable)
-                update.data = downloaded(payloads)
+                update.data = decode_payloads(payloads)
                 update.update_shareable(shareable)
             assert aggregator.accept(shareable, context)
-        made = aggregator.aggregate(context)
+        model = aggregator.aggregate(context)
         if downloads:
-            return replies(from_shareable(made).data)
-        return [bytes(fobs.dumps(made))]
+            return encode_payloads(from_shareable(model).data)
+        return [bytes(fobs.dumps(model))]
 
     def values(out: list[bytes]) -> Vector:
         if downloads:
-            arrays = downloaded(out)
+            arrays = decode_payloads(out)
         else:
             arrays = from_shareable(fobs.loads(out[0])).data
         return np.concatenate(list(arrays.values()))
 
-    return act, values
+    return aggregate, values
 
 
-def replies(arrays: dict[str, Vector]) -> list[bytes]:
-    """Return the payloads with which one of NVFlare's cells answers another that downloads: .npz, 2 MiB a reply."""
+def encode_payloads(arrays: dict[str, Vector]) -> list[bytes]:
+    """Encode arrays for a download between NVFlare's cells: as .npz, in payloads of 2 MiB."""
     from nvflare.app_common.decomposers.numpy_decomposers import NumpyArrayDecomposer
     from nvflare.fuel.f3.streaming.download_service import ProduceRC
     from nvflare.fuel.utils import fobs
 
     source = NumpyArrayDecomposer().to_downloadable(arrays, 2**21, {})
     state: dict[str, Any] = {}
-    made: list[bytes] = []
+    payloads: list[bytes] = []
     while True:
         status, data, state = source.produce(state, "")
         if status == ProduceRC.EOF:
-            return made
-        made.append(bytes(fobs.dumps({"status": status, "state": state, "data": data})))
+            return payloads
+        payloads.append(bytes(fobs.dumps({"status": status, "state": state, "data": data})))
 
 
-def downloaded(payloads: list[bytes]) -> dict[str, Vector]:
-    """Return the arrays, by what NVFlare's cells make them by; a payload is let go once it is read."""
+def decode_payloads(payloads: list[bytes]) -> dict[str, Vector]:
+    """Decode downloaded arrays with NVFlare's own consumer. Each payload is freed once it has been read."""
     from nvflare.app_common.np.np_downloader import ArrayConsumer
     from nvflare.fuel.utils import fobs
 

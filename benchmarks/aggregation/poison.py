@@ -1,4 +1,4 @@
-"""What one liar among ten clients does to a model, under each rule. Writes OUT.json and OUT.svg.
+"""The effect of one Byzantine client among ten, under each aggregation rule. Writes OUT.json and OUT.svg.
 
     python -m benchmarks.poison --seeds 3 --out docs/images/poisoned
 
@@ -8,6 +8,7 @@ privacy noise.
 
 import json
 import platform
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -19,13 +20,13 @@ from examples.poisoned.__main__ import EXAMPLE, LARGEST_NORM, measure
 
 
 def conditions(seeds: int) -> dict[str, Any]:
-    """Return what the figures depend on."""
-    settings = (EXAMPLE.path / "without-privacy.toml").read_text(encoding="utf-8")
+    """Return the benchmark's settings and versions."""
+    settings = tomllib.loads((EXAMPLE.path / "without-privacy.toml").read_text(encoding="utf-8"))
     return {
         "seeds": seeds,
         "clients": 10,
         "liars": 1,
-        "rounds": int(settings.partition("rounds = ")[2].split()[0]),
+        "rounds": settings["rounds"],
         "max_update_norm": LARGEST_NORM,
         "python": platform.python_version(),
         "torch": torch.__version__,
@@ -33,23 +34,23 @@ def conditions(seeds: int) -> dict[str, Any]:
 
 
 @click.command()
-@click.option("--seeds", default=3, show_default=True, help="How many: 0, 1, …")
+@click.option("--seeds", default=3, show_default=True, help="The number of seeds.")
 @click.option("--out", type=click.Path(path_type=Path), default=Path("docs/images/poisoned"), show_default=True)
 @click.option("--redraw", is_flag=True, help="Draw the figures in OUT.json again, and train nothing.")
 def main(seeds: int, out: Path, redraw: bool) -> None:
     """Measure, and draw."""
-    figures = out.with_suffix(".json")
+    json_file = out.with_suffix(".json")
     if not redraw:
         torch.set_num_threads(1)
         rows = []
         for row in measure(seeds):
             click.echo(f"{row['lie']}, {row['strategy']}: {row['mean']:.3f}", err=True)
             rows.append(row)
-        found = {"conditions": conditions(seeds), "rows": rows}
-        figures.write_text(json.dumps(found, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
-    found = json.loads(figures.read_text(encoding="utf-8"))
-    out.with_suffix(".svg").write_text(draw(found), encoding="utf-8")
-    click.echo(json.dumps(found, indent=2, ensure_ascii=False))
+        measurements = {"conditions": conditions(seeds), "rows": rows}
+        json_file.write_text(json.dumps(measurements, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+    measurements = json.loads(json_file.read_text(encoding="utf-8"))
+    out.with_suffix(".svg").write_text(draw(measurements), encoding="utf-8")
+    click.echo(json.dumps(measurements, indent=2, ensure_ascii=False))
 
 
 if __name__ == "__main__":

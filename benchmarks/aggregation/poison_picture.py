@@ -1,4 +1,4 @@
-"""The picture of `benchmarks.poison`: a panel for each lie, a bar for each rule."""
+"""The figure of `benchmarks.poison`: a panel for each attack, and a bar for each aggregation rule."""
 
 from typing import Any
 
@@ -7,54 +7,55 @@ from markupsafe import Markup
 from benchmarks.pictures import WIDTH, picture, share
 from fedbucket.reports.figures.svg import tag, text
 
-WITHIN = 0.03  # of the honest run: what a robust rule is asked for
+WITHIN = 0.03  # the accuracy that a robust rule may lose against the run without an attack
 _HEIGHT = 520
 _TITLE = "One of ten clients lies: what becomes of the model"
 _LEFT = 192
-_BAR = 236
-_ROW = 28
-_PANEL = 190
+_BAR_WIDTH = 236
+_ROW_HEIGHT = 28
+_PANEL_HEIGHT = 190
 _TOP = 122
 _Row = dict[str, Any]
 
 
-def draw(found: dict[str, Any]) -> str:
-    """Return the SVG of what `benchmarks.poison` found."""
-    conditions = found["conditions"]
-    rows = found["rows"]
+def draw(measurements: dict[str, Any]) -> str:
+    """Return the SVG of the output of `benchmarks.poison`."""
+    conditions = measurements["conditions"]
+    rows = measurements["rows"]
     honest = {row["strategy"]: row["mean"] for row in rows if row["lie"] == "nobody lies"}
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
-    for number, lie in enumerate(dict.fromkeys(row["lie"] for row in rows)):
+    for number, attack in enumerate(dict.fromkeys(row["lie"] for row in rows)):
         left = _LEFT + (number % 2) * WIDTH / 2
-        top = _TOP + (number // 2) * _PANEL
-        parts += _panel(left, top, lie, [row for row in rows if row["lie"] == lie], honest["mean"])
+        top = _TOP + (number // 2) * _PANEL_HEIGHT
+        parts += _panel(left, top, attack, [row for row in rows if row["lie"] == attack], honest["mean"])
     parts += _notes(conditions)
     return picture(_TITLE, _description(conditions, rows), _HEIGHT, parts)
 
 
 def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
-    said = [
+    lines = [
         "Accuracy on test digits. Dashed: the mean when nobody lies.",
         f"Means over {conditions['seeds']} seeds; lines on the bars: from the lowest to the highest. "
         f"Brown (orange on a dark page): over {share(WITHIN)} below the dashed line.",
     ]
-    return [text(line, class_="dim", x=28, y=64 + 20 * number) for number, line in enumerate(said)]
+    return [text(line, class_="dim", x=28, y=64 + 20 * number) for number, line in enumerate(lines)]
 
 
 def _panel(left: float, top: float, lie: str, rows: list[_Row], honest: float) -> list[Markup]:
     parts = [text(_head(lie), class_="head", x=left - 164, y=top)]
     for number, row in enumerate(rows):
-        y = top + 14 + _ROW * number
+        y = top + 14 + _ROW_HEIGHT * number
         class_ = "first" if row["mean"] >= honest - WITHIN else "second"
         parts.append(text(row["strategy"], class_="small dim end", x=left - 8, y=y + 13))
-        parts.append(_line(left, left + _BAR * row["mean"], y + 9, f"bar {class_}"))
-        low, high = (round(left + _BAR * bound(row["accuracies"]), 1) for bound in (min, max))
+        parts.append(_line(left, left + _BAR_WIDTH * row["mean"], y + 9, f"bar {class_}"))
+        low = round(left + _BAR_WIDTH * min(row["accuracies"]), 1)
+        high = round(left + _BAR_WIDTH * max(row["accuracies"]), 1)
         parts += [_line(low, high, y + 9, kind) for kind in ("around", "whisker")]
         parts.append(
-            text(share(row["mean"], 3), class_=f"small strong {class_}", x=round(left + _BAR + 10, 1), y=y + 13)
+            text(share(row["mean"], 3), class_=f"small strong {class_}", x=round(left + _BAR_WIDTH + 10, 1), y=y + 13)
         )
-    x = round(left + _BAR * honest, 1)
-    bottom = top + 14 + _ROW * len(rows)
+    x = round(left + _BAR_WIDTH * honest, 1)
+    bottom = top + 14 + _ROW_HEIGHT * len(rows)
     return [*parts, tag("line", class_="level third", x1=x, x2=x, y1=top + 10, y2=bottom - 4)]
 
 
@@ -72,17 +73,17 @@ def _head(lie: str) -> str:
 
 
 def _notes(conditions: dict[str, Any]) -> list[Markup]:
-    said = [
+    lines = [
         f"{conditions['clients']} clients, digits dealt out evenly, {conditions['rounds']} rounds, no privacy noise. "
         f"max_update_norm = {conditions['max_update_norm']:g} rejects an update before the cohort is frozen.",
         f"Made by: python -m benchmarks.poison --seeds {conditions['seeds']}",
     ]
-    return [text(line, class_="small dim", x=28, y=_HEIGHT - 34 + 20 * number) for number, line in enumerate(said)]
+    return [text(line, class_="small dim", x=28, y=_HEIGHT - 34 + 20 * number) for number, line in enumerate(lines)]
 
 
 def _description(conditions: dict[str, Any], rows: list[_Row]) -> str:
     sentences = []
     for lie in dict.fromkeys(row["lie"] for row in rows):
-        of = ", ".join(f"{row['strategy']} {share(row['mean'], 3)}" for row in rows if row["lie"] == lie)
-        sentences.append(f"{_head(lie)}: {of}.")
+        scores = ", ".join(f"{row['strategy']} {share(row['mean'], 3)}" for row in rows if row["lie"] == lie)
+        sentences.append(f"{_head(lie)}: {scores}.")
     return f"Mean accuracy after {conditions['rounds']} rounds. " + " ".join(sentences)

@@ -1,8 +1,8 @@
-"""What starting a function costs: `python -m benchmarks.cold_start`, JSON on standard output.
+"""The time and memory of a function's cold start: `python -m benchmarks.cold_start`. Prints JSON.
 
-Of each unpacked zip, in processes of their own: the seconds and the memory that the entry point's import takes beyond
-the bare interpreter, and then, with the bucket's SDK, what the first object that wakes something finds open. The
-clients' `train` also imports torch, or with `--tables` the learner, pyarrow and SciPy.
+Each package is unpacked, and its modules are imported in a new process, in the order of a first event: the entry point,
+the handlers and the bucket's SDK. A client's `train` then imports torch or, with `--tables`, the learner, PyArrow and
+SciPy. The figures are cumulative, and exclude the bare interpreter.
 """
 
 import json
@@ -26,21 +26,29 @@ STORES = {"gcp": "fedbucket.protocol.stores.gcs", "azure": "fedbucket.protocol.s
 _SIDES = ("parent", "client", "client --tables")
 MEASURE = """
 import json, resource, sys, time
-def peak(): return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
-rows, began, bare = [], time.perf_counter(), peak()
+
+def peak():
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+
+rows = []
+start = time.perf_counter()
+bare = peak()
 for module in sys.argv[1:]:
     __import__(module)
-    rows.append([time.perf_counter() - began, peak() - bare, "torch" in sys.modules])
+    rows.append({"seconds": time.perf_counter() - start, "mib": peak() - bare, "torch": "torch" in sys.modules})
 print(json.dumps(rows))
 """
 
 
 @click.command()
-@click.option("--repeats", default=7, show_default=True, help="Medians are of so many.")
+@click.option("--repeats", default=7, show_default=True, help="The number of runs per median.")
 def main(repeats: int) -> None:
     """Measure all entry points."""
+    rows = []
     with TemporaryDirectory() as folder:
-        rows = [row for cloud in ENTRY for side in _SIDES for row in _rows(cloud, side, folder, repeats)]
+        for cloud in ENTRY:
+            for side in _SIDES:
+                rows += _rows(cloud, side, folder, repeats)
     conditions = {
         "repeats": repeats,
         "cores": os.cpu_count(),
@@ -52,18 +60,20 @@ def main(repeats: int) -> None:
 
 
 def _rows(cloud: str, side: str, folder: str, repeats: int) -> list[dict[str, Any]]:
-    place = Path(folder) / f"{cloud}-{side}"
+    unpacked = Path(folder) / f"{cloud}-{side}"
     tables = side.endswith("--tables")
-    zipped = package(cloud, Path(folder), [] if tables else [TASK], tables=tables)[side != "parent"]
+    tasks = [] if tables else [TASK]
+    parent_zip, client_zip = package(cloud, Path(folder), tasks, tables=tables)
+    zipped = parent_zip if side == "parent" else client_zip
     with ZipFile(zipped) as content:
-        content.extractall(place)
+        content.extractall(unpacked)
+
+    role = side.removesuffix(" --tables")
     steps = {
         "entry point": ENTRY[cloud],
-        "first event": "fedbucket.deployment.runtime.parent_side"
-        if side == "parent"
-        else "fedbucket.deployment.runtime.client_side",
+        "first event": f"fedbucket.deployment.runtime.{role}_side",
+        "its bucket's SDK": STORES[cloud],
     }
-    steps["its bucket's SDK"] = STORES[cloud]
     if tables:
         steps |= {
             "the learner": "fedbucket.learners.additive.learner",
@@ -72,33 +82,33 @@ def _rows(cloud: str, side: str, folder: str, repeats: int) -> list[dict[str, An
         }
     elif side == "client":
         steps["train"] = "fedbucket.learners.neural.local_training"
-    _measure(place, list(steps.values()))  # compiles
-    runs = [_measure(place, list(steps.values())) for _ in range(repeats)]
+    _measure(unpacked, list(steps.values()))  # a first run compiles the bytecode
+    runs = [_measure(unpacked, list(steps.values())) for _ in range(repeats)]
     return [
         {
             "function": f"{cloud}_function/{side}",
             "zip_bytes": zipped.stat().st_size,
             "until": step,
-            "seconds": round(statistics.median(run[number][0] for run in runs), 3),
-            "mib": round(statistics.median(run[number][1] for run in runs), 1),
-            "torch": runs[0][number][2],
+            "seconds": round(statistics.median(run[number]["seconds"] for run in runs), 3),
+            "mib": round(statistics.median(run[number]["mib"] for run in runs), 1),
+            "torch": runs[0][number]["torch"],
         }
         for number, step in enumerate(steps)
     ]
 
 
-def _measure(place: Path, modules: list[str]) -> list[list[Any]]:
-    """Return, after each module's import, seconds, MiB and whether torch is there; all since the interpreter began."""
-    environment = {**os.environ, "PYTHONPATH": str(place)}
-    done = subprocess.run(
+def _measure(unpacked: Path, modules: list[str]) -> list[dict[str, Any]]:
+    """Return the cumulative seconds and MiB after each module's import, and whether torch is loaded by then."""
+    environment = {**os.environ, "PYTHONPATH": str(unpacked)}
+    process = subprocess.run(
         [sys.executable, "-c", MEASURE, *modules],
-        cwd=place,
+        cwd=unpacked,
         env=environment,
         capture_output=True,
         text=True,
         check=True,
     )
-    rows: list[list[Any]] = json.loads(done.stdout)
+    rows: list[dict[str, Any]] = json.loads(process.stdout)
     return rows
 
 

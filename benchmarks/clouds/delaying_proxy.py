@@ -88,7 +88,8 @@ def _classify_request(method: str, target: str, body: bytes) -> str:
     url = urlsplit(target)
     query = dict(parse_qsl(url.query))
     if url.path.startswith(f"/{ACCOUNT}/"):
-        key = unquote("/".join(url.path.split("/")[3:]))
+        _, _, path_in_container = url.path.removeprefix(f"/{ACCOUNT}/").partition("/")
+        key = unquote(path_in_container)
         is_download = method == "GET"
     else:
         gcs_object = target_of(url.path, query, body)

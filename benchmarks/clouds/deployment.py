@@ -1,8 +1,8 @@
-"""A parent and a client as they are deployed, on emulated clouds, with what can go wrong in reach.
+"""A deployed parent and client on emulated clouds, into which faults can be injected.
 
-Storage is the emulator of Google's, behind a door that enforces rights (`emulation.rights`). The functions are the
-real packages in their hosts, and each party has an identity of its own. To the client its own buckets open by Google's
-identity; the parent's opens by one of Azure's, through a trust between the clouds.
+Storage is the Cloud Storage emulator, behind a gateway that enforces permissions (`emulation.rights`). The functions
+are the real packages in their hosts, and each party has its own identity. The client opens its own buckets with a
+Google identity, and the parent's with an Azure identity, through workload identity federation.
 """
 
 import json
@@ -35,63 +35,66 @@ CLIENT = "hospital-a"
 ANSWERS = (".safetensors", ".withdrawn.json", ".unmask.json")  # what `infra/modules/contract` lets a client create
 _AUDIENCE = "https://storage.googleapis.com"
 _TIMER = 0.5  # seconds between two firings
-_STRANGER = "principal:system-assigned"  # the client, as the parent's cloud knows it
+_CLIENT_PRINCIPAL = "principal:system-assigned"  # the client, as the parent's cloud knows it
 
 
 class Deployment:
-    """What runs, and what a fault changes.
+    """The running deployment. A fault is injected by changing one of its attributes.
 
     Attributes:
-        grants: who may do what.
-        silent: buckets that notify nobody of new objects.
-        find_missing_trigger: buckets to whose notifications nobody subscribes.
-        stopped: parties whose timer does not fire.
-        ahead: seconds by which the storage's clock is ahead.
-        sts: the trust between the clouds.
-        folder: where each party's package is unpacked, by its name.
-        settings: what each party's functions have.
+        grants: the permissions on the buckets.
+        silent: the buckets that send no notification of new objects.
+        unsubscribed: the buckets whose notifications have no subscription.
+        stopped: the parties whose timer does not fire.
+        ahead: the seconds by which the storage's clock is ahead.
+        sts: the token service that exchanges Azure's tokens for Google's.
+        folder: the folder in which each party's package is unpacked, under the party's name.
+        settings: the settings of each party's functions.
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.grants = set(_grants())
         self.silent: set[str] = set()
-        self.find_missing_trigger: set[str] = set()
+        self.unsubscribed: set[str] = set()
         self.stopped: set[str] = set()
         self.ahead = 0.0
         self.sts = GoogleSts(Issuer("https://sts.windows.net/1/"), google=Issuer("https://accounts.google.com"))
         self.settings: dict[str, Document] = {"parent": ParentSettings(bucket="gs://parent"), "client": _client()}
         self._hosts: dict[str, list[Host]] = {}
-        self._over = Event()
+        self._shutdown = Event()
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Run the deployment, with this process as its operator."""
         with ExitStack() as running:
             router = running.enter_context(Router())
-            upstream = running.enter_context(gcs(lambda made: self._tell(router, made)))["STORAGE_EMULATOR_HOST"]
+            storage = running.enter_context(gcs(lambda resource: self._notify(router, resource)))
+            upstream = storage["STORAGE_EMULATOR_HOST"]
             _make_buckets(upstream)
             os.environ.update(self._internet("operator", upstream, running))
-            _begin()
-            with ThreadPoolExecutor() as starting:
-                parties = [(party, self._internet(party, upstream, running)) for party in ("parent", "client")]
-                list(starting.map(lambda party: self._start(party[0], party[1], running), parties))
+            _start_federation()
+            networks = {party: self._internet(party, upstream, running) for party in ("parent", "client")}
+            with ThreadPoolExecutor() as pool:
+                list(pool.map(lambda party: self._start(party, networks[party], running), networks))
             for party, bucket in (("parent", "parent"), ("client", "inbox")):
-                router.subscribe(PubSub(bucket, self._hosts[party][0]))
-                thread = Thread(target=self._fire, args=[party])
+                object_host, _ = self._hosts[party]
+                router.subscribe(PubSub(bucket, object_host))
+                thread = Thread(target=self._run_timer, args=[party])
                 thread.start()
                 running.callback(thread.join)
-            running.callback(self._over.set)
+            running.callback(self._shutdown.set)
             yield
 
     def restart(self, party: str, changes: Mapping[str, Any] | None = None, alerts: bool = True) -> None:
-        """Start a party's functions anew, as they are after an apply, with other settings if there are `changes`."""
+        """Restart a party's functions as `terraform apply` would, with these changes to their settings."""
         settings = self.settings[party].model_copy(update=changes or {})
-        with ThreadPoolExecutor() as restarting:
-            list(restarting.map(lambda host: host.restart(_variables(party, settings, alerts)), self._hosts[party]))
+        variables = _variables(party, settings, alerts)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda host: host.restart(variables), self._hosts[party]))
 
     def _internet(self, who: str, upstream: str, running: ExitStack) -> Mapping[str, str]:
-        """Return the variables by which one party finds the clouds, which know it by them."""
+        """Start the emulated cloud services for one identity, and return the variables that lead a process to them."""
         metadata = Metadata(self.sts.google, who)
         platform = AppService(self.sts.trusted)
         sites: dict[str, Site] = {
@@ -100,77 +103,76 @@ class Deployment:
             "169.254.129.5": platform,
             "sts.googleapis.com": self.sts,
             "iamcredentials.googleapis.com": boundary,
-            "storage.googleapis.com": self._door(upstream),
+            "storage.googleapis.com": self._storage_gateway(upstream),
             "pubsub.googleapis.com": self._subscriptions,
         }
-        place = self.folder / f"internet-{who}"
-        place.mkdir()
-        nobody = {"CLOUDSDK_CONFIG": str(place), "GOOGLE_CLOUD_PROJECT": "emulated"}
-        return {**running.enter_context(internet(sites, place)), **platform.environment, **nobody}
+        folder = self.folder / f"internet-{who}"
+        folder.mkdir()
+        no_user_credentials = {"CLOUDSDK_CONFIG": str(folder), "GOOGLE_CLOUD_PROJECT": "emulated"}
+        return {**running.enter_context(internet(sites, folder)), **platform.environment, **no_user_credentials}
 
-    def _door(self, upstream: str) -> Site:
-        let_in = door(
-            upstream, "", self.sts.google, _AUDIENCE, refuse=lambda who, asked: refusal(self.grants, who, asked)
+    def _storage_gateway(self, upstream: str) -> Site:
+        forward = door(
+            upstream, "", self.sts.google, _AUDIENCE, refuse=lambda who, request: refusal(self.grants, who, request)
         )
 
-        def site(asked: Asked) -> Answer:
-            answer = _later(let_in(asked), self.ahead)
-            if not asked.path.endswith("/notificationConfigs") or answer.status in (401, 403):
+        def site(request: Asked) -> Answer:
+            answer = _shift_date(forward(request), self.ahead)
+            if not request.path.endswith("/notificationConfigs") or answer.status in (401, 403):
                 return answer
-            bucket = asked.path.split("/")[-2]  # the emulator knows no notifications
+            bucket = request.path.split("/")[-2]  # the emulator lacks this API, so it is answered here
             topic = f"//pubsub.googleapis.com/projects/emulated/topics/{bucket}"
             return _json({"items": [{"topic": topic}] if bucket not in self.silent else []})
 
         return site
 
-    def _subscriptions(self, asked: Asked) -> Answer:
-        bucket = asked.path.split("/")[-2]
-        return _json({"subscriptions": [f"{bucket}-objects"] if bucket not in self.find_missing_trigger else []})
+    def _subscriptions(self, request: Asked) -> Answer:
+        bucket = request.path.split("/")[-2]
+        return _json({"subscriptions": [f"{bucket}-objects"] if bucket not in self.unsubscribed else []})
 
     def _start(self, party: str, environment: Mapping[str, str], running: ExitStack) -> None:
         task = self.folder / "task.py"
         task.touch()
-        made = package("gcp", self.folder / f"zips-{party}", [task] if party == "client" else [])
-        with ZipFile(next(path for path in made if path.stem.endswith(party))) as content:
+        packages = package("gcp", self.folder / f"zips-{party}", [task] if party == "client" else [])
+        with ZipFile(next(path for path in packages if path.stem.endswith(party))) as content:
             content.extractall(self.folder / party)
         variables = {**environment, **_variables(party, self.settings[party])}
-        self._hosts[party] = [
-            running.enter_context(
-                gcp_function(self.folder / party, target, variables, self.folder / f"{party}-{target}.log")
-            )
-            for target in ("on_object", "on_timer")
-        ]
+        self._hosts[party] = []
+        for target in ("on_object", "on_timer"):
+            host = gcp_function(self.folder / party, target, variables, self.folder / f"{party}-{target}.log")
+            self._hosts[party].append(running.enter_context(host))
 
-    def _tell(self, router: Router, made: Mapping[str, Any]) -> None:
-        if made["bucket"] not in self.silent | self.find_missing_trigger:
-            router.gcs_object(made)
+    def _notify(self, router: Router, resource: Mapping[str, Any]) -> None:
+        if resource["bucket"] not in self.silent | self.unsubscribed:
+            router.gcs_object(resource)
 
-    def _fire(self, party: str) -> None:
+    def _run_timer(self, party: str) -> None:
         """Call a party's timer, as Cloud Scheduler does."""
-        while not self._over.wait(_TIMER):
+        _, timer_host = self._hosts[party]
+        while not self._shutdown.wait(_TIMER):
             if party not in self.stopped:
                 try:
-                    urlopen(f"http://127.0.0.1:{self._hosts[party][1].port}/", data=b"{}", timeout=60).close()
+                    urlopen(f"http://127.0.0.1:{timer_host.port}/", data=b"{}", timeout=60).close()
                 except OSError:
                     continue  # it failed, or is being restarted: the next firing is soon
 
 
 def _grants() -> Iterator[Grant]:
-    """Yield what `infra/` grants."""
+    """Yield the permissions that the Terraform modules in `infra/` grant."""
     yield from (Grant("operator", "own", bucket) for bucket in ("parent", "inbox", "state"))
     for who, bucket in (("parent", "parent"), ("client", "state")):
         yield from [*viewer(who, bucket), Grant(who, "create", bucket)]
     yield from viewer("client", "inbox")
     yield from [*viewer("parent", "inbox", f"{NAME}/inbox/"), TICKETS]
     for folder in (f"{NAME}/public/", f"{NAME}/updates/{CLIENT}/"):
-        yield from viewer(_STRANGER, "parent", folder)
+        yield from viewer(_CLIENT_PRINCIPAL, "parent", folder)
     yield UPDATES
 
 
 TICKETS = Grant("parent", "create", "inbox", f"{NAME}/inbox/", (".json",))
-UPDATES = Grant(_STRANGER, "create", "parent", f"{NAME}/updates/{CLIENT}/", ANSWERS)
-DELETES = Grant(_STRANGER, "delete", "parent", f"{NAME}/updates/{CLIENT}/")
-READS_ALL = viewer(_STRANGER, "parent", f"{NAME}/")
+UPDATES = Grant(_CLIENT_PRINCIPAL, "create", "parent", f"{NAME}/updates/{CLIENT}/", ANSWERS)
+DELETES = Grant(_CLIENT_PRINCIPAL, "delete", "parent", f"{NAME}/updates/{CLIENT}/")
+READS_ALL = viewer(_CLIENT_PRINCIPAL, "parent", f"{NAME}/")
 
 
 def _federation() -> FederationSettings:
@@ -199,8 +201,8 @@ def _client() -> ClientSettings:
     return validate(ClientSettings, content, "deployment")
 
 
-def _begin() -> None:
-    """Publish what was agreed, and open the client's privacy account, as its people do."""
+def _start_federation() -> None:
+    """Publish the settings, upload the client's data, and open its privacy ledger."""
     settings = _federation()
     client = _client()
     put(open_store("gs://parent"), f"{NAME}/public/federation.json", settings.to_bytes())
@@ -229,14 +231,13 @@ def _json(content: Mapping[str, Any]) -> Answer:
     return Answer(200, json.dumps(content).encode(), (("Content-Type", "application/json"),))
 
 
-def _later(answer: Answer, seconds: float) -> Answer:
-    """Return the answer as a clock would give it that is `seconds` ahead."""
+def _shift_date(answer: Answer, seconds: float) -> Answer:
+    """Return the response with its Date header moved `seconds` ahead."""
     if not seconds:
         return answer
-    headers = tuple(
-        (name, formatdate(parsedate_to_datetime(value).timestamp() + seconds, usegmt=True))
-        if name.lower() == "date"
-        else (name, value)
-        for name, value in answer.headers
-    )
-    return Answer(answer.status, answer.body, headers)
+    headers = []
+    for name, value in answer.headers:
+        if name.lower() == "date":
+            value = formatdate(parsedate_to_datetime(value).timestamp() + seconds, usegmt=True)
+        headers.append((name, value))
+    return Answer(answer.status, answer.body, tuple(headers))

@@ -1,8 +1,8 @@
-"""Whether `fedbucket doctor` finds what is wrong: `python -m benchmarks.doctor --json OUT`.
+"""Whether `fedbucket doctor` detects injected faults: `python -m benchmarks.doctor --json OUT`.
 
-One fault after the other is planted in a deployment on emulated clouds (`benchmarks.deployment`), the command is run as
-a person runs it, and the fault is mended. A fault counts as found if the command calls wrong what the fault is about.
-What it calls wrong in the sound deployment, before the first fault and after the last, is a false alarm.
+Each fault is injected into a deployment on emulated clouds (`benchmarks.deployment`), the command is run, and the fault
+is repaired. A fault is detected if the matching check fails. A check that fails in the healthy deployment, before the
+first fault or after the last, is a false alarm.
 """
 
 import json
@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import tomli_w
@@ -25,15 +25,28 @@ from emulation.rights import Grant
 from fedbucket.protocol.stores import gcs, open_store
 from fedbucket.ui.cli import main as fedbucket
 
-_PATIENCE = 60  # seconds for functions that answer: they may have to start, on a busy machine
-_SILENCE = 6  # seconds for those that will not
+_PATIENCE = 60  # seconds to wait for functions that will answer: they may have to start, on a busy machine
+_SILENCE = 6  # seconds to wait for functions that will not answer
 
-Fault = Callable[[Deployment], AbstractContextManager[None]]
+
+class Fault(NamedTuple):
+    """A fault in one party's deployment.
+
+    Attributes:
+        wait: the value of `doctor --wait`.
+        pattern: a regular expression for the check that must fail.
+        inject: returns a context manager within which the deployment has the fault.
+    """
+
+    party: str
+    wait: int
+    pattern: str
+    inject: Callable[[Deployment], AbstractContextManager[None]]
 
 
 @contextmanager
-def _other(grants: list[Grant], deployment: Deployment) -> Iterator[None]:
-    """Take away those of the grants that there are, and add the others."""
+def _toggled_grants(grants: list[Grant], deployment: Deployment) -> Iterator[None]:
+    """Revoke each of the grants that the deployment has, and add each that it lacks."""
     deployment.grants.symmetric_difference_update(grants)
     yield
     deployment.grants.symmetric_difference_update(grants)
@@ -47,10 +60,10 @@ def _silent(bucket: str, deployment: Deployment) -> Iterator[None]:
 
 
 @contextmanager
-def _unheard(bucket: str, deployment: Deployment) -> Iterator[None]:
-    deployment.find_missing_trigger.add(bucket)
+def _unsubscribed(bucket: str, deployment: Deployment) -> Iterator[None]:
+    deployment.unsubscribed.add(bucket)
     yield
-    deployment.find_missing_trigger.discard(bucket)
+    deployment.unsubscribed.discard(bucket)
 
 
 @contextmanager
@@ -61,7 +74,7 @@ def _without_timer(party: str, deployment: Deployment) -> Iterator[None]:
 
 
 @contextmanager
-def _clock(deployment: Deployment) -> Iterator[None]:
+def _skewed_clock(deployment: Deployment) -> Iterator[None]:
     deployment.ahead = 600.0
     yield
     deployment.ahead = 0.0
@@ -70,25 +83,27 @@ def _clock(deployment: Deployment) -> Iterator[None]:
 @contextmanager
 def _without_versions(name: str, deployment: Deployment) -> Iterator[None]:
     bucket = gcs.connect().bucket(name)
-    for enabled in (False, True):
-        bucket.versioning_enabled = enabled
-        bucket.patch()
-        if not enabled:
-            yield
+    bucket.versioning_enabled = False
+    bucket.patch()
+    yield
+    bucket.versioning_enabled = True
+    bucket.patch()
 
 
 @contextmanager
-def _audience(deployment: Deployment) -> Iterator[None]:
-    right = deployment.sts.audience
+def _wrong_audience(deployment: Deployment) -> Iterator[None]:
+    original = deployment.sts.audience
     deployment.sts.audience = "api://another"
     deployment.restart("client")  # which forgets its token
     yield
-    deployment.sts.audience = right
+    deployment.sts.audience = original
     deployment.restart("client")
 
 
 @contextmanager
-def _other_settings(party: str, changes: Mapping[str, Any], alerts: bool, deployment: Deployment) -> Iterator[None]:
+def _other_settings(
+    party: str, changes: Mapping[str, Any], deployment: Deployment, alerts: bool = True
+) -> Iterator[None]:
     deployment.restart(party, changes, alerts)
     yield
     deployment.restart(party)
@@ -97,58 +112,57 @@ def _other_settings(party: str, changes: Mapping[str, Any], alerts: bool, deploy
 @contextmanager
 def _old_package(deployment: Deployment) -> Iterator[None]:
     source = deployment.folder / "parent/fedbucket/protocol/keys/__init__.py"
-    new = source.read_bytes()
-    source.write_bytes(new + b"# as it was last year\n")
+    original = source.read_bytes()
+    source.write_bytes(original + b"# as it was last year\n")
     deployment.restart("parent")
     yield
-    source.write_bytes(new)
+    source.write_bytes(original)
     deployment.restart("parent")
 
 
 @contextmanager
 def _lost_state(deployment: Deployment) -> Iterator[None]:
     bucket = gcs.connect().bucket("state")
-    kept = {blob.name: blob.download_as_bytes() for blob in bucket.list_blobs(prefix="ledger/")}
-    for name in kept:
+    backup = {blob.name: blob.download_as_bytes() for blob in bucket.list_blobs(prefix="ledger/")}
+    for name in backup:
         bucket.blob(name).delete()
     deployment.restart("client")  # which forgets what it has read
     yield
-    for name, data in kept.items():
+    for name, data in backup.items():
         open_store("gs://state").create(name, data)
 
 
-FAULTS: Mapping[str, tuple[str, int, str, Fault]] = {
-    "a client cannot upload": ("client", _PATIENCE, "may create in .*/updates/", partial(_other, [UPDATES])),
-    "the parent cannot write tickets": ("parent", _PATIENCE, "may create in .*/inbox/", partial(_other, [TICKETS])),
-    "a client may delete updates": (
-        "client",
-        _PATIENCE,
-        "must not delete from .*/updates/",
-        partial(_other, [DELETES]),
+FAULTS = {
+    "a client cannot upload": Fault(
+        "client", _PATIENCE, "may create in .*/updates/", partial(_toggled_grants, [UPDATES])
     ),
-    "a client reads others' updates": ("client", _PATIENCE, "must not list .*/updates/", partial(_other, READS_ALL)),
-    "no event at the parent": ("parent", _SILENCE, "event trigger.* no notification", partial(_silent, "parent")),
-    "queue missing at the client": (
-        "client",
-        _SILENCE,
-        "event trigger.* no subscription",
-        partial(_unheard, "inbox"),
+    "the parent cannot write tickets": Fault(
+        "parent", _PATIENCE, "may create in .*/inbox/", partial(_toggled_grants, [TICKETS])
     ),
-    "no timer": ("parent", _SILENCE, "timer trigger", partial(_without_timer, "parent")),
-    "clock 10 min off": ("parent", _PATIENCE, "clock of this machine", _clock),
-    "versions off": ("client", _PATIENCE, "versioning in gs://state", partial(_without_versions, "state")),
-    "wrong audience": ("client", _PATIENCE, "open gs://parent.*invalid_grant", _audience),
-    "wrong bucket": (
+    "a client may delete updates": Fault(
+        "client", _PATIENCE, "must not delete from .*/updates/", partial(_toggled_grants, [DELETES])
+    ),
+    "a client reads others' updates": Fault(
+        "client", _PATIENCE, "must not list .*/updates/", partial(_toggled_grants, READS_ALL)
+    ),
+    "no event at the parent": Fault("parent", _SILENCE, "event trigger.* no notification", partial(_silent, "parent")),
+    "queue missing at the client": Fault(
+        "client", _SILENCE, "event trigger.* no subscription", partial(_unsubscribed, "inbox")
+    ),
+    "no timer": Fault("parent", _SILENCE, "timer trigger", partial(_without_timer, "parent")),
+    "clock 10 min off": Fault("parent", _PATIENCE, "clock of this machine", _skewed_clock),
+    "versions off": Fault("client", _PATIENCE, "versioning in gs://state", partial(_without_versions, "state")),
+    "wrong audience": Fault("client", _PATIENCE, "open gs://parent.*invalid_grant", _wrong_audience),
+    "wrong bucket": Fault(
         "parent",
         _SILENCE,
         "event trigger.* serves another bucket",
-        partial(_other_settings, "parent", {"bucket": "gs://state"}, True),
+        partial(_other_settings, "parent", {"bucket": "gs://state"}),
     ),
-    "old package": ("parent", _PATIENCE, "package of the .* function", _old_package),
-    "lost private state": ("client", _PATIENCE, "privacy ledger", _lost_state),
-    "alerts off": ("client", _PATIENCE, "alerts", partial(_other_settings, "client", {}, False)),
+    "old package": Fault("parent", _PATIENCE, "package of the .* function", _old_package),
+    "lost private state": Fault("client", _PATIENCE, "privacy ledger", _lost_state),
+    "alerts off": Fault("client", _PATIENCE, "alerts", partial(_other_settings, "client", {}, alerts=False)),
 }
-"""By name: whom it befalls, the seconds to wait for answers, what the doctor must call wrong, and how it is planted."""
 
 
 @click.command()
@@ -156,45 +170,44 @@ FAULTS: Mapping[str, tuple[str, int, str, Fault]] = {
 @click.option("--list", "only_list", is_flag=True, help="Print the names of the faults, and end.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
 def main(plant: tuple[str, ...], only_list: bool, out: Path | None) -> None:
-    """Plant faults, and let the doctor find them."""
+    """Inject each fault, and print the checks that fail."""
     if only_list:
         click.echo("\n".join(FAULTS))
         return
-    began = time.monotonic()
+    start = time.monotonic()
+    failures = {}
+    detected = 0
     with TemporaryDirectory() as folder:
         deployment = Deployment(Path(folder))
         with deployment.running():
-            alarms = _sound(deployment)
-            said = {name: _planted(deployment, name) for name in plant or FAULTS}
-            alarms += _sound(deployment)
-    found = [name for name, told in said.items() if any(re.search(FAULTS[name][2], line) for line in told)]
-    result = {"planted": len(said), "found": len(found), "false_alarms": len(alarms), "faults": said}
-    publish({**result, "alarms": alarms, "seconds": round(time.monotonic() - began, 1)}, out)
-    raise SystemExit(len(found) < len(said) or bool(alarms))
+            alarms = _list_false_alarms(deployment)
+            for name in dict.fromkeys(plant or FAULTS):
+                fault = FAULTS[name]
+                with fault.inject(deployment):
+                    failures[name] = _run_doctor(deployment, fault.party, fault.wait)
+                if any(re.search(fault.pattern, line) for line in failures[name]):
+                    detected += 1
+            alarms += _list_false_alarms(deployment)
+
+    counts = {"planted": len(failures), "found": detected, "false_alarms": len(alarms)}
+    publish({**counts, "faults": failures, "alarms": alarms, "seconds": round(time.monotonic() - start, 1)}, out)
+    if detected < len(failures) or alarms:
+        raise SystemExit(1)
 
 
-def _sound(deployment: Deployment) -> list[str]:
-    return [line for party in deployment.settings for line in _doctor(deployment, party, _PATIENCE)]
+def _list_false_alarms(deployment: Deployment) -> list[str]:
+    return _run_doctor(deployment, "parent", _PATIENCE) + _run_doctor(deployment, "client", _PATIENCE)
 
 
-def _planted(deployment: Deployment, name: str) -> list[str]:
-    party, wait, _, fault = FAULTS[name]
-    with fault(deployment):
-        return _doctor(deployment, party, wait)
-
-
-def _doctor(deployment: Deployment, party: str, wait: int) -> list[str]:
-    """Run the command on what a party has deployed; return what it calls wrong."""
+def _run_doctor(deployment: Deployment, party: str, wait: int) -> list[str]:
+    """Run `fedbucket doctor` on a party's deployment, and return the checks that fail."""
     settings = deployment.folder / f"{party}.toml"
     settings.write_text(tomli_w.dumps(deployment.settings[party].model_dump(mode="json", exclude_none=True)))
-    done = CliRunner().invoke(fedbucket, ["doctor", str(settings), "--wait", str(wait), "--json"])
-    if not done.stdout:
-        return [done.stderr or repr(done.exception)]
-    return [
-        f"{each['check']}: {each['came']} → {each['todo']}"
-        for each in json.loads(done.stdout)
-        if each["sound"] is False
-    ]
+    invocation = CliRunner().invoke(fedbucket, ["doctor", str(settings), "--wait", str(wait), "--json"])
+    if not invocation.stdout:
+        return [invocation.stderr or repr(invocation.exception)]
+    failed_checks = [check for check in json.loads(invocation.stdout) if check["sound"] is False]
+    return [f"{check['check']}: {check['came']} → {check['todo']}" for check in failed_checks]
 
 
 if __name__ == "__main__":

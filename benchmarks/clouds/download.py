@@ -1,8 +1,8 @@
-"""What a downloaded gigabyte costs, ours beside the SDKs', and what the mean adds: `python -m benchmarks.download`.
+"""CPU time per downloaded gigabyte, beside the cloud SDKs and with averaging: `python -m benchmarks.download`.
 
-Every reader reads one object in ranges from a local server (`benchmarks.range_server`, a process of its own), in turns
-with the others; http.client, straight into the buffer, shows what the machine itself takes. The mean reads the same
-file as its model and as each of its members, by way of `gs://`; fetching alone repeats exactly its reads.
+The readers take turns to read one object in ranges from a local server (`benchmarks.range_server`). http.client, which
+reads straight into the buffer, is the lower limit. FedAvg then reads that object through `gs://` as the model and as
+every update, and is compared with the same reads without any arithmetic.
 """
 
 import base64
@@ -35,12 +35,13 @@ from fedbucket.protocol.weights.file import open_weights
 
 GB = 1e9
 PART = 2**23  # bytes asked for at a time, as the SDKs' transfers in parts do
+PATHS = {"gs": "bucket", "az": "emulator/container", "s3": "bucket"}
 Read = Callable[[int, memoryview], object]
 
 
 @dataclass
-class Watched:
-    """A store that notes what is read of it."""
+class RecordingStore:
+    """A store that records the key, offset, length and version of every read."""
 
     store: Store
     reads: list[tuple[str, int, int, str | None]] = field(default_factory=list)
@@ -59,7 +60,7 @@ class Watched:
 
 @contextmanager
 def serving(file: Path) -> Iterator[str]:
-    """Let this process's SDKs find the range server; yield its address."""
+    """Start the range server, point this process's SDKs at it, and yield its address."""
     command = [sys.executable, "-m", "benchmarks.clouds.range_server", str(file)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
@@ -79,13 +80,15 @@ def serving(file: Path) -> Iterator[str]:
 
 
 def readers(address: str) -> dict[str, Read]:
-    """Return how each reads a range; the SDKs by what their documentation shows, out of the very same clients."""
+    """Return each reader's function for one range. The SDKs use their documented calls, on our stores' own clients."""
     stores = {scheme: open_store(f"{scheme}://{path}") for scheme, path in PATHS.items()}
-    gcs, azure, s3 = (vars(stores[scheme]) for scheme in PATHS)
+    gcs = vars(stores["gs"])
+    azure = vars(stores["az"])
+    s3 = vars(stores["s3"])
     connection = http.client.HTTPConnection(address)
 
     def plain(offset: int, buffer: memoryview) -> None:
-        connection.request("GET", "/object", headers={"Range": _bounds(offset, buffer)})
+        connection.request("GET", "/object", headers={"Range": _range_header(offset, buffer)})
         answer = connection.getresponse()
         while len(buffer):
             buffer = buffer[answer.readinto(buffer) :]
@@ -98,7 +101,9 @@ def readers(address: str) -> dict[str, Read]:
         return azure["_container"].get_blob_client("object").download_blob(offset, len(buffer)).readall()
 
     def amazon_sdk(offset: int, buffer: memoryview) -> Any:
-        return s3["_client"].get_object(Bucket="bucket", Key="object", Range=_bounds(offset, buffer))["Body"].read()
+        return (
+            s3["_client"].get_object(Bucket="bucket", Key="object", Range=_range_header(offset, buffer))["Body"].read()
+        )
 
     def ours(store: Store) -> Read:
         return lambda offset, buffer: store.read_into("object", offset, buffer, "1")
@@ -107,10 +112,7 @@ def readers(address: str) -> dict[str, Read]:
     return {**{f"{scheme}://": ours(store) for scheme, store in stores.items()}, **sdks, "http.client": plain}
 
 
-PATHS = {"gs": "bucket", "az": "emulator/container", "s3": "bucket"}
-
-
-def _bounds(offset: int, buffer: memoryview) -> str:
+def _range_header(offset: int, buffer: memoryview) -> str:
     return f"bytes={offset}-{offset + len(buffer) - 1}"
 
 
@@ -123,51 +125,54 @@ def in_turns(actions: dict[str, Callable[[], object]], repeats: int) -> dict[str
             cpu = time.process_time()
             action()
             times[name].append((time.perf_counter() - wall, time.process_time() - cpu))
-    return {name: _medians(found[1:]) for name, found in times.items()}
+    return {name: _medians(samples[1:]) for name, samples in times.items()}
 
 
-def _medians(found: Sequence[tuple[float, float]]) -> tuple[float, float]:
-    return statistics.median(wall for wall, _ in found), statistics.median(cpu for _, cpu in found)
+def _medians(samples: Sequence[tuple[float, float]]) -> tuple[float, float]:
+    return statistics.median(wall for wall, _ in samples), statistics.median(cpu for _, cpu in samples)
 
 
 def download_rows(address: str, size: int, repeats: int) -> list[dict[str, object]]:
-    """Return a row a reader, for reading the whole object once, one range after the other."""
+    """Return a row for each reader, which reads the whole object one range after the other."""
     buffer = memoryview(bytearray(PART))
 
     def whole(read: Read) -> None:
         for offset in range(0, size, PART):
             read(offset, buffer[: min(PART, size - offset)])
 
-    found = in_turns({name: partial(whole, read) for name, read in readers(address).items()}, repeats)
+    times = in_turns({name: partial(whole, read) for name, read in readers(address).items()}, repeats)
     return [
         {"name": name, "cpu_seconds_per_gb": round(cpu * GB / size, 3), "gb_per_second": round(size / GB / wall, 3)}
-        for name, (wall, cpu) in found.items()
+        for name, (wall, cpu) in times.items()
     ]
 
 
 def fold_rows(members: int, workers: int, repeats: int) -> list[dict[str, object]]:
     """Return a row for the mean and one for its reads alone."""
-    store: Any = Watched(open_store("gs://bucket"))
+    store: Any = RecordingStore(open_store("gs://bucket"))
     file = open_weights(store, "object")
     store.reads.clear()
 
     def mean() -> None:
-        write_data(file, mean_of([(file, 1 + each) for each in range(members)]), discard, workers)
+        weighted_files = [(file, weight) for weight in range(1, members + 1)]
+        write_data(file, mean_of(weighted_files), discard, workers)
 
     mean()
     reads = list(store.reads)
-    buffers = [memoryview(bytearray(max(length for _, _, length, _ in reads))) for _ in range(workers)]
+    longest_read = max(length for _, _, length, _ in reads)
+    buffers = [memoryview(bytearray(longest_read)) for _ in range(workers)]
 
-    def some(worker: int) -> None:
+    def fetch_share(worker: int) -> None:
         for key, offset, length, version in reads[worker::workers]:
             store.store.read_into(key, offset, buffers[worker][:length], version)
 
     def fetch() -> None:
         with ThreadPoolExecutor(workers) as pool:
-            list(pool.map(some, range(workers)))
+            list(pool.map(fetch_share, range(workers)))
 
     size = sum(length for _, _, length, _ in reads)
-    found = in_turns({"fetch": fetch, "fetch and fold": mean}, repeats)
+    times = in_turns({"fetch": fetch, "fetch and fold": mean}, repeats)
+    fetch_seconds, _ = times["fetch"]
     return [
         {
             "name": name,
@@ -175,9 +180,9 @@ def fold_rows(members: int, workers: int, repeats: int) -> list[dict[str, object
             "seconds": round(wall, 3),
             "gb_per_second": round(size / GB / wall, 3),
             "cpu_seconds_per_gb": round(cpu * GB / size, 3),
-            "ratio_to_fetch": round(wall / found["fetch"][0], 3),
+            "ratio_to_fetch": round(wall / fetch_seconds, 3),
         }
-        for name, (wall, cpu) in found.items()
+        for name, (wall, cpu) in times.items()
     ]
 
 
@@ -195,7 +200,7 @@ def main(megabytes: int, members: int, repeats: int, out: Path | None) -> None:
         with serving(file) as address:
             rows = {
                 "downloads": download_rows(address, file.stat().st_size, repeats),
-                "mean": [row for workers in (1, 2) for row in fold_rows(members, workers, repeats)],
+                "mean": fold_rows(members, 1, repeats) + fold_rows(members, 2, repeats),
             }
     conditions = {
         "bytes": megabytes * 1_000_000,

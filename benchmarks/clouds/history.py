@@ -5,7 +5,6 @@ bookkeeping in memory, after earlier studies of 20 rounds, each with three entri
 """
 
 import logging
-import os
 import time
 from pathlib import Path
 from statistics import fmean
@@ -15,6 +14,7 @@ import click
 import numpy as np
 
 from benchmarks.printing import publish
+from benchmarks.usage import cpu_seconds
 from fedbucket.client.ledger.entries import Entries
 from fedbucket.client.ledger.ledger import ENTRY, Ledger, Spending
 from fedbucket.client.ledger.releases import snapshot_checked_ledgers
@@ -54,11 +54,11 @@ def measure_run(rounds: int) -> dict[str, float]:
     with TemporaryDirectory() as scratch:
         folder = Path(scratch, "study")
         new_federation(folder, None, 4.0)
-        started = sum(os.times()[:4])
+        started = cpu_seconds()
         run_federation(
             folder / "federation.toml", folder / "run", baselines=False, simulate=True, changes={"rounds": rounds}
         )
-        seconds = sum(os.times()[:4]) - started
+        seconds = cpu_seconds() - started
     return {"rounds": rounds, "cpu_seconds": round(seconds, 1)}
 
 

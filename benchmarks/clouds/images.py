@@ -61,9 +61,13 @@ def upload_images(bucket: Store, images: int, pilot: Path) -> None:
 
     generator = np.random.default_rng(0)
     for number in range(images):
-        name = f"{('dark', 'light')[number % 2]}/{number}.png"
+        pixels = generator.integers(0, 128, (_SIDE, _SIDE, 3))
+        if number % 2:
+            name = f"light/{number}.png"
+            pixels += 127
+        else:
+            name = f"dark/{number}.png"
         file = io.BytesIO()
-        pixels = generator.integers(0, 128, (_SIDE, _SIDE, 3)) + 127 * (number % 2)
         Image.fromarray(pixels.astype(np.uint8)).save(file, "png")
         bucket.create(f"skin/{name}", file.getvalue())
         if number < _PILOT:
@@ -77,9 +81,9 @@ def answer_round(state: Store, time_limit: float, scratch: Path) -> None:
     client = read_client(Path("skin/clients/pilot.toml")).model_copy(update={"data": "gs://photos/skin/"})
     kind = kind_of(settings)
     pace = pace_of_function(time.monotonic, time_limit)
-    saves = Checkpoints(state, settings.name, 0, dict, pace, time.monotonic(), lambda: True)
+    checkpoints = Checkpoints(state, settings.name, 0, dict, pace, time.monotonic(), lambda: True)
     site = kind.open_site(SiteAccess(client, Path(), scratch, is_deployed=True, state=state))
-    site.update(Assignment(client.agreement[0], settings, 0, kind.initial_model(), None, saves))
+    site.update(Assignment(client.agreement[0], settings, 0, kind.initial_model(), None, checkpoints))
 
 
 def measure(name: str, work: Callable[[Path], object]) -> None:
@@ -91,19 +95,19 @@ def measure(name: str, work: Callable[[Path], object]) -> None:
         reads[Path(key).suffix] += 1
         read_into(store, key, *more)
 
-    began = time.monotonic()
+    start = time.monotonic()
     invocations = 0
-    kept = None
-    while kept is None:
+    stored_bytes = None
+    while stored_bytes is None:
         invocations += 1
         with TemporaryDirectory() as scratch, patch.object(CloudStore, "read_into", counted):
             try:
                 work(Path(scratch))
             except TrainingPaused:
                 continue
-            kept = sum(path.stat().st_size for path in Path(scratch).rglob("*.png"))
-    seconds = time.monotonic() - began
-    click.echo(f"| {name} | {seconds:.0f} | {invocations} | {reads['.png']:,} | {kept / 1e6:.0f} |")
+            stored_bytes = sum(path.stat().st_size for path in Path(scratch).rglob("*.png"))
+    seconds = time.monotonic() - start
+    click.echo(f"| {name} | {seconds:.0f} | {invocations} | {reads['.png']:,} | {stored_bytes / 1e6:.0f} |")
 
 
 @click.command()

@@ -61,7 +61,7 @@ def measure_checkout(checkout: Path, case: Case) -> dict[str, Any]:
     "checkouts",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     multiple=True,
-    help="The source to measure, from 0.4.0 on. Repeat it to compare with the first.  [default: this checkout]",
+    help="The source to measure, from 0.5.0 on. Repeat it to compare with the first.  [default: this checkout]",
 )
 @click.option("--json", "out", type=click.Path(dir_okay=False, path_type=Path), help="Also write the result here.")
 def main(

@@ -1,10 +1,10 @@
 """A flood of events at the parent: `python -m benchmarks.load --clients 100 --duplicates 10 --seconds 10`.
 
-All clients have uploaded. Then the event of each upload comes ten times, in any order, evenly over ten seconds; the
-parent's package runs in its host on a GCS emulator, with as many instances as asked for, and what they have no time for
-waits. Prints JSON: whether every event was acknowledged, how many aggregations began, whether the one model is that of
-a parent that was told once of each upload, and the memory of the function's processes on the way. All share this
-machine's cores; an emulator is not a cloud.
+All clients upload first. Each upload's event is then delivered ten times, in random order, evenly over ten seconds. The
+parent's package runs in its host on a Cloud Storage emulator, and events queue while all its instances are busy.
+
+Prints JSON: the number of acknowledged events and of aggregations, the function's memory, and the model's digest beside
+that of a parent that got each event once. All processes share this machine's cores, so the times are not a cloud's.
 """
 
 import os
@@ -32,7 +32,7 @@ from fedbucket.protocol.stores import Store, open_store
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.weights import layout
 
-WARM = 1 / 10  # of the events: after these each process has loaded what it needs, and memory should be flat
+WARM = 1 / 10  # after this share of the events, each process has finished its imports and memory should be flat
 
 
 class Flood:
@@ -53,38 +53,40 @@ class Flood:
             self._changed.notify_all()
         return True
 
-    def tell(self, attempt: DeliveryAttempt) -> None:
-        """Take notice of an attempt."""
+    def count_attempt(self, attempt: DeliveryAttempt) -> None:
         with self._changed:
-            self.failed_attempts += attempt.outcome != "done"
-            self.acknowledged += attempt.outcome == "done" and attempt.created.key in self.uploads
+            if attempt.outcome != "done":
+                self.failed_attempts += 1
+            elif attempt.created.key in self.uploads:
+                self.acknowledged += 1
             self._changed.notify_all()
 
     def wait_for_uploads(self, count: int) -> None:
-        """Wait until so many updates were seen."""
+        """Wait until `count` updates were seen."""
         with self._changed:
             self._changed.wait_for(lambda: len(self.uploads) >= count)
 
     def wait_for_acknowledged(self, count: int) -> None:
-        """Wait until so many events of updates were acknowledged."""
+        """Wait until `count` events of updates were acknowledged."""
         with self._changed:
             self._changed.wait_for(lambda: self.acknowledged >= count)
 
     def run(self, router: Router, duplicates: int, seconds: float) -> int:
-        """Send each held event so many times; return how many that were in all."""
+        """Send each held event `duplicates` times, evenly over `seconds`, and return the number of events."""
         events = [resource for _, resource in sorted(self.uploads.items())] * duplicates
         Random(0).shuffle(events)
-        began = time.monotonic()
+        start = time.monotonic()
         for number, resource in enumerate(events):
-            time.sleep(max(0.0, began + seconds * number / len(events) - time.monotonic()))
+            due = start + seconds * number / len(events)
+            time.sleep(max(0.0, due - time.monotonic()))
             router.gcs_object(resource)
         return len(events)
 
 
 @click.command()
 @click.option("--clients", default=100, show_default=True)
-@click.option("--duplicates", default=10, show_default=True, help="Times that each upload's event comes.")
-@click.option("--seconds", default=10.0, show_default=True, help="In which all events come.")
+@click.option("--duplicates", default=10, show_default=True, help="Deliveries of each upload's event.")
+@click.option("--seconds", default=10.0, show_default=True, help="The time over which the events are spread.")
 @click.option("--parameters", default=100_000, show_default=True, help="float32: four bytes each.")
 @click.option("--instances", default=2, show_default=True, help="Processes of the parent's function.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
@@ -92,7 +94,7 @@ def main(clients: int, duplicates: int, seconds: float, parameters: int, instanc
     """Flood the parent."""
     with TemporaryDirectory() as folder, ExitStack() as running:
         flood = Flood()
-        router = running.enter_context(Router(tell=flood.tell))
+        router = running.enter_context(Router(tell=flood.count_attempt))
 
         def created(resource: Mapping[str, Any]) -> None:
             if not flood.holds(resource):
@@ -114,19 +116,18 @@ def main(clients: int, duplicates: int, seconds: float, parameters: int, instanc
         flood.wait_for_uploads(clients)
         result = {
             "conditions": {**conditions(clients, parameters, instances), "duplicates": duplicates, "in_s": seconds},
-            **_measured(flood, router, host, duplicates, seconds),
+            **_measure_flood(flood, router, host, duplicates, seconds),
             "dead_letters": len(router.dead_letters),
             **_outcome(store, logs, expected),
         }
     publish(result, out)
 
 
-def _measured(flood: Flood, router: Router, host: Host, duplicates: int, seconds: float) -> dict[str, Any]:
-    """Let it come; return what was acknowledged, when, and the memory of the largest process on the way."""
-    began = time.monotonic()
+def _measure_flood(flood: Flood, router: Router, host: Host, duplicates: int, seconds: float) -> dict[str, Any]:
+    """Send the events, and return how fast they were acknowledged and the memory of the largest process."""
+    start = time.monotonic()
     sent = flood.run(router, duplicates, seconds)
-    sending = time.monotonic() - began
-    # By then long past, if the processes are quick; but no later than that many are.
+    sending = time.monotonic() - start
     flood.wait_for_acknowledged(int(WARM * sent))
     warm = max(memory(host.pid or 0, "VmRSS"))
     flood.wait_for_acknowledged(sent)
@@ -136,7 +137,7 @@ def _measured(flood: Flood, router: Router, host: Host, duplicates: int, seconds
         "events": sent,
         "sent_in_seconds": round(sending, 1),
         "acknowledged": flood.acknowledged,
-        "all_acknowledged_after_seconds": round(time.monotonic() - began, 1),
+        "all_acknowledged_after_seconds": round(time.monotonic() - start, 1),
         "failed_attempts": flood.failed_attempts,
         "mib_of_a_function_process": {
             "warm": round(warm, 1),
@@ -148,34 +149,34 @@ def _measured(flood: Flood, router: Router, host: Host, duplicates: int, seconds
 
 def _outcome(store: Store, logs: Path, expected: str) -> dict[str, Any]:
     models = [info.key for info in store.list(f"{NAME}/public/models/")]
-    (made,) = [key for key in models if key != str(keys.Model(NAME, 0))]
+    (new_model,) = [key for key in models if key != str(keys.Model(NAME, 0))]
     return {
         "aggregations_begun": sum("aggregating" in line.get("message", "") for line in read_log(logs)),
         "models_made": len(models) - 1,
-        "model": sha256(store.read(made)).hexdigest(),
+        "model": sha256(store.read(new_model)).hexdigest(),
         "model_of_a_parent_told_once": expected,
     }
 
 
 def _upload(store: Store, clients: int, parameters: int) -> str:
-    """Upload all updates; return the SHA-256 of the model that comes of them in this process, told once of each."""
-    agreed = settings(clients)
-    told_once = MemoryStore(time.time)
-    parent = rounds.Parent(told_once, lambda _: told_once, time_limit=0)
+    """Upload all updates, and return the SHA-256 of the model of an in-memory parent that gets each event once."""
+    federation = settings(clients)
+    reference_store = MemoryStore(time.time)
+    parent = rounds.Parent(reference_store, lambda _: reference_store, time_limit=0)
     weights = {"weight": np.random.default_rng(0).normal(size=parameters).astype(np.float32)}
-    first = layout.dump(weights, {"federation": NAME, "round": "0"})
-    for each in (store, told_once):
-        rounds.start(each, agreed, first)
+    initial_model = layout.dump(weights, {"federation": NAME, "round": "0"})
+    for bucket in (store, reference_store):
+        rounds.start(bucket, federation, initial_model)
     for number in range(clients):
         weights["weight"] += np.float32(0.001)
         client = client_id(number)
         key = keys.Answer(NAME, client, 0)
         update = layout.dump(weights, {"federation": NAME, "round": "0", "client": client})
-        for each in (store, told_once):
-            each.create(str(key), update)
+        for bucket in (store, reference_store):
+            bucket.create(str(key), update)
         rounds.record(parent, key)
     rounds.aggregate(parent, NAME, 0, "once")
-    return sha256(told_once.read(str(keys.Model(NAME, 1)))).hexdigest()
+    return sha256(reference_store.read(str(keys.Model(NAME, 1)))).hexdigest()
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, chdir, contextmanager, redirect_stdout, suppress
+from functools import partial
 from io import StringIO
 from pathlib import Path
 from statistics import fmean
@@ -71,7 +72,7 @@ class _Consortium:
 
 
 class _Machines:
-    """Runs threads in the order of their own clocks. A thread gives way when it sleeps, and before it writes."""
+    """Runs one thread at a time: the one whose simulated clock is earliest. A thread yields when it sleeps."""
 
     def __init__(self) -> None:
         self._clocks: dict[Thread, float] = {}
@@ -82,7 +83,9 @@ class _Machines:
 
     def run(self, programs: list[tuple[float, Callable[[], object]]]) -> None:
         """Run each program from its starting time, until all have ended."""
-        self._clocks = {Thread(target=self._live, args=(program,), daemon=True): start for start, program in programs}
+        self._clocks = {
+            Thread(target=self._run_program, args=(program,), daemon=True): start for start, program in programs
+        }
         threads = list(self._clocks)
         for thread in threads:
             thread.start()
@@ -97,10 +100,14 @@ class _Machines:
 
     def _await_turn(self) -> None:
         self._turn.notify_all()
-        self._turn.wait_for(lambda: min(self._clocks, key=self._clocks.__getitem__) is current_thread())
+        self._turn.wait_for(self._is_earliest)
         self._resumed = time.monotonic()
 
-    def _live(self, program: Callable[[], object]) -> None:
+    def _is_earliest(self) -> bool:
+        earliest = min(self._clocks, key=lambda thread: self._clocks[thread])
+        return earliest is current_thread()
+
+    def _run_program(self, program: Callable[[], object]) -> None:
         with self._turn:
             self._await_turn()
             try:
@@ -108,7 +115,8 @@ class _Machines:
             except SystemExit as end:
                 self.statuses.append(end.code)
             finally:
-                self.ended = max(self.ended, self._clocks.pop(current_thread()) + time.monotonic() - self._resumed)
+                clock = self._clocks.pop(current_thread()) + time.monotonic() - self._resumed
+                self.ended = max(self.ended, clock)
                 self._turn.notify_all()
 
 
@@ -116,7 +124,7 @@ def time_study(root: Path, options: str, idle: float, seed: int) -> float:
     """Return the seconds from `start` until every party has exited. They have polled for about `idle` s before."""
     consortium = _Consortium(root)
     machines = _Machines()
-    draw = random.Random(seed)
+    generator = random.Random(seed)
     writer = FileStore.writer
     spread = min(idle, 60)
 
@@ -124,15 +132,18 @@ def time_study(root: Path, options: str, idle: float, seed: int) -> float:
         machines.sleep(0)
         return writer(store, key, size)
 
-    def call(line: str) -> Callable[[], object]:
-        return lambda: fedbucket.main(shlex.split(line), standalone_mode=False)
+    def run_command(line: str) -> object:
+        return fedbucket.main(shlex.split(line), standalone_mode=False)
 
     def decide() -> None:
-        call(consortium.proposal)()
+        run_command(consortium.proposal)
         for member in _MEMBERS:
-            call(f"approve {root / member}/client.toml --yes --fingerprint {consortium.fingerprint}")()
+            run_command(f"approve {root / member}/client.toml --yes --fingerprint {consortium.fingerprint}")
 
-    loops = [(draw.uniform(0, spread), call(f"{line} --until study {options}")) for line in consortium.loops.values()]
+    loops = []
+    for line in consortium.loops.values():
+        start_time = generator.uniform(0, spread)
+        loops.append((start_time, partial(run_command, f"{line} --until study {options}")))
     with (
         _sleeping_with(machines.sleep),
         patch.object(FileStore, "writer", write_in_turn),
@@ -147,10 +158,8 @@ def time_study(root: Path, options: str, idle: float, seed: int) -> float:
 
 def compare_polling(root: Path, idle: float, repeats: int) -> dict[str, float]:
     """Return the mean seconds of a study with `--every 1` and by default, and their ratio."""
-    fixed, default = (
-        fmean(time_study(root / f"{idle}-{name}-{seed}", options, idle, seed) for seed in range(repeats))
-        for name, options in (("fixed", "--every 1"), ("default", ""))
-    )
+    fixed = fmean(time_study(root / f"{idle}-fixed-{seed}", "--every 1", idle, seed) for seed in range(repeats))
+    default = fmean(time_study(root / f"{idle}-default-{seed}", "", idle, seed) for seed in range(repeats))
     return {"--every 1": round(fixed, 1), "default": round(default, 1), "ratio": round(default / fixed, 2)}
 
 
@@ -166,10 +175,10 @@ def count_idle_days(root: Path) -> dict[str, dict[str, int]]:
     counts: dict[str, dict[str, int]] = {}
     for case in ("no study", "a waiting study"):
         counts[case] = {}
-        for party in ("parent", _MEMBERS[0]):
+        for role, party in (("parent", "parent"), ("member", _MEMBERS[0])):
             with _simulated_day() as requests, suppress(_DayIsOver):
                 consortium.run(party, consortium.loops[party])
-            counts[case]["parent" if party == "parent" else "member"] = len(requests)
+            counts[case][role] = len(requests)
         consortium.run("parent", consortium.proposal)
     return counts
 
@@ -203,12 +212,14 @@ def _simulated_day() -> Iterator[list[str]]:
 
 
 def _write_table(path: Path, seed: str) -> None:
-    draw = random.Random(seed)
+    generator = random.Random(seed)
     lines = ["age,marker,ill"]
     for _ in range(2000):
-        age = draw.gauss(60, 10)
-        marker = draw.gauss(5, 1)
-        lines.append(f"{age:.1f},{marker:.2f},{'yes' if (age - 60) / 10 + marker - 5 > draw.gauss(0, 1) else 'no'}")
+        age = generator.gauss(60, 10)
+        marker = generator.gauss(5, 1)
+        score = (age - 60) / 10 + marker - 5
+        ill = "yes" if score > generator.gauss(0, 1) else "no"
+        lines.append(f"{age:.1f},{marker:.2f},{ill}")
     path.parent.mkdir(parents=True)
     path.write_text("\n".join(lines) + "\n")
 

@@ -1,8 +1,8 @@
 """One round of many clients, from their last upload to the global model: `python -m benchmarks.round --clients 100`.
 
-The parent's package runs in its host on a GCS emulator, woken by events; updates are made and uploaded here. Prints
-JSON: seconds, the peak memory of the function's processes, requests and bytes at the bucket. All share this machine's
-cores; an emulator is not a cloud.
+The parent's package runs in its host on a Cloud Storage emulator, triggered by events. This process uploads synthetic
+updates. Prints JSON: seconds, the function's peak memory, and the bucket's requests and bytes. All processes share this
+machine's cores, so the times are not a cloud's.
 """
 
 import json
@@ -34,24 +34,23 @@ from fedbucket.protocol.weights import layout
 
 NAME = "round"
 BUCKET = "parent"
-WIDTH = 1000  # of the one matrix, which with its bias makes about as many parameters as asked for
+WIDTH = 1000  # the model is one matrix with this many columns
 
 
-class Created:
-    """When each object was created; give `saw` to the emulator."""
+class CreationTimes:
+    """The time at which each object of the emulator was created."""
 
     def __init__(self) -> None:
         self.when: dict[str, float] = {}
         self._changed = Condition()
 
-    def saw(self, key: str) -> None:
-        """Take notice of an object."""
+    def record(self, key: str) -> None:
         with self._changed:
             self.when.setdefault(key, time.perf_counter())
             self._changed.notify_all()
 
     def wait(self, prefix: str, count: int) -> None:
-        """Wait until so many keys begin so."""
+        """Wait until `count` objects have this prefix."""
         with self._changed:
             self._changed.wait_for(lambda: sum(key.startswith(prefix) for key in self.when) >= count)
 
@@ -64,14 +63,14 @@ class Created:
 def main(clients: int, parameters: int, instances: int, out: Path | None) -> None:
     """Measure one round."""
     with TemporaryDirectory() as folder, ExitStack() as running:
-        created = Created()
+        created = CreationTimes()
         router = running.enter_context(Router())
 
-        def tell(resource: Mapping[str, Any]) -> None:
+        def on_created(resource: Mapping[str, Any]) -> None:
             router.gcs_object(resource)
-            created.saw(resource["name"])
+            created.record(resource["name"])
 
-        environment = dict(running.enter_context(gcs(tell)))
+        environment = dict(running.enter_context(gcs(on_created)))
         os.environ.update(environment)
         make_bucket(f"gs://{BUCKET}")
         environment["FEDBUCKET_PARENT"] = f'bucket = "gs://{BUCKET}"\n'
@@ -82,8 +81,8 @@ def main(clients: int, parameters: int, instances: int, out: Path | None) -> Non
             gcp_function(source, "on_object", environment, logs / "parent.log", instances=instances)
         )
         router.subscribe(PubSub(BUCKET, host))
-        before, seconds = _round(open_store(f"gs://{BUCKET}"), clients, parameters, created, environment)
-        after = _served(environment)
+        before, seconds = _run_round(open_store(f"gs://{BUCKET}"), clients, parameters, created, environment)
+        after = _read_traffic(environment)
         result = {
             "conditions": conditions(clients, parameters, instances),
             "last_upload_to_model_seconds": round(seconds, 3),
@@ -95,17 +94,17 @@ def main(clients: int, parameters: int, instances: int, out: Path | None) -> Non
     publish(result, out)
 
 
-def _round(
-    store: Store, clients: int, parameters: int, created: Created, environment: Mapping[str, str]
+def _run_round(
+    store: Store, clients: int, parameters: int, created: CreationTimes, environment: Mapping[str, str]
 ) -> tuple[dict[str, int], float]:
-    """Upload everything; return what was served before the last upload, and the seconds from it to the next model."""
+    """Upload all updates. Return the traffic before the last upload, and the seconds from it to the next model."""
     random = np.random.default_rng(0)
     weights = {"weight": random.normal(size=(parameters // WIDTH, WIDTH)).astype(np.float32)}
     rounds.start(store, settings(clients), layout.dump(weights, {"federation": NAME, "round": "0"}))
     for number in range(clients):
-        if number == clients - 1:  # the others have been recorded: what is timed is the last one's way
+        if number == clients - 1:  # only the last upload is timed, so wait until the others are recorded
             created.wait(keys.receipts(NAME, 0), clients - 1)
-            before = _served(environment)
+            before = _read_traffic(environment)
         client = client_id(number)
         weights["weight"] += np.float32(0.001)
         key = str(keys.Answer(NAME, client, 0))
@@ -116,7 +115,7 @@ def _round(
 
 
 def settings(clients: int) -> FederationSettings:
-    """Return the settings of a federation of so many clients, each of another weight."""
+    """Return the settings of a federation whose clients all have different weights."""
     content = {
         "name": NAME,
         "rounds": 10,
@@ -141,10 +140,10 @@ def unpacked(folder: Path) -> Path:
     return folder / "parent"
 
 
-def _served(environment: Mapping[str, str]) -> dict[str, int]:
+def _read_traffic(environment: Mapping[str, str]) -> dict[str, int]:
     with urlopen(environment["STORAGE_EMULATOR_HOST"] + "/emulator/served") as answer:
-        found: dict[str, int] = json.load(answer)
-    return found
+        traffic: dict[str, int] = json.load(answer)
+    return traffic
 
 
 def _steps(logs: Path, clients: int) -> dict[str, Any]:
@@ -159,19 +158,19 @@ def _steps(logs: Path, clients: int) -> dict[str, Any]:
 
 def memory(group: int, field: str) -> list[float]:
     """Return the memory of each process of a group, in MiB: its peak (VmHWM), or what it has now (VmRSS)."""
-    found = []
+    sizes = []
     for status in Path("/proc").glob("[0-9]*/status"):
         try:
             if os.getpgid(int(status.parent.name)) == group:
                 lines = dict(line.split(":", 1) for line in status.read_text().splitlines())
-                found.append(int(lines[field].split()[0]) / 1024)
+                sizes.append(int(lines[field].split()[0]) / 1024)
         except (OSError, KeyError):
             continue  # it has ended
-    return found
+    return sizes
 
 
 def conditions(clients: int, parameters: int, instances: int) -> dict[str, Any]:
-    """Return what the figures were taken under."""
+    """Return the benchmark's sizes and the machine."""
     return {
         "clients": clients,
         "parameters": parameters // WIDTH * WIDTH,

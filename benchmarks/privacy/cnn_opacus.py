@@ -3,13 +3,12 @@
     python -m benchmarks.cnn_opacus --seeds 3 --out docs/images/cnn-opacus
 
 All three in one process, one after the other, from the same split, initial weights, sampling probability q, noise
-multiplier z, clip norm, learning rate and number of steps. z is calibrated by our account (dp-accounting's PLD); what
-Opacus's own accountants make of it is printed beside. In Opacus's federation each client takes its steps by
-GradSampleModule and DPOptimizer on Poisson samples, with the same proximal pull, and models are averaged by examples.
+multiplier z, clip norm, learning rate and number of steps. z is calibrated with dp-accounting's PLD accountant, and the
+ε of Opacus's accountants is printed too. In the Opacus federation, each client uses GradSampleModule and DPOptimizer on
+Poisson samples, with the same proximal term, and the models are averaged by their numbers of examples.
 
-Opacus on pooled data is the line above both: one trusted party that holds all data adds the same noise to the gradients
-of all clients together, where a federation that trusts nobody adds it in each of its K clients. In the average the
-noise is √K times as large. Opacus lives in an environment of its own under --cache, with this one's build of torch.
+Opacus on pooled data is the upper limit for both: a trusted party adds the noise once, whereas each of K clients adds
+it in a federation, which makes it √K times as large. Opacus is installed under --cache, with the same build of torch.
 Writes OUT.json and OUT.svg.
 """
 
@@ -35,7 +34,7 @@ from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 
 EXAMPLE = Example(Path(str(cnn.__file__)).parent, cnn.dealt)
 EPSILON = 8.0
-WITHIN = 0.02  # of the Opacus federation's mean accuracy
+WITHIN = 0.02  # the tolerated difference from the Opacus federation's mean accuracy
 WAYS = ("fedbucket", "Opacus in the clients", "Opacus on pooled data")
 
 
@@ -57,7 +56,7 @@ def work(seed: int) -> dict[str, list[float]]:
 
 
 def plan_of(dealt: Dealt) -> DpSgdMechanism:
-    """Return what every client does in a round, at the ε of the benchmark."""
+    """Return a client's DP-SGD mechanism at the benchmark's ε."""
     settings = dealt.settings(EPSILON)
     plan = mechanism_of(settings, settings.roster[0])
     assert isinstance(plan, DpSgdMechanism)
@@ -65,21 +64,21 @@ def plan_of(dealt: Dealt) -> DpSgdMechanism:
 
 
 def accounts(plan: DpSgdMechanism) -> dict[str, float]:
-    """Return the ε of a whole run by our account and by Opacus's, at the settings' δ; needs Opacus."""
+    """Return the ε of a whole run by fedbucket's accountant and by Opacus's, at the settings' δ; needs Opacus."""
     from opacus.accountants import PRVAccountant, RDPAccountant
 
     event = plan.event
     rounds = plan.settings.rounds
     delta = plan.privacy.delta
-    found = {"fedbucket": epsilon([event] * rounds, delta)}
+    epsilons = {"fedbucket": epsilon([event] * rounds, delta)}
     for name, accountant in {"Opacus, PRV": PRVAccountant(), "Opacus, RDP": RDPAccountant()}.items():
         accountant.history = [(event.noise_multiplier, event.sampling_probability, rounds * event.steps)]
-        found[name] = accountant.get_epsilon(delta)
-    return {name: round(float(value), 4) for name, value in found.items()}
+        epsilons[name] = accountant.get_epsilon(delta)
+    return {name: round(float(value), 4) for name, value in epsilons.items()}
 
 
 def conditions(seeds: int) -> dict[str, Any]:
-    """Return what the figures depend on; needs Opacus."""
+    """Return the training settings, the machine and the versions; needs Opacus."""
     import opacus
     import torch
 
@@ -115,7 +114,8 @@ def table(runs: list[dict[str, list[float]]]) -> list[dict[str, Any]]:
     rows = []
     for way in WAYS:
         last = [round(run[way][-1], 4) for run in runs]
-        by_round = [round(statistics.mean(of), 4) for of in zip(*(run[way] for run in runs), strict=True)]
+        curves = [run[way] for run in runs]
+        by_round = [round(statistics.mean(accuracies), 4) for accuracies in zip(*curves, strict=True)]
         rows.append({"name": way, "mean": round(statistics.mean(last), 4), "accuracies": last, "by_round": by_round})
     return rows
 
@@ -132,12 +132,12 @@ def run_worker(python: Path, *arguments: str) -> Iterator[str]:
 
 
 def worker(seeds: int) -> None:
-    """Print the progress, and as the last line all that was found."""
+    """Print the progress, and then all results as one line of JSON."""
     start = time.perf_counter()
     runs = []
     for seed in range(seeds):
         runs.append(work(seed))
-        last = ", ".join(f"{way} {found[-1]:.3f}" for way, found in runs[-1].items())
+        last = ", ".join(f"{way} {curve[-1]:.3f}" for way, curve in runs[-1].items())
         print(f"{time.perf_counter() - start:5.0f} s  seed {seed}: {last}", flush=True)
     rows = table(runs)
     difference = round(rows[0]["mean"] - rows[1]["mean"], 4)
@@ -146,7 +146,7 @@ def worker(seeds: int) -> None:
 
 
 @click.command()
-@click.option("--seeds", default=3, show_default=True, help="How many: 0, 1, …")
+@click.option("--seeds", default=3, show_default=True, help="The number of seeds.")
 @click.option("--out", type=click.Path(path_type=Path), default=Path("docs/images/cnn-opacus"), show_default=True)
 @click.option("--cache", type=click.Path(path_type=Path), default=Path(".cache/benchmarks"), show_default=True)
 @click.option("--redraw", is_flag=True, help="Draw the figures in OUT.json again, and measure nothing.")
@@ -158,16 +158,16 @@ def main(seeds: int, out: Path, cache: Path, redraw: bool, is_worker: bool) -> N
         return
     from benchmarks.privacy.cnn_picture import draw
 
-    figures = out.with_suffix(".json")
+    json_file = out.with_suffix(".json")
     if not redraw:
         line = ""
         for line in run_worker(opacus_python(cache), "--seeds", str(seeds)):
             if not line.startswith("{"):
                 click.echo(line, nl=False, err=True)
-        figures.write_text(json.dumps(json.loads(line), indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
-    found = json.loads(figures.read_text(encoding="utf-8"))
-    out.with_suffix(".svg").write_text(draw(found), encoding="utf-8")
-    print(json.dumps(found, indent=2, ensure_ascii=False))
+        json_file.write_text(json.dumps(json.loads(line), indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+    measurements = json.loads(json_file.read_text(encoding="utf-8"))
+    out.with_suffix(".svg").write_text(draw(measurements), encoding="utf-8")
+    print(json.dumps(measurements, indent=2, ensure_ascii=False))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The picture of `benchmarks.cnn_opacus`: accuracy by round, a curve for each way."""
+"""The figure of `benchmarks.cnn_opacus`: accuracy by round, with one curve per training method."""
 
 from typing import Any
 
@@ -8,23 +8,24 @@ from benchmarks.pictures import Plot, picture, power, share
 from fedbucket.reports.figures.svg import spread, text
 
 _HEIGHT = 520
-_LOWEST = 0.4  # accuracy that the axis begins with: what the first round reaches
+_LOWEST = 0.4  # the bottom of the y axis, which is about the accuracy after one round
 _TITLE = "The same DP-SGD, here and with Opacus: a small CNN on digits"
 _CLASSES = ("first", "second", "third")
 _MEANING = ("noise in each client", "noise in each client", "noise once, by one trusted party")
 
 
-def draw(found: dict[str, Any]) -> str:
-    """Return the SVG of what `cnn_opacus` found."""
-    conditions = found["conditions"]
-    rows = found["rows"]
-    plot = Plot(62, 124, 660, 270, (1, conditions["rounds"]), (_LOWEST, 1.0))
+def draw(measurements: dict[str, Any]) -> str:
+    """Return the SVG of the output of `cnn_opacus`."""
+    conditions = measurements["conditions"]
+    rows = measurements["rows"]
+    plot = Plot(left=62, top=124, width=660, height=270, across=(1, conditions["rounds"]), up=(_LOWEST, 1.0))
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
     parts += plot.levels([level / 10 for level in range(round(10 * _LOWEST), 11)])
     parts += plot.marks([(round_, f"{round_}") for round_ in (1, *range(5, conditions["rounds"] + 1, 5))])
     parts.append(text("round", class_="dim", x=plot.left + plot.width + 22, y=plot.top + plot.height + 20))
     for row, class_ in reversed(list(zip(rows, _CLASSES, strict=True))):
-        parts.append(plot.curve(list(enumerate(row["by_round"]))[1:], class_))
+        points = list(enumerate(row["by_round"]))
+        parts.append(plot.curve(points[1:], class_))  # without the initial model
         parts += plot.spread(conditions["rounds"], row["accuracies"], row["mean"], class_, number=False)
     parts += _labels(plot, rows)
     parts += _notes(conditions)
@@ -34,25 +35,25 @@ def draw(found: dict[str, Any]) -> str:
 def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
     guarantee = f"ε = {conditions['epsilon']['fedbucket']:.3g} (unit: one {conditions['unit']}, "
     guarantee += f"{conditions['adjacency']}; δ = {power(conditions['delta'])})"
-    said = [
+    lines = [
         f"Accuracy on test examples; {guarantee} after {conditions['rounds']} rounds.",
         f"Means over {conditions['seeds']} seeds; bars at the end: from the lowest to the highest.",
     ]
-    return [text(line, class_="dim", x=28, y=64 + 20 * number) for number, line in enumerate(said)]
+    return [text(line, class_="dim", x=28, y=64 + 20 * number) for number, line in enumerate(lines)]
 
 
 def _labels(plot: Plot, rows: list[dict[str, Any]]) -> list[Markup]:
     x = plot.left + plot.width + 14
     parts = []
-    places = spread([plot.y(row["mean"]) for row in rows], 38)
-    for row, y, class_, meaning in zip(rows, places, _CLASSES, _MEANING, strict=True):
+    label_ys = spread([plot.y(row["mean"]) for row in rows], 38)
+    for row, y, class_, meaning in zip(rows, label_ys, _CLASSES, _MEANING, strict=True):
         parts.append(text(f"{share(row['mean'], 3)} {row['name']}", class_=f"strong {class_}", x=x, y=round(y, 1)))
         parts.append(text(meaning, class_="small dim", x=x, y=round(y + 16, 1)))
     return parts
 
 
 def _notes(conditions: dict[str, Any]) -> list[Markup]:
-    said = [
+    lines = [
         f"{conditions['clients']} clients, {conditions['training_examples']:,} examples, "
         f"{conditions['weights']:,} weights. Same split, initial weights, and in each step of all three: "
         f"q = {conditions['sampling_probability']:g}, z = {conditions['noise_multiplier']:.4g}, clip "
@@ -61,7 +62,7 @@ def _notes(conditions: dict[str, Any]) -> list[Markup]:
         f"√{conditions['clients']} times as much as noise that is added once.",
         f"Made by: python -m benchmarks.cnn_opacus --seeds {conditions['seeds']}",
     ]
-    return [text(line, class_="small dim", x=28, y=_HEIGHT - 62 + 20 * number) for number, line in enumerate(said)]
+    return [text(line, class_="small dim", x=28, y=_HEIGHT - 62 + 20 * number) for number, line in enumerate(lines)]
 
 
 def _description(conditions: dict[str, Any], rows: list[dict[str, Any]]) -> str:

@@ -4,12 +4,14 @@
 
 `examples/images` and `examples/lora_text` as `benchmarks.privacy_price` measures the small ones, for the unit of one
 example. "Alone" is each client by itself, for as many epochs and without noise. Two processes share the work. A seed of
-the images takes three quarters of an hour of one core, and one of the texts eight minutes. What is done stands in
-OUT.json, and the same command with more seeds goes on from there.
+the images takes three quarters of an hour of one core, and one of the texts eight minutes. Finished seeds are saved in
+OUT.json, and the same command with more seeds resumes from there.
 """
 
 import json
+from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
+from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 from statistics import mean
@@ -34,44 +36,43 @@ EXAMPLES = {
 CURVES = (("alone", None), ("no noise", None), ("example", 2.0), ("example", 8.0))  # each with its ε
 
 
-def draw(found: dict[str, Any]) -> str:
-    """Return the SVG of what was found."""
+def draw(measurements: dict[str, Any]) -> str:
+    """Return the SVG of the benchmark's output."""
     notes = [
         "DP-SGD with four steps a round, as the examples have it. Alone: one client by itself, as long, without noise.",
         "The adapter (LoRA) stands on an encoder of 22.6 million weights that were trained elsewhere, on public texts.",
-        f"Made by: python -m benchmarks.deep_price --seeds {len(found['conditions']['seeds'])}",
+        f"Made by: python -m benchmarks.deep_price --seeds {len(measurements['conditions']['seeds'])}",
     ]
-    return price_picture.draw(found, "What privacy costs deep models: accuracy by ε", notes)
+    return price_picture.draw(measurements, "What privacy costs deep models: accuracy by ε", notes)
 
 
-def _measured(name: str, seed: int, curve: str, epsilon: float | None) -> Point:
+def _measure_point(name: str, seed: int, curve: str, epsilon: float | None) -> Point:
     torch.set_num_threads(1)
     with TemporaryDirectory() as folder:
         dealt = deal(EXAMPLES[name], seed, Path(folder))
         settings = dealt.settings(epsilon)
         if curve == "alone":
-            alone = [_alone(settings, client) for client in settings.roster]
+            federations = [_alone(settings, client) for client in settings.roster]
         else:
-            alone = [settings]
-        return Point(name, curve, epsilon, seed, mean(map(dealt.federated, alone)))
+            federations = [settings]
+        return Point(name, curve, epsilon, seed, mean(map(dealt.federated, federations)))
 
 
 def _alone(settings: FederationSettings, client: str) -> FederationSettings:
-    """Return the settings with which one client trains as long as all do, by itself."""
+    """Return the settings with only one client on the roster."""
     entries = tuple(entry for entry in settings.client if entry.id == client)
     return settings.model_copy(update={"client": entries, "round": settings.round.model_copy(update={"quorum": 1})})
 
 
-def _measured_before(figures: Path, about: dict[str, Any]) -> dict[tuple[str, int], list[Point]]:
-    """Return the points in a file of figures, by example and seed; none if they were made of other examples."""
-    if figures.exists():
-        found = json.loads(figures.read_text(encoding="utf-8"))
-    else:
-        found = {"conditions": {}}
-    if any(found["conditions"].get(name) != about[name] for name in ("delta", "examples")):
+def _read_saved_points(figures: Path, about: dict[str, Any]) -> dict[tuple[str, int], list[Point]]:
+    """Return the saved points by example and seed; none if they were measured under other conditions than `about`."""
+    if not figures.exists():
+        return {}
+    saved = json.loads(figures.read_text(encoding="utf-8"))
+    if any(saved["conditions"].get(name) != about[name] for name in ("delta", "examples")):
         return {}
     points: dict[tuple[str, int], list[Point]] = {}
-    for row in found["rows"]:
+    for row in saved["rows"]:
         for seed, accuracy in enumerate(row["accuracies"]):
             point = Point(row["example"], row["curve"], row["epsilon"], seed, accuracy)
             points.setdefault((row["example"], seed), []).append(point)
@@ -79,14 +80,17 @@ def _measured_before(figures: Path, about: dict[str, Any]) -> dict[tuple[str, in
 
 
 def _write(figures: Path, about: dict[str, Any], measured: dict[tuple[str, int], list[Point]]) -> None:
-    complete = min(sum(example == name for example, _ in measured) for name in EXAMPLES)
-    rows = table([point for one in sorted(measured) for point in measured[one]])
-    found = {"conditions": about | {"seeds": list(range(complete))}, "rows": rows}
-    figures.write_text(json.dumps(found, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+    seeds_per_example = Counter(example for example, _ in measured)
+    complete_seeds = min(seeds_per_example[name] for name in EXAMPLES)
+    points = []
+    for key in sorted(measured):
+        points += measured[key]
+    content = {"conditions": about | {"seeds": list(range(complete_seeds))}, "rows": table(points)}
+    figures.write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
 @click.command()
-@click.option("--seeds", default=3, show_default=True, help="How many: 0, 1, …")
+@click.option("--seeds", default=3, show_default=True, help="The number of seeds.")
 @click.option("--out", type=click.Path(path_type=Path), default=Path("docs/images/deep-price"), show_default=True)
 @click.option("--redraw", is_flag=True, help="Draw the figures in OUT.json again, and measure nothing.")
 def main(seeds: int, out: Path, redraw: bool) -> None:
@@ -97,14 +101,16 @@ def main(seeds: int, out: Path, redraw: bool) -> None:
         require_modules("images", "mlxtend")
         require_modules("lora-text", "peft", "transformers")
         about = conditions(EXAMPLES, range(seeds))
-        measured = _measured_before(figures, about)
-        missing = [(name, seed) for seed in range(seeds) for name in EXAMPLES if (name, seed) not in measured]
+        measured = _read_saved_points(figures, about)
         with ProcessPoolExecutor(2, get_context("spawn")) as pool:
-            jobs = {one: [pool.submit(_measured, *one, *curve) for curve in CURVES] for one in missing}
-            for one, parts in jobs.items():  # in order, so that an example's seeds in the file are always the first
-                measured[one] = [part.result() for part in parts]
+            jobs = {}
+            for seed, name in product(range(seeds), EXAMPLES):
+                if (name, seed) not in measured:
+                    jobs[name, seed] = [pool.submit(_measure_point, name, seed, *curve) for curve in CURVES]
+            for (name, seed), futures in jobs.items():  # in order, so that the saved seeds have no gaps
+                measured[name, seed] = [future.result() for future in futures]
                 _write(figures, about, measured)
-                print("{}, seed {}".format(*one), flush=True)
+                print(f"{name}, seed {seed}", flush=True)
     picture.write_text(draw(json.loads(figures.read_text(encoding="utf-8"))), encoding="utf-8")
     print(f"{figures}\n{picture}")
 

@@ -26,15 +26,16 @@ def run_demo(seed: int) -> dict[str, float]:
         summary = json.loads(Path(scratch, "summary.json").read_text(encoding="utf-8"))
     sites = [site["metrics"] for site in summary["by_client"].values()]
     rows = [site["rows"] for site in summary["by_client"].values()]
-    own = {model: [site[model]["accuracy"] for site in sites] for model in ("alone", "federated", "pooled")}
+    figures = {}
+    for model in ("alone", "federated", "pooled"):
+        figures[f"own_{model}"] = fmean([site[model]["accuracy"] for site in sites], weights=rows)
+    figures["sites_that_gain"] = sum(site["federated"]["accuracy"] > site["alone"]["accuracy"] for site in sites)
+
     common = summary["metrics"]
-    return {
-        **{f"own_{model}": fmean(scores, rows) for model, scores in own.items()},
-        "sites_that_gain": sum(joined > alone for joined, alone in zip(own["federated"], own["alone"], strict=True)),
-        "common_alone": fmean(scores["accuracy"] for scores in common["alone"].values()),
-        **{f"common_{model}": common[model]["accuracy"] for model in ("federated", "pooled")},
-        "seconds": seconds,
-    }
+    figures["common_alone"] = fmean(scores["accuracy"] for scores in common["alone"].values())
+    figures["common_federated"] = common["federated"]["accuracy"]
+    figures["common_pooled"] = common["pooled"]["accuracy"]
+    return figures | {"seconds": seconds}
 
 
 @click.command()
@@ -46,8 +47,11 @@ def main(seeds: int, out: Path | None) -> None:
     for seed in range(seeds):
         runs.append(run_demo(seed))
         click.echo(f"seed {seed}: {runs[-1]}", err=True)
-    figures = {name: [run[name] for run in runs] for name in runs[0]}
-    publish({name: {"mean": fmean(each), "least": min(each), "most": max(each)} for name, each in figures.items()}, out)
+    figures = {}
+    for name in runs[0]:
+        values = [run[name] for run in runs]
+        figures[name] = {"mean": fmean(values), "least": min(values), "most": max(values)}
+    publish(figures, out)
 
 
 if __name__ == "__main__":

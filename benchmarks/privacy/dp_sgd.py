@@ -1,13 +1,12 @@
-"""DP-SGD here and in Opacus, its usual way and ghost clipping: examples a CPU second and memory. Prints JSON.
+"""Examples per CPU second, and memory, of DP-SGD in fedbucket and in Opacus with and without ghost clipping.
 
     python -m benchmarks.dp_sgd --json OUT
 
 Each takes whole steps: a Poisson sample of 256 examples on average out of 2,560, their gradients clipped and summed,
-noise, and the optimizer's step. Only real examples count. Ours sit in secret slots, of which there are more than
-examples (`slot_overhead`), and the noise comes from the operating system (`noise_share` of the time). Opacus takes
-torch's generator, its default, and its own forms of attention and LSTM. It lives in an environment of its own under
---cache, which borrows this one's torch, so that both run the very same build. Every run is a process of its own, in
-turn; medians are reported.
+noise, and the optimizer's step. fedbucket pads each sample to a fixed number of slots (`slot_overhead`), but only real
+examples are counted. Its noise comes from the operating system (`noise_share` of the time). Opacus uses its default,
+torch's generator, and its own attention and LSTM layers. It is installed under --cache, with the same build of torch.
+Every run is a new process, the systems take turns, and the medians are printed as JSON.
 """
 
 import json
@@ -36,7 +35,7 @@ SYSTEMS = ("fedbucket", "opacus", "opacus-ghost")
 
 
 class Recurrent(nn.Module):
-    """Reads 64 words, of 2,000, by an LSTM: 570 thousand weights."""
+    """An LSTM on 64 words from a vocabulary of 2,000, with 570,000 weights."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,8 +45,9 @@ class Recurrent(nn.Module):
 
     def forward(self, words: Tensor) -> Tensor:
         """Return the classes' scores."""
-        found: Tensor = self.head(self.layer(self.words(words))[0][:, -1])
-        return found
+        outputs, _ = self.layer(self.words(words))
+        logits: Tensor = self.head(outputs[:, -1])
+        return logits
 
 
 def small() -> nn.Module:
@@ -72,11 +72,11 @@ NETWORKS: dict[str, tuple[Callable[[], nn.Module], Callable[[], Tensor], int]] =
 
 
 def ours(model: nn.Module, x: Tensor, y: Tensor) -> Callable[[int], float]:
-    """Return a function that takes so many steps of `learners.neural.private_steps`, and returns how many examples."""
+    """Return a function that runs a number of fedbucket's steps, and returns the expected number of examples."""
     from fedbucket.client.privacy.noise import system_normals, system_uniforms
     from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd
 
-    def take(steps: int) -> float:
+    def run_steps(steps: int) -> float:
         settings = DpSgd(
             clip_norm=1.0,
             noise_multiplier=1.0,
@@ -88,11 +88,11 @@ def ours(model: nn.Module, x: Tensor, y: Tensor) -> Callable[[int], float]:
         dp_sgd(model, cross_entropy, x, y, settings, normals=system_normals, uniforms=system_uniforms)
         return BATCH * steps
 
-    return take
+    return run_steps
 
 
 def opacus(model: nn.Module, x: Tensor, y: Tensor, ghost: bool) -> Callable[[int], float]:
-    """Return a function that takes so many steps of Opacus, and returns how many examples."""
+    """Return a function that runs a number of Opacus's steps, and returns the number of examples."""
     from opacus import PrivacyEngine
     from opacus.validators import ModuleValidator
     from torch.utils.data import DataLoader, TensorDataset
@@ -112,20 +112,20 @@ def opacus(model: nn.Module, x: Tensor, y: Tensor, ghost: bool) -> Callable[[int
     )
     criterion = loss[0] if ghost else cross_entropy
 
-    def take(steps: int) -> float:
-        found = 0
+    def run_steps(steps: int) -> float:
+        examples = 0
         for _, (inputs, targets) in zip(range(steps), loader, strict=False):
             optimizer.zero_grad()
             criterion(private(inputs), targets).backward()
             optimizer.step()
-            found += len(inputs)
-        return found
+            examples += len(inputs)
+        return examples
 
-    return take
+    return run_steps
 
 
 def work(system: str, network: str, seconds: float) -> dict[str, float]:
-    """Return what one process measures: steps for about `seconds`, after one that is not counted."""
+    """Run one warm-up step and then steps for about `seconds`, and return their speed and the peak memory."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     build, inputs, classes = NETWORKS[network]
@@ -133,67 +133,73 @@ def work(system: str, network: str, seconds: float) -> dict[str, float]:
     x = inputs()
     y = torch.randint(classes, (EXAMPLES,))
     if system == "fedbucket":
-        take = ours(model, x, y)
+        run_steps = ours(model, x, y)
     else:
-        take = opacus(model, x, y, ghost=system.endswith("ghost"))
-    began = time.process_time()
-    take(1)
-    steps = max(2, min(EXAMPLES // BATCH, round(seconds / (time.process_time() - began))))
-    began = time.process_time()
-    examples = take(steps)
-    taken = time.process_time() - began
+        run_steps = opacus(model, x, y, ghost=system.endswith("ghost"))
+    start = time.process_time()
+    run_steps(1)
+    seconds_per_step = time.process_time() - start
+    steps = max(2, min(EXAMPLES // BATCH, round(seconds / seconds_per_step)))
+    start = time.process_time()
+    examples = run_steps(steps)
+    elapsed = time.process_time() - start
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
-    found = {"examples_cpu_s": examples / taken, "memory_mib": memory}
-    return found | (_shares(model, taken / steps) if system == "fedbucket" else {})
+    figures = {"examples_cpu_s": examples / elapsed, "memory_mib": memory}
+    if system == "fedbucket":
+        figures |= _measure_overheads(model, elapsed / steps)
+    return figures
 
 
-def _shares(model: nn.Module, step: float) -> dict[str, float]:
+def _measure_overheads(model: nn.Module, step_seconds: float) -> dict[str, float]:
     from fedbucket.client.privacy.lattice import release_tensors
     from fedbucket.client.privacy.noise import system_normals
     from fedbucket.learners.neural.per_example.slots import enough_slots
 
     sums = {name: parameter.detach().double().numpy() for name, parameter in model.named_parameters()}
-    began = time.process_time()
+    start = time.process_time()
     release_tensors(sums, 1.0, system_normals)
-    noise = time.process_time() - began
-    return {"slot_overhead": enough_slots(EXAMPLES, BATCH / EXAMPLES) / BATCH - 1, "noise_share": noise / step}
+    noise_seconds = time.process_time() - start
+    return {
+        "slot_overhead": enough_slots(EXAMPLES, BATCH / EXAMPLES) / BATCH - 1,
+        "noise_share": noise_seconds / step_seconds,
+    }
 
 
 def measure(python: Path | str, system: str, network: str, seconds: float) -> dict[str, float]:
-    """Return `work` of a fresh process."""
+    """Run `work` in a new process, and return its figures."""
     command = [str(python), "-W", "ignore", "-m", "benchmarks.dp_sgd", "--worker", system, "--network", network]
     root = Path(__file__).parents[2]
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
-    finished = subprocess.run(
+    process = subprocess.run(
         [*command, "--seconds", str(seconds)], cwd=root, env=environment, check=True, stdout=subprocess.PIPE, text=True
     )
-    found: dict[str, float] = json.loads(finished.stdout.splitlines()[-1])
-    return found
+    figures: dict[str, float] = json.loads(process.stdout.splitlines()[-1])
+    return figures
 
 
 @click.command()
 @click.option("--cache", type=click.Path(path_type=Path), default=Path(".cache/benchmarks"), show_default=True)
 @click.option("--repeats", default=3, show_default=True)
-@click.option("--seconds", default=5.0, show_default=True, help="For one run.")
+@click.option("--seconds", default=5.0, show_default=True, help="The length of one run.")
 @click.option("--network", "networks", multiple=True, type=click.Choice(list(NETWORKS)), default=list(NETWORKS))
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
 @click.option("--worker", type=click.Choice(SYSTEMS), hidden=True)
 def main(
     cache: Path, repeats: int, seconds: float, networks: tuple[str, ...], out: Path | None, worker: str | None
 ) -> None:
-    """Compare the three."""
+    """Compare fedbucket with both modes of Opacus."""
     if worker:
         print(json.dumps(work(worker, networks[0], seconds)))
         return
-    pythons = {"fedbucket": Path(sys.executable)}
     rows = []
     for network in networks:
         runs: dict[str, list[dict[str, float]]] = {system: [] for system in SYSTEMS}
         for _ in range(repeats):
             for system in SYSTEMS:
-                runs[system].append(measure(pythons.get(system) or opacus_python(cache), system, network, seconds))
-        for system, found in runs.items():
-            medians = {name: round(statistics.median(run[name] for run in found), 3) for name in found[0]}
+                python = sys.executable if system == "fedbucket" else opacus_python(cache)
+                runs[system].append(measure(python, system, network, seconds))
+        for system, samples in runs.items():
+            medians = {name: round(statistics.median(run[name] for run in samples), 3) for name in samples[0]}
             rows.append({"network": network, "system": system, **medians})
     conditions = {
         "machine": platform.processor() or platform.machine(),

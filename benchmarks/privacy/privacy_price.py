@@ -2,12 +2,14 @@
 
     python -m benchmarks.privacy_price --seeds 5 --out docs/images/privacy-price
 
-All of examples/, with their own splits, tasks and settings, in one process: the handlers and the training are those of
-production, the buckets are in memory. For unit "example" the settings are the example's own (one full-batch step a
-round, or DP-SGD); for unit "client" those of its run without noise, with a client's difference clipped to `CLIP_NORM`,
-which was chosen among .3, 1 and 3 on seed 100, and that is none of the seeds here. "No noise" is the example's own run
-without privacy; "alone" and "pooled" are trained to convergence. A seed fixes split, initial weights and batch order;
-the noise is drawn from the operating system and never the same.
+Three examples run with their own splits, tasks and settings, through the production handlers, with buckets in memory.
+
+- Unit "example": the example's private settings (one full-batch step per round, or DP-SGD).
+- Unit "client": its settings without privacy, with each update clipped to `CLIP_NORM`. That norm was chosen among 0.3,
+  1 and 3 on seed 100, which is not used here.
+- "No noise": its run without privacy. "Alone" and "pooled" are trained to convergence.
+
+A seed fixes the split, the initial weights and the batch order. The noise comes from the operating system.
 """
 
 import json
@@ -44,7 +46,7 @@ CLIP_NORM = 0.3
 
 @dataclass(frozen=True)
 class Point:
-    """One run: which, and the accuracy of its last model on the test set."""
+    """One run's settings, and the test accuracy of its last model."""
 
     example: str
     curve: str
@@ -68,26 +70,28 @@ def measure(
     """Yield every run of every example, seed by seed.
 
     Args:
-        rounds: in place of the examples' own.
+        rounds: overrides the examples' numbers of rounds.
     """
     for seed in seeds:
         for name, example in examples.items():
             with tempfile.TemporaryDirectory() as folder:
                 dealt = deal(example, seed, Path(folder))
-                everyone = list(dealt.clients)
-                yield Point(name, "pooled", None, seed, dealt.baseline(everyone))
-                yield Point(name, "alone", None, seed, statistics.mean(dealt.baseline([one]) for one in everyone))
-                yield Point(name, "no noise", None, seed, dealt.federated(_short(dealt.settings(None), rounds)))
+                clients = list(dealt.clients)
+                yield Point(name, "pooled", None, seed, dealt.baseline(clients))
+                local_only = statistics.mean(dealt.baseline([client]) for client in clients)
+                yield Point(name, "alone", None, seed, local_only)
+                noiseless = dealt.federated(_with_rounds(dealt.settings(None), rounds))
+                yield Point(name, "no noise", None, seed, noiseless)
                 for unit, budgets in epsilons.items():
                     for epsilon in budgets:
-                        settings = _short(settings_of(dealt, unit, epsilon), rounds)
+                        settings = _with_rounds(settings_of(dealt, unit, epsilon), rounds)
                         assert settings.privacy.mechanism != "none"
                         assert settings.privacy.delta == DELTA
                         assert settings.privacy.adjacency == ADJACENCY[unit]
                         yield Point(name, unit, epsilon, seed, dealt.federated(settings))
 
 
-def _short(settings: FederationSettings, rounds: int | None) -> FederationSettings:
+def _with_rounds(settings: FederationSettings, rounds: int | None) -> FederationSettings:
     if rounds is None:
         return settings
     return FederationSettings.model_validate(settings.model_dump() | {"rounds": rounds})
@@ -95,12 +99,12 @@ def _short(settings: FederationSettings, rounds: int | None) -> FederationSettin
 
 def table(points: list[Point]) -> list[dict[str, Any]]:
     """Return a row for every example, curve and ε: accuracies by seed, and their mean and range."""
-    found: dict[tuple[str, str, float | None], list[Point]] = {}
+    groups: dict[tuple[str, str, float | None], list[Point]] = {}
     for point in points:
-        found.setdefault((point.example, point.curve, point.epsilon), []).append(point)
+        groups.setdefault((point.example, point.curve, point.epsilon), []).append(point)
     rows = []
-    for (example, curve, epsilon), of in found.items():
-        accuracies = [round(point.accuracy, 4) for point in of]
+    for (example, curve, epsilon), runs in groups.items():
+        accuracies = [round(point.accuracy, 4) for point in runs]
         if epsilon is not None:
             guarantee = {"unit": curve, "adjacency": ADJACENCY[curve], "delta": DELTA}
         else:
@@ -116,7 +120,7 @@ def table(points: list[Point]) -> list[dict[str, Any]]:
 
 
 def conditions(examples: Mapping[str, Example], seeds: range) -> dict[str, Any]:
-    """Return what the figures depend on."""
+    """Return the examples' sizes, the machine and the versions."""
     described = {}
     for name, example in examples.items():
         with tempfile.TemporaryDirectory() as folder:
@@ -140,27 +144,27 @@ def conditions(examples: Mapping[str, Example], seeds: range) -> dict[str, Any]:
     }
 
 
-def draw(found: dict[str, Any]) -> str:
-    """Return the SVG of what was found."""
+def draw(measurements: dict[str, Any]) -> str:
+    """Return the SVG of the benchmark's output."""
     notes = [
         "One example: the example's own settings; Ornstein-Uhlenbeck noise on one full-batch step a round, for the CNN "
         "DP-SGD.",
         "One client: Ornstein-Uhlenbeck noise on several local epochs, differences clipped to "
-        f"{found['conditions']['client_clip_norm']:g}. Alone and pooled: to convergence, no noise.",
-        f"Made by: python -m benchmarks.privacy_price --seeds {len(found['conditions']['seeds'])}",
+        f"{measurements['conditions']['client_clip_norm']:g}. Alone and pooled: to convergence, no noise.",
+        f"Made by: python -m benchmarks.privacy_price --seeds {len(measurements['conditions']['seeds'])}",
     ]
-    return price_picture.draw(found, "What privacy costs: accuracy by ε", notes)
+    return price_picture.draw(measurements, "What privacy costs: accuracy by ε", notes)
 
 
 @click.command()
-@click.option("--seeds", default=5, show_default=True, help="How many: 0, 1, …")
+@click.option("--seeds", default=5, show_default=True, help="The number of seeds.")
 @click.option("--out", type=click.Path(path_type=Path), default=Path("docs/images/privacy-price"), show_default=True)
 @click.option("--redraw", is_flag=True, help="Draw the figures in OUT.json again, and measure nothing.")
 def main(seeds: int, out: Path, redraw: bool) -> None:
     """Measure, and draw."""
     torch.set_num_threads(1)
-    figures = out.with_suffix(".json")
-    picture = out.with_suffix(".svg")
+    json_file = out.with_suffix(".json")
+    svg_file = out.with_suffix(".svg")
     if not redraw:
         start = time.perf_counter()
         points = []
@@ -173,10 +177,10 @@ def main(seeds: int, out: Path, redraw: bool) -> None:
             elapsed = time.perf_counter() - start
             print(f"{elapsed:5.0f} s  seed {point.seed}  {point.example}, {point.curve}{budget}: {point.accuracy:.3f}")
         about = conditions(EXAMPLES, range(seeds)) | {"client_clip_norm": CLIP_NORM}
-        found = {"conditions": about, "rows": table(points)}
-        figures.write_text(json.dumps(found, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
-    picture.write_text(draw(json.loads(figures.read_text(encoding="utf-8"))), encoding="utf-8")
-    print(f"{figures}\n{picture}")
+        measurements = {"conditions": about, "rows": table(points)}
+        json_file.write_text(json.dumps(measurements, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+    svg_file.write_text(draw(json.loads(json_file.read_text(encoding="utf-8"))), encoding="utf-8")
+    print(f"{json_file}\n{svg_file}")
 
 
 if __name__ == "__main__":

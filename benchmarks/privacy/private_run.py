@@ -2,7 +2,7 @@
 
     python -m benchmarks.private_run --json OUT
 
-Five clients with 2,000 rows each train for ten rounds, one epoch a round. An epoch has four steps, as in the examples,
+Five clients with 2,000 rows each train for ten rounds of one epoch. An epoch has four steps, as in the examples,
 or ten: each private step draws noise for every weight. Whole commands are timed, in turn, with and without the
 baselines that a run trains at its end. Medians are reported.
 """
@@ -37,37 +37,34 @@ def seconds(task: str, steps: int, folder: Path, *, private: bool, baselines: bo
         privacy = f'"dp-sgd"\n{_GUARANTEE}clip_norm = 1.0\nsampling_probability = {1 / steps}'
         settings.write_text(settings.read_text().replace('"none"', privacy))
         for client in folder.glob("clients/*.toml"):
-            client.write_text(
-                client.read_text().replace('"none"', '"dp-sgd"') + f"max_epsilon = 4.0\n[budget]\n{_GUARANTEE}"
-            )
-    began = time.perf_counter()
-    command = [
-        sys.executable,
-        "-m",
-        "fedbucket",
-        "run",
-        settings.name,
-        "--json",
-        *([] if baselines else ["--no-baselines"]),
-    ]
+            text = client.read_text().replace('"none"', '"dp-sgd"')
+            client.write_text(f"{text}max_epsilon = 4.0\n[budget]\n{_GUARANTEE}")
+
+    command = [sys.executable, "-m", "fedbucket", "run", settings.name, "--json"]
+    if not baselines:
+        command.append("--no-baselines")
+    start = time.perf_counter()
     subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)
-    return time.perf_counter() - began
+    return time.perf_counter() - start
 
 
 @click.command()
 @click.option("--repeats", default=5, show_default=True)
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
 def main(repeats: int, out: Path | None) -> None:
-    """Compare them."""
+    """Print the median times with and without privacy, and their ratio."""
     rows = []
     for (model, task), steps, baselines in product(MODELS.items(), STEPS, (False, True)):
-        runs: dict[bool, list[float]] = {False: [], True: []}
-        for private in (False, True) * repeats:
+        plain_runs = []
+        private_runs = []
+        for _ in range(repeats):
             with TemporaryDirectory() as folder:
-                runs[private].append(seconds(task, steps, Path(folder), private=private, baselines=baselines))
-        plain = statistics.median(runs[False])
-        total = statistics.median(runs[True])
-        times = {"plain_s": round(plain, 2), "private_s": round(total, 2), "ratio": round(total / plain, 2)}
+                plain_runs.append(seconds(task, steps, Path(folder), private=False, baselines=baselines))
+            with TemporaryDirectory() as folder:
+                private_runs.append(seconds(task, steps, Path(folder), private=True, baselines=baselines))
+        plain = statistics.median(plain_runs)
+        private = statistics.median(private_runs)
+        times = {"plain_s": round(plain, 2), "private_s": round(private, 2), "ratio": round(private / plain, 2)}
         rows.append({"model": model, "steps": steps, "baselines": baselines, **times})
     publish({"rows": rows, "conditions": {"cores": os.cpu_count(), "repeats": repeats}}, out)
 

@@ -16,6 +16,8 @@ import numpy as np
 from fedbucket.client.privacy.lattice import release
 from fedbucket.client.privacy.noise import system_normals
 
+_BLOCK = 2**14  # values per call of os.urandom, at 8 bytes each
+
 
 def milliseconds(action: Callable[[], object], repeats: int) -> list[float]:
     """Return the wall time of each of `repeats` runs, after one that is not counted."""
@@ -32,13 +34,14 @@ def milliseconds(action: Callable[[], object], repeats: int) -> list[float]:
 @click.option("--parameters", default=1_000_000, show_default=True)
 @click.option("--repeats", default=15, show_default=True)
 def main(parameters: int, repeats: int) -> None:
-    """Time one release of so many parameters; it runs on one core."""
+    """Time the release of one update, which runs on one core."""
     difference = np.zeros(parameters)
-    rows = []
-    for name, action in {
+    actions: dict[str, Callable[[], object]] = {
         "release": lambda: release(difference, 1.0, system_normals),
-        "of that, os.urandom": lambda: [os.urandom(8 * (1 << 14)) for _ in range(0, parameters, 1 << 14)],
-    }.items():
+        "of that, os.urandom": lambda: [os.urandom(8 * _BLOCK) for _ in range(0, parameters, _BLOCK)],
+    }
+    rows = []
+    for name, action in actions.items():
         times = milliseconds(action, repeats)
         rows.append({"name": name, "median_ms": statistics.median(times), "best_ms": min(times)})
     conditions = {

@@ -1,7 +1,7 @@
 """How long the report page of a large run takes to load: `python -m benchmarks.page --json OUT`. It needs Chromium.
 
-The run is made up, of the records that a real one leaves: every client answers but one a round, each model has its
-intervals, and each client its privacy account. A fresh tab opens the page's file time after time.
+The run is synthetic, with the same records as a real one: one client is absent from each round, each model has
+intervals, and each client has a privacy ledger. The page's file is opened several times, each in a new tab.
 """
 
 from pathlib import Path
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
 CHROMIUM = which("chromium") or which("google-chrome")
 
-_TIMES = 5
-_MODEL = 4_000_000  # bytes
-_GROUPS = 20  # of test rows, by which a comparison finds its intervals
+_LOADS = 5
+_MODEL_BYTES = 4_000_000
+_GROUPS = 20  # groups of test rows, from which a comparison computes its intervals
 _LOADED = "performance.getEntriesByType('navigation')[0].loadEventEnd"  # ms since the navigation began
 
 
@@ -39,31 +39,46 @@ def _settings(clients: int, rounds: int) -> FederationSettings:
         "round": {"quorum": 2, "deadline": "10m"},
         "train": {"learning_rate": 0.1},
         "privacy": {
-            "mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0
+            "mechanism": "ornstein-uhlenbeck",
+            "unit": "example",
+            "epsilon": 4.0,
+            "delta": 1e-5,
+            "clip_norm": 1.0,
         },
         "client": [{"id": f"hospital-{number:03d}", "examples": 500} for number in range(clients)],
-    }  # fmt: skip
+    }
     return validate(FederationSettings, content, "large")
 
 
 def _line(settings: FederationSettings, round_: int) -> dict[str, Any]:
-    """Return what rounds.jsonl says of a round in which two clients train at a time, a second each."""
+    """Return the line of rounds.jsonl for a round in which two clients train at a time, for a second each."""
     absent = settings.roster[round_ % len(settings.roster)]
     present = [client for client in settings.roster if client != absent]
-    began = round_ * len(present) / 2
-    spans: list[Span] = [("aggregate", None, began + len(present) / 2, began + len(present) / 2 + 0.1)]
+    start = round_ * len(present) / 2
+    spans: list[Span] = [("aggregate", None, start + len(present) / 2, start + len(present) / 2 + 0.1)]
     for number, client in enumerate(present):
-        ended = began + number // 2 + 1
-        spans += [("train", client, ended - 1, ended), ("record", client, ended, ended + 0.01)]
+        end = start + number // 2 + 1
+        spans += [("train", client, end - 1, end), ("record", client, end, end + 0.01)]
     summary = Summary(
-        federation=settings.name, round=round_, averaged=tuple(present), rejected={}, withdrawn=(), absent=(absent,),
-        num_examples=500 * len(present), norms={client: 1 + number / 100 for number, client in enumerate(present)},
-        relative_change=1 / (round_ + 1), metrics={}, client_metrics={}, best=None, stale_rounds=0, void_rounds=0,
+        federation=settings.name,
+        round=round_,
+        averaged=tuple(present),
+        rejected={},
+        withdrawn=(),
+        absent=(absent,),
+        num_examples=500 * len(present),
+        norms={client: 1 + number / 100 for number, client in enumerate(present)},
+        relative_change=1 / (round_ + 1),
+        metrics={},
+        client_metrics={},
+        best=None,
+        stale_rounds=0,
+        void_rounds=0,
         finished=None,
-    )  # fmt: skip
-    return round_line(
-        summary, _scores(0.9 - 0.5 / (round_ + 1)).metrics, moved(_MODEL, [_MODEL] * len(present)), spans, None
     )
+    accuracy = 0.9 - 0.5 / (round_ + 1)
+    traffic = moved(_MODEL_BYTES, [_MODEL_BYTES] * len(present))
+    return round_line(summary, _scores(accuracy).metrics, traffic, spans, None)
 
 
 def _scores(accuracy: float) -> Scores:
@@ -97,7 +112,7 @@ def measure(browser: "Browser", clients: int, rounds: int) -> dict[str, Any]:
     with TemporaryDirectory() as folder:
         file = Path(folder) / "report.html"
         file.write_text(page, encoding="utf-8")
-        for _ in range(_TIMES):
+        for _ in range(_LOADS):
             with browser.new_page() as tab:
                 tab.goto(file.as_uri())
                 loads.append(round(tab.evaluate(_LOADED)))
@@ -118,7 +133,7 @@ def measure(browser: "Browser", clients: int, rounds: int) -> dict[str, Any]:
 def main(clients: int, rounds: int, out: Path | None) -> None:
     """Measure, and print JSON."""
     require_modules("dev", "playwright")
-    from playwright.sync_api import sync_playwright  # here and not above: tests are skipped where it is missing
+    from playwright.sync_api import sync_playwright  # the tests import this module even without Playwright
 
     if CHROMIUM is None:
         raise click.ClickException("expected chromium or google-chrome on the PATH: apt-get install chromium")

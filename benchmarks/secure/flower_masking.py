@@ -4,8 +4,8 @@
 
 It runs in the environment that `benchmarks.environments.flower_python` makes, and prints JSON. A client's seconds are
 those of `secaggplus_mod` in all four exchanges, the mean of three clients; the server's are those of the workflow
-without its clients. Up to twenty clients the mean is checked. Beyond, only three clients make their masks, and the
-others add the same numbers again and again: the server works as long on what they send, and minutes are saved.
+without its clients. With up to twenty clients, the mean is checked. With more, only the three timed clients compute
+their masks, and the others reuse one fixed mask. That saves minutes, and leaves the server's work unchanged.
 """
 
 import json
@@ -28,8 +28,8 @@ from flwr.server.workflow import SecAggPlusWorkflow
 from flwr.supercore.task_identity import TaskIdentity
 
 mod: Any = import_module("flwr.client.mod.secure_aggregation.secaggplus_mod")  # its package has a function of that name
-TIMED = 3
-ALL_REAL = 20
+TIMED = 3  # the number of clients whose time is reported
+ALL_REAL = 20  # up to this many clients, all compute their masks
 EXAMPLES = 100
 
 
@@ -37,7 +37,7 @@ class Clients:
     """The grid that the workflow sends its messages to; the clients answer in this process.
 
     Attributes:
-        seconds: that each client took.
+        seconds: each client's CPU time.
         sending: seconds in which messages were copied, which is neither side's work.
         uploaded: the bytes of a masked update.
     """
@@ -55,8 +55,8 @@ class Clients:
     def send_and_receive(self, messages: list[Message], *, timeout: float | None = None) -> list[Message]:
         """Return the clients' answers to one exchange; the dropped ones send no update."""
         stage = messages[0].content.config_records[RECORD_KEY_CONFIGS][Key.STAGE]
-        gone = self._dropped if stage == Stage.COLLECT_MASKED_VECTORS else 0
-        return [self._answer(message, stage) for message in messages if message.metadata.dst_node_id >= gone]
+        first_present = self._dropped if stage == Stage.COLLECT_MASKED_VECTORS else 0
+        return [self._answer(message, stage) for message in messages if message.metadata.dst_node_id >= first_present]
 
     def timed(self) -> list[float]:
         """Return the seconds of the clients that are counted."""
@@ -65,34 +65,32 @@ class Clients:
     def _answer(self, message: Message, stage: str) -> Message:
         node = message.metadata.dst_node_id
         real = len(self._contexts) <= ALL_REAL or node < self._dropped + TIMED
-        began = time.process_time()
-        message.content = deepcopy(
-            message.content
-        )  # as sending does: several messages share one, and clients change it
-        self.sending += time.process_time() - began
-        began = time.process_time()
+        start = time.process_time()
+        message.content = deepcopy(message.content)  # several messages share one content, which a client changes
+        self.sending += time.process_time() - start
+        start = time.process_time()
         with self._masks(real):
             answer = mod.secaggplus_mod(message, self._contexts[node], self._train)
-        self.seconds[node] += time.process_time() - began
+        self.seconds[node] += time.process_time() - start
         if stage == Stage.COLLECT_MASKED_VECTORS:
             self.uploaded = sum(map(len, answer.content.config_records[RECORD_KEY_CONFIGS][Key.MASKED_PARAMETERS]))
         return answer
 
     @contextmanager
     def _masks(self, real: bool) -> Iterator[None]:
-        own = mod.pseudo_rand_gen
+        original = mod.pseudo_rand_gen
         if not real:
             mod.pseudo_rand_gen = lambda *_: self._mask
         yield
-        mod.pseudo_rand_gen = own
+        mod.pseudo_rand_gen = original
 
     def _train(self, message: Message, _: Context) -> Message:
         result = FitRes(Status(Code.OK, ""), ndarrays_to_parameters([self.update]), EXAMPLES, {})
-        return Message(compat.fitres_to_recorddict(result, False), reply_to=message)
+        return Message(compat.fitres_to_recorddict(result, keep_input=False), reply_to=message)
 
 
 class Strategy:
-    """What the workflow asks a strategy for: all clients take part, and their mean is kept."""
+    """A minimal strategy, which selects all clients and stores their mean."""
 
     def __init__(self, clients: int) -> None:
         self.mean: Any = None
@@ -109,27 +107,27 @@ class Strategy:
 
 
 def measure(clients: int, dropped: int, parameters: int) -> dict[str, float]:
-    """Return what a round takes."""
+    """Return the CPU time of a client and of the server in one round, and the size of an upload."""
     grid = Clients(clients, dropped, parameters)
     strategy = Strategy(clients)
     state = RecordDict({"config": ConfigRecord({"current_round": 1})})
-    start = ndarrays_to_parameters([np.zeros(parameters, np.float32)])
-    state.array_records["parameters"] = compat.parameters_to_arrayrecord(start, True)
+    initial = ndarrays_to_parameters([np.zeros(parameters, np.float32)])
+    state.array_records["parameters"] = compat.parameters_to_arrayrecord(initial, keep_input=True)
     manager = SimpleNamespace(num_available=lambda: clients)
     context = LegacyContext(Context(1, 0, {}, state, {}), strategy=strategy, client_manager=manager)
     workflow = SecAggPlusWorkflow(num_shares=1.0, reconstruction_threshold=0.7)
     TaskIdentity.run_id = 1
     TaskIdentity.node_id = clients
     TaskIdentity.task_id = 1
-    began = time.process_time()
+    start = time.process_time()
     workflow(grid, context)
-    taken = time.process_time() - began
+    seconds = time.process_time() - start
     assert strategy.mean is not None, "the workflow was halted"
     if clients <= ALL_REAL:
         np.testing.assert_allclose(strategy.mean, grid.update, atol=1e-3)
     return {
         "client_s": sum(grid.timed()) / TIMED,
-        "server_s": taken - sum(grid.seconds) - grid.sending,
+        "server_s": seconds - sum(grid.seconds) - grid.sending,
         "upload_bytes": grid.uploaded,
     }
 

@@ -1,11 +1,11 @@
-"""What a round with secure aggregation takes of the parent's memory, whatever the model's size.
+"""The parent's peak memory in a round with secure aggregation, by the model's size.
 
     python -m benchmarks.masked_memory --clients 100 --absent 2 --megabytes 100 --json OUT
 
-Makes a parent bucket in a folder, with receipts for all updates but those of absent clients. A process of its own
-freezes the cohort and asks the clients, as a cloud function would. Their answers are computed here. Another process
-decides on them and makes the model. Each prints its greatest resident memory, all of Python and NumPy included. Updates
-are holes where masked words would be, with true shares beside them.
+Creates a parent bucket in a folder, with receipts for all clients that are not absent. A new process freezes the cohort
+and requests the unmasking shares, as a cloud function would. This process answers for the clients. Another new process
+checks the answers and writes the model. Both print their peak resident memory, including Python and NumPy. The updates
+are sparse files, with zeros for the masked values and with real shares.
 """
 
 import json
@@ -40,11 +40,11 @@ from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import digest, open_weights
 
 _NAME = "memory"
-_BODY = "0" * 64  # what shares are sealed for; the parent takes the client's word for it
+_BODY_DIGEST = "0" * 64  # the digest that the shares are bound to; the parent does not recompute it
 
 
 def settings_of(clients: int, absent: int) -> FederationSettings:
-    """Return a federation of so many clients, whose quorum allows for the absent ones."""
+    """Return a federation whose quorum allows for the absent clients."""
     roster = [f"client-{number:04d}" for number in range(clients)]
     content = {
         "name": _NAME,
@@ -59,25 +59,32 @@ def settings_of(clients: int, absent: int) -> FederationSettings:
 
 
 def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, absent: int) -> dict[str, Party]:
-    """Fill the bucket up to the receipts of round 0; return all clients as parties of it."""
+    """Fill the bucket up to the receipts of round 0, and return each client's masking state."""
     header = layout.encode_header({"layer": ("F32", (megabytes * 250_000,))}, {"federation": _NAME, "round": "0"})
     bucket.create(str(keys.Settings(_NAME)), settings.to_bytes())
-    _write(bucket, str(keys.Model(_NAME, 0)), header, {})
+    _write_sparse(bucket, str(keys.Model(_NAME, 0)), header, {})
     model = open_model(bucket, _NAME, 0)
     binding = Binding(settings.sha256, 0, digest(model))
     parties = {client: Party(settings, client, _key(client), binding) for client in settings.roster}
     shapes = {name: (tensor.dtype, tensor.shape) for name, tensor in masked_tensors(settings, model).items()}
-    header = layout.encode_header(shapes, {BODY: _BODY})
+    header = layout.encode_header(shapes, {BODY: _BODY_DIGEST})
     for client in settings.roster[absent:]:
         party = parties[client]
         pairs = [0 if other == client else party.pair_secret(other) for other in settings.roster]
-        rows, commitments = deal(party, [int.from_bytes(system_bytes(31)), *pairs], system_bytes)
-        sealed = [party.seal(other, row, _BODY) for other, row in zip(settings.roster, rows, strict=True)]
+        self_secret = int.from_bytes(system_bytes(31))
+        rows, commitments = deal(party, [self_secret, *pairs], system_bytes)
+        sealed = [party.seal(other, row, _BODY_DIGEST) for other, row in zip(settings.roster, rows, strict=True)]
         update = str(keys.Answer(_NAME, client, 0))
-        _write(bucket, update, header, {"commit": commitments.tobytes(), "sealed": b"".join(sealed)})
+        _write_sparse(bucket, update, header, {"commit": commitments.tobytes(), "sealed": b"".join(sealed)})
         info = bucket.stat(update)
         stored = StoredUpdate(
-            client=client, key=update, version=info.version, size=info.size, sha256=_BODY, num_examples=100, norm=None
+            client=client,
+            key=update,
+            version=info.version,
+            size=info.size,
+            sha256=_BODY_DIGEST,
+            num_examples=100,
+            norm=None,
         )
         receipt = Receipt(federation=_NAME, round=0, client=client, outcome="accepted", update=stored)
         bucket.create(str(keys.Receipt(_NAME, 0, client)), receipt.to_bytes())
@@ -85,49 +92,49 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, abs
 
 
 def answer(bucket: FileStore, parties: dict[str, Party], absent: int) -> None:
-    """Answer for the cohort, but for the absent clients."""
+    """Upload the unmasking shares of all clients that are not absent."""
     for client, party in list(parties.items())[absent:]:
         key = str(keys.UnmaskRequest(_NAME, client, 0))
-        given = answer_for(party, UnmaskRequest.from_bytes(bucket.read(key), key))
-        bucket.create(str(keys.UnmaskAnswer(_NAME, client, 0)), given.to_bytes())
+        shares = answer_for(party, UnmaskRequest.from_bytes(bucket.read(key), key))
+        bucket.create(str(keys.UnmaskAnswer(_NAME, client, 0)), shares.to_bytes())
 
 
 def work(root: Path) -> dict[str, float]:
-    """Wake the parent's `aggregate`; return the seconds that it took and this process's peak."""
+    """Run the parent's `aggregate`, and return its seconds and this process's peak memory."""
     bucket = Bucket(root)
-    begun = time.perf_counter()
+    start = time.perf_counter()
     rounds.aggregate(Parent(bucket, lambda _: bucket, time_limit=0), _NAME, 0, "a benchmark")
-    return {"seconds": round(time.perf_counter() - begun, 2), "peak_mib": peak_mib()}
+    return {"seconds": round(time.perf_counter() - start, 2), "peak_mib": peak_mib()}
 
 
 def measure(clients: int, absent: int, megabytes: int, folder: Path | None = None) -> dict[str, dict[str, float]]:
-    """Return `work` of asking the clients, and of making the model."""
-    with TemporaryDirectory(dir=folder) as made:
-        bucket = Bucket(Path(made) / "bucket")
+    """Return the time and memory of both steps: requesting the shares, and unmasking."""
+    with TemporaryDirectory(dir=folder) as scratch:
+        bucket = Bucket(Path(scratch) / "bucket")
         parties = prepare(bucket, settings_of(clients, absent), megabytes, absent)
-        time.sleep(1)  # the deadline: absent clients are waited for no longer
-        asked = _apart(bucket.root)
+        time.sleep(1)  # until the round's deadline
+        request_usage = _aggregate_in_subprocess(bucket.root)
         answer(bucket, parties, absent)
-        return {"ask": asked, "unmask": _apart(bucket.root)}
+        return {"ask": request_usage, "unmask": _aggregate_in_subprocess(bucket.root)}
 
 
-def _apart(root: Path) -> dict[str, float]:
+def _aggregate_in_subprocess(root: Path) -> dict[str, float]:
     command = [sys.executable, "-m", "benchmarks.secure.masked_memory", "--worker", str(root)]
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
-    found: dict[str, float] = json.loads(done.stdout)
-    return found
+    process = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
+    usage: dict[str, float] = json.loads(process.stdout)
+    return usage
 
 
-def _write(bucket: FileStore, key: str, header: bytes, tensors: dict[str, bytes]) -> None:
-    """Write a weight file with holes for whatever is not in `tensors`."""
+def _write_sparse(bucket: FileStore, key: str, header: bytes, tensors: dict[str, bytes]) -> None:
+    """Write a sparse weight file, in which all tensors except `tensors` are zero."""
     path = bucket.root / key
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(header)
     os.truncate(path, layout.size_of(header))
-    places = open_weights(bucket, key).layout
+    file_layout = open_weights(bucket, key).layout
     with path.open("r+b") as file:
         for name, data in tensors.items():
-            file.seek(places.data_begin + places.tensors[name].begin)
+            file.seek(file_layout.data_begin + file_layout.tensors[name].begin)
             file.write(data)
 
 
@@ -138,7 +145,7 @@ def _key(client: str) -> X25519PrivateKey:
 @click.command()
 @click.option("--clients", default=100, show_default=True)
 @click.option("--absent", default=0, show_default=True, help="Clients that neither upload nor answer.")
-@click.option("--megabytes", default=100, show_default=True, help="Of the model, float32.")
+@click.option("--megabytes", default=100, show_default=True, help="The size of the float32 model.")
 @click.option("--folder", type=click.Path(path_type=Path), help="Where the bucket is made; by default a temporary one.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
 @click.option("--worker", "root", type=click.Path(path_type=Path), hidden=True)
@@ -147,8 +154,8 @@ def main(clients: int, absent: int, megabytes: int, folder: Path | None, out: Pa
     if root is not None:
         print(json.dumps(work(root)))
         return
-    asked = {"clients": clients, "absent": absent, "megabytes": megabytes}
-    publish(asked | measure(clients, absent, megabytes, folder), out)
+    options = {"clients": clients, "absent": absent, "megabytes": megabytes}
+    publish(options | measure(clients, absent, megabytes, folder), out)
 
 
 if __name__ == "__main__":

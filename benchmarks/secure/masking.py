@@ -1,12 +1,11 @@
-"""What masks cost a client and the parent, beside Flower's SecAgg+, for `benchmarks.secure_aggregation`.
+"""The CPU time of secure aggregation, beside Flower's SecAgg+, for `benchmarks.secure_aggregation`.
 
-One round of K clients with a float32 model of d parameters, in one process with one thread, in processor seconds: other
-work on the machine adds little to them. All clients upload; `dropped` ones do so too late. Rounds of ten clients run
-nine times, both systems in turn, and the medians are returned.
+One round with a float32 model runs in one process with one thread. The `dropped` clients send no update. A round of up
+to ten clients runs nine times, with both systems in turn, and the medians are returned.
 
 fedbucket: a client's seconds are those of `masked_file` and `answer_for`, the mean of three clients. The parent's are
 those of its handler `aggregate`: it freezes the cohort, asks for shares, checks them, removes the masks and writes the
-next model. Noise is drawn before, and apart (`noise_s`): Flower has none.
+next model. Drawing the noise is timed separately (`noise_s`), because Flower adds none.
 
 Flower: `benchmarks.flower_masking`, in an environment of its own.
 """
@@ -57,7 +56,8 @@ SETTINGS: dict[str, Any] = {
     "secure_aggregation": {"colluding": 1},
 }
 _TIMED = 3  # clients whose seconds are counted
-_FEW, _REPEATED = 10, 9  # clients of a round that is short enough to be measured so often
+_FEW = 10  # a round with up to this many clients is repeated
+_REPEATS = 9
 
 
 @dataclass(frozen=True)
@@ -71,58 +71,58 @@ class Task:
 
 def cost_rows(tasks: list[Task], cache: Path) -> list[dict[str, Any]]:
     """Return a row for each task and system."""
-    ours(Task(5, 1, 1000))  # what is imported and compiled once is no round's work
+    ours(Task(clients=5, dropped=1, parameters=1000))  # a warm-up, for the imports
     rows = []
     for task in tasks:
-        times = _REPEATED if task.clients <= _FEW else 1
-        both = [(ours(task), _flowers(task, cache)) for _ in range(times)]  # alternating, for both to have the same
-        rows += [
-            _row(system, task, found)
-            for system, found in zip(("fedbucket", "flower"), zip(*both, strict=True), strict=True)
-        ]
+        our_runs = []
+        flower_runs = []
+        for _ in range(_REPEATS if task.clients <= _FEW else 1):
+            our_runs.append(ours(task))
+            flower_runs.append(_measure_flower(task, cache))
+        rows += [_row("fedbucket", task, our_runs), _row("flower", task, flower_runs)]
     return rows
 
 
-def _row(system: str, task: Task, found: Sequence[dict[str, float]]) -> dict[str, Any]:
-    where = {"system": system, "clients": task.clients, "dropped": task.dropped, "parameters": task.parameters}
-    return where | {name: round(median(each[name] for each in found), 4) for name in found[0]}
+def _row(system: str, task: Task, runs: Sequence[dict[str, float]]) -> dict[str, Any]:
+    labels = {"system": system, "clients": task.clients, "dropped": task.dropped, "parameters": task.parameters}
+    return labels | {name: round(median(run[name] for run in runs), 4) for name in runs[0]}
 
 
-def _flowers(task: Task, cache: Path) -> dict[str, float]:
+def _measure_flower(task: Task, cache: Path) -> dict[str, float]:
     command = [str(flower_python(cache)), "-W", "ignore", "-m", "benchmarks.secure.flower_masking"]
     command += [str(task.clients), str(task.dropped), str(task.parameters)]
-    alone = os.environ | {"OPENBLAS_NUM_THREADS": "1"}
-    done = subprocess.run(command, cwd=Path(__file__).parents[2], env=alone, capture_output=True, text=True)
-    if done.returncode:
-        raise RuntimeError(f"{FLOWER[0]}: {done.stderr[-2000:]}")
-    found: dict[str, float] = json.loads(done.stdout.splitlines()[-1])
-    return found
+    environment = os.environ | {"OPENBLAS_NUM_THREADS": "1"}
+    process = subprocess.run(command, cwd=Path(__file__).parents[2], env=environment, capture_output=True, text=True)
+    if process.returncode:
+        raise RuntimeError(f"{FLOWER[0]}: {process.stderr[-2000:]}")
+    figures: dict[str, float] = json.loads(process.stdout.splitlines()[-1])
+    return figures
 
 
 def ours(task: Task) -> dict[str, float]:
-    """Return what a round takes with fedbucket; its model is held against the sum of the updates without masks."""
+    """Return the CPU times of a round with fedbucket, and check its model against the unmasked updates."""
     round_ = _Round(task)
-    masked = [round_.upload(client) for client in round_.present]
+    masking_seconds = [round_.upload(client) for client in round_.present]
     round_.time += round_.settings.round.deadline
-    server = _seconds(round_.aggregate)
-    answered = [round_.answer(client) for client in round_.present]
-    server += _seconds(round_.aggregate)
+    server_seconds = _seconds(round_.aggregate)
+    answer_seconds = [round_.answer(client) for client in round_.present]
+    server_seconds += _seconds(round_.aggregate)
     round_.check()
     return {
-        "client_s": float(np.mean(masked[:_TIMED]) + np.mean(answered[:_TIMED])),
-        "noise_s": float(np.mean(round_.noises[:_TIMED])),
-        "server_s": server,
+        "client_s": float(np.mean(masking_seconds[:_TIMED]) + np.mean(answer_seconds[:_TIMED])),
+        "noise_s": float(np.mean(round_.noise_seconds[:_TIMED])),
+        "server_s": server_seconds,
         "upload_bytes": round_.store.stat(str(keys.Answer(NAME, round_.present[0], 0))).size,
     }
 
 
 class _Round:
-    """Round 0 of a federation whose clients have learned random numbers.
+    """Round 0 of a federation whose clients send random updates.
 
     Attributes:
         present: the clients that are not dropped.
-        noises: the seconds in which each client drew its noise.
-        time: what the bucket's clock shows.
+        noise_seconds: the seconds in which each client drew its noise.
+        time: the time on the bucket's clock.
     """
 
     def __init__(self, task: Task) -> None:
@@ -130,7 +130,7 @@ class _Round:
         self._secrets = {name: X25519PrivateKey.generate() for name in names}
         self._sum = np.zeros(task.parameters)
         self.present = names[task.dropped :]
-        self.noises = list[float]()
+        self.noise_seconds = list[float]()
         self.time = 0.0
         roster = [{"id": name, "examples": EXAMPLES, "key": public_line(self._secrets[name])} for name in names]
         quorum = {"quorum": len(self.present), "deadline": 60}
@@ -146,45 +146,44 @@ class _Round:
         mechanism = mechanism_of(self.settings, client)
         assert mechanism is not None, "the settings have one"
         learned = {"weights": np.random.default_rng().uniform(-1e-3, 1e-3, self._sum.size)}
-        began = time.process_time()
+        start = time.process_time()
         noised, statement = mechanism.release_share(learned, system_normals)
-        self.noises.append(time.process_time() - began)
+        self.noise_seconds.append(time.process_time() - start)
         self._sum += noised["weights"]
         metadata = {"federation": NAME, "round": "0", "client": client, "privacy": json.dumps(statement)}
-        began = time.process_time()
+        start = time.process_time()
         file = masked_file(self._party(client), os.urandom, noised, self._model, metadata)
-        taken = time.process_time() - began
+        seconds = time.process_time() - start
         key = keys.Answer(NAME, client, 0)
         self.store.create(str(key), file)
         parent_rounds.record(self._parent, key)
-        return taken
+        return seconds
 
     def aggregate(self) -> None:
-        """Do what the parent does of it now."""
+        """Run the parent's next step."""
         parent_rounds.aggregate(self._parent, NAME, 0, "event")
 
     def answer(self, client: str) -> float:
         """Upload a client's shares of the masks, and return the seconds that they took."""
-        asked = str(keys.UnmaskRequest(NAME, client, 0))
-        began = time.process_time()
-        request = UnmaskRequest.from_bytes(self.store.read(asked), asked)
-        given = answer_for(self._party(client), request).to_bytes()
-        taken = time.process_time() - began
-        self.store.create(str(keys.UnmaskAnswer(NAME, client, 0)), given)
-        return taken
+        request_key = str(keys.UnmaskRequest(NAME, client, 0))
+        start = time.process_time()
+        request = UnmaskRequest.from_bytes(self.store.read(request_key), request_key)
+        shares = answer_for(self._party(client), request).to_bytes()
+        seconds = time.process_time() - start
+        self.store.create(str(keys.UnmaskAnswer(NAME, client, 0)), shares)
+        return seconds
 
     def check(self) -> None:
         """Raise AssertionError unless the next model is the mean."""
-        made = layout.load(self.store.read(str(keys.Model(NAME, 1))))["weights"]
-        np.testing.assert_allclose(made, self._sum / (EXAMPLES * len(self.present)), rtol=0, atol=1e-3)
+        model = layout.load(self.store.read(str(keys.Model(NAME, 1))))["weights"]
+        np.testing.assert_allclose(model, self._sum / (EXAMPLES * len(self.present)), rtol=0, atol=1e-3)
 
     def _party(self, client: str) -> Party:
-        return Party(
-            self.settings, client, self._secrets[client], Binding(self.settings.sha256, 0, sha256(self._model))
-        )
+        binding = Binding(self.settings.sha256, 0, sha256(self._model))
+        return Party(self.settings, client, self._secrets[client], binding)
 
 
 def _seconds(work: Callable[[], None]) -> float:
-    began = time.process_time()
+    start = time.process_time()
     work()
-    return time.process_time() - began
+    return time.process_time() - start

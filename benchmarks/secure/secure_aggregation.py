@@ -17,6 +17,7 @@ import tempfile
 import time
 from collections import defaultdict
 from importlib.metadata import version
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -38,10 +39,15 @@ EXAMPLES = {
     "breast cancer": Example(Path(str(breast_cancer.__file__)).parent, breast_cancer.dealt),
 }
 _EPSILONS = (0.5, 1.0, 2.0, 4.0)
-_TASKS = ((10, 0, 10**6), (10, 2, 10**6), (100, 0, 10**6), (100, 10, 10**6))  # clients, dropped ones, parameters
+_TASKS = [
+    Task(clients=10, dropped=0, parameters=10**6),
+    Task(clients=10, dropped=2, parameters=10**6),
+    Task(clients=100, dropped=0, parameters=10**6),
+    Task(clients=100, dropped=10, parameters=10**6),
+]
 
 Accuracies = dict[tuple[str, float, str], list[float]]
-"""By data, ε and whose noise it is, one for each seed."""
+"""One accuracy per seed, by data set, ε and kind of noise ("local", "masked" or "none")."""
 
 
 @click.command()
@@ -52,42 +58,48 @@ Accuracies = dict[tuple[str, float, str], list[float]]
 def main(quick: bool, seeds: int | None, cache: Path, out: Path | None) -> None:
     """Measure, and write the figures as JSON."""
     torch.set_num_threads(1)
-    seeds = seeds or (5 if quick else 10)
-    cost = cost_rows([Task(*counts) for counts in (_TASKS[:2] if quick else _TASKS)], cache)
-    rows = accuracy_rows((1.0,) if quick else _EPSILONS, seeds)
-    found = {"rows": rows, "cost": cost, "conditions": _conditions(seeds)}
-    publish(found, out)
+    if seeds is None:
+        seeds = 5 if quick else 10
+    tasks = _TASKS[:2] if quick else _TASKS
+    epsilons = (1.0,) if quick else _EPSILONS
+    cost = cost_rows(tasks, cache)
+    rows = accuracy_rows(epsilons, seeds)
+    publish({"rows": rows, "cost": cost, "conditions": _conditions(seeds)}, out)
 
 
 def accuracy_rows(epsilons: tuple[float, ...], seeds: int) -> list[dict[str, Any]]:
     """Return a row for each data set and ε, with means over the seeds."""
-    found: Accuracies = defaultdict(list)
+    accuracies: Accuracies = defaultdict(list)
     for seed in range(seeds):
         for data, example in EXAMPLES.items():
-            began = time.monotonic()
+            start = time.monotonic()
             with tempfile.TemporaryDirectory() as folder:
-                _measure(data, deal(example, seed, Path(folder)), epsilons, found)
-            click.echo(f"{data}, seed {seed}: {time.monotonic() - began:.0f} s", err=True)
-    ways = ("local", "masked", "none")
-    return [
-        {"data": data, "epsilon": epsilon}
-        | {way: round(statistics.fmean(found[data, epsilon, way]), 4) for way in ways}
-        | {"by_seed": {way: [round(value, 4) for value in found[data, epsilon, way]] for way in ways}}
-        for data in EXAMPLES
-        for epsilon in epsilons
-    ]
+                _measure(data, deal(example, seed, Path(folder)), epsilons, accuracies)
+            click.echo(f"{data}, seed {seed}: {time.monotonic() - start:.0f} s", err=True)
+
+    rows = []
+    for data, epsilon in product(EXAMPLES, epsilons):
+        means = {}
+        by_seed = {}
+        for noise in ("local", "masked", "none"):
+            values = accuracies[data, epsilon, noise]
+            means[noise] = round(statistics.fmean(values), 4)
+            by_seed[noise] = [round(value, 4) for value in values]
+        rows.append({"data": data, "epsilon": epsilon, **means, "by_seed": by_seed})
+    return rows
 
 
-def _measure(data: str, dealt: Dealt, epsilons: tuple[float, ...], found: Accuracies) -> None:
-    """Add the accuracies of one seed to `found`."""
-    without = dealt.federated(dealt.settings(None))
+def _measure(data: str, dealt: Dealt, epsilons: tuple[float, ...], accuracies: Accuracies) -> None:
+    """Append the results of one seed to `accuracies`."""
+    noiseless = dealt.federated(dealt.settings(None))
     for epsilon in epsilons:
-        found[data, epsilon, "none"].append(without)
-        found[data, epsilon, "local"].append(dealt.federated(dealt.settings(epsilon)))
-        found[data, epsilon, "masked"].append(_masked(dealt, epsilon))
-        local, masked = (found[data, epsilon, way][-1] for way in ("local", "masked"))
-        said = f"local noise {local:.3f}, masked {masked:.3f}, none {without:.3f}"
-        click.echo(f"{data}, ε = {epsilon:g} (unit: one example, add-or-remove; δ = 1e-5): {said}", err=True)
+        local = dealt.federated(dealt.settings(epsilon))
+        masked = _masked(dealt, epsilon)
+        accuracies[data, epsilon, "none"].append(noiseless)
+        accuracies[data, epsilon, "local"].append(local)
+        accuracies[data, epsilon, "masked"].append(masked)
+        scores = f"local noise {local:.3f}, masked {masked:.3f}, none {noiseless:.3f}"
+        click.echo(f"{data}, ε = {epsilon:g} (unit: one example, add-or-remove; δ = 1e-5): {scores}", err=True)
 
 
 def _masked(dealt: Dealt, epsilon: float) -> float:

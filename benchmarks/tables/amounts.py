@@ -20,7 +20,9 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.tables.rows.columns import Columns, Split, join_columns
 from fedbucket.tables.rows.holdout import HELD_OUT
 
-_FAR_OFF = (0.8, 1.25)  # predicted over observed
+# A run is far off if its ratio of the predicted to the observed total lies outside these limits.
+_LOWEST_RATIO = 0.8
+_HIGHEST_RATIO = 1.25
 
 
 class Measured(NamedTuple):
@@ -62,7 +64,7 @@ def measure_table(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
     runs = [measure_run(settings, sites, tests, seed) for seed in range(repeats)]
     ratios = [run.ratio for run in runs]
     released = [(run.ratio, *run.interval) for run in runs if run.interval]
-    far_off = [run for run in runs if not _FAR_OFF[0] <= run.ratio <= _FAR_OFF[1]]
+    far_off = [run for run in runs if not _LOWEST_RATIO <= run.ratio <= _HIGHEST_RATIO]
     return {
         "ratio": round(float(np.mean(ratios)), 2),
         "range": [round(min(ratios), 2), round(max(ratios), 2)],

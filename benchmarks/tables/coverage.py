@@ -20,6 +20,7 @@ import click
 import numpy as np
 
 from benchmarks.printing import publish
+from benchmarks.tables.quality import read_last_column
 from fedbucket.learners.additive.evaluation import read_evaluation
 from fedbucket.learners.additive.methods import choose_learner
 from fedbucket.learners.additive.model import AdditiveModel
@@ -53,9 +54,10 @@ def judge(kind: str, estimate: Estimate | None, exact: float, unit: float = 1.0)
     """Return whether an interval contains the exact figure, up to rounding."""
     if estimate is None:
         return Trial(kind)
-    (low, high) = estimate.ends
+    low, high = estimate.ends
     slack = 1e-9 * abs(exact) + 1e-12
-    return Trial(kind, bool(low - slack <= exact <= high + slack), abs(estimate.value - exact) / unit)
+    covers = bool(low - slack <= exact <= high + slack)
+    return Trial(kind, covers, error=abs(estimate.value - exact) / unit)
 
 
 def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -> Iterator[Trial]:
@@ -64,26 +66,32 @@ def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -
     if outputs.shape[1] == 2 and targets.any():
         exact["predicted_over_observed"] = outputs[:, 1].sum() / targets.sum()
     yield from (judge(name, evaluation.metrics.get(name), value) for name, value in exact.items())
-    yield judge("held-out rows", evaluation.row_count, len(targets), max(len(targets), 1))
-    first = int(outputs.shape[1] == 2)
-    risks = outputs[:, first:]
-    happened = targets[:, None] == np.arange(first, outputs.shape[1])
-    if outputs.shape[1] > 1:
-        yield Trial("calibration plot", *((True, 0.0) if len(evaluation.calibration) > 1 else ()))
-    for each in evaluation.calibration:
-        low = each.predicted_from or 0.0
-        high = each.predicted_below or 1.0
-        inside = (risks >= low) & ((risks < high) | (high == 1))
-        yield judge("calibration", each.observed_share, happened[inside].mean() if inside.any() else np.nan)
+    yield judge("held-out rows", evaluation.row_count, len(targets), unit=max(len(targets), 1))
+
+    classes = outputs.shape[1]
+    if classes > 1:  # this trial only records whether the plot is given
+        if len(evaluation.calibration) > 1:
+            yield Trial("calibration plot", covers=True, error=0.0)
+        else:
+            yield Trial("calibration plot")
+    first_class = 1 if classes == 2 else 0  # of two classes, only the event is plotted
+    risks = outputs[:, first_class:]
+    happened = targets[:, None] == np.arange(first_class, classes)
+    for group in evaluation.calibration:
+        low = group.predicted_from or 0.0
+        high = group.predicted_below or 1.0
+        in_group = (risks >= low) & ((risks < high) | (high == 1))
+        observed_share = happened[in_group].mean() if in_group.any() else np.nan
+        yield judge("calibration", group.observed_share, observed_share)
 
 
 def judge_baseline(baseline: dict[str, Any], table: Table, rows: Columns) -> Iterator[Trial]:
     """Yield the trials of a baseline table of these rows. Dates and lines of unlisted levels are not judged."""
-    levels = getattr(table.columns.get(baseline["by"]), "levels", ())
-    groups = {
-        f"{baseline['by']}: {level}": rows.take(rows.values[baseline["by"]] == index)
-        for index, level in enumerate(levels)
-    } | {"all": rows}
+    group_column = baseline["by"]
+    levels = getattr(table.columns.get(group_column), "levels", ())
+    groups = {"all": rows}
+    for index, level in enumerate(levels):
+        groups[f"{group_column}: {level}"] = rows.take(rows.values[group_column] == index)
     for line in baseline["lines"]:
         for group, cell in zip(baseline["groups"], line["cells"], strict=True):
             if group in groups and len(groups[group]):
@@ -112,7 +120,8 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
             is_counted = np.equal(values, levels.index(line["level"]))
         yield judge("count", read(), is_counted.sum(), len(rows))
         yield judge("share", read("share"), is_counted.mean())
-    elif isinstance(column, Numeric) and len(values := values[~np.isnan(values)]):
+    elif isinstance(column, Numeric) and not np.isnan(values).all():
+        values = values[~np.isnan(values)]
         unit = values.std() or 1.0
         if statistic in _QUARTILES:
             yield judge("quantile", read(), np.quantile(values, _QUARTILES[statistic]), unit)
@@ -124,16 +133,17 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
 
 
 def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, seed: int) -> Iterator[Trial]:
-    """Yield the trials of so many evaluations. Several share one fitted model, and each has fresh noise."""
+    """Yield the trials of `runs` evaluations. Several share one fitted model, and each has fresh noise."""
     learner = choose_learner(study_of(settings))
     normals = np.random.default_rng(seed).standard_normal
     table = learner.study.table
-    before = learner.initial_state()
+    initial_state = learner.initial_state()
+    empty_evaluation = {name: tensor for name, tensor in initial_state.items() if name.startswith("evaluation.")}
     for run in range(runs):
         if run % _EVALUATIONS_PER_FIT == 0:
             fitted = run_in_memory(learner, split, normals)
             outputs = AdditiveModel.from_state(table, fitted).outputs(split.held_out.values)
-        state: State = {**fitted, **{name: each for name, each in before.items() if name.startswith("evaluation.")}}
+        state: State = {**fitted, **empty_evaluation}
         for round_, planned in enumerate(learner.plan):
             if planned.held_out:
                 noise_sd = learner.study.noise_at(planned.share)
@@ -143,12 +153,14 @@ def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, s
 
 
 def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, seed: int) -> Iterator[Trial]:
-    """Yield the trials of so many baseline tables: in turn from bins alone, and with means by class of the target."""
+    """Yield the trials of `runs` baseline tables. Half use only bins, and half also have means by the target."""
     assert settings.guarantee is not None, "without noise there is nothing to repeat"
     table = study_of(settings).table
     normals = np.random.default_rng(seed).standard_normal
     with_means = Baseline(by=table.target if len(table.classes) == 2 else None)
-    studies = [counting(settings, settings.guarantee.epsilon, each, table.method) for each in (None, with_means)]
+    studies = [
+        counting(settings, settings.guarantee.epsilon, baseline, table.method) for baseline in (None, with_means)
+    ]
     for run in range(runs):
         study = studies[run % 2]
         state = run_in_memory(study.learner, Split(rows, rows.take(slice(0))), normals)
@@ -156,24 +168,36 @@ def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, 
 
 
 def summarise_trials(trials: list[Trial]) -> dict[str, dict[str, Any]]:
-    """Return by kind of figure the share given, and of those the coverage and the mean error."""
+    """Return, by kind of figure, the share that is not withheld, and the coverage and mean error of that share."""
     by_kind = defaultdict(list)
     for trial in trials:
         by_kind[trial.kind].append(trial)
-    found = {}
-    for kind, own in by_kind.items():
-        given = [trial for trial in own if trial.covers is not None]
-        found[kind] = {"figures": len(given), "given": round(len(given) / len(own), 3)}
-        if given:
-            found[kind]["coverage"] = round(float(np.mean([trial.covers for trial in given])), 3)
-            found[kind]["error"] = round(float(np.nanmean([trial.error for trial in given])), 5)
-    return found
+    summary = {}
+    for kind, kind_trials in by_kind.items():
+        released = [trial for trial in kind_trials if trial.covers is not None]
+        summary[kind] = {"figures": len(released), "given": round(len(released) / len(kind_trials), 3)}
+        if released:
+            summary[kind]["coverage"] = round(float(np.mean([trial.covers for trial in released])), 3)
+            summary[kind]["error"] = round(float(np.nanmean([trial.error for trial in released])), 5)
+    return summary
 
 
 def read_sites(files: list[Path], table: Table) -> Split:
     """Return the rows of all files together."""
     splits = [read_split(file, table) for file in files]
-    return Split(join_columns([each.training for each in splits]), join_columns([each.held_out for each in splits]))
+    return Split(join_columns([split.training for split in splits]), join_columns([split.held_out for split in splits]))
+
+
+def _find_target(folder: Path, file: Path) -> str:
+    """Return the column that --target or --event names in the folder's options.txt, or else the file's last one."""
+    options = []
+    if (folder / "options.txt").exists():
+        options = (folder / "options.txt").read_text().split()
+    for flag in ("--target", "--event"):
+        if flag in options:
+            column, _, _level = options[options.index(flag) + 1].partition("=")
+            return column
+    return read_last_column(file)
 
 
 def list_studies(
@@ -181,30 +205,24 @@ def list_studies(
 ) -> Iterator[tuple[dict[str, Any], FederationSettings, Split]]:
     """Yield a folder's studies: for each ε, with all rows and with a narrow criterion on the most varied input."""
     files = sorted(folder.glob("site-*.csv"))
-    if (folder / "options.txt").exists():
-        options = (folder / "options.txt").read_text().split()
-    else:
-        options = []
-    named = [options[options.index(flag) + 1].split("=")[0] for flag in ("--target", "--event") if flag in options]
-    if named:
-        target = named[0]
-    else:
-        target = files[0].read_text().split("\n")[0].split(",")[-1].strip('"')
+    target = _find_target(folder, files[0])
     with TemporaryDirectory() as scratch:
         federation_from(Path(scratch, "study"), files, target, person="")
         settings = read_federation(Path(scratch, "study/federation.toml"))
     table = study_of(settings).table.model_copy(update={"method": method})
-    splits = {"none": (table, read_sites(files, table))}
-    values = splits["none"][1].training.values
+
+    all_rows = read_sites(files, table)
+    splits = {"none": (table, all_rows)}
+    values = all_rows.training.values
     numbers = [name for name, column in table.features.items() if isinstance(column, Numeric)]
     if numbers:
         name = max(numbers, key=lambda name: len(np.unique(values[name])))
         criterion = Criterion(at_least=float(np.nanquantile(values[name], _EXCLUDED)))
         narrow = table.model_copy(update={"include": {name: criterion}})
         splits["narrow"] = narrow, read_sites(files, narrow)
-    for criteria, (own, split) in splits.items():
+    for criteria, (schema, split) in splits.items():
         for epsilon in epsilons:
-            content = json.loads(settings.to_bytes()) | {"table": json.loads(own.to_bytes())}
+            content = json.loads(settings.to_bytes()) | {"table": json.loads(schema.to_bytes())}
             content["privacy"]["epsilon"] = epsilon
             case = {"table": folder.name, "rows": sum(map(len, split)), "criteria": criteria, "epsilon": epsilon}
             yield case, validate(FederationSettings, content, folder.name), split

@@ -37,7 +37,7 @@ pandas.read_sql(open({query!r}).read(), engine).to_parquet({out!r})
 
 
 class Usage(NamedTuple):
-    """What one process took."""
+    """The wall time, CPU time and peak memory of one process."""
 
     seconds: float
     cpu_seconds: float
@@ -47,13 +47,14 @@ class Usage(NamedTuple):
 def measure_process(arguments: list[str], url: str) -> Usage:
     """Run Python with these arguments, and return its wall time, its CPU time and its peak memory."""
     environment = os.environ | {"FEDBUCKET_DATABASE_URL": url}
-    silent = [(os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0)]
+    discard_stdout = [(os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0)]
     started = time.monotonic()
-    process = os.posix_spawn(sys.executable, [sys.executable, *arguments], environment, file_actions=silent)
+    process = os.posix_spawn(sys.executable, [sys.executable, *arguments], environment, file_actions=discard_stdout)
     _, status, usage = os.wait4(process, 0)
     if status:
         raise click.ClickException(f"{arguments[:3]} failed")
-    megabytes = usage.ru_maxrss / (1e6 if sys.platform == "darwin" else 1e6 / 1024)
+    bytes_per_unit = 1 if sys.platform == "darwin" else 1024
+    megabytes = usage.ru_maxrss * bytes_per_unit / 1e6
     return Usage(time.monotonic() - started, usage.ru_utime + usage.ru_stime, megabytes)
 
 
@@ -72,8 +73,11 @@ def compare_tools(server: Postgres, rows: int, repeats: int) -> dict[str, Usage]
             "pandas": ["-c", _PANDAS.format(query=query, out=out)],
         }
         url = server.url(database)
-        runs = [{name: measure_process(words, url) for name, words in tools.items()} for _ in range(repeats)]
-    return {name: min(run[name] for run in runs) for name in tools}
+        runs: dict[str, list[Usage]] = {name: [] for name in tools}
+        for _ in range(repeats):
+            for name, arguments in tools.items():
+                runs[name].append(measure_process(arguments, url))
+    return {name: min(usages) for name, usages in runs.items()}
 
 
 @click.command()

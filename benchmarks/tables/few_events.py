@@ -25,9 +25,10 @@ _THRESHOLD = 0.05
 
 
 def draw_site(events: float, is_survival: bool, generator: np.random.Generator) -> Columns:
-    """Return rows with so many events on average, up to the time 1. For survival, a third is censored before that."""
+    """Return rows with `events` events on average up to time 1. For survival, a third is censored before that."""
     risks = RISKS * events / RISKS.sum()
-    times = generator.exponential(size=len(risks)) / np.maximum(-np.log1p(-risks), 1e-12)
+    hazards = np.maximum(-np.log1p(-risks), 1e-12)
+    times = generator.exponential(size=len(risks)) / hazards
     if is_survival:
         censoring = generator.uniform(0, 3, len(risks))
     else:
@@ -44,7 +45,7 @@ def compute_truth(events: float, is_survival: bool) -> dict[str, float]:
         return truth | {"observed_risk": risks.mean()}
     truth["brier"] = (risks * (1 - RISKS) ** 2 + (1 - risks) * RISKS**2).mean()
     if events:
-        wins = (1 + np.sign(RISKS[:, None] - RISKS)) / 2
+        wins = (1 + np.sign(RISKS[:, None] - RISKS)) / 2  # 1 if row i is ranked above row j, and 1/2 for a tie
         truth["auc"] = risks @ wins @ (1 - risks) / (risks.sum() * (1 - risks).sum())
         truth[f"sensitivity_at_{_THRESHOLD}"] = risks[RISKS >= _THRESHOLD].sum() / risks.sum()
     return truth
@@ -53,25 +54,41 @@ def compute_truth(events: float, is_survival: bool) -> dict[str, float]:
 def judge_sites(
     events: float, is_survival: bool, epsilon: float | None, runs: int
 ) -> Iterator[tuple[str, bool | None]]:
-    """Yield for the sites of `runs` studies each figure, and whether its interval covers; None if it is withheld."""
-    table = make_table(True, thresholds=[_THRESHOLD], **({"time": "t", "horizon": 1.0} if is_survival else {}))
+    """Yield each site's figures in `runs` studies: the name, and whether the interval covers (None if withheld)."""
+    survival = {"time": "t", "horizon": 1.0} if is_survival else {}
+    table = make_table(is_class=True, thresholds=[_THRESHOLD], **survival)
     truth = compute_truth(events, is_survival)
     generator = np.random.default_rng(0)
     for _ in range(runs):
         sites = {name: draw_site(events, is_survival, generator) for name in "abcd"}
-        found = run_study(table, sites, epsilon, generator)
+        findings = run_study(table, sites, epsilon, generator)
         for site in sites:
-            yield from ((name, _contains(found[site].figures[name], value)) for name, value in truth.items())
+            yield from ((name, _contains(findings[site].figures[name], value)) for name, value in truth.items())
         if events:  # a ratio of 0 has no logarithm
-            results = ValidationResults(found["all"], {site: found[site] for site in sites}, {}, "rows", ())
+            results = ValidationResults(findings["all"], {site: findings[site] for site in sites}, {}, "rows", ())
             pooled = results.summarise("observed_over_expected")
-            yield "summary", _contains(pooled.mean if pooled else "", truth["observed_over_expected"])
+            yield "summary", _contains(pooled.mean if pooled else None, truth["observed_over_expected"])
 
 
-def _contains(figure: Estimate | str, value: float) -> bool | None:
-    if isinstance(figure, str):
+def _contains(figure: Estimate | str | None, value: float) -> bool | None:
+    if not isinstance(figure, Estimate):
         return None
-    return bool(figure.ends[0] - 1e-9 <= value <= figure.ends[1] + 1e-9)
+    low, high = figure.ends
+    return bool(low - 1e-9 <= value <= high + 1e-9)
+
+
+def _format_coverages(events: float, is_survival: bool, epsilon: float | None, runs: int) -> dict[str, str]:
+    """Return each figure's coverage, and in brackets the share of its intervals that is not withheld."""
+    trials = defaultdict(list)
+    for name, covers in judge_sites(events, is_survival, epsilon, runs):
+        trials[name].append(covers)
+    prefix = "survival: " if is_survival else ""
+    cells = {}
+    for name, outcomes in trials.items():
+        released = [covers for covers in outcomes if covers is not None]
+        if released:
+            cells[prefix + name] = f"{np.mean(released):.2f} ({len(released) / len(outcomes):.0%})"
+    return cells
 
 
 @click.command()
@@ -79,18 +96,13 @@ def _contains(figure: Estimate | str, value: float) -> bool | None:
 @click.option("--json", "out", type=click.Path(path_type=Path))
 def main(runs: int, out: Path | None) -> None:
     """Print each figure's coverage by the mean number of events, and in brackets the share that is given."""
-    lines: dict[tuple[str, str], dict[str, str]] = defaultdict(lambda: dict.fromkeys(map(str, EVENTS), ""))
+    empty_line = {str(events): "" for events in EVENTS}
+    lines: dict[tuple[str, str], dict[str, str]] = defaultdict(empty_line.copy)
     for epsilon in (None, 2.0):
         for is_survival in (False, True):
             for events in EVENTS:
-                trials = defaultdict(list)
-                for name, covers in judge_sites(events, is_survival, epsilon, runs):
-                    trials["survival: " * is_survival + name].append(covers)
-                for name, own in trials.items():
-                    given = [covers for covers in own if covers is not None]
-                    if given:
-                        cell = f"{np.mean(given):.2f} ({len(given) / len(own):.0%})"
-                        lines[f"{epsilon or 'none'}", name][str(events)] = cell
+                for name, cell in _format_coverages(events, is_survival, epsilon, runs).items():
+                    lines[str(epsilon or "none"), name][str(events)] = cell
     publish([{"ε": epsilon, "figure": name, **cells} for (epsilon, name), cells in lines.items()], out)
 
 

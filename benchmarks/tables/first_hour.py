@@ -21,19 +21,19 @@ _LENDERS = Path(__file__).parents[2] / "examples" / "lenders" / "data"
 
 
 def measure(tables: list[Path], folder: Path) -> dict[str, Any]:
-    """Return what the first hour takes, and gives, with these tables."""
+    """Run the commands on these tables in `folder`, and return their time, privacy cost and model quality."""
     commands = [
         f"fedbucket new first --from {shlex.join(map(str, tables))}",
         "fedbucket run first/federation.toml",
         f"fedbucket predict first {shlex.quote(str(tables[0]))} --out risks.csv",
     ]
-    began = time.monotonic()
+    start = time.monotonic()
     for command in commands:
         arguments = [sys.executable, "-m", *shlex.split(command)]
-        done = subprocess.run(arguments, cwd=folder, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise click.ClickException(f"{command}\n{done.stderr}")
-    seconds = time.monotonic() - began
+        process = subprocess.run(arguments, cwd=folder, capture_output=True, text=True, check=False)
+        if process.returncode:
+            raise click.ClickException(f"{command}\n{process.stderr}")
+    seconds = time.monotonic() - start
     summary = json.loads((folder / "runs" / "first" / "summary.json").read_text(encoding="utf-8"))
     return {
         "commands": commands,
@@ -41,26 +41,26 @@ def measure(tables: list[Path], folder: Path) -> dict[str, Any]:
         "lines_of_code": 0,
         "seconds": round(seconds, 1),
         "predictions": len((folder / "risks.csv").read_text(encoding="utf-8").splitlines()) - 1,
-        **_privacy(summary["privacy"]),
-        **_reached(list(summary["by_client"].values())),
+        **_summarize_privacy(summary["privacy"]),
+        **_summarize_quality(list(summary["by_client"].values())),
     }
 
 
-def _privacy(privacy: dict[str, Any]) -> dict[str, Any]:
-    """Return the most that was spent on any client's rows."""
+def _summarize_privacy(privacy: dict[str, Any]) -> dict[str, Any]:
+    """Return the largest ε that any client has spent."""
     spent = max(account["epsilon_spent"] for account in privacy["by_client"].values())
     return {"epsilon": round(spent, 3), "delta": privacy["delta"], "unit": f"one example, {privacy['adjacency']}"}
 
 
-def _reached(clients: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return what the model reaches on the rows that all clients hold back: accuracy, or of a regression r²."""
-    reached = [(each["rows"], each["metrics"]["federated"]) for each in clients]
-    if any("accuracy" in metrics for _, metrics in reached):
+def _summarize_quality(clients: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the model's mean accuracy, or r² for a regression, over all clients' held-out rows."""
+    scores = [(client["rows"], client["metrics"]["federated"]) for client in clients]
+    if any("accuracy" in metrics for _, metrics in scores):
         name = "accuracy"
     else:
         name = "r2"
-    known = [(rows, metrics[name]) for rows, metrics in reached if name in metrics]
-    mean = sum(rows * value for rows, value in known) / sum(rows for rows, _ in known)
+    values = [(rows, metrics[name]) for rows, metrics in scores if name in metrics]
+    mean = sum(rows * value for rows, value in values) / sum(rows for rows, _ in values)
     return {"accuracy": round(mean, 4), "metric": name}
 
 
@@ -70,8 +70,8 @@ def _reached(clients: list[dict[str, Any]]) -> dict[str, Any]:
 def main(folder: Path, out: Path | None) -> None:
     """Measure, and print JSON."""
     tables = sorted(path.resolve() for path in folder.iterdir() if path.suffix.lower() in {".csv", ".parquet"})
-    with TemporaryDirectory() as here:
-        publish(measure(tables, Path(here)), out)
+    with TemporaryDirectory() as scratch:
+        publish(measure(tables, Path(scratch)), out)
 
 
 if __name__ == "__main__":

@@ -40,14 +40,15 @@ def propose(table: Path, rows: int, sites: int, epsilon: float, holdout: str) ->
         target = next(csv.reader(file))[-1]
         federation_from(Path(scratch, "study"), [table], target, person="", epsilon=epsilon or None)
         content = json.loads(read_federation(Path(scratch, "study/federation.toml")).to_bytes())
-    content["client"] = [{"id": f"site-{site}", "examples": rows * 4 // 5 // sites} for site in range(sites)]
+    training_rows = rows * 4 // 5  # a fifth is held out
+    content["client"] = [{"id": f"site-{site}", "examples": training_rows // sites} for site in range(sites)]
     content["round"]["quorum"] = sites
     content["table"]["holdout"] = holdout
     return validate(FederationSettings, content, table.name)
 
 
 def draw_split(lines: list[str], rows: int, settings: FederationSettings, generator: np.random.Generator) -> Split:
-    """Return the rows of all sites together, each site's split by its own key."""
+    """Draw each site's rows from the `lines` of a CSV file, split them by a fresh key, and join all sites."""
     table = learner_of(settings).study.table
     splits = []
     with TemporaryDirectory() as scratch:
@@ -56,7 +57,7 @@ def draw_split(lines: list[str], rows: int, settings: FederationSettings, genera
             path = Path(scratch, f"{site}.csv")
             path.write_text("\n".join([lines[0], *(lines[index] for index in drawn)]))
             splits.append(read_split(path, table, holdout_key=generator.bytes(32)))
-    return Split(join_columns([each.training for each in splits]), join_columns([each.held_out for each in splits]))
+    return Split(join_columns([split.training for split in splits]), join_columns([split.held_out for split in splits]))
 
 
 def judge_run(
@@ -69,8 +70,8 @@ def judge_run(
     outputs = AdditiveModel.from_state(table, state).outputs(population.values)
     truth = measure(outputs, population.values[table.target])
     evaluation = read_evaluation(table, state)
-    given = evaluation.metrics if evaluation and table.holds_out_rows else {}
-    yield from (judge(name, given.get(name), truth[name]) for name in _FIGURES if name in truth)
+    released = evaluation.metrics if evaluation and table.holds_out_rows else {}
+    yield from (judge(name, released.get(name), truth[name]) for name in _FIGURES if name in truth)
 
 
 @click.command()
@@ -98,10 +99,13 @@ def main(
         generator = np.random.default_rng(len(cases))
         population = join_columns(list(read_split(table, learner_of(settings).study.table)))
         lines = table.read_text().splitlines()
-        splits = (draw_split(lines, rows, settings, generator) for _ in range(runs))
-        trials = [trial for split in splits for trial in judge_run(settings, split, population, generator)]
+        trials: list[Trial] = []
+        for _ in range(runs):
+            split = draw_split(lines, rows, settings, generator)
+            trials += judge_run(settings, split, population, generator)
         cases.append({"table": table.stem, "sites": sites, "epsilon": epsilon, "figures": summarise_trials(trials)})
-        pooled[f"{sites} sites, " + (f"ε = {epsilon:g}" if epsilon else "no privacy")] += trials
+        privacy = f"ε = {epsilon:g}" if epsilon else "no privacy"
+        pooled[f"{sites} sites, {privacy}"] += trials
     together = {name: summarise_trials(trials) for name, trials in pooled.items()}
     publish({"privacy": "each ε is for one example at δ = 1e-5", "together": together, "cases": cases}, out)
 

@@ -1,4 +1,4 @@
-"""Does joining pay? `python -m benchmarks.tables.joining [FOLDER …] --json OUT`.
+"""Whether a site gains from joining a study: `python -m benchmarks.tables.joining [FOLDER …] --json OUT`.
 
 A folder holds one `site-NAME.csv` per client and a `test.csv`, with the target last. A site that has a `test-NAME.csv`
 is scored on that. Without folders, the tables that scikit-learn ships are used. Figures are means over sites and runs.
@@ -17,7 +17,7 @@ import numpy as np
 from sklearn.metrics import d2_tweedie_score
 
 from benchmarks.printing import publish
-from benchmarks.tables.quality import write_shipped_tables
+from benchmarks.tables.quality import read_last_column, write_shipped_tables
 from benchmarks.tables.rival import predict_rival
 from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.learners.additive.model import AdditiveModel
@@ -60,39 +60,54 @@ def explain_deviance(outputs: Floats, amounts: Floats) -> float:
 def read_sites(folder: Path, epsilon: float) -> tuple[FederationSettings, dict[str, Split], list[Columns]]:
     """Return the default study of a folder, and each site's own and test rows."""
     files = sorted(folder.glob("site-*.csv"))
-    target = (folder / "test.csv").read_text().split("\n")[0].split(",")[-1]
+    target = read_last_column(folder / "test.csv")
     with TemporaryDirectory() as scratch:
-        table = federation_from(Path(scratch, "study"), files, target, person="", epsilon=epsilon)[1].table
+        _, proposal = federation_from(Path(scratch, "study"), files, target, person="", epsilon=epsilon)
         settings = read_federation(Path(scratch, "study/federation.toml"))
-    named = zip(settings.roster, files, strict=True)
-    splits = {site: read_split(file, table, holdout_key=public_holdout_key(site)) for site, file in named}
-    own_tests = [file.with_name(file.name.replace("site-", "test-", 1)) for file in files]
-    tests = [file if file.exists() else folder / "test.csv" for file in own_tests]
-    parsed = {file: join_columns(list(read_split(file, table))) for file in set(tests)}
-    return settings, splits, [parsed[file] for file in tests]
+
+    splits = {}
+    tests = []
+    for site, file in zip(settings.roster, files, strict=True):
+        splits[site] = read_split(file, proposal.table, holdout_key=public_holdout_key(site))
+        test_file = file.with_name(file.name.replace("site-", "test-", 1))
+        if not test_file.exists():
+            test_file = folder / "test.csv"
+        tests.append(join_columns(list(read_split(test_file, proposal.table))))
+    return settings, splits, tests
 
 
 def compare(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
-    """Return what each model reaches on the sites' test rows."""
+    """Return each model's scores on the sites' test rows."""
     settings, splits, tests = read_sites(folder, epsilon)
     table = learner_of(settings).study.table
     sites = [join_columns(list(split)) for split in splits.values()]
-    own = [fit_own_models(table, rows, np.arange(len(rows)), is_final=True) for rows in sites]
-    models: dict[str, list[list[Any]]] = {"federated": [simulate(settings, splits, seed) for seed in range(repeats)]}
-    models["personalized"] = [[stack for _, stack in map(personalize_additive, models["federated"][0], own)]]
-    outputs = {
-        name: [[model.outputs(test.values) for model, test in zip(run, tests, strict=True)] for run in runs]
-        for name, runs in models.items()
+
+    def predict(site_models: list[Any]) -> list[Floats]:
+        return [model.outputs(test.values) for model, test in zip(site_models, tests, strict=True)]
+
+    federated_runs = [simulate(settings, splits, seed) for seed in range(repeats)]
+    personalized_models = []
+    local_outputs = []
+    for model, rows, test in zip(federated_runs[0], sites, tests, strict=True):
+        local_models = fit_own_models(table, rows, np.arange(len(rows)), is_final=True)
+        _, personalized = personalize_additive(model, local_models)
+        personalized_models.append(personalized)
+        local_outputs += predict_rival(table, [rows], [test])
+
+    outputs = {  # by model, run and site
+        "federated": [predict(site_models) for site_models in federated_runs],
+        "personalized": [predict(personalized_models)],
+        "alone": [local_outputs],
+        "pooled": [predict_rival(table, sites, tests)],
     }
-    outputs["alone"] = [[predict_rival(table, [site], [test])[0] for site, test in zip(sites, tests, strict=True)]]
-    outputs["pooled"] = [predict_rival(table, sites, tests)]
     figures = {name: _summarize(table, runs, tests) for name, runs in outputs.items()}
     return {"rows": sum(map(len, sites)), "sites": len(sites), "rounds": settings.total_rounds, **figures}
 
 
 def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> dict[str, Any]:
     """Return the mean quality and loss, and by site the quality and the predicted over the observed mean."""
-    quality, loss = ("auc", "log_loss") if table.classes else ("r2", "mae")
+    quality = "auc" if table.classes else "r2"
+    loss = "log_loss" if table.classes else "mae"
     if table.has_log_link:
         quality = "explained_deviance"
     figures = np.empty((len(runs), len(tests), 3))
@@ -100,7 +115,9 @@ def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> 
         outputs = runs[run][site]
         targets = tests[site].values[table.target]
         metrics = measure(outputs, targets)
-        observed = targets == len(table.classes) - 1 if table.classes else targets
+        observed = targets
+        if table.classes:
+            observed = targets == len(table.classes) - 1
         if table.has_log_link:
             metrics[quality] = explain_deviance(outputs, targets)
         figures[run, site] = metrics[quality], metrics[loss], outputs[:, -1].mean() / observed.mean()
@@ -121,8 +138,8 @@ def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> 
 def main(folders: tuple[Path, ...], epsilon: float, repeats: int, out: Path | None) -> None:
     """Measure, and print JSON."""
     with TemporaryDirectory() as scratch:
-        chosen = folders or write_shipped_tables(Path(scratch))
-        tables = {folder.name: compare(folder, epsilon, repeats) for folder in chosen}
+        table_folders = folders or write_shipped_tables(Path(scratch))
+        tables = {folder.name: compare(folder, epsilon, repeats) for folder in table_folders}
     publish({"privacy": f"ε = {epsilon:g} for one example at δ = 1e-5", "repeats": repeats, "tables": tables}, out)
 
 

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import time
+from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -19,10 +20,11 @@ STUDIES = {"additive": ["--model", "additive"], "private GLM": ["--model", "glm"
 
 def time_sums(federation: Path, table: str) -> float:
     """Return the CPU seconds of a client's sums over all rounds, with the fedbucket that is first on the path."""
-    from fedbucket.learners.sums.plans import learner_of
-    from fedbucket.protocol.settings import read_federation
-    from fedbucket.protocol.sums import Total
-    from fedbucket.tables.rows.columns import read_split
+    # These module paths exist in every release.
+    learner_of = import_module("fedbucket.learners.sums.plans").learner_of
+    read_federation = import_module("fedbucket.exchange.settings").read_federation
+    read_split = import_module("fedbucket.tables.columns").read_split
+    sums = import_module("fedbucket.exchange.sums")
 
     settings = read_federation(federation)
     assert settings.table is not None
@@ -37,17 +39,18 @@ def time_sums(federation: Path, table: str) -> float:
         total = learner.row_sum(round_, state, split)
         seconds += time.process_time() - start
         noise_sd = learner.study.noise_at(planned.share)
-        state = learner.advance(round_, state, Total(total + random.normal(0, noise_sd, planned.size), noise_sd))
+        noisy_total = total + random.normal(0, noise_sd, planned.size)
+        state = learner.advance(round_, state, sums.Total(noisy_total, noise_sd))
     return seconds
 
 
 def _run_python(source: Path, folder: Path, *arguments: str) -> str:
     environment = os.environ | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}
     command = [sys.executable, "-P", *arguments]
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise click.ClickException(f"{' '.join(arguments)} failed:\n{done.stderr}")
-    return done.stdout
+    process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    if process.returncode:
+        raise click.ClickException(f"{' '.join(arguments)} failed:\n{process.stderr}")
+    return process.stdout
 
 
 @click.command()

@@ -11,7 +11,7 @@ from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.task import load_task
 from fedbucket.protocol.settings import Table
 
-TABLE: Table  # the agreed [table], which is there before this file is run
+TABLE: Table  # the agreed [table], which fedbucket sets before it runs this file
 
 
 def model() -> Any:

@@ -7,6 +7,7 @@ one site's rows. The pooled models are scikit-learn's, with their defaults and w
 sites. The metric is the AUC (for several classes, the mean over classes against the rest), or r² for a regression.
 """
 
+import csv
 from pathlib import Path
 from statistics import mean, stdev
 from tempfile import TemporaryDirectory
@@ -34,7 +35,14 @@ from fedbucket.tables.rows.columns import Columns, join_columns, read_split
 from fedbucket.tables.rows.encoding import Floats
 
 _SITES = 4
-_TESTED = 0.3
+_TEST_SHARE = 0.3
+
+
+def read_last_column(path: Path) -> str:
+    """Return the name of a CSV file's last column."""
+    with path.open(newline="") as file:
+        header = next(csv.reader(file))
+    return header[-1]
 
 
 def write_shipped_tables(folder: Path) -> list[Path]:
@@ -42,38 +50,46 @@ def write_shipped_tables(folder: Path) -> list[Path]:
     tables = {"breast-cancer": load_breast_cancer(), "diabetes": load_diabetes(scaled=False), "digits": load_digits()}
     for name, data in tables.items():
         rows = np.random.default_rng(0).permutation(np.column_stack([data.data, data.target]))
-        test, rest = np.split(rows, [int(_TESTED * len(rows))])
+        test, rest = np.split(rows, [int(_TEST_SHARE * len(rows))])
         (folder / name).mkdir()
-        for part, own in {"test": test, **{f"site-{site}": rest[site::_SITES] for site in range(_SITES)}}.items():
-            header = ",".join([*data.feature_names, "target"])
-            np.savetxt(folder / name / f"{part}.csv", own, "%.8g", ",", header=header, comments="")
+        parts = {f"site-{site}": rest[site::_SITES] for site in range(_SITES)} | {"test": test}
+        header = ",".join([*data.feature_names, "target"])
+        for part, part_rows in parts.items():
+            np.savetxt(folder / name / f"{part}.csv", part_rows, fmt="%.8g", delimiter=",", header=header, comments="")
     return [folder / name for name in tables]
 
 
 def compare(folder: Path, epsilons: tuple[float, ...], repeats: int) -> dict[str, Any]:
-    """Return what each model reaches on the folder's test rows."""
+    """Return each model's score on the folder's test rows."""
     files = sorted(folder.glob("site-*.csv"))
-    target = (folder / "test.csv").read_text().split("\n")[0].split(",")[-1]
+    target = read_last_column(folder / "test.csv")
     with TemporaryDirectory() as scratch:
         study = Path(scratch, "study")
-        table = federation_from(study, files, target)[1].table
-        test = _all_rows(folder / "test.csv", table)
-        private = {each: [_federated(study, table, test, each, run) for run in range(repeats)] for each in epsilons}
-    sites = [_all_rows(file, table) for file in files]
-    name = "auc" if table.classes else "r2"
-    local = [_measure(table, test, fit_without_noise(table, site).outputs(test.values))[name] for site in sites]
-    pooled = {kind: _measure(table, test, outputs)[name] for kind, outputs in _pooled(table, sites, test).items()}
+        _, proposal = federation_from(study, files, target)
+        table = proposal.table
+        test = _read_all_rows(folder / "test.csv", table)
+        private = {}
+        for epsilon in epsilons:
+            private[epsilon] = [_run_federated(study, table, test, epsilon, run) for run in range(repeats)]
+
+    sites = [_read_all_rows(file, table) for file in files]
+    metric = "auc" if table.classes else "r2"
+    local_models = [fit_without_noise(table, site) for site in sites]
+    local = [_measure(table, test, model.outputs(test.values))[metric] for model in local_models]
+    pooled = {
+        kind: _measure(table, test, outputs)[metric] for kind, outputs in _predict_pooled(table, sites, test).items()
+    }
     return {
         "rows": sum(map(len, sites)),
         "sites": len(sites),
-        "metric": name,
-        "federated": {f"{each:g}": _summarize(runs, name) for each, runs in private.items()},
+        "metric": metric,
+        "federated": {f"{epsilon:g}": _summarize(runs, metric) for epsilon, runs in private.items()},
         "local_only": {"mean": round(mean(local), 4), "best": round(max(local), 4)},
         **{kind: round(value, 4) for kind, value in pooled.items()},
     }
 
 
-def _federated(study: Path, table: Table, test: Columns, epsilon: float, run: int) -> dict[str, float]:
+def _run_federated(study: Path, table: Table, test: Columns, epsilon: float, run: int) -> dict[str, float]:
     out = study / f"run-{epsilon}-{run}"
     fedbucket.run(study, out=out, changes={"privacy.epsilon": epsilon}, baselines=False, simulate=True, quiet=True)
     model = AdditiveModel.from_state(table, layout.load((out / "model.safetensors").read_bytes()))
@@ -97,31 +113,36 @@ def _summarize(runs: list[dict[str, float]], name: str) -> dict[str, float]:
     return {metric: round(mean(run[metric] for run in runs), 4) for metric in runs[0]} | spread
 
 
-def _pooled(table: Table, sites: list[Columns], test: Columns) -> dict[str, Floats]:
+def _predict_pooled(table: Table, sites: list[Columns], test: Columns) -> dict[str, Floats]:
     """Return the outputs of scikit-learn's linear model and gradient boosting on the test rows."""
     rows = join_columns(sites)
     is_category = [isinstance(column, Category) for column in table.features.values()]
-    inputs, tested = (np.column_stack([each.values[name] for name in table.features]) for each in (rows, test))
+    is_number = [not flag for flag in is_category]
+    inputs = np.column_stack([rows.values[name] for name in table.features])
+    test_inputs = np.column_stack([test.values[name] for name in table.features])
     encoder = make_column_transformer(
         (OneHotEncoder(handle_unknown="ignore"), is_category),
-        (make_pipeline(SimpleImputer(add_indicator=True), StandardScaler()), [not each for each in is_category]),
+        (make_pipeline(SimpleImputer(add_indicator=True), StandardScaler()), is_number),
     )
     if table.classes:
-        boosting = HistGradientBoostingClassifier
+        linear = LogisticRegression(max_iter=2000)
+        boosting = HistGradientBoostingClassifier(categorical_features=is_category, random_state=0)
     else:
-        boosting = HistGradientBoostingRegressor
-    models = {
-        "pooled_linear": make_pipeline(encoder, LogisticRegression(max_iter=2000) if table.classes else Ridge()),
-        "pooled_boosting": boosting(categorical_features=is_category, random_state=0),
-    }
-    fitted = {kind: model.fit(inputs, rows.values[table.target]) for kind, model in models.items()}
-    return {
-        kind: each.predict_proba(tested) if table.classes else each.predict(tested)[:, None]
-        for kind, each in fitted.items()
-    }
+        linear = Ridge()
+        boosting = HistGradientBoostingRegressor(categorical_features=is_category, random_state=0)
+
+    models = {"pooled_linear": make_pipeline(encoder, linear), "pooled_boosting": boosting}
+    outputs = {}
+    for kind, model in models.items():
+        model.fit(inputs, rows.values[table.target])
+        if table.classes:
+            outputs[kind] = model.predict_proba(test_inputs)
+        else:
+            outputs[kind] = model.predict(test_inputs)[:, None]
+    return outputs
 
 
-def _all_rows(file: Path, table: Table) -> Columns:
+def _read_all_rows(file: Path, table: Table) -> Columns:
     return join_columns(list(read_split(file, table)))
 
 
@@ -133,6 +154,6 @@ def _all_rows(file: Path, table: Table) -> Columns:
 def main(folders: tuple[Path, ...], epsilons: tuple[float, ...], repeats: int, out: Path | None) -> None:
     """Measure, and print JSON."""
     with TemporaryDirectory() as scratch:
-        chosen = folders or write_shipped_tables(Path(scratch))
-        tables = {folder.name: compare(folder, epsilons, repeats) for folder in chosen}
+        table_folders = folders or write_shipped_tables(Path(scratch))
+        tables = {folder.name: compare(folder, epsilons, repeats) for folder in table_folders}
     publish({"privacy": "each ε is the total, for one example at δ = 1e-5", "repeats": repeats, "tables": tables}, out)

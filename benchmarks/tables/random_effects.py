@@ -26,12 +26,22 @@ DESIGNS = {"equal": (500, 500, 0.3), "one large": (5000, 200, 0.3), "few events"
 
 def draw_estimates(design: str, sites: int, tau: float, generator: np.random.Generator) -> list[Estimate]:
     """Return the log odds ratio of each site that can be fitted. `tau` is the standard deviation of the true ones."""
-    first, other, risk = DESIGNS[design]
-    arm = np.array([first] + [other] * (sites - 1)) // 2
-    treated = generator.binomial(arm, expit(logit(risk) + generator.normal(_MEAN_EFFECT, tau, sites)))
-    untreated = generator.binomial(arm, risk)
-    tables = np.column_stack([treated, arm - treated, untreated, arm - untreated])
-    return [around(np.log(cells) @ [1, -1, -1, 1], np.sqrt((1 / cells).sum())) for cells in tables if cells.all()]
+    first_rows, other_rows, risk = DESIGNS[design]
+    arm_sizes = np.array([first_rows] + [other_rows] * (sites - 1)) // 2
+    true_effects = generator.normal(_MEAN_EFFECT, tau, sites)
+    treated_events = generator.binomial(arm_sizes, expit(logit(risk) + true_effects))
+    untreated_events = generator.binomial(arm_sizes, risk)
+    tables = np.column_stack(
+        [treated_events, arm_sizes - treated_events, untreated_events, arm_sizes - untreated_events]
+    )
+
+    estimates = []
+    for cells in tables:
+        if cells.all():  # an empty cell of the 2 × 2 table means separation
+            log_odds_ratio = np.log(cells) @ [1, -1, -1, 1]
+            standard_error = np.sqrt((1 / cells).sum())  # Woolf's formula
+            estimates.append(around(log_odds_ratio, standard_error))
+    return estimates
 
 
 def measure_coverage(design: str, sites: int, tau: float, studies: int) -> float:

@@ -18,6 +18,8 @@ from tempfile import TemporaryDirectory
 import click
 import numpy as np
 
+from benchmarks.usage import cpu_seconds
+
 _PEERS = {"new": "read_csv", "check": "read_csv", "client": "read_csv", "study": "scikit-learn"}
 
 
@@ -30,8 +32,8 @@ def write_table(path: Path, rows: int, seed: int = 0) -> None:
     numbers = random.normal(50, 10, (rows, 24)).round(2)
     outcome = numbers[:, :4].sum(axis=1) + random.normal(0, 20, rows) > 200
     numbers[:, ::4][random.random((rows, 6)) < 0.02] = np.nan
-    columns = {f"x{place}": pa.array(column, from_pandas=True) for place, column in enumerate(numbers.T)}
-    columns |= {f"c{place}": random.choice(["north", "south", "east", "west", "centre"], rows) for place in range(4)}
+    columns = {f"x{index}": pa.array(column, from_pandas=True) for index, column in enumerate(numbers.T)}
+    columns |= {f"c{index}": random.choice(["north", "south", "east", "west", "centre"], rows) for index in range(4)}
     columns["seen"] = np.datetime64("2020-01-01") + random.integers(1500, size=rows)
     columns["target"] = np.where(outcome, "yes", "no")
     csv.write_csv(pa.table(columns), path, csv.WriteOptions(quoting_style="none"))
@@ -56,11 +58,12 @@ def prepare_step(step: str, rows: int) -> Callable[[], object]:
         table = read_federation(Path("study/federation.toml")).table
         assert table is not None
         return lambda: read_split("site.csv", table)
-    command, words = {
+    commands = {
         "new": (new.command, ["study", "--from", "site.csv"]),
         "check": (check.command, ["study/clients/site.toml"]),
         "study": (run.command, ["study/federation.toml", "--simulate", "--no-baselines"]),
-    }[step]
+    }
+    command, words = commands[step]
     return lambda: _run_command(command, words)
 
 
@@ -97,12 +100,18 @@ def measure_steps(rows: int, steps: list[str]) -> dict[str, tuple[float, float]]
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), "OMP_NUM_THREADS": "1"}
     with TemporaryDirectory() as folder:
         for name in ("write", *steps):
-            words = [sys.executable, "-m", "benchmarks.tables.reading", "--step", name, "--rows", str(rows)]
-            done = subprocess.run(words, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-            if done.returncode:
-                raise click.ClickException(f"{name} failed:\n{done.stderr}")
-            measured[name] = tuple(json.loads(done.stdout))
+            command = [sys.executable, "-m", "benchmarks.tables.reading", "--step", name, "--rows", str(rows)]
+            process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+            if process.returncode:
+                raise click.ClickException(f"{name} failed:\n{process.stderr}")
+            measured[name] = tuple(json.loads(process.stdout))
     return measured
+
+
+def _peak_megabytes() -> float:
+    peak = max(resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    bytes_per_unit = 1 if sys.platform == "darwin" else 1024
+    return peak * bytes_per_unit / 1e6
 
 
 @click.command()
@@ -113,22 +122,26 @@ def main(rows: int, study: bool, step: str | None) -> None:
     """Print each step's CPU time, its growth with ten times the rows, its peak memory, and its ratio to its peer."""
     if step:
         work = prepare_step(step, rows)
-        before = sum(os.times()[:4])
+        start = cpu_seconds()
         with redirect_stdout(sys.stderr):
             work()
-        peak = max(resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-        click.echo(json.dumps([sum(os.times()[:4]) - before, peak / (1e6 if sys.platform == "darwin" else 1e6 / 1024)]))
+        click.echo(json.dumps([cpu_seconds() - start, _peak_megabytes()]))
         return
-    steps = ["read_csv", "new", "check", "client", *(("scikit-learn", "study") if study else ())]
+
+    steps = ["read_csv", "new", "check", "client"]
+    if study:
+        steps += ["scikit-learn", "study"]
     small = measure_steps(rows // 10, steps)
     large = measure_steps(rows, steps)
     click.echo(f"{'CPU seconds':<13}{rows // 10:>11,}{rows:>11,}{'growth':>9}{'peak':>10}")
     for name in steps:
-        (at_tenth, _) = small[name]
-        (seconds, megabytes) = large[name]
+        at_tenth, _ = small[name]
+        seconds, megabytes = large[name]
         ratio = ""
         if name in _PEERS:
-            ratio = f"{seconds / large[_PEERS[name]][0]:.1f} × {_PEERS[name]}"
+            peer = _PEERS[name]
+            peer_seconds, _ = large[peer]
+            ratio = f"{seconds / peer_seconds:.1f} × {peer}"
         growth = seconds / max(at_tenth, 0.01)  # the clock's resolution
         click.echo(f"{name:<13}{at_tenth:11.2f}{seconds:11.2f}{growth:7.1f} ×{megabytes:7.0f} MB  {ratio}")
 

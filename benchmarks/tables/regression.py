@@ -28,8 +28,11 @@ CLIENTS = 5
 DELTA = 1e-5
 # Centre, scale and coefficient per scale. The first two are correlated, and the third is skewed.
 NUMBERS = {"age": (60, 12, 0.5), "pressure": (130, 18, 0.3), "creatinine": (1.1, 0.5, -0.3), "weight": (78, 14, 0.0)}
+# The share and the coefficient of each level.
 CATEGORIES = {"sex": {"f": (0.5, 0.0), "m": (0.5, 0.4)}, "stage": {"1": (0.5, 0.0), "2": (0.3, 0.5), "3": (0.2, 0.9)}}
 GRID = (1.0, 2.0, 3.0, 4.0, 5.0)
+_WEIBULL_RATE = 0.12
+_WEIBULL_SHAPE = 1.3
 _BINARY = {"kind": "category", "levels": ["0", "1"]}
 _OUTCOMES: Mapping[str, dict[str, Any]] = {
     "binomial": {"y": _BINARY},
@@ -41,14 +44,23 @@ _OUTCOMES: Mapping[str, dict[str, Any]] = {
 
 def simulated_table(kind: str, public_scales: bool = True, **more: Any) -> Table:
     """Return the schema of `simulate_rows` for a family, or for "survival"; `more` goes into the model's section."""
-    columns: dict[str, Any] = {name: {"kind": "category", "levels": list(each)} for name, each in CATEGORIES.items()}
+    columns: dict[str, Any] = {}
+    for name, levels in CATEGORIES.items():
+        columns[name] = {"kind": "category", "levels": list(levels)}
     for name, (centre, scale, _) in NUMBERS.items():
-        columns[name] = {"kind": "numeric"} | ({"centre": centre, "scale": scale} if public_scales else {})
+        columns[name] = {"kind": "numeric"}
+        if public_scales:
+            columns[name] |= {"centre": centre, "scale": scale}
+
     more = {"version": NEWEST_VERSION} | more
     if kind == "survival":
-        model = {"model": kind, kind: {"time": "years", "event": "1", "grid": GRID, "group": "stage"} | more}
+        model = {
+            "model": "survival",
+            "survival": {"time": "years", "event": "1", "grid": GRID, "group": "stage"} | more,
+        }
     else:
-        model = {"model": "glm", "glm": {"family": kind, "exposure": "years" if kind == "poisson" else None} | more}
+        exposure = "years" if kind == "poisson" else None
+        model = {"model": "glm", "glm": {"family": kind, "exposure": exposure} | more}
     if _OUTCOMES[kind]["y"] is _BINARY:
         task = "classification"
     else:
@@ -59,23 +71,27 @@ def simulated_table(kind: str, public_scales: bool = True, **more: Any) -> Table
 
 def true_survival(linear: Floats, time: float | Floats) -> Floats:
     """Return the Weibull survival of rows, whose hazard rises with time."""
-    return np.asarray(np.exp(-0.12 * time**1.3 * np.exp(linear)))
+    return np.asarray(np.exp(-_WEIBULL_RATE * time**_WEIBULL_SHAPE * np.exp(linear)))
 
 
 def simulate_rows(kind: str, count: int, random: np.random.Generator) -> tuple[Columns, Floats]:
     """Return rows, and the linear predictor from which each one's outcome was drawn."""
     standard = random.standard_normal((len(NUMBERS), count))
-    standard[1], standard[2] = 0.5 * standard[0] + 0.87 * standard[1], (random.gamma(4, size=count) - 4) / 2
-    values: dict[str, Any] = {
-        name: each[0] + each[1] * z for (name, each), z in zip(NUMBERS.items(), standard, strict=True)
-    }
-    linear = np.array([each[2] for each in NUMBERS.values()]) @ standard - 1
+    standard[1] = 0.5 * standard[0] + 0.87 * standard[1]  # correlated with the first
+    standard[2] = (random.gamma(4, size=count) - 4) / 2  # skewed
+    values: dict[str, Any] = {}
+    for name, z_scores in zip(NUMBERS, standard, strict=True):
+        centre, scale, _ = NUMBERS[name]
+        values[name] = centre + scale * z_scores
+    coefficients = np.array([coefficient for _, _, coefficient in NUMBERS.values()])
+    linear = coefficients @ standard - 1
     for name, levels in CATEGORIES.items():
         shares, effects = np.array(list(levels.values())).T
         values[name] = random.choice(len(levels), count, p=shares).astype(np.int32)
         linear += effects[values[name]]
+
     if kind == "survival":
-        event = (random.exponential(size=count) / 0.12 / np.exp(linear)) ** (1 / 1.3)
+        event = (random.exponential(size=count) / _WEIBULL_RATE / np.exp(linear)) ** (1 / _WEIBULL_SHAPE)
         censoring = random.uniform(1, 9, count)
         values |= {"years": np.minimum(event, censoring), "y": (event <= censoring).astype(np.int32)}
     elif kind == "poisson":
@@ -91,18 +107,21 @@ def fit_sites(
     table: Table, sites: list[Columns], noise_sd: float, random: np.random.Generator, rounds: int = PRIVATE_ROUNDS
 ) -> RegressionModel:
     """Return the model of a whole study. `noise_sd` is that of a total that spent the whole budget."""
-    learner = learner_for(Study(table, rounds, round(sum(rows.weights.sum() for rows in sites)), noise_sd))
+    units = round(sum(rows.weights.sum() for rows in sites))
+    learner = learner_for(Study(table, rounds, units, noise_sd))
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         sd = learner.study.noise_at(planned.share)
         sums = [learner.row_sum(round_, state, Split(rows, rows.take(slice(0)))) for rows in sites]
-        state = learner.advance(round_, state, Total(sum(sums, sd * random.standard_normal(planned.size)), sd))
+        noise = sd * random.standard_normal(planned.size)
+        state = learner.advance(round_, state, Total(sum(sums, start=noise), sd))
     return RegressionModel(table, state)
 
 
 def total_noise(epsilon: float, masked: bool, clients: int = CLIENTS) -> float:
-    """Return the noise of a total: of every client, or shared under secure aggregation with one colluding client."""
-    return float(np.sqrt(clients / (clients - 1) if masked else clients) / gaussian_mu(epsilon, DELTA))
+    """Return the standard deviation of a total's noise. With masks, it is shared and tolerates one colluding client."""
+    variance_factor = clients / (clients - 1) if masked else clients
+    return float(np.sqrt(variance_factor) / gaussian_mu(epsilon, DELTA))
 
 
 def measure_concordance(folder: Path, runs: int) -> dict[str, float]:
@@ -113,20 +132,21 @@ def measure_concordance(folder: Path, runs: int) -> dict[str, float]:
     files = sorted(folder.glob("site-*.csv"))
     random = np.random.default_rng(0)
 
-    def score(ridge: float, noise_sd: float) -> float:
-        table = tables[ridge]
+    def propose(ridge: float) -> Table:
+        request = RegressionRequest(time="time", event="event", ridge=ridge)
+        table = propose_regression(Sites(files), None, None, request).table
+        return table.model_copy(update={"method": NEWEST_METHOD})
+
+    def score(table: Table, noise_sd: float) -> float:
         model = fit_sites(table, [read_split(file, table).training for file in files], noise_sd, random)
         test = read_split(folder / "test.csv", table).training.values
         return concordance(model.outputs(test)[:, 0], test["time"], test["event"])
 
-    tables = {
-        ridge: propose_regression(
-            Sites(files), None, None, RegressionRequest(time="time", event="event", ridge=ridge)
-        ).table.model_copy(update={"method": NEWEST_METHOD})
-        for ridge in (0.0, 1.0)
-    }
-    private = [score(0.0, total_noise(4.0, True, len(files))) for _ in range(runs)]
-    return {"cox, ridge 1": round(float(score(1.0, 0.0)), 3), "ε = 4, masked": round(float(np.mean(private)), 3)}
+    private_table = propose(ridge=0.0)
+    private_noise = total_noise(4.0, masked=True, clients=len(files))
+    private = [score(private_table, private_noise) for _ in range(runs)]
+    cox = score(propose(ridge=1.0), noise_sd=0.0)
+    return {"cox, ridge 1": round(float(cox), 3), "ε = 4, masked": round(float(np.mean(private)), 3)}
 
 
 @click.command()

@@ -38,8 +38,8 @@ _GROUPS = {
     "skewed-development": SKEWED_DEVELOPMENT,
     "skewed-held-out": SKEWED_HELD_OUT,
 }
-_LARGE = 2000  # rows
-_OFTEN = 0.25  # of the studies, in which a term must get an interval for its own coverage to count
+_LARGE = 2000  # tables with more rows are also summarised separately
+_OFTEN = 0.25  # a term's own coverage is reported if it gets an interval in this share of the studies
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class Coverage:
     """One model's intervals. The arrays have a row per study, and a column per term.
 
     Attributes:
-        widths: over that of the pooled robust interval; NaN where the interval is withheld.
+        widths: each interval's width, relative to the pooled robust interval's; NaN where it is withheld.
         bands: whether each point of a survival curve contains the exact one.
         medians: whether each interval of a median survival time contains Kaplan and Meier's median.
     """
@@ -61,9 +61,10 @@ class Coverage:
 
     def select(self, intercepts: bool) -> "Coverage":
         """Return the part for intercepts and site effects, or that for all other terms."""
-        kept = np.array([term.startswith(("(intercept)", "site: ")) == intercepts for term in self.terms])
-        terms = [term for term, is_kept in zip(self.terms, kept, strict=True) if is_kept]
-        return replace(self, terms=terms, widths=self.widths[:, kept], covers=self.covers[:, kept])
+        is_intercept = np.array([term.startswith(("(intercept)", "site: ")) for term in self.terms])
+        selected = is_intercept if intercepts else ~is_intercept
+        terms = [term for term, is_selected in zip(self.terms, selected, strict=True) if is_selected]
+        return replace(self, terms=terms, widths=self.widths[:, selected], covers=self.covers[:, selected])
 
     @property
     def is_given(self) -> NDArray[np.bool_]:
@@ -73,14 +74,16 @@ class Coverage:
     def by_term(self) -> dict[str, float]:
         """Return the coverage of each term that often gets an interval."""
         counts = zip(self.terms, self.covers.sum(axis=0), self.is_given.sum(axis=0), strict=True)
-        return {term: float(hits / given) for term, hits, given in counts if given >= _OFTEN * len(self.widths)}
+        return {
+            term: float(hits / intervals) for term, hits, intervals in counts if intervals >= _OFTEN * len(self.widths)
+        }
 
 
 def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studies: int, seed: int = 0) -> Coverage:
-    """Return the intervals of private studies on resampled rows. `noise_sd` is as for `fit_sites`."""
+    """Return the intervals of private studies on resampled rows. `noise_sd` comes from `total_noise`."""
     random = np.random.default_rng(seed)
     pooled = fit_pooled(table, sites)
-    truth = {each.term: each for each in pooled.coefficients}
+    truth = {coefficient.term: coefficient for coefficient in pooled.coefficients}
     curves = _exact_curves(table, sites)
     widths = np.full((studies, len(truth)), np.nan)
     covers = np.zeros((studies, len(truth)), np.bool_)
@@ -88,13 +91,14 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
     medians = []
     exact_medians = _exact_medians(table, sites)
     for study in range(studies):
-        results = estimate(fit_sites(table, [_resample(sites, random)], noise_sd, random))
-        found = {each.term: each for each in results.coefficients}
-        for place, (term, exact) in enumerate(truth.items()):
-            own = found[term]
-            if own.low is not None and own.high is not None and own.standard_error and exact.standard_error:
-                widths[study, place] = own.standard_error / exact.standard_error
-                covers[study, place] = own.low <= exact.estimate <= own.high
+        model = fit_sites(table, [_resample(sites, random)], noise_sd, random)
+        results = estimate(model)
+        by_term = {coefficient.term: coefficient for coefficient in results.coefficients}
+        for index, (term, exact) in enumerate(truth.items()):
+            private = by_term[term]
+            if private.low is not None and private.high is not None and private.standard_error and exact.standard_error:
+                widths[study, index] = private.standard_error / exact.standard_error
+                covers[study, index] = private.low <= exact.estimate <= private.high
         bands += [point.low <= curves.get((point.group, point.time), 0) <= point.high for point in results.curves]
         for group, time in exact_medians.items():
             median = find_median([point for point in results.curves if point.group == group])
@@ -109,12 +113,13 @@ def _exact_medians(table: Table, sites: list[Columns]) -> dict[str, float]:
     rows = _join(sites)
     survival = table.survival
     medians = {}
-    for place, group in enumerate(LifeTable(table).groups):
+    for index, group in enumerate(LifeTable(table).groups):
         if survival.group:
-            own = rows.take(rows.values[survival.group] == place).values
+            values = rows.take(rows.values[survival.group] == index).values
         else:
-            own = rows.values
-        curve = SurvfuncRight(own[survival.time], own[table.target] == table.classes.index(survival.event))
+            values = rows.values
+        is_event = values[table.target] == table.classes.index(survival.event)
+        curve = SurvfuncRight(values[survival.time], is_event)
         medians[group] = float(np.nan_to_num(curve.quantile(0.5), nan=np.inf))
     return medians
 
@@ -122,9 +127,9 @@ def _exact_medians(table: Table, sites: list[Columns]) -> dict[str, float]:
 def fit_pooled(table: Table, sites: list[Columns]) -> Estimates:
     """Return the fit without noise, with robust errors. A Cox model is stratified only for site effects."""
     section = table.regression
-    changes = {"robust": True, "version": 2}
+    changes: dict[str, Any] = {"robust": True, "version": 2}
     if table.survival and section.site_effects:
-        changes["site_effects"] = ()  # type: ignore[assignment]
+        changes["site_effects"] = ()
     elif table.survival:
         sites = [_join(sites)]
     exact = table.model_copy(update={table.model: section.model_copy(update=changes)})
@@ -135,52 +140,64 @@ def _exact_curves(table: Table, sites: list[Columns]) -> dict[tuple[str, float],
     if table.survival is None:
         return {}
     life_table = LifeTable(table)
-    curves = life_table.curves(life_table.step(Total(life_table.sum_rows(_join(sites)), 0.0)))
-    return {(group, point.time): point.survival for group, points in curves.items() for point in points}
+    counts = life_table.sum_rows(_join(sites))
+    curves = life_table.curves(life_table.step(Total(counts, noise_sd=0.0)))
+    survival = {}
+    for group, points in curves.items():
+        for point in points:
+            survival[group, point.time] = point.survival
+    return survival
 
 
 def _join(sites: list[Columns]) -> Columns:
+    """Return all sites' rows, with the persons renumbered so that no two sites share a number."""
     persons = [rows.persons * len(sites) + site for site, rows in enumerate(sites) if rows.persons is not None]
     return replace(join_columns(sites), persons=np.concatenate(persons) if persons else None)
 
 
 def _resample(sites: list[Columns], random: np.random.Generator) -> Columns:
     """Return all sites' rows, drawn with replacement within each. To save time, a row's weight counts its copies."""
-    drawn = []
+    samples = []
     for rows in sites:
         if rows.persons is None:
             copies = np.bincount(random.integers(len(rows), size=len(rows)), minlength=len(rows))
-            drawn.append(replace(rows, weights=copies.astype(np.float64)).take(copies > 0))
+            samples.append(replace(rows, weights=copies.astype(np.float64)).take(copies > 0))
             continue
-        sizes = np.unique(rows.persons, return_counts=True)[1]
-        owned = np.split(np.argsort(rows.persons, kind="stable"), np.cumsum(sizes)[:-1])
-        chosen = random.integers(len(sizes), size=len(sizes))
-        taken = rows.take(np.concatenate([owned[person] for person in chosen]))
-        drawn.append(replace(taken, persons=np.repeat(np.arange(len(sizes)), sizes[chosen])))
-    return _join(drawn)
+        _, sizes = np.unique(rows.persons, return_counts=True)
+        rows_by_person = np.split(np.argsort(rows.persons, kind="stable"), np.cumsum(sizes)[:-1])
+        persons = random.integers(len(sizes), size=len(sizes))
+        sample = rows.take(np.concatenate([rows_by_person[person] for person in persons]))
+        samples.append(replace(sample, persons=np.repeat(np.arange(len(sizes)), sizes[persons])))
+    return _join(samples)
 
 
 def summarise(parts: Sequence[Coverage]) -> dict[str, Any]:
     """Return the share of intervals that is given, their coverage and median width, and the worst term's coverage."""
-    widths = np.concatenate([each.widths.ravel() for each in parts])
-    given = np.count_nonzero(~np.isnan(widths))
-    if not given:
+    widths = np.concatenate([part.widths.ravel() for part in parts])
+    intervals = np.count_nonzero(~np.isnan(widths))
+    if not intervals:
         return {"given": 0.0}
-    found: dict[str, Any] = {
-        "given": round(given / len(widths), 3),
-        "coverage": round(float(sum(each.covers.sum() for each in parts) / given), 3),
+    summary: dict[str, Any] = {
+        "given": round(intervals / len(widths), 3),
+        "coverage": round(float(sum(part.covers.sum() for part in parts) / intervals), 3),
         "width": round(float(np.nanmedian(widths)), 2),
     }
-    terms = [(coverage, term) for each in parts for term, coverage in each.by_term().items()]
+
+    terms = []
+    bands = []
+    medians = []
+    for part in parts:
+        terms += [(coverage, term) for term, coverage in part.by_term().items()]
+        bands += part.bands
+        medians += part.medians
     if terms:
-        found["worst term"] = "{:.2f} {}".format(*min(terms))
-    bands = [is_covered for each in parts for is_covered in each.bands]
+        worst_coverage, worst_term = min(terms)
+        summary["worst term"] = f"{worst_coverage:.2f} {worst_term}"
     if bands:
-        found["bands"] = round(float(np.mean(bands)), 3)
-    medians = [is_covered for each in parts for is_covered in each.medians]
+        summary["bands"] = round(float(np.mean(bands)), 3)
     if medians:
-        found["medians"] = round(float(np.mean(medians)), 3)
-    return found
+        summary["medians"] = round(float(np.mean(medians)), 3)
+    return summary
 
 
 @click.command()
@@ -196,21 +213,24 @@ def main(names: tuple[str, ...], studies: int, epsilon: float, masked: bool, out
     "skewed-held-out".
     """
     models = {name: model for group in _GROUPS.values() for name, model in group.items()}
+    model_names: list[str] = []
+    for name in names or ("development", "held-out"):
+        model_names += _GROUPS.get(name, [name])
     measured = {}
-    for name in [name for each in names or DEVELOPMENT | HELD_OUT for name in _GROUPS.get(each, [each])]:
+    for name in model_names:
         with tempfile.TemporaryDirectory() as folder:
             table, sites = load_model(models[name], Path(folder))
         noise_sd = total_noise(epsilon, masked and len(sites) > 2, len(sites))
         measured[name] = measure_coverage(table, sites, noise_sd, studies)
-    slopes = {name: each.select(intercepts=False) for name, each in measured.items()}
-    found = {name: {"rows": each.rows} | summarise([each]) for name, each in slopes.items()}
+    slopes = {name: coverage.select(intercepts=False) for name, coverage in measured.items()}
+    by_model = {name: {"rows": coverage.rows} | summarise([coverage]) for name, coverage in slopes.items()}
     parts = {
         "all": list(slopes.values()),
-        "held-out": [each for name, each in slopes.items() if name in HELD_OUT],
-        f"above {_LARGE} rows": [each for each in slopes.values() if each.rows > _LARGE],
-        "intercepts and site effects": [each.select(intercepts=True) for each in measured.values()],
+        "held-out": [coverage for name, coverage in slopes.items() if name in HELD_OUT],
+        f"above {_LARGE} rows": [coverage for coverage in slopes.values() if coverage.rows > _LARGE],
+        "intercepts and site effects": [coverage.select(intercepts=True) for coverage in measured.values()],
     }
-    publish(found | {name: summarise(own) for name, own in parts.items() if own}, out)
+    publish(by_model | {name: summarise(coverages) for name, coverages in parts.items() if coverages}, out)
 
 
 if __name__ == "__main__":

@@ -35,25 +35,30 @@ def find_sign(term: Coefficient) -> int:
     """Return the sign of an effect whose interval excludes 0, and otherwise 0."""
     if term.low is None or term.high is None:
         return 0
-    return int(term.low > 0) - int(term.high < 0)
+    if term.low > 0:
+        return 1
+    if term.high < 0:
+        return -1
+    return 0
 
 
 def measure_power(table: Table, sites: list[Columns], noise_sd: float, studies: int) -> tuple[list[bool], list[float]]:
-    """Return whether each significant effect stayed so in each study, and the given widths over the pooled ones."""
+    """Return whether each significant effect stayed significant, and the intervals' widths relative to the pooled."""
     terms = fit_pooled(table, sites).coefficients
-    pooled = {each.term: each for each in terms if not each.term.startswith(("(intercept)", "site: "))}
+    pooled = {effect.term: effect for effect in terms if not effect.term.startswith(("(intercept)", "site: "))}
     random = np.random.default_rng(0)
-    kept = []
+    detected = []
     widths = []
     for _ in range(studies):
-        found = {each.term: each for each in estimate(fit_sites(table, sites, noise_sd, random)).coefficients}
+        model = fit_sites(table, sites, noise_sd, random)
+        private = {effect.term: effect for effect in estimate(model).coefficients}
         for term, exact in pooled.items():
             if find_sign(exact):
-                kept.append(find_sign(found[term]) == find_sign(exact))
-            error = found[term].standard_error
+                detected.append(find_sign(private[term]) == find_sign(exact))
+            error = private[term].standard_error
             if error and exact.standard_error:
                 widths.append(error / exact.standard_error)
-    return kept, widths
+    return detected, widths
 
 
 def forecast_width(table: Table, sites: list[Columns], noise_sd: float) -> float:
@@ -70,18 +75,20 @@ def forecast_width(table: Table, sites: list[Columns], noise_sd: float) -> float
 @click.option("--json", "out", type=click.Path(path_type=Path))
 def main(studies: int, epsilon: float, out: Path | None) -> None:
     """Print the share of significant effects that is kept, and the measured width over the forecast one."""
-    kept: dict[str, list[bool]] = defaultdict(list)
-    ratios = {}
+    detected_by_model: dict[str, list[bool]] = defaultdict(list)
+    ratios: dict[str, float | None] = {}
     for name, model in (DEVELOPMENT | HELD_OUT).items():
         with tempfile.TemporaryDirectory() as folder:
             table, sites = load_model(model, Path(folder))
         if not _FEWEST_ROWS <= sum(map(len, sites)) <= _MOST_ROWS:
             continue
-        noise_sd = total_noise(epsilon, False, len(sites))
-        own, widths = measure_power(table, sites, noise_sd, studies)
-        kept[table.model] += own
-        ratios[name] = round(float(np.median(widths)) / forecast_width(table, sites, noise_sd), 2) if widths else None
-    shares = {model: round(float(np.mean(own)), 2) for model, own in kept.items()}
+        noise_sd = total_noise(epsilon, masked=False, clients=len(sites))
+        detected, widths = measure_power(table, sites, noise_sd, studies)
+        detected_by_model[table.model] += detected
+        ratios[name] = None
+        if widths:
+            ratios[name] = round(float(np.median(widths)) / forecast_width(table, sites, noise_sd), 2)
+    shares = {model: round(float(np.mean(detected)), 2) for model, detected in detected_by_model.items()}
     publish({"kept": shares, "width over forecast": ratios}, out)
 
 

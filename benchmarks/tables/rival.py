@@ -1,4 +1,4 @@
-"""What a careful analyst fits without fedbucket: a regularised linear model or boosting, chosen by cross-validation."""
+"""The baseline of a careful analyst: a regularised linear model or boosting, chosen by cross-validation."""
 
 import warnings
 from typing import Any
@@ -18,26 +18,26 @@ from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Columns, join_columns
 from fedbucket.tables.rows.encoding import Floats
 
-_PENALTIES = (1.0, 10.0, 100.0, 1000.0)  # of the linear model, beside the summed loss
-_BOOSTING = None  # stands in the place of a penalty
+_PENALTIES = (1.0, 10.0, 100.0, 1000.0)  # the linear candidates, with penalties relative to the summed loss
+_BOOSTING = None  # the boosting candidate, which has no penalty
 _FOLDS = 3
 
 
 def predict_rival(table: Table, sites: list[Columns], tests: list[Columns]) -> list[Floats]:
-    """Return the outputs for each site's test rows of the best candidate on these sites. The site is an input."""
+    """Fit the best candidate on these sites, with the site as an input, and return its outputs for each test set."""
     inputs = np.vstack([_encode(table, rows, site) for site, rows in enumerate(sites)])
     targets = join_columns(sites).values[table.target]
-    tested = np.vstack([_encode(table, rows, site) for site, rows in enumerate(tests)])
+    test_inputs = np.vstack([_encode(table, rows, site) for site, rows in enumerate(tests)])
 
     def cross_validate(penalty: float | None) -> float:
         loss = 0.0
-        for fitted, held in KFold(_FOLDS, shuffle=True, random_state=0).split(inputs):
-            outputs = _fit_and_predict(table, penalty, inputs[fitted], targets[fitted], inputs[held])
-            loss += _measure_loss(table, outputs, targets[held])
+        for training, validation in KFold(_FOLDS, shuffle=True, random_state=0).split(inputs):
+            outputs = _fit_and_predict(table, penalty, inputs[training], targets[training], inputs[validation])
+            loss += _measure_loss(table, outputs, targets[validation])
         return loss
 
     best = min((*_PENALTIES, _BOOSTING), key=cross_validate)
-    outputs = _fit_and_predict(table, best, inputs, targets, tested)
+    outputs = _fit_and_predict(table, best, inputs, targets, test_inputs)
     return np.split(outputs, np.cumsum([len(rows) for rows in tests])[:-1])
 
 
@@ -45,13 +45,18 @@ def _encode(table: Table, rows: Columns, site: int) -> Floats:
     return np.column_stack([*(rows.values[name] for name in table.features), np.full(len(rows), site)])
 
 
-def _fit_and_predict(table: Table, penalty: float | None, inputs: Floats, targets: Any, tested: Floats) -> Floats:
-    is_category = np.array([*(isinstance(column, Category) for column in table.features.values()), True])
-    inputs = np.where(np.isnan(inputs).all(axis=0), 0.0, inputs)
+def _fit_and_predict(table: Table, penalty: float | None, inputs: Floats, targets: Any, test_inputs: Floats) -> Floats:
+    is_category = np.array([isinstance(column, Category) for column in table.features.values()])
+    is_category = np.append(is_category, [True])  # the site
+    is_empty_column = np.isnan(inputs).all(axis=0)
+    inputs = np.where(is_empty_column, 0.0, inputs)
     if table.classes:
         counts = np.bincount(targets, minlength=len(table.classes))
-        if np.count_nonzero(counts) < 2 or (penalty is None and 1 in counts):  # early stopping needs two of each
-            return np.tile((counts + 0.5) / (counts + 0.5).sum(), (len(tested), 1))
+        cannot_stop_early = penalty is _BOOSTING and 1 in counts  # its split needs two rows of each class
+        if np.count_nonzero(counts) < 2 or cannot_stop_early:
+            class_shares = (counts + 0.5) / (counts + 0.5).sum()
+            return np.tile(class_shares, (len(test_inputs), 1))
+
     if penalty is None:
         model = _make_boosting(table, is_category)
     else:
@@ -59,9 +64,12 @@ def _fit_and_predict(table: Table, penalty: float | None, inputs: Floats, target
     with warnings.catch_warnings(action="ignore", category=ConvergenceWarning):
         if table.classes:
             model.fit(inputs, targets)
-            return np.asarray(model.predict_proba(tested) @ np.eye(len(table.classes))[model.classes_])
+            probabilities = np.zeros((len(test_inputs), len(table.classes)))  # the rows may lack a class
+            probabilities[:, model.classes_] = model.predict_proba(test_inputs)
+            return probabilities
         unit = targets.mean() if table.has_log_link else 1.0
-        return np.asarray(unit * model.fit(inputs, targets / unit).predict(tested)[:, None])
+        model.fit(inputs, targets / unit)
+        return np.asarray(unit * model.predict(test_inputs)[:, None])
 
 
 def _make_boosting(table: Table, is_category: np.ndarray) -> Any:
@@ -81,12 +89,12 @@ def _make_linear(table: Table, is_category: np.ndarray, penalty: float, rows: in
     else:
         model = Ridge(alpha=penalty)
     categories = OneHotEncoder(handle_unknown="ignore", sparse_output=False)
-    return make_pipeline(
-        make_column_transformer((categories, is_category), (make_pipeline(*numbers), ~is_category)), model
-    )
+    encoder = make_column_transformer((categories, is_category), (make_pipeline(*numbers), ~is_category))
+    return make_pipeline(encoder, model)
 
 
 def _measure_loss(table: Table, outputs: Floats, targets: Any) -> float:
     if table.classes:
-        return float(-np.log(np.maximum(outputs[np.arange(len(targets)), targets], 1e-6)).mean())
+        likelihoods = outputs[np.arange(len(targets)), targets]
+        return float(-np.log(np.maximum(likelihoods, 1e-6)).mean())
     return float(mean_tweedie_deviance(targets, outputs[:, 0], power=1.5 if table.has_log_link else 0))

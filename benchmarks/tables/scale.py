@@ -28,7 +28,7 @@ from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSet
 from fedbucket.protocol.sums import SUM, Total
 
 _SMALL_SITE = 10_000
-_PART = 250_000
+_PART = 250_000  # rows that are generated at once
 _COMMANDS = {
     "new": "new study --from large.csv small.csv --target target",
     "check": "check study/clients/large.toml",
@@ -53,7 +53,7 @@ def write_sites(folder: Path, rows: int) -> None:
             write_table(folder / "part.csv", min(_PART, rows - start), seed=start)
             with (folder / "part.csv").open("rb") as part:
                 if whole.tell():
-                    part.readline()
+                    part.readline()  # only the first part keeps its header
                 shutil.copyfileobj(part, whole)
 
 
@@ -67,8 +67,10 @@ def measure_command(folder: Path, words: str) -> Cost:
         process = psutil.Popen(command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT)
         while process.poll() is None:
             with suppress(psutil.Error, OSError):
-                for each in (process, *process.children(recursive=True)):
-                    seconds[each.pid], peak = sum(each.cpu_times()[:2]), max(peak, _read_peak(each))
+                for member in (process, *process.children(recursive=True)):
+                    times = member.cpu_times()
+                    seconds[member.pid] = times.user + times.system
+                    peak = max(peak, _read_peak(member))
             time.sleep(0.2)
         output.seek(0)
         click.echo(f"$ fedbucket {words}\n{output.read()}", err=True)
@@ -80,33 +82,42 @@ def measure_command(folder: Path, words: str) -> Cost:
 def _read_peak(process: psutil.Process) -> int:
     """Return the peak of resident memory on Linux, and elsewhere its present size."""
     status = Path(f"/proc/{process.pid}/status")
-    lines = status.read_text().splitlines() if status.exists() else []
-    peaks = [1024 * int(line.split()[1]) for line in lines if line.startswith("VmHWM")]
-    return int(peaks[0] if peaks else process.memory_info().rss)
+    if status.exists():
+        for line in status.read_text().splitlines():
+            if line.startswith("VmHWM"):
+                _, kibibytes, _ = line.split()
+                return 1024 * int(kibibytes)
+    return int(process.memory_info().rss)
 
 
 def time_client(folder: Path, settings: FederationSettings, workers: int) -> tuple[list[float], str]:
     """Return the seconds that a client takes to start its workers, build its blocks and sum, and its sums' digest."""
-    own = validate(ClientSettings, {"id": "large", "data": "large.csv", "dask": {"workers": workers}}, "client.toml")
-    learn = TableSums(own, folder, None)
+    client = validate(ClientSettings, {"id": "large", "data": "large.csv", "dask": {"workers": workers}}, "client.toml")
+    learn = TableSums(client, folder, None)
     learner = learner_of(settings)
     digest = sha256()
     agreement = Agreement(federation=settings.name, task="table")
     state = learner.initial_state()
+
     start = time.perf_counter()
-    list(choose_engine(own, folder)(abs, range(4 * workers)))
-    ready = time.perf_counter()
+    parallel_map = choose_engine(client, folder)
+    list(parallel_map(abs, range(4 * workers)))  # trivial tasks, which wait for the workers to start
+    start_seconds = time.perf_counter() - start
+
+    start = time.perf_counter()
     learn.read(settings)
-    seconds = [ready - start, time.perf_counter() - ready, 0.0]
+    block_seconds = time.perf_counter() - start
+
+    sum_seconds = 0.0
     for round_, planned in enumerate(learner.plan):
         assignment = Assignment(agreement, settings, round_, model_file(settings, state, {}), None, NO_CHECKPOINTS)
         start = time.perf_counter()
         total = learn(assignment).difference[SUM]
-        seconds[-1] += time.perf_counter() - start
+        sum_seconds += time.perf_counter() - start
         digest.update(total.tobytes())
         state = learner.advance(round_, state, Total(total, learner.study.noise_at(planned.share)))
     close_clusters()
-    return seconds, digest.hexdigest()
+    return [start_seconds, block_seconds, sum_seconds], digest.hexdigest()
 
 
 @click.group()
@@ -125,7 +136,9 @@ def study(rows: tuple[int, ...], full: bool) -> None:
             write_sites(Path(folder), size)
             totals.append(0.0)
             for name, words in _COMMANDS.items():
-                cost = measure_command(Path(folder), words if full else words + _SHORTER.get(name, ""))
+                if not full:
+                    words += _SHORTER.get(name, "")
+                cost = measure_command(Path(folder), words)
                 totals[-1] += cost.seconds
                 click.echo(f"{size:>11,} rows  {name:<8}{cost.seconds:7.1f} CPU s{cost.megabytes:6.0f} MB")
         click.echo(f"{size:>11,} rows  {'all':<8}{totals[-1]:7.1f} CPU s, {totals[-1] / totals[0]:.1f} × the first")
@@ -140,13 +153,14 @@ def workers(rows: int) -> None:
         write_sites(folder, rows)
         measure_command(folder, _COMMANDS["new"] + _SHORTER["new"])
         settings = read_federation(folder / "study" / "federation.toml")
-        (one, first_digest), (two, second_digest) = (time_client(folder, settings, count) for count in (1, 2))
+        one, first_digest = time_client(folder, settings, workers=1)
+        two, second_digest = time_client(folder, settings, workers=2)
     if first_digest != second_digest:
         raise click.ClickException("the sums of one and of two workers differ")
     click.echo(f"{'seconds':<12}{'1 worker':>10}{'2 workers':>11}{'ratio':>7}")
     steps = ("start", "blocks", f"{settings.total_rounds} rounds", "all")
-    for step, alone, shared in zip(steps, [*one, sum(one)], [*two, sum(two)], strict=True):
-        click.echo(f"{step:<12}{alone:10.1f}{shared:11.1f}{shared / alone:7.2f}")
+    for step, serial, parallel in zip(steps, [*one, sum(one)], [*two, sum(two)], strict=True):
+        click.echo(f"{step:<12}{serial:10.1f}{parallel:11.1f}{parallel / serial:7.2f}")
 
 
 if __name__ == "__main__":

@@ -47,6 +47,7 @@ def measure(files: list[Path]) -> tuple[float, float, float]:
     start = time.process_time()
     splits = [read_split(file, table) for file in files]
     reading = time.process_time() - start
+
     rows = join_columns([split.training for split in splits])
     learner = TreesKind.make_learner(Study(table, TreesKind.default_rounds, len(rows), 0.0))
     state = learner.initial_state()
@@ -56,6 +57,7 @@ def measure(files: list[Path]) -> tuple[float, float, float]:
         total = sum((learner.row_sum(round_, state, split) for split in splits), np.zeros(planned.size))
         summing += time.process_time() - start
         state = learner.advance(round_, state, Total(total, 0.0))
+
     inputs = np.column_stack([rows.values[name] for name in table.features])
     are_categories = [column.kind == "category" for column in table.features.values()]
     peer = HistGradientBoostingClassifier(
@@ -73,10 +75,9 @@ def main() -> None:
     for rows in parser.parse_args().rows:
         with TemporaryDirectory() as folder, threadpool_limits(1):
             warm, reading, peer = measure(write_sites(Path(folder), rows))
-        times = (
-            f"{name} {each:.1f} s ({each / peer:.1f}×)" for name, each in (("warm", warm), ("cold", warm + reading))
-        )
-        print(f"{rows} rows: pooled {peer:.1f} s; {'; '.join(times)}")
+        cold = warm + reading
+        times = f"warm {warm:.1f} s ({warm / peer:.1f}×); cold {cold:.1f} s ({cold / peer:.1f}×)"
+        print(f"{rows} rows: pooled {peer:.1f} s; {times}")
 
 
 if __name__ == "__main__":

@@ -37,12 +37,13 @@ from fedbucket.protocol.sums import Total
 from fedbucket.tables.rows.columns import Columns, Split, join_columns
 
 ALL = "all"
+_FEWEST_INTERVALS = 20  # a table with fewer intervals of a kind cannot be named as the worst
 
 
 def make_table(is_class: bool, **section: Any) -> Table:
-    """Return the schema that validates the column `p` against `y`, with the further columns `t` and `g`."""
+    """Return the schema that validates the predictions `p` against the target `y`, with a time `t` and a group `g`."""
     number = {"kind": "numeric"}
-    pair = {"kind": "category", "levels": ["0", "1"]}
+    binary = {"kind": "category", "levels": ["0", "1"]}
     content = {
         "version": 2,
         "method": 2,
@@ -51,7 +52,7 @@ def make_table(is_class: bool, **section: Any) -> Table:
         "model": "validation",
         "per_site": True,
         "validation": {"column": "p", **section},
-        "columns": {"y": pair if is_class else number, "p": number, "t": number, "g": pair},
+        "columns": {"y": binary if is_class else number, "p": number, "t": number, "g": binary},
     }
     return validate(Table, content, "table")
 
@@ -60,22 +61,28 @@ def run_study(
     table: Table, sites: Mapping[str, Columns], epsilon: float | None, generator: np.random.Generator
 ) -> dict[str, Findings]:
     """Return the findings of all rows, of each site and of each group, from a study in memory."""
-    own_sd = 1 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
-    study = Study(table, 1, sum(map(len, sites.values())), own_sd * math.sqrt(len(sites)), tuple(sites))
+    site_sd = 1 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
+    study = Study(table, 1, sum(map(len, sites.values())), site_sd * math.sqrt(len(sites)), tuple(sites))
     learner = ValidationKind.build_learner(study)
     reader = ValidationLearner(study)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
-        noise_sd = own_sd / math.sqrt(planned.share)
+        noise_sd = site_sd / math.sqrt(planned.share)
         parts = {}
         for site, rows in sites.items():
             values = learner.for_site(site).row_sum(round_, state, Split(rows, rows.take(slice(0))))
             parts[site] = Total(values + noise_sd * generator.standard_normal(planned.size), noise_sd)
         total = np.sum([part.values for part in parts.values()], axis=0)
         state = learner.advance(round_, state, Total(total, noise_sd * math.sqrt(len(sites)), parts=parts))
-    found = {site: reader.report(own) for site, own in read_sites(state, sites).items() if own is not None}
-    groups = {f"group {level}": reader.report(state, level) for level in reader.groups[:2] if len(reader.groups) > 1}
-    return {ALL: reader.report(state), **found, **groups}
+
+    findings = {ALL: reader.report(state)}
+    for site, site_state in read_sites(state, sites).items():
+        if site_state is not None:
+            findings[site] = reader.report(site_state)
+    if len(reader.groups) > 1:
+        for level in reader.groups[:2]:  # the two levels of `g`
+            findings[f"group {level}"] = reader.report(state, level)
+    return findings
 
 
 def compute_risk(table: Table, rows: Columns) -> float:
@@ -85,7 +92,9 @@ def compute_risk(table: Table, rows: Columns) -> float:
     if horizon is None or not rows.values["y"].any():
         return float(rows.values["y"].mean())
     curve = SurvfuncRight(rows.values["t"], rows.values["y"])
-    return float(1 - np.append(1.0, curve.surv_prob)[np.searchsorted(curve.surv_times, horizon, "right")])
+    survival = np.append(1.0, curve.surv_prob)
+    steps_before_horizon = np.searchsorted(curve.surv_times, horizon, "right")
+    return float(1 - survival[steps_before_horizon])
 
 
 def judge_calibration(table: Table, findings: Findings, rows: Columns) -> Iterator[bool | None]:
@@ -93,8 +102,8 @@ def judge_calibration(table: Table, findings: Findings, rows: Columns) -> Iterat
     predictions = rows.values["p"]
     for group in findings.calibration:
         is_below = (predictions < group.predicted_below) | (group.predicted_below == 1)
-        own = rows.take((predictions >= group.predicted_from) & is_below)
-        yield bool(len(own)) and _contains(group.observed, compute_risk(table, own))
+        group_rows = rows.take((predictions >= group.predicted_from) & is_below)
+        yield bool(len(group_rows)) and _contains(group.observed, compute_risk(table, group_rows))
 
 
 def compute_exact(table: Table, rows: Columns) -> dict[str, float]:
@@ -128,26 +137,23 @@ def judge_study(
     for _ in range(runs):
         for name, findings in run_study(table, sites, epsilon, generator).items():
             level = "overall" if name == ALL else "by site"
-            yield from ((f"calibration, {level}", each) for each in judge_calibration(table, findings, sets[name]))
+            yield from ((f"calibration, {level}", covers) for covers in judge_calibration(table, findings, sets[name]))
             for figure, value in exact[name].items():
-                kind = f"{figure.partition('_at_')[0]}, {level}"
-                estimate = findings.figures[figure]
-                yield kind, _contains(estimate, value) if isinstance(estimate, Estimate) else None
+                yield f"{_without_threshold(figure)}, {level}", _judge(findings.figures[figure], value)
 
 
 def judge_sampling(table: Table, rows: Columns, size: int, runs: int) -> Iterator[tuple[str, bool | None]]:
-    """Yield the same for samples of these rows without noise, whose intervals are to contain the figures of all."""
+    """Yield each figure's kind, and whether the exact interval of a sample contains the figure of all `rows`."""
     exact = compute_exact(table, rows)
     generator = np.random.default_rng(0)
     if table.validation is not None and table.validation.time:
-        exact["concordance"] = concordance(*(rows.values[name] for name in "pty"))
+        exact["concordance"] = concordance(rows.values["p"], rows.values["t"], rows.values["y"])
     for _ in range(runs):
         sample = rows.take(generator.integers(len(rows), size=size))
         findings = run_study(table.model_copy(update={"per_site": False}), {"a": sample}, None, generator)[ALL]
-        yield from (("calibration", each) for each in judge_calibration(table, findings, rows))
+        yield from (("calibration", covers) for covers in judge_calibration(table, findings, rows))
         for figure, value in exact.items():
-            estimate = findings.figures[figure]
-            yield figure.partition("_at_")[0], _contains(estimate, value) if isinstance(estimate, Estimate) else None
+            yield _without_threshold(figure), _judge(findings.figures[figure], value)
 
 
 def cover_random_effects(sites: int, spread: float, runs: int) -> float:
@@ -156,37 +162,88 @@ def cover_random_effects(sites: int, spread: float, runs: int) -> float:
     covered = 0
     for _ in range(runs):
         errors = generator.uniform(0.05, 0.3, sites)
-        pooled = pool(list(map(around, generator.normal(0, np.hypot(errors, spread)), errors)), "identity")
-        covered += pooled is not None and _contains(pooled.mean, 0.0)
+        values = generator.normal(0, np.hypot(errors, spread))
+        estimates = [around(value, error) for value, error in zip(values, errors, strict=True)]
+        pooled = pool(estimates, "identity")
+        if pooled is not None and _contains(pooled.mean, 0.0):
+            covered += 1
     return covered / runs
 
 
 def read_folder(name: str) -> tuple[Table, dict[str, Columns]]:
     """Return the schema and the sites of FOLDER[:TARGET[:TIME]], with predictions."""
-    folder, target, time = (*name.split(":"), "", "")[:3]
+    folder, _, columns = name.partition(":")
+    target, _, time = columns.partition(":")
     frame = pd.concat({path.stem: pd.read_csv(path) for path in sorted(Path(folder).glob("site-*.csv"))})
-    frame = frame.dropna(subset=[target := target or frame.columns[-1], *filter(None, [time])])
+    target = target or frame.columns[-1]
+    outcome_columns = [target, time] if time else [target]
+    frame = frame.dropna(subset=outcome_columns)
+
     is_class = frame[target].nunique() == 2
-    times = frame[time].to_numpy(float) if time else np.zeros(len(frame))
     if is_class:
-        y = pd.factorize(frame[target], sort=True)[0]
+        y, _ = pd.factorize(frame[target], sort=True)
     else:
         y = frame[target].to_numpy(float)
-    inputs = frame.drop(columns=[target, *filter(None, [time])])
-    inputs = inputs.apply(lambda cells: cells if cells.dtype.kind in "fi" else pd.factorize(cells)[0])
-    model = (HistGradientBoostingClassifier if is_class else HistGradientBoostingRegressor)(max_iter=40, max_depth=3)
-    fitted = y * (times <= np.median(times))
-    halves = KFold(2, shuffle=True, random_state=0)
-    method = "predict_proba" if is_class else "predict"
-    p = cross_val_predict(model, inputs.to_numpy(float), fitted, cv=halves, method=method)
-    rows = Columns({"y": y, "p": p[:, 1] if is_class else p, "t": times, "g": np.zeros(len(y), int)}, np.ones(len(y)))
+    if time:
+        times = frame[time].to_numpy(float)
+        horizon = float(np.median(times))
+        table = make_table(is_class, time="t", horizon=horizon)
+        labels = np.where(times <= horizon, y, 0)
+    else:
+        times = np.zeros(len(frame))
+        table = make_table(is_class)
+        labels = y
+
+    predictions = _predict_out_of_fold(frame.drop(columns=outcome_columns), labels, is_class)
+    rows = Columns({"y": y, "p": predictions, "t": times, "g": np.zeros(len(y), int)}, np.ones(len(y)))
     names = frame.index.get_level_values(0)
-    table = make_table(is_class, **({"time": "t", "horizon": float(np.median(times))} if time else {}))
     return table, {site: rows.take(names == site) for site in names.unique()}
 
 
+def _predict_out_of_fold(frame: pd.DataFrame, labels: Any, is_class: bool) -> Any:
+    """Return each row's prediction by a model of the other half of the rows."""
+    codes = {name: pd.factorize(cells)[0] for name, cells in frame.items() if cells.dtype.kind not in "fi"}
+    inputs = frame.assign(**codes).to_numpy(float)
+    halves = KFold(2, shuffle=True, random_state=0)
+    if not is_class:
+        return cross_val_predict(HistGradientBoostingRegressor(max_iter=40, max_depth=3), inputs, labels, cv=halves)
+    classifier = HistGradientBoostingClassifier(max_iter=40, max_depth=3)
+    return cross_val_predict(classifier, inputs, labels, cv=halves, method="predict_proba")[:, 1]
+
+
+def _without_threshold(figure: str) -> str:
+    """Return "sensitivity" for "sensitivity_at_0.5"."""
+    return figure.split("_at_")[0]
+
+
+def _judge(figure: Estimate | str, value: float) -> bool | None:
+    """Return whether a figure's interval contains a value; None if the figure is withheld."""
+    if not isinstance(figure, Estimate):
+        return None
+    return _contains(figure, value)
+
+
 def _contains(estimate: Estimate, value: float) -> bool:
-    return bool(estimate.ends[0] - 1e-9 <= value <= estimate.ends[1] + 1e-9)
+    low, high = estimate.ends
+    return bool(low - 1e-9 <= value <= high + 1e-9)
+
+
+def _summarize(by_table: Mapping[str, list[bool | None]]) -> dict[str, Any]:
+    """Return a figure's coverage over all tables and in the worst one, and the share that is not withheld."""
+    all_released = []
+    coverages = []
+    for name, trials in by_table.items():
+        released = [covers for covers in trials if covers is not None]
+        all_released += released
+        if len(released) >= _FEWEST_INTERVALS:
+            coverages.append((float(np.mean(released)), name))
+    worst, worst_table = min(coverages, default=(1.0, ""))
+    return {
+        "coverage": np.mean(all_released) if all_released else None,
+        "worst": worst,
+        "worst table": worst_table,
+        "given": len(all_released) / sum(len(trials) for trials in by_table.values()),
+    }
 
 
 @click.command()
@@ -205,13 +262,7 @@ def main(folders: tuple[str, ...], runs: int, out: Path | None) -> None:
             trials[math.inf, kind][Path(folder).name].append(covers)
     lines = []
     for (epsilon, kind), by_table in sorted(trials.items()):
-        given = {name: [each for each in own if each is not None] for name, own in by_table.items()}
-        pooled = [each for own in given.values() for each in own]
-        worst = min(((np.mean(own), name) for name, own in given.items() if len(own) >= 20), default=(1.0, ""))
-        figures = {"coverage": np.mean(pooled) if pooled else None, "worst": worst[0], "worst table": worst[1]}
-        lines.append(
-            {"ε": f"{epsilon:g}", "figure": kind, **figures, "given": len(pooled) / sum(map(len, by_table.values()))}
-        )
+        lines.append({"ε": f"{epsilon:g}", "figure": kind, **_summarize(by_table)})
     for count in (2, 3, 5, 10):
         lowest = min(cover_random_effects(count, spread, 2000) for spread in (0.0, 0.2, 0.6))
         lines.append(dict.fromkeys(lines[0]) | {"figure": f"random effects, {count} sites", "coverage": lowest})

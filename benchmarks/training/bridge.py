@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import chdir
 from pathlib import Path
 from string import Template
 from tempfile import TemporaryDirectory
@@ -47,7 +48,7 @@ mechanisms = ["none"]
 
 
 def write_app(folder: Path, cache: Path) -> None:
-    """Write Flower's template to `folder`/quickstart, and beside it what stands in for the libraries of its data."""
+    """Write Flower's template to `folder`/quickstart, with stand-ins for the libraries that would download its data."""
     wheels = list(cache.glob("flwr-1.23*.whl"))
     if not wheels:
         pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", str(cache), _RELEASE]
@@ -58,10 +59,10 @@ def write_app(folder: Path, cache: Path) -> None:
         for name, names in _STAND_INS.items()
     }
     with ZipFile(wheels[0]) as wheel:
-        for name in ("client", "task"):
+        for name, module in (("client", "client_app"), ("task", "task")):
             template = Template(wheel.read(f"{_TEMPLATES}/{name}.pytorch.py.tpl").decode())
             text = template.substitute(project_name="quickstart", framework_str="PyTorch", import_name="quickstart")
-            files[f"quickstart/{'client_app' if name == 'client' else name}.py"] = text
+            files[f"quickstart/{module}.py"] = text
     config = "\n".join(f"{name} = {value}" for name, value in CONFIG.items())
     files["pyproject.toml"] = f"[tool.flwr.app.config]\n{config}\n"
     _write(folder, files)
@@ -71,8 +72,9 @@ def write_federation(folder: Path, rounds: int) -> None:
     """Write the settings of all parties, and let `fedbucket bridge flower` write the task."""
     settings = _FEDERATION.format(rounds=rounds, clients=CLIENTS)
     files = {}
+    examples = TRAINED * 4 // 5 // CLIENTS  # the app holds out a fifth
     for number in range(CLIENTS):
-        settings += f'\n[[client]]\nid = "node-{number}"\nexamples = {TRAINED * 4 // 5 // CLIENTS}\n'
+        settings += f'\n[[client]]\nid = "node-{number}"\nexamples = {examples}\n'
         files[f"clients/node-{number}.toml"] = _CLIENT.format(number=number, clients=CLIENTS)
     _write(folder, files | {"federation.toml": settings})
     command = ["bridge", "flower", "quickstart.client_app:app", "--out", str(folder / "task.py")]
@@ -90,18 +92,18 @@ def accuracies(folder: Path, cache: Path, rounds: int) -> dict[str, Any]:
     python = flower_simulation_python(cache)
     root = Path(__file__).parents[2]
     write_app(folder, cache)
-    before = Path.cwd()
-    os.chdir(folder)  # where the app's pyproject.toml is
-    try:
+    with chdir(folder):  # `bridge` reads the app's pyproject.toml from the working directory
         write_federation(Path("federation"), rounds)
-    finally:
-        os.chdir(before)
     environment = os.environ | {"PYTHONPATH": f"{folder}{os.pathsep}{root}"}
     limit = 300 + 60 * rounds  # seconds. Flower waits forever if Ray fails to start, as it may on a busy machine.
-    for command in (["fedbucket", "run", "federation/federation.toml"], ["benchmarks.training.flower_quickstart"]):
-        printed = subprocess.check_output([python, "-m", *command], cwd=folder, env=environment, timeout=limit)
-    found: dict[str, Any] = json.loads(printed.splitlines()[-1])
-    return found
+
+    def run_module(*arguments: str) -> bytes:
+        return subprocess.check_output([python, "-m", *arguments], cwd=folder, env=environment, timeout=limit)
+
+    run_module("fedbucket", "run", "federation/federation.toml")
+    output = run_module("benchmarks.training.flower_quickstart")
+    by_system: dict[str, Any] = json.loads(output.splitlines()[-1])
+    return by_system
 
 
 @click.command()

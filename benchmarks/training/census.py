@@ -47,20 +47,22 @@ _TOLERANCE = 1e-3
 
 def sum_plainly(task: Task, model: nn.Module, examples: Any) -> Tensor:
     """Return the sum of the examples' gradients, each clipped to 1."""
-    weights = [each for each in model.parameters() if each.requires_grad]
+    weights = [weight for weight in model.parameters() if weight.requires_grad]
     collate = getattr(task.module, "collate", default_collate)
     total = torch.zeros(sum(map(Tensor.numel, weights)), dtype=torch.float64)
     for example in examples:
         inputs, targets = task.split_example(collate([example]), "")
-        parts = torch.autograd.grad(task.loss(call_model(model, inputs), targets), weights, materialize_grads=True)
-        gradient = torch.cat([each.reshape(-1) for each in parts]).double()
+        loss = task.loss(call_model(model, inputs), targets)
+        parts = torch.autograd.grad(loss, weights, materialize_grads=True)
+        gradient = torch.cat([part.reshape(-1) for part in parts]).double()
         total += gradient / gradient.norm().clamp(min=1)
     return total
 
 
 def sum_privately(sums: RowSums) -> Tensor:
-    """Return fedbucket's sum over all rows, flat."""
-    return torch.cat([each.reshape(-1) for each in sums(None, np.arange(_ROWS), NO_CHECKPOINTS).tensors.values()])
+    """Return fedbucket's clipped sum over all rows, as a vector."""
+    total = sums(None, np.arange(_ROWS), NO_CHECKPOINTS)
+    return torch.cat([tensor.reshape(-1) for tensor in total.tensors.values()])
 
 
 def sum_generally(sums: RowSums) -> Tensor:
@@ -72,7 +74,8 @@ def sum_generally(sums: RowSums) -> Tensor:
 @contextmanager
 def without_draws(model: nn.Module) -> Iterator[None]:
     """Turn dropout off, and replace the draws of the autoencoder and the diffusion model by constants."""
-    model.train(getattr(model, "is_gradient_checkpointing", False))  # which needs training mode, and has no dropout
+    # Gradient checkpointing needs training mode. The one model that uses it has no dropout.
+    model.train(getattr(model, "is_gradient_checkpointing", False))
     with (
         patch("torch.randn_like", torch.ones_like),
         patch("torch.randint", lambda high, size: torch.full(size, high // 2)),
@@ -97,17 +100,19 @@ def compare(name: str) -> dict[str, Any]:
         return bind_rows(model, task.loss, 1.0, None, *private_rows(task, examples, "cpu", None))
 
     sum_privately(bind())  # loads kernels
-    default, general = bind(), bind()
+    default = bind()
+    general = bind()
     ways = (lambda: sum_plainly(task, model, examples), lambda: sum_privately(default), lambda: sum_generally(general))
     seconds = np.array([[measure_seconds(way) for way in ways] for _ in range(_REPEATS)])
     loop, by_default, one_by_one = seconds.min(axis=0).tolist()
+    first_default = seconds.item(0, 1)  # the first repeat includes the trials that choose a path
     with without_draws(model):
         expected = sum_plainly(task, model, examples)
         error = max((way(bind()) - expected).norm() / expected.norm() for way in (sum_privately, sum_generally))
     return {
         "path": {0: "vectorised", _ROWS: "general"}.get(default.lazy.singles, "both"),
         "default": round(by_default / loop, 2),
-        "default, with trials": round(seconds.item(0, 1) / loop, 2),
+        "default, with trials": round(first_default / loop, 2),
         "general": round(one_by_one / loop, 2),
         "error": float(f"{error:.1e}"),
     }
@@ -120,7 +125,7 @@ def create_study(folder: Path, examples: int, *options: str) -> Path:
     )
     study = folder / "study"
     values = [(study / "federation.toml", "examples", str(examples)), (study / "local.toml", "test", '"4"')]
-    values += [(path, "data", f'"{at}"') for at, path in enumerate(sorted(study.glob("clients/*.toml")), 1)]
+    values += [(path, "data", f'"{number}"') for number, path in enumerate(sorted(study.glob("clients/*.toml")), 1)]
     for path, key, value in values:
         path.write_text(re.sub(rf"(?m)^{key} = .*$", f"{key} = {value}", path.read_text()))
     return study
@@ -129,13 +134,13 @@ def create_study(folder: Path, examples: int, *options: str) -> Path:
 def trains(name: str, is_private: bool) -> bool:
     """Return whether a run of two rounds ends as intended, with a model that loads."""
     with TemporaryDirectory() as folder:
-        study = create_study(Path(folder), _ROWS, *(["--epsilon", "4"] if is_private else []))
+        options = ["--epsilon", "4"] if is_private else []
+        study = create_study(Path(folder), _ROWS, *options)
         (study / "task.py").write_text((_TASKS / f"{name}.py").read_text())
         (study / "_rows.py").write_text((_TASKS / "_rows.py").read_text())
-        if is_private:
-            changes = {"rounds": 2}
-        else:
-            changes = {"rounds": 2, "train.learning_rate": 0.001}
+        changes: dict[str, float] = {"rounds": 2}
+        if not is_private:
+            changes["train.learning_rate"] = 0.001
         run = fedbucket.run(study, out=study / "run", changes=changes, simulate=True, baselines=False, quiet=True)
         return run.summary["exit_status"] == 0 and isinstance(run.model(), nn.Module)
 
@@ -155,8 +160,10 @@ def main(names: tuple[str, ...], runs: bool, out: Path | None) -> None:
         if runs:
             models[name]["trains"] = trains(name, is_private=True) and trains(name, is_private=False)
         click.echo(f"{name}: {models[name]}", err=True)
-    publish({"models": models, "median, general": statistics.median(each["general"] for each in models.values())}, out)
-    if not all(each["error"] < _TOLERANCE and each.get("trains", True) for each in models.values()):
+    publish(
+        {"models": models, "median, general": statistics.median(figures["general"] for figures in models.values())}, out
+    )
+    if not all(figures["error"] < _TOLERANCE and figures.get("trains", True) for figures in models.values()):
         sys.exit("a sum differs from the plain loop's, or a run failed")
 
 

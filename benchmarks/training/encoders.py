@@ -1,4 +1,4 @@
-"""`python -m benchmarks.training.encoders FILE.npz ...`: the private classifier on kept embeddings, over five seeds.
+"""`python -m benchmarks.training.encoders FILE.npz ...`: the private classifier on stored embeddings, over five seeds.
 
 A file has `rows`, shape (n, width), and `labels`. `--embed FOLDER` writes those of Fashion-MNIST and the opinions.
 The sums of all sites add up to the sum over all rows, so the result does not depend on how the rows are divided.
@@ -44,7 +44,7 @@ def embedding_table(width: int, classes: int) -> Table:
     """Return a schema whose column "x" holds embeddings, and "y" their classes."""
     encoder = {"column": "x", "reads": "text", "name": "none", "width": width, "size": 8, "pooling": "mean"}
     content = {"version": 2, "method": 2, "task": "classification", "target": "y", "model": "encoder"}
-    columns = {"y": {"kind": "category", "levels": [str(each) for each in range(classes)]}}
+    columns = {"y": {"kind": "category", "levels": [str(label) for label in range(classes)]}}
     digests = dict.fromkeys(ENCODER_FILES["text"], "0" * 64)
     return validate(Table, content | {"encoder": encoder | {"sha256": digests}, "columns": columns}, "the benchmark")
 
@@ -52,7 +52,7 @@ def embedding_table(width: int, classes: int) -> Table:
 def fit_and_measure(
     embeddings: NDArray[Any], labels: NDArray[Any], trained: int, noise_sd: float | None, seed: int
 ) -> dict[str, float]:
-    """Return the metrics on other rows of a fit on `trained` rows. Without `noise_sd`, it is the pooled baseline."""
+    """Fit on `trained` rows, and return the metrics on other rows. A `noise_sd` of None gives the pooled baseline."""
     generator = np.random.default_rng(seed)
     table = embedding_table(embeddings.shape[1], int(labels.max()) + 1)
     rows = Columns({"x": embeddings, "y": labels}, np.ones(len(labels))).take(generator.permutation(len(labels)))
@@ -76,12 +76,15 @@ def embed_data(folder: Path) -> list[Path]:
     folder.mkdir(parents=True, exist_ok=True)
     generator = np.random.default_rng(0)
     kinds = opinions().values()
-    chosen = [kind[index] for kind in kinds for index in generator.permutation(len(kind))[: ROWS // len(kinds)]]
+    rated_texts = []
+    for kind in kinds:
+        indices = generator.permutation(len(kind))[: ROWS // len(kinds)]
+        rated_texts += [kind[index] for index in indices]
     images, labels = read_fashion("train", ROWS)
     with TemporaryDirectory() as scratch:
         paths = [str(path) for path in write_images(Path(scratch), images, labels)]
         np.savez(folder / "fashion.npz", rows=_embed("image", paths, SIDE), labels=labels)
-    texts, is_good = zip(*chosen, strict=True)
+    texts, is_good = zip(*rated_texts, strict=True)
     np.savez(folder / "opinions.npz", rows=_embed("text", list(texts)), labels=np.array(is_good, np.int64))
     return [folder / "fashion.npz", folder / "opinions.npz"]
 
@@ -97,7 +100,9 @@ def _embed(reads: Literal["image", "text"], cells: list[str], side: int | None =
 @click.option("--rows", default=4000, show_default=True, help="Training rows of all sites.")
 def main(files: tuple[Path, ...], folder: Path | None, rows: int) -> None:
     """Print the mean metrics on 1,000 other rows."""
-    for file in (*files, *(embed_data(folder) if folder else ())):
+    if folder:
+        files += tuple(embed_data(folder))
+    for file in files:
         with np.load(file) as arrays:
             embeddings = arrays["rows"]
             labels = arrays["labels"]

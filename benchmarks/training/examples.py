@@ -1,6 +1,6 @@
-"""What the examples reach: `python -m benchmarks.examples --seeds 3 --json OUT`, for the benchmarks page.
+"""The accuracy of the examples: `python -m benchmarks.examples --seeds 3 --json OUT`.
 
-Runs every example with and without privacy, once a seed, each as its own command, and prints means. A seed fixes the
+Runs every example with and without privacy, once per seed, each as its own command, and prints means. A seed fixes the
 split, the initial weights and the batch order; privacy noise is never seeded.
 """
 
@@ -39,7 +39,7 @@ FIGURES = ("federated_accuracy", "alone_accuracy", "pooled_accuracy", "ratio", "
 @click.option("--seeds", default=3, show_default=True)
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
 def main(seeds: int, out: Path | None) -> None:
-    """Run all examples and print what they reach, as JSON."""
+    """Run all examples, and print their mean scores as JSON."""
     rows = [_row(name, command, seeds) for name, command in RUNS.items()]
     conditions = {
         "python": platform.python_version(),
@@ -58,15 +58,21 @@ def _row(name: str, command: list[str], seeds: int) -> dict[str, Any]:
     row |= {figure: round(mean(summary[figure] for summary in summaries), 4) for figure in FIGURES}
     row["by_seed"] = [summary["federated_accuracy"] for summary in summaries]
     if "auc" in summaries[0]["metrics"]["federated"]:
-        row |= {f"{who}_auc": round(mean(_aucs(summaries, who)), 4) for who in ("federated", "alone", "pooled")}
+        row |= {f"{model}_auc": round(mean(_aucs(summaries, model)), 4) for model in ("federated", "alone", "pooled")}
     click.echo(f"{name}: {row['federated_accuracy']:.3f}, ratio {row['ratio']:.2f}", err=True)
     return row
 
 
-def _aucs(summaries: list[dict[str, Any]], who: str) -> list[float]:
-    """Return the AUC of one model a seed; of all clients' models, for "alone"."""
-    found = [summary["metrics"][who] for summary in summaries]
-    return [each["auc"] for metrics in found for each in (metrics.values() if who == "alone" else [metrics])]
+def _aucs(summaries: list[dict[str, Any]], model: str) -> list[float]:
+    """Return a model's AUC for each seed. For "alone", return that of each client's model."""
+    aucs = []
+    for summary in summaries:
+        metrics = summary["metrics"][model]
+        if model == "alone":
+            aucs += [client_metrics["auc"] for client_metrics in metrics.values()]
+        else:
+            aucs.append(metrics["auc"])
+    return aucs
 
 
 def _run(command: list[str], seed: int) -> dict[str, Any]:
@@ -74,8 +80,8 @@ def _run(command: list[str], seed: int) -> dict[str, Any]:
         example, *options = command
         arguments = [sys.executable, "-m", f"examples.{example}", *options, "--seed", str(seed), "--out", folder]
         subprocess.run(arguments, check=True, capture_output=True)
-        found: dict[str, Any] = json.loads((Path(folder) / "summary.json").read_text(encoding="utf-8"))
-        return found
+        summary: dict[str, Any] = json.loads((Path(folder) / "summary.json").read_text(encoding="utf-8"))
+        return summary
 
 
 if __name__ == "__main__":

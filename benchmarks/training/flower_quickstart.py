@@ -1,7 +1,7 @@
-"""What `benchmarks.bridge` runs in Flower's environment: the quickstart's data, and its app in Flower's own simulation.
+"""The part of `benchmarks.bridge` that runs in Flower's environment: the data, and the app in Flower's simulation.
 
-The quickstart downloads CIFAR-10 with two libraries. Here digits in the same form stand in for it, and this module for
-what the app imports of `flwr_datasets` and `torchvision`.
+The quickstart downloads CIFAR-10 with `flwr_datasets` and `torchvision`. This module replaces the names that it imports
+from those libraries, and gives it scikit-learn's digits in the same shape.
 """
 
 import json
@@ -14,7 +14,8 @@ from numpy.typing import NDArray
 from sklearn.datasets import load_digits
 from torch.utils.data import DataLoader, Dataset
 
-CLIENTS, TRAINED = 5, 1500  # of 1,797 images; the rest is for testing
+CLIENTS = 5
+TRAINED = 1500  # of the 1,797 images; the rest are the test set
 CONFIG = {"local-epochs": 2, "lr": 0.001}
 Transform = Callable[[Any], Any]
 
@@ -23,16 +24,18 @@ def images() -> tuple[NDArray[np.float32], NDArray[np.int64]]:
     """Return images of shape (n, 3, 32, 32) from 0 to 1, and their classes, in an order that is always the same."""
     pixels, classes = load_digits(return_X_y=True)
     order = np.random.default_rng(0).permutation(len(classes))
-    large = np.kron(pixels[order].reshape(-1, 8, 8), np.ones((4, 4))) / 16
+    large = np.kron(pixels[order].reshape(-1, 8, 8), np.ones((4, 4))) / 16  # each pixel becomes 4 × 4 pixels
     return np.repeat(large[:, None], 3, axis=1).astype(np.float32), classes[order]
 
 
 class Rows(Dataset[dict[str, Any]]):
     """Some images, as the library `datasets` gives them."""
 
-    def __init__(self, chosen: slice, transform: Transform = lambda batch: batch) -> None:
-        self._images, self._classes = (array[chosen] for array in images())
-        self._chosen = chosen
+    def __init__(self, selection: slice, transform: Transform = lambda batch: batch) -> None:
+        pixels, classes = images()
+        self._images = pixels[selection]
+        self._classes = classes[selection]
+        self._selection = selection
         self._transform = transform
 
     def __len__(self) -> int:
@@ -44,7 +47,7 @@ class Rows(Dataset[dict[str, Any]]):
 
     def train_test_split(self, test_size: float, seed: int) -> "Split":
         """Return the first images to train on, and the last to test on."""
-        start, stop, step = self._chosen.indices(TRAINED)
+        start, stop, step = self._selection.indices(TRAINED)
         cut = start + int(len(self) * (1 - test_size)) * step
         return Split({"train": slice(start, cut, step), "test": slice(cut, stop, step)})
 
@@ -56,7 +59,7 @@ class Split(NamedTuple):
 
     def with_transform(self, transform: Transform) -> dict[str, Rows]:
         """Return the parts, each image transformed when it is read."""
-        return {name: Rows(chosen, transform) for name, chosen in self.parts.items()}
+        return {name: Rows(selection, transform) for name, selection in self.parts.items()}
 
 
 class IidPartitioner(NamedTuple):
@@ -88,17 +91,17 @@ def Compose(steps: list[Transform]) -> Transform:  # noqa: N802 - torchvision's 
 
 
 def ToTensor() -> Transform:  # noqa: N802
-    """Return what makes a tensor of an image."""
+    """Return the transform from an array to a tensor."""
     return torch.from_numpy
 
 
 def Normalize(mean: tuple[float, ...], std: tuple[float, ...]) -> Transform:  # noqa: N802
-    """Return what scales each channel."""
+    """Return the transform that standardises each channel."""
     return lambda image: (image - torch.tensor(mean)[:, None, None]) / torch.tensor(std)[:, None, None]
 
 
 def main() -> None:
-    """Print how many of the test images the model of the run `runs/quickstart` gets right, and how many Flower's."""
+    """Print the test accuracy of fedbucket's run `runs/quickstart`, and of the same app in Flower's simulation."""
     from flwr.app import ArrayRecord, ConfigRecord, Context, Message
     from flwr.clientapp import ClientApp
     from flwr.serverapp import Grid, ServerApp
@@ -110,29 +113,31 @@ def main() -> None:
     import fedbucket
 
     run = fedbucket.open("quickstart")
-    tested = DataLoader(Rows(slice(TRAINED, None), apply_transforms), batch_size=64)
-    found = {"fedbucket": test(run.model(), tested, "cpu")[1]}
+    test_loader = DataLoader(Rows(slice(TRAINED, None), apply_transforms), batch_size=64)
+    accuracies = {}
+    _, accuracies["fedbucket"] = test(run.model(), test_loader, "cpu")
     server = ServerApp()
     client = ClientApp()
 
     @client.train()  # type: ignore[untyped-decorator]
     def train(message: Message, context: Context) -> Message:
-        """Hand the app its run config, for which a simulation that is called from Python has no place."""
+        """Pass the app its run config, for which `run_simulation` has no argument."""
         return app(message, Context(context.run_id, context.node_id, context.node_config, context.state, CONFIG))
 
     @server.main()  # type: ignore[untyped-decorator]
     def serve(grid: Grid, context: Context) -> None:
         first = ArrayRecord({name: torch.from_numpy(array) for name, array in run.weights(0).items()})
-        everybody = {"fraction_train": 1.0, "fraction_evaluate": 0.0, "min_available_nodes": CLIENTS}
-        strategy = FedAvg(**everybody, min_train_nodes=CLIENTS)
+        strategy = FedAvg(
+            fraction_train=1.0, fraction_evaluate=0.0, min_available_nodes=CLIENTS, min_train_nodes=CLIENTS
+        )
         config = ConfigRecord({"lr": CONFIG["lr"]})
         last = strategy.start(grid=grid, initial_arrays=first, train_config=config, num_rounds=len(run.rounds))
         model = Net()
         model.load_state_dict(last.arrays.to_torch_state_dict())
-        found["flower"] = test(model, tested, "cpu")[1]
+        _, accuracies["flower"] = test(model, test_loader, "cpu")
 
     run_simulation(server, client, CLIENTS, backend_config={"client_resources": {"num_cpus": 1, "num_gpus": 0.0}})
-    print(json.dumps(found))
+    print(json.dumps(accuracies))
 
 
 if __name__ == "__main__":

@@ -33,9 +33,9 @@ class Trainer(NumPyClient):  # type: ignore[misc]
 
     def fit(self, parameters: Arrays, config: dict[str, Any]) -> tuple[Arrays, int, dict[str, Any]]:
         """Train for one epoch."""
-        names = begin(self._name)  # also holds torch to one thread
-        found = trained(self._name, self._client, _named(names, parameters))
-        return [each.numpy() for each in found.values()], TRAININGS[self._name].rows, {}
+        names = begin(self._name)  # also limits torch to one thread
+        weights = trained(self._name, self._client, _named(names, parameters))
+        return [tensor.numpy() for tensor in weights.values()], TRAININGS[self._name].rows, {}
 
 
 def _named(names: Weights, arrays: Arrays) -> Weights:
@@ -43,18 +43,18 @@ def _named(names: Weights, arrays: Arrays) -> Weights:
 
 
 def main() -> None:
-    """Run it, and print one line of JSON."""
+    """Run the simulation, and print its time per round and its accuracy as JSON."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--task", required=True)
     name = parser.parse_args().task
     training = TRAININGS[name]
-    first = begin(name)
-    ends = []
+    initial_weights = begin(name)
+    round_ends = []
     accuracies = []
 
     def evaluate(round_: int, parameters: Arrays, config: dict[str, Any]) -> tuple[float, dict[str, Any]]:
-        accuracies.append(accuracy_of(name, _named(first, parameters)))
-        ends.append(time.perf_counter())
+        accuracies.append(accuracy_of(name, _named(initial_weights, parameters)))
+        round_ends.append(time.perf_counter())
         return 0.0, {}
 
     def server(context: Context) -> ServerAppComponents:
@@ -62,7 +62,7 @@ def main() -> None:
             fraction_evaluate=0.0,
             min_fit_clients=training.clients,
             min_available_clients=training.clients,
-            initial_parameters=ndarrays_to_parameters([each.numpy() for each in first.values()]),
+            initial_parameters=ndarrays_to_parameters([tensor.numpy() for tensor in initial_weights.values()]),
             evaluate_fn=evaluate,
         )
         return ServerAppComponents(strategy=strategy, config=ServerConfig(num_rounds=training.rounds))
@@ -72,7 +72,7 @@ def main() -> None:
 
     resources = {"client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
     run_simulation(ServerApp(server_fn=server), ClientApp(client_fn=client), training.clients, backend_config=resources)
-    print(json.dumps({"round_s": statistics.median(np.diff(ends[1:])), "accuracy": accuracies[-1]}))
+    print(json.dumps({"round_s": statistics.median(np.diff(round_ends[1:])), "accuracy": accuracies[-1]}))
 
 
 if __name__ == "__main__":

@@ -68,8 +68,9 @@ def time_checks(mib: int) -> dict[str, float]:
     start = time.process_time()
     digest_of(base)
     hashed = time.process_time()
-    for tensor in 2 * [*base.values()]:
-        checksum_of(tensor)
+    for _ in range(2):
+        for tensor in base.values():
+            checksum_of(tensor)
     return {"digest": round(hashed - start, 2), "checksums": round(time.process_time() - hashed, 2)}
 
 
@@ -86,7 +87,8 @@ def main(mib: int, system: str | None, out: Path | None) -> None:
     figures = {}
     for name in ("fedbucket", "pytorch"):
         command = [sys.executable, "-m", "benchmarks.training.frozen_base", "--system", name, "--mib"]
-        small, large = (float(subprocess.check_output([*command, str(size)])) for size in (_SMALL_MIB, mib))
+        small = float(subprocess.check_output([*command, str(_SMALL_MIB)]))
+        large = float(subprocess.check_output([*command, str(mib)]))
         figures[name] = {"peak_mib": large, "growth_per_base": round((large - small) / (mib - _SMALL_MIB), 2)}
     publish(figures | {"cpu_seconds_per_round": time_checks(mib)}, out)
 

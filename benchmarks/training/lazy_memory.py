@@ -62,12 +62,13 @@ def main(rows: int, system: str | None, out: Path | None) -> None:
         train_and_evaluate(system, rows)
         click.echo(peak_mib())
         return
-    found = {}
+    figures = {}
     for name in ("fedbucket", "pytorch"):
         command = [sys.executable, "-m", "benchmarks.training.lazy_memory", "--system", name, "--rows"]
-        small, large = (float(subprocess.check_output([*command, str(count)])) for count in (rows, 10 * rows))
-        found[name] = {"mib": small, "mib_with_ten_times_the_rows": large, "ratio": round(large / small, 2)}
-    publish(found, out)
+        small = float(subprocess.check_output([*command, str(rows)]))
+        large = float(subprocess.check_output([*command, str(10 * rows)]))
+        figures[name] = {"mib": small, "mib_with_ten_times_the_rows": large, "ratio": round(large / small, 2)}
+    publish(figures, out)
 
 
 if __name__ == "__main__":

@@ -24,9 +24,11 @@ def list_scores(comparison: Comparison, metric: str, on_test_set: bool) -> dict[
     """Return, by client, the metric of each of `_MODELS`."""
     scores = {}
     for client, personalized in comparison.personalized.items():
-        place = "" if on_test_set else client
-        models = [places.get(place) for places in (comparison.alone[client], comparison.federated, personalized)]
-        values = [each.metrics[metric] for each in models if each and metric in each.metrics]
+        rows = "" if on_test_set else client  # the key of the rows that were scored
+        values = []
+        for model in (comparison.alone[client], comparison.federated, personalized):
+            if rows in model and metric in model[rows].metrics:
+                values.append(model[rows].metrics[metric])
         if len(values) == len(_MODELS):
             scores[client] = values
     return scores
@@ -34,18 +36,31 @@ def list_scores(comparison: Comparison, metric: str, on_test_set: bool) -> dict[
 
 def summarize(comparisons: list[Comparison], metric: str) -> dict[str, Any]:
     """Return the means over runs and clients, and the means of each run and of each client on its own rows."""
-    own, test = ([list_scores(each, metric, on_test_set) for each in comparisons] for on_test_set in (False, True))
-    clients = sorted({client for run in own for client in run})
+    held_out_by_run = []
+    held_out_by_client = defaultdict(list)
+    all_held_out: list[list[float]] = []
+    all_test: list[list[float]] = []
+    for comparison in comparisons:
+        held_out = list_scores(comparison, metric, on_test_set=False)
+        held_out_by_run.append(_average(list(held_out.values())))
+        for client, scores in held_out.items():
+            held_out_by_client[client].append(scores)
+        all_held_out += held_out.values()
+        all_test += list_scores(comparison, metric, on_test_set=True).values()
     return {
-        "own": _average([values for run in own for values in run.values()]),
-        "test": _average([values for run in test for values in run.values()]),
-        "own_by_run": [_average(list(run.values())) for run in own],
-        "own_by_client": {client: _average([run[client] for run in own if client in run]) for client in clients},
+        "own": _average(all_held_out),
+        "test": _average(all_test),
+        "own_by_run": held_out_by_run,
+        "own_by_client": {client: _average(scores) for client, scores in sorted(held_out_by_client.items())},
     }
 
 
 def _average(rows: list[list[float]]) -> dict[str, float]:
-    return {model: round(fmean(row[at] for row in rows), 4) for at, model in enumerate(_MODELS) if rows}
+    """Return the mean of each model's column."""
+    if not rows:
+        return {}
+    columns = zip(*rows, strict=True)
+    return {model: round(fmean(column), 4) for model, column in zip(_MODELS, columns, strict=True)}
 
 
 @click.command()
@@ -57,7 +72,10 @@ def main(runs: tuple[Path, ...], metric: str, out: Path | None) -> None:
     by_name = defaultdict(list)
     for run in runs:
         path = RunFolder(run).comparison
-        if not path.exists() or not (comparison := Comparison.from_bytes(path.read_bytes(), str(path))).personalized:
+        comparison = None
+        if path.exists():
+            comparison = Comparison.from_bytes(path.read_bytes(), str(path))
+        if comparison is None or not comparison.personalized:
             raise click.ClickException(f"{run} has no personalised models: run it with baselines")
         by_name[recorded(str(run)).summary["name"]].append(comparison)
     publish({name: summarize(comparisons, metric) for name, comparisons in by_name.items()}, out)

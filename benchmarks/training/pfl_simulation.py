@@ -25,8 +25,8 @@ from torch.nn.functional import cross_entropy
 from benchmarks.real_tasks import TRAININGS, accuracy_of, begin
 
 
-class Watch(TrainingProcessCallback):  # type: ignore[misc]
-    """Evaluates each global model, and notes when."""
+class Evaluator(TrainingProcessCallback):  # type: ignore[misc]
+    """Evaluates each global model, and records the time."""
 
     def __init__(self, name: str, module: torch.nn.Module) -> None:
         self._name = name
@@ -35,38 +35,38 @@ class Watch(TrainingProcessCallback):  # type: ignore[misc]
         self.accuracy = 0.0
 
     def after_central_iteration(self, aggregate_metrics: Any, model: Any, *, central_iteration: int) -> Any:
-        """Go on, without metrics of pfl's own."""
+        """Evaluate the model, and tell pfl not to stop."""
         self.accuracy = accuracy_of(self._name, self._module.state_dict())
         self.ends.append(time.perf_counter())
         return False, Metrics()
 
 
 def main() -> None:
-    """Run it, and print one line of JSON."""
+    """Run the simulation, and print its time per round and its accuracy as JSON."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--task", required=True)
     name = parser.parse_args().task
     training = TRAININGS[name]
-    first = begin(name)
+    initial_weights = begin(name)
     module = training.model()
-    module.load_state_dict(first, strict=False)
+    module.load_state_dict(initial_weights, strict=False)
     module.loss = lambda inputs, targets: cross_entropy(module.train()(inputs), targets)  # type: ignore[assignment]
-    module.metrics = lambda inputs, targets: {}  # type: ignore[assignment]  # it asks for some
+    module.metrics = lambda inputs, targets: {}  # type: ignore[assignment]  # pfl requires this method
     rows = [training.data(client) for client in range(training.clients)]
     users = FederatedDataset(
         lambda client: PyTorchTensorDataset(rows[client]), get_user_sampler("minimize_reuse", range(len(rows)))
     )
     model = PyTorchModel(module, torch.optim.SGD, torch.optim.SGD(module.parameters(), 1.0))
-    watch = Watch(name, module)
+    evaluator = Evaluator(name, module)
     FederatedAveraging().run(
         NNAlgorithmParams(training.rounds, training.rounds, training.clients, 0),
         SimulatedBackend(users, None),
         model,
         NNTrainHyperParams(training.batch or training.rows, 1, training.learning_rate),
-        callbacks=[watch],
+        callbacks=[evaluator],
         send_metrics_to_platform=False,
     )
-    print(json.dumps({"round_s": statistics.median(np.diff(watch.ends)), "accuracy": watch.accuracy}))
+    print(json.dumps({"round_s": statistics.median(np.diff(evaluator.ends)), "accuracy": evaluator.accuracy}))
 
 
 if __name__ == "__main__":

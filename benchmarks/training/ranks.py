@@ -105,7 +105,8 @@ def main(rows: int) -> None:
             with TemporaryDirectory() as scratch:
                 seconds.append(time_job(Path(scratch), start_federation(Path(scratch), method, rows), ranks))
         for part, one, two in zip(("round", "whole job"), *seconds, strict=True):
-            click.echo(f"{f'{method}, {part}':<24}{one:9.1f}{two:9.1f}{two / one:8.2f}")
+            title = f"{method}, {part}"
+            click.echo(f"{title:<24}{one:9.1f}{two:9.1f}{two / one:8.2f}")
 
 
 if __name__ == "__main__":

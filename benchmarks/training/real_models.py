@@ -7,7 +7,7 @@
 Every system runs in a process of its own, in turn; medians are reported. "limit" is the faster of the plain loop in one
 process and in two, each with one thread, as fedbucket's workers have. All evaluate each global model on the same test
 rows; nobody trains a baseline. Flower and pfl-research live in environments of their own under --cache, which borrow
-this one's torch; one that cannot be installed is left out, with a word. `fedbucket-simulate` is `fedbucket run
+this one's torch; one that cannot be installed is skipped with a message. `fedbucket-simulate` is `fedbucket run
 --simulate`.
 `lora` needs transformers and peft here (`fedbucket new --template lora-text` says how).
 """
@@ -25,6 +25,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
+from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
@@ -36,7 +37,7 @@ import torch
 
 from benchmarks.environments import flower_simulation_python, pfl_python
 from benchmarks.printing import publish
-from benchmarks.real_tasks import TRAININGS, Training, accuracy_of, begin, installed, trained
+from benchmarks.real_tasks import TRAININGS, Training, Weights, accuracy_of, begin, installed, trained
 
 ROOT = Path(__file__).parents[2]
 _SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER of <sys/prctl.h>
@@ -59,16 +60,18 @@ def data(source, split):
 
 
 def fedbucket(name: str, folder: Path, options: Sequence[str] = ()) -> dict[str, Any]:
-    """Run the federation by `fedbucket run`, with these options, and return what it says of itself."""
+    """Run the federation with `fedbucket run` and these options, and return its time, memory, accuracy and sizes."""
     training = TRAININGS[name]
     write_federation(name, training, folder / name)
     command = [str(Path(sys.executable).with_name("fedbucket")), "run", str(folder / name / "federation.toml")]
-    _, taken = _follow([*command, *options, "--no-baselines", "--out", str(folder / "run")])
+    _, usage = _measure_command([*command, *options, "--no-baselines", "--out", str(folder / "run")])
     summary = json.loads((folder / "run/summary.json").read_text())
     lines = [json.loads(line) for line in (folder / "run/rounds.jsonl").read_text().splitlines()]
-    ends = [max(span[3] for span in line["spans"] if span[0] == "aggregate") for line in lines]
+    ends = []
+    for line in lines:
+        ends.append(max(end for kind, _, _, end, *_ in line["spans"] if kind == "aggregate"))
     update = next((folder / "run/buckets/parent" / name / "updates").rglob("*.safetensors"), None)
-    return taken | {  # of the command alone: this process has imported torch to write the data
+    return usage | {  # of the command alone: this process has imported torch to write the data
         "round_s": statistics.median(np.diff(ends)),
         "accuracy": summary["federated_accuracy"],
         "left_mb": sum(file.stat().st_size for file in (folder / "run").rglob("*") if file.is_file()) / 1e6,
@@ -102,21 +105,28 @@ def plain(name: str, processes: int) -> dict[str, Any]:
     ends = [time.perf_counter()]
     accuracy = 0.0
     with ProcessPoolExecutor(processes, get_context("spawn"), torch.set_num_threads, (1,)) as pool:
-        take = pool.map if processes > 1 else map
+        map_clients = pool.map if processes > 1 else map
         for _ in range(training.rounds):
-            clients = range(training.clients)
-            found = list(take(trained, [name] * len(clients), clients, [weights] * len(clients)))
-            weights = {key: torch.from_numpy(np.mean([each[key].numpy() for each in found], axis=0)) for key in weights}
+            train_client = partial(trained, name, weights=weights)
+            weights = _average(list(map_clients(train_client, range(training.clients))))
             accuracy = accuracy_of(name, weights)
             ends.append(time.perf_counter())
     return {"round_s": statistics.median(np.diff(ends[1:])), "accuracy": accuracy}
 
 
-class Watch(threading.Thread):
-    """Follows the memory of a process and of all that it started.
+def _average(updates: list[Weights]) -> Weights:
+    means = {}
+    for key in updates[0]:
+        arrays = [update[key].numpy() for update in updates]
+        means[key] = torch.from_numpy(np.mean(arrays, axis=0))
+    return means
+
+
+class MemoryMonitor(threading.Thread):
+    """Polls the memory of a process and of all its descendants.
 
     Attributes:
-        memory_mib: the greatest sum of their proportional shares (PSS).
+        memory_mib: the largest sum of their proportional set sizes (PSS).
     """
 
     def __init__(self, process: int) -> None:
@@ -125,21 +135,25 @@ class Watch(threading.Thread):
         self.memory_mib = 0.0
 
     def run(self) -> None:
-        """Look twice a second until the process has ended."""
+        """Poll twice a second until the process has ended."""
         while Path(f"/proc/{self._process}").exists():
-            self.memory_mib = max(self.memory_mib, sum(map(_shared, _family(self._process))))
+            total = sum(_read_pss_mib(process) for process in _list_process_tree(self._process))
+            self.memory_mib = max(self.memory_mib, total)
             time.sleep(0.5)
 
 
-def _family(process: int) -> list[int]:
+def _list_process_tree(process: int) -> list[int]:
     try:
         children = Path(f"/proc/{process}/task/{process}/children").read_text().split()
     except OSError:
         return []
-    return [process, *(each for child in children for each in _family(int(child)))]
+    processes = [process]
+    for child in children:
+        processes += _list_process_tree(int(child))
+    return processes
 
 
-def _shared(process: int) -> float:
+def _read_pss_mib(process: int) -> float:
     try:
         lines = Path(f"/proc/{process}/smaps_rollup").read_text().splitlines()
     except OSError:
@@ -147,31 +161,31 @@ def _shared(process: int) -> float:
     return sum(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
 
 
-def _follow(command: Sequence[str], watched: bool = True) -> tuple[str, dict[str, float]]:
-    """Run a command, and return what it says and what it takes: its seconds, processor seconds, memory and disk."""
-    with TemporaryFile() as out:  # and no pipe, which Flower's actors keep open after its end
+def _measure_command(command: Sequence[str], monitors_memory: bool = True) -> tuple[str, dict[str, float]]:
+    """Run a command, and return its output and its usage: wall time, CPU time, memory and bytes written."""
+    with TemporaryFile() as out:  # not a pipe, which Flower's actors would keep open after the command has ended
         before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        began = time.perf_counter()
+        start = time.perf_counter()
         process = subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, cwd=ROOT)
-        watch = Watch(process.pid)
-        if watched:
-            watch.start()
+        monitor = MemoryMonitor(process.pid)
+        if monitors_memory:
+            monitor.start()
         process.wait()
-        total = time.perf_counter() - began
-        with suppress(ChildProcessError):  # what it has started may end after it
+        total = time.perf_counter() - start
+        with suppress(ChildProcessError):  # wait for all descendants, which may outlive the command
             while True:
                 os.wait()
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
         out.seek(0)
-        said = out.read().decode()
+        output = out.read().decode()
     if process.returncode:
-        raise click.ClickException(f"{' '.join(command)}: {said[-2000:]}")
+        raise click.ClickException(f"{' '.join(command)}: {output[-2000:]}")
     cpu = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
     written = (after.ru_oublock - before.ru_oublock) * 512 / 1e6  # Linux counts blocks of 512 bytes
-    return said, {"total_s": total, "cpu_s": cpu, "memory_mib": watch.memory_mib, "written_mb": written}
+    return output, {"total_s": total, "cpu_s": cpu, "memory_mib": monitor.memory_mib, "written_mb": written}
 
 
-def _adopt() -> None:
+def _become_subreaper() -> None:
     """Become the parent of all processes that outlive the one which started them, so that `os.wait` counts them."""
     if ctypes.CDLL(None).prctl(_SUBREAPER, 1, 0, 0, 0):
         raise OSError("prctl: expected Linux")
@@ -181,23 +195,22 @@ def measure(name: str, system: str, cache_folder: Path) -> dict[str, Any]:
     """Return the row of one run, in a process of its own."""
     if system in _PEERS:
         python = _PEERS[system](cache_folder)
-    else:
-        python = Path(sys.executable)
-    if system in _PEERS:
         script = [f"benchmarks.training.{system}_simulation"]
     else:
+        python = Path(sys.executable)
         script = ["benchmarks.training.real_models", "--worker", system]
-    watched = not system.startswith("fedbucket")  # `fedbucket` watches its command itself, and each look takes time
-    said, taken = _follow([str(python), "-W", "ignore", "-m", *script, "--task", name], watched)
-    found: dict[str, Any] = json.loads(next(line for line in said.splitlines() if '"round_s"' in line))
-    return taken | found
+    monitors_memory = not system.startswith("fedbucket")  # that worker monitors its command itself
+    output, usage = _measure_command([str(python), "-W", "ignore", "-m", *script, "--task", name], monitors_memory)
+    json_line = next(line for line in output.splitlines() if '"round_s"' in line)
+    figures: dict[str, Any] = json.loads(json_line)
+    return usage | figures
 
 
-def _is_there(system: str, cache_folder: Path) -> bool:
-    """Return whether a peer is installed, after trying to install it; say so if it cannot be."""
+def _try_to_install(system: str, cache_folder: Path) -> bool:
+    """Install a peer if needed, and return whether that worked."""
     try:
         _PEERS[system](cache_folder)
-    except subprocess.CalledProcessError as error:
+    except (RuntimeError, subprocess.CalledProcessError) as error:
         click.echo(f"{system}: left out: it could not be installed: {error}", err=True)
         return False
     return True
@@ -205,10 +218,40 @@ def _is_there(system: str, cache_folder: Path) -> bool:
 
 def row(name: str, system: str, runs: list[dict[str, Any]]) -> dict[str, Any]:
     """Return the medians of all runs."""
-    figures = {
-        key: round(statistics.median(run[key] for run in runs), 3) for key in runs[0] if runs[0][key] is not None
-    }
-    return {"task": name, "system": system} | figures
+    medians = {}
+    for key, first_value in runs[0].items():
+        if first_value is not None:
+            medians[key] = round(statistics.median(run[key] for run in runs), 3)
+    return {"task": name, "system": system} | medians
+
+
+def _run_worker(name: str, worker: str) -> dict[str, Any]:
+    """Run one of fedbucket's modes or, if `worker` is a number, the plain loop on so many processes."""
+    if worker.isdecimal():
+        return plain(name, int(worker))
+    options = ["--simulate"] if worker.endswith("simulate") else []
+    with TemporaryDirectory() as scratch:
+        return fedbucket(name, Path(scratch), options)
+
+
+def _compare_systems(name: str, systems: list[str], repeats: int, cache_folder: Path) -> list[dict[str, Any]]:
+    """Run a task in each system, in turns, and return one row per system."""
+    workers = []
+    for system in systems:
+        if system == "limit":
+            workers += ["1", "2"]
+        elif name != "lora" or system not in _PEERS:
+            workers.append(system)
+    runs: dict[str, list[dict[str, Any]]] = {worker: [] for worker in workers}
+    for _ in range(repeats):
+        for worker in workers:
+            runs[worker].append(measure(name, worker, cache_folder))
+
+    rows = [row(name, worker, runs[worker]) for worker in workers if not worker.isdecimal()]
+    loops = [row(name, "limit", runs[worker]) for worker in workers if worker.isdecimal()]
+    if loops:
+        rows.append(min(loops, key=lambda loop: loop["total_s"]))
+    return rows
 
 
 @click.command()
@@ -230,35 +273,21 @@ def main(
     out: Path | None,
     worker: str | None,
 ) -> None:
-    """Compare them."""
-    _adopt()
+    """Run each task in each system, and print the medians as JSON."""
+    _become_subreaper()
     if worker:
-        with TemporaryDirectory() as place:
-            options = ["--simulate"] if worker.endswith("simulate") else []
-            if worker.isdecimal():
-                found = plain(tasks[0], int(worker))
-            else:
-                found = fedbucket(tasks[0], Path(place), options)
-            print(json.dumps(found))
+        print(json.dumps(_run_worker(tasks[0], worker)))
         return
-    there = [system for system in systems or SYSTEMS if system not in _PEERS or _is_there(system, folder)]
+
+    if not tasks:
+        tasks = QUICK if quick else tuple(TRAININGS)
+    available = [system for system in systems or SYSTEMS if system not in _PEERS or _try_to_install(system, folder)]
     rows: list[dict[str, Any]] = []
-    for name in tasks or (QUICK if quick else tuple(TRAININGS)):
+    for name in tasks:
         if not installed(name):
             click.echo(f"{name}: left out: `fedbucket new --template lora-text` says what it needs", err=True)
             continue
-        chosen = [system for system in there if name != "lora" or system not in _PEERS]
-        kinds = [kind for system in chosen for kind in (("1", "2") if system == "limit" else (system,))]
-        runs: dict[str, list[dict[str, Any]]] = {kind: [] for kind in kinds}
-        for _ in range(repeats):
-            for kind in kinds:
-                runs[kind].append(measure(name, kind, folder))
-        found = {kind: row(name, kind, runs[kind]) for kind in kinds}
-        if "limit" in chosen:
-            found["limit"] = min((found.pop(kind) for kind in "12"), key=lambda each: each["total_s"]) | {
-                "system": "limit"
-            }
-        rows += found.values()
+        rows += _compare_systems(name, available, repeats, folder)
     conditions = {
         "cores": os.cpu_count(),
         "machine": platform.machine(),

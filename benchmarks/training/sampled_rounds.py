@@ -44,7 +44,8 @@ def start_study(file: Path, bucket: str) -> list[Connection]:
     _run_command("start", str(file), "--parent", bucket, "--yes")
     connections = []
     for client in sorted(file.parent.glob("clients/*.toml")):
-        client.write_text(f'state = "{client.with_suffix("").as_uri()}"\n{client.read_text()}{pins}')
+        state_url = client.with_suffix("").as_uri()
+        client.write_text(f'state = "{state_url}"\n{client.read_text()}{pins}')
         _run_command("privacy", "open", str(client))
         connections.append(fedbucket.connect(client, quiet=True))
     return connections
@@ -62,8 +63,9 @@ def measure(folder: Path, sites: dict[str, Rows], test: Rows, share: float, seed
     while not (folder / "bucket/study/public/finished.json").exists():
         start = time.process_time()
         for connection in connections:
-            with suppress(TimeoutError, StopIteration):
-                next(connection.rounds(timeout=0)).train(model, sites[connection.id])
+            with suppress(TimeoutError, StopIteration):  # no round is open, or the study has ended
+                round_ = next(connection.rounds(timeout=0))
+                round_.train(model, sites[connection.id])
         seconds += time.process_time() - start
         parent_rounds.sweep(parent, uuid.uuid4().hex)
     connections[0].final_model().load_into(model)
@@ -87,7 +89,7 @@ def main(examples: int, sites: int, shares: tuple[float, ...], runs: int, out: P
     """Compare the shares."""
     torch.set_num_threads(1)
     images, labels = read_rows("train", examples)
-    dealt = {f"site-{site}": (images[site::sites], labels[site::sites]) for site in range(sites)}
+    site_rows = {f"site-{site}": (images[site::sites], labels[site::sites]) for site in range(sites)}
     test = read_rows("t10k", 10_000)
     rows = []
     for share in shares:
@@ -95,7 +97,7 @@ def main(examples: int, sites: int, shares: tuple[float, ...], runs: int, out: P
         times = []
         for seed in range(runs):
             with TemporaryDirectory() as folder:
-                accuracy, seconds = measure(Path(folder), dealt, test, share, seed)
+                accuracy, seconds = measure(Path(folder), site_rows, test, share, seed)
             accuracies.append(round(accuracy, 4))
             times.append(seconds)
         rows.append({"share": share, "accuracies": accuracies, "client_cpu_s": round(mean(times), 1)})
