@@ -182,7 +182,7 @@ def test_a_used_table_keeps_its_ledger_under_any_name(alone, privacy):
 
 
 @pytest.mark.parametrize(("limit", "delta", "is_approved"), [(6.1, 1e-5, True), (5.9, 1e-5, False), (6.5, 1e-3, False)])
-def test_a_member_limits_the_epsilon_if_masks_fail_at_its_own_delta(three, limit, delta, is_approved):
+def test_fallback_limit_applies_at_the_members_delta(three, limit, delta, is_approved):
     append(three.file("alder"), f"max_epsilon_if_masks_fail = {limit}")
     three.start(secure_aggregation={}, privacy=PRIVACY | {"delta": delta})
     decided = three.approve("alder")

@@ -91,7 +91,7 @@ def test_a_study_of_another_unit_is_paid_by_a_ledger_of_its_own():
     assert spent(consortium) == 0
 
 
-def test_an_approver_cannot_grant_a_second_budget_for_the_same_unit():
+def test_second_budget_for_the_same_unit_is_refused():
     consortium = Consortium(budget=1.0)
     with pytest.raises(BudgetExceeded):
         consortium.approve(consortium.start(), other_budget=consortium.budget.model_copy(update={"epsilon": 99.0}))

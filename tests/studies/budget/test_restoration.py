@@ -167,7 +167,7 @@ def test_approval_after_a_restore_keeps_the_signed_limit():
 
 
 @pytest.mark.lengthy
-def test_a_restored_member_shows_its_withdrawal_before_its_next_poll(tmp_path):
+def test_restored_member_shows_its_withdrawal_at_once(tmp_path):
     grove = MemberFolders(tmp_path)
     grove.start()
     grove.approve("alder")

@@ -301,7 +301,7 @@ class TestApprovals:
         assert approved.uploads("births") == []
         assert approved.charged() == set()
 
-    def test_the_client_binds_the_query_that_an_approver_could_not_read(self, network):
+    def test_client_binds_a_query_that_was_approved_unchecked(self, network):
         network.extract("n < 90")
         network.run("offer client.toml --table births --data cohort.parquet --yes")
         network.start_births()
@@ -349,7 +349,7 @@ class TestLedgers:
         line = "offer client.toml --table again --data ./first.csv --new-ledger --budget 5 --yes"
         assert "second budget" in network.run(line, status=1)
 
-    def test_an_exact_study_is_noted_only_beside_the_ledger_of_its_table(self, network):
+    def test_exact_study_is_noted_only_in_its_tables_ledger(self, network):
         network.offer("--new-ledger --budget 5")
         network.start_births(unit="none")
         network.approve("births")

@@ -41,7 +41,7 @@ def test_more_collusion_is_no_remedy_for_three_sites():
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("site_effects", "words"), [(True, "our own outcome rate"), (False, "only their total")])
-def test_the_first_screen_promises_only_totals_without_site_effects(tmp_path, site_effects, words):
+def test_first_screen_discloses_site_effects(tmp_path, site_effects, words):
     grove = MemberFolders(tmp_path, clients=("alder", "birch", "cedar"))
     grove.start(secure_aggregation={}, table=TABLE | {"method": 2, "site_effects": site_effects})
     assert words in text(grove.approve("alder"))

@@ -152,7 +152,7 @@ def test_full_disk_is_reported_and_cleaned_up(source, root, monkeypatch):
 
 
 @pytest.mark.parametrize("youngest", [0, 500])
-def test_the_limits_on_rows_and_space_do_not_depend_on_the_criteria(source, monkeypatch, youngest):
+def test_row_and_space_limits_ignore_the_criteria(source, monkeypatch, youngest):
     table = table_of(INPUTS, include={"age": {"at_least": youngest}})
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100_000))
     with pytest.raises(ScratchError, match="disk space"):

@@ -95,7 +95,7 @@ def test_an_identifier_that_repeats_only_at_the_end_is_found(scratch, tmp_path):
     assert find_repeats(tmp_path / "a.csv", "patient") == [Repeat("household_id", 2)]
 
 
-def test_the_survey_of_a_sorted_table_is_even_and_keeps_rare_values(scratch, tmp_path):
+def test_survey_samples_evenly_and_keeps_rare_values(scratch, tmp_path):
     frame = pd.DataFrame({"day": np.arange(20_000) // 3, "ward": ["a"] * 19_999 + ["z"]})
     frame.loc[15_000, "day"] = np.nan
     frame.to_csv(tmp_path / "a.csv", index=False)

@@ -94,7 +94,7 @@ def test_value_labels_follow_their_codes(tmp_path):
     assert table.positive_class == "yes"
 
 
-def test_the_orders_of_several_files_are_merged_unless_they_conflict():
+def test_level_orders_are_merged_unless_they_conflict():
     assert arrange_levels(["", "a", "b", "c"], [["b", "a"], ["C", "B"]]) == ["c", "b", "a", ""]
     assert arrange_levels(["a", "b"], [["b", "a"], ["a", "b"]]) is None
 
