@@ -1,11 +1,12 @@
 """Inclusion criteria, and the minimum number of rows in an exact sum."""
 
 from datetime import date
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from fedbucket.client.assignment import Assignment
+from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.deployment.runtime.sites import open_site
 from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.site import SiteAccess
@@ -136,7 +137,7 @@ def site(folder, min_rows, privacy, **table):
 
     def send(round_):
         model = first_table_model(settings)
-        assignment = SimpleNamespace(settings=settings, agreement=client.agreement[0], round=round_, model=model)
+        assignment = Assignment(client.agreement[0], settings, round_, model, None, NO_CHECKPOINTS)
         return TableSums(client, folder, None)(assignment).difference[SUM]
 
     opened = open_site(settings, SiteAccess(client, folder), None)
