@@ -46,7 +46,14 @@ from collections.abc import Sequence
 
 
 class FedbucketError(Exception):
-    """The base class of all fedbucket errors."""
+    """The base class of all fedbucket errors.
+
+    Example:
+        try:
+            run = fedbucket.open("runs/demo")
+        except fedbucket.FedbucketError as error:
+            print(error)
+    """
 
 
 class SettingsError(FedbucketError):

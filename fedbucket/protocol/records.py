@@ -92,7 +92,12 @@ class StoredUpdate(Document):
 
 
 class Receipt(Document):
-    """`rounds/R/receipts/C.json`: the parent's decision on one client's answer. The first one written is final."""
+    """`rounds/R/receipts/C.json`: the parent's decision on one client's answer. The first one written is final.
+
+    Example:
+        for receipt in fedbucket.open("runs/demo").receipts:
+            print(receipt.round, receipt.client, receipt.outcome)
+    """
 
     federation: FederationName
     round: RoundNumber

@@ -47,6 +47,10 @@ class ReportedRound:
     """One line of `rounds.jsonl`.
 
     `metrics` describe the model that the round produced, and `shared_metrics` the model that it started from.
+
+    Example:
+        last_round = fedbucket.open("runs/demo").rounds[-1]
+        print(last_round.metrics, last_round.absent)
     """
 
     number: int

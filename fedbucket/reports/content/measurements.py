@@ -21,6 +21,9 @@ class Measurement(NamedTuple):
             the last model, on the client's held-out rows.
         client: the client that it describes, or None for the federation.
         ended: when the round ended, in seconds since the run started, or 0 if unknown.
+
+    Example:
+        frame = pandas.DataFrame(fedbucket.open("runs/demo").metrics)
     """
 
     round: int
@@ -38,7 +41,12 @@ class Measurement(NamedTuple):
 
 
 class Account(NamedTuple):
-    """What one client has spent of its budget, as ε for a unit, an adjacency and a δ."""
+    """What one client has spent of its budget, as ε for a unit, an adjacency and a δ.
+
+    Example:
+        for account in fedbucket.open("runs/demo").ledger:
+            print(account.client, account.epsilon_spent, account.unit, account.delta)
+    """
 
     client: str
     epsilon_spent: float
