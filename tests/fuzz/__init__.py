@@ -1,1 +1,1 @@
-"""Coverage-guided fuzzing of what is parsed: `make fuzz`, with atheris; it runs on Linux."""
+"""Coverage-guided fuzzing of the parsers with atheris. Run `make fuzz` on Linux."""

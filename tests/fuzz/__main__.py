@@ -1,6 +1,6 @@
-"""python -m tests.fuzz SECONDS: fuzz every target for so long; what was found interesting is kept in .cache/fuzz.
+"""`python -m tests.fuzz SECONDS` fuzzes each target, and stores inputs that reach new code in .cache/fuzz.
 
-`python -m tests.fuzz --keep` adds that to the repository's corpus.
+`python -m tests.fuzz --keep` adds those inputs to the repository's corpus.
 """
 
 import re
@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.fuzz import corpus
 
-FOUND = Path(".cache/fuzz")
+WORK_FOLDER = Path(".cache/fuzz")
 
 
 def main(seconds: int) -> int:
@@ -19,39 +19,49 @@ def main(seconds: int) -> int:
 
     failed = 0
     for target in TARGETS:
-        folder = FOUND / target
-        write(folder, [*seeds(target), *corpus.kept(target)])
-        words = FOUND / f"{target}.words"
+        folder = WORK_FOLDER / target
+        write_seeds(folder, [*seeds(target), *corpus.kept(target)])
+        words = WORK_FOLDER / f"{target}.words"
         words.write_text(dictionary(seeds(target)), encoding="ascii")
-        flags = [f"-max_total_time={seconds}", f"-artifact_prefix={FOUND}/{target}-", "-max_len=20000", "-timeout=10"]
+        flags = [
+            f"-max_total_time={seconds}",
+            f"-artifact_prefix={WORK_FOLDER}/{target}-",
+            "-max_len=20000",
+            "-timeout=10",
+        ]
         limits = ["-rss_limit_mb=2048", "-print_final_stats=1", f"-dict={words}", str(folder)]
-        failed += libfuzzer(target, flags + limits) != 0
+        if run_libfuzzer(target, flags + limits) != 0:
+            failed += 1
     return failed
 
 
 def keep() -> None:
-    """Add to each target's kept inputs what was found; libFuzzer has removed what a smaller input stands for."""
+    """Add the new inputs to each target's corpus. libFuzzer has already removed the redundant ones."""
     from tests.fuzz.targets import TARGETS
 
     for target in TARGETS:
-        found = [path.read_bytes() for path in sorted((FOUND / target).iterdir())]
-        corpus.keep(target, corpus.kept(target) + found)
+        new_inputs = [path.read_bytes() for path in sorted((WORK_FOLDER / target).iterdir())]
+        corpus.keep(target, corpus.kept(target) + new_inputs)
 
 
-def write(folder: Path, inputs: list[bytes]) -> None:
+def write_seeds(folder: Path, inputs: list[bytes]) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for number, data in enumerate(inputs):
         (folder / f"seed-{number}").write_bytes(data)
 
 
 def dictionary(inputs: list[bytes]) -> str:
-    """Return the words of sound inputs and the signs between them, as libFuzzer wants them: chance finds no words."""
-    found = {word for data in inputs for word in re.findall(rb'"[\w./:-]{1,60}"|\w{2,60}', data)}
-    signs = {b"{", b"}", b"[", b"]", b":", b",", b"null", b"true", b"-1", b"1e999", b'"":', b'{"__metadata__":'}
-    return "".join('"' + "".join(f"\\x{byte:02x}" for byte in word) + '"\n' for word in sorted(found | signs))
+    """Build a libFuzzer dictionary from valid inputs, because random mutation rarely produces a keyword."""
+    words = {word for data in inputs for word in re.findall(rb'"[\w./:-]{1,60}"|\w{2,60}', data)}
+    punctuation = {b"{", b"}", b"[", b"]", b":", b",", b"null", b"true", b"-1", b"1e999", b'"":', b'{"__metadata__":'}
+    lines = []
+    for token in sorted(words | punctuation):
+        escaped = "".join(f"\\x{byte:02x}" for byte in token)
+        lines.append(f'"{escaped}"\n')
+    return "".join(lines)
 
 
-def libfuzzer(target: str, flags: list[str]) -> int:
+def run_libfuzzer(target: str, flags: list[str]) -> int:
     return subprocess.run([sys.executable, "-m", "tests.fuzz", "--target", target, *flags], check=False).returncode
 
 

@@ -1,4 +1,4 @@
-"""The inputs that fuzzing found to reach different code, a zip a target: no later change need find them again."""
+"""The stored corpus: one zip archive per target, with the inputs that reach distinct code."""
 
 import hashlib
 from pathlib import Path
@@ -8,18 +8,18 @@ _FOLDER = Path(__file__).parent / "found"
 
 
 def kept(target: str) -> list[bytes]:
-    """Return the kept inputs of a target; none where there are none yet."""
+    """Return a target's corpus, which may be empty."""
     path = _FOLDER / f"{target}.zip"
     if not path.exists():
         return []
-    with ZipFile(path) as found:
-        return [found.read(name) for name in found.namelist()]
+    with ZipFile(path) as archive:
+        return [archive.read(name) for name in archive.namelist()]
 
 
 def keep(target: str, inputs: list[bytes]) -> None:
-    """Keep these inputs, each once, and no others."""
+    """Replace a target's corpus by these inputs, without duplicates."""
     _FOLDER.mkdir(exist_ok=True)
-    named = {hashlib.sha256(data).hexdigest()[:16]: data for data in inputs}
-    with ZipFile(_FOLDER / f"{target}.zip", "w") as out:
-        for name, data in sorted(named.items()):
-            out.writestr(ZipInfo(name), data, ZIP_DEFLATED)
+    inputs_by_name = {hashlib.sha256(data).hexdigest()[:16]: data for data in inputs}
+    with ZipFile(_FOLDER / f"{target}.zip", "w") as archive:
+        for name, data in sorted(inputs_by_name.items()):
+            archive.writestr(ZipInfo(name), data, ZIP_DEFLATED)

@@ -1,4 +1,4 @@
-"""What is fuzzed: each target takes any bytes, and raises if the code under test does not do as it says."""
+"""The fuzz targets. Each takes arbitrary bytes, and raises if the code under test breaks its contract."""
 
 import json
 from collections.abc import Callable
@@ -20,27 +20,27 @@ EVENTS = Path(__file__).parents[1] / "protocol/triggers/payloads"
 
 
 def file(data: bytes) -> None:
-    """A weight file: its tensors lie end to end within it and the safetensors package takes it, or it is refused."""
+    """An accepted weight file has contiguous tensors, and the safetensors package accepts it too."""
     try:
-        laid_out = layout.layout_of(data)
+        file_layout = layout.layout_of(data)
     except InvalidTensorFile:
         return
     end = 0
-    for tensor in laid_out.tensors.values():
+    for tensor in file_layout.tensors.values():
         assert tensor.begin == end
         assert tensor.end - tensor.begin == tensor.count * layout.NUMPY_DTYPES[tensor.dtype].itemsize
         end = tensor.end
-    assert laid_out.data_begin + end == laid_out.size == len(data)
-    assert layout.load(data).keys() == laid_out.tensors.keys()
+    assert file_layout.data_begin + end == file_layout.size == len(data)
+    assert layout.load(data).keys() == file_layout.tensors.keys()
     safetensors.deserialize(data)
 
 
 def header(data: bytes) -> None:
-    """A header of the right length, followed by as much data as it speaks of."""
-    file(len(data).to_bytes(8, "little") + data + bytes(_announced(data)))
+    """Fuzz only a header, by adding its length prefix and as much data as it declares."""
+    file(len(data).to_bytes(8, "little") + data + bytes(_declared_data_size(data)))
 
 
-def _announced(data: bytes) -> int:
+def _declared_data_size(data: bytes) -> int:
     with suppress(ValueError, RecursionError, AttributeError, KeyError, IndexError, TypeError):
         ends = [entry["data_offsets"][1] for name, entry in json.loads(data).items() if name != layout.METADATA]
         return int(min(max(0, *ends), 10_000))
@@ -48,7 +48,7 @@ def _announced(data: bytes) -> int:
 
 
 def key(data: bytes) -> None:
-    """A key: what it parses to is written as it was, and any store takes it."""
+    """A key that parses is formatted to the same text, and is valid in every store."""
     text = data.decode(errors="surrogateescape")
     parsed = keys.parse(text)
     if parsed is not None:
@@ -57,21 +57,22 @@ def key(data: bytes) -> None:
 
 
 def event(data: bytes) -> None:
-    """A platform's notification: objects that were created, or refused."""
+    """A cloud notification yields complete events or raises InvalidEvent."""
     try:
         payload = json.loads(data)
     except (ValueError, RecursionError):
-        return  # whoever calls has parsed it
+        return  # the parsers are only ever given decoded JSON
     for parse in (from_event_grid, from_s3, _from_gcs):
         try:
-            found = parse(payload)
+            events = parse(payload)
         except InvalidEvent:
             continue
-        assert all(isinstance(part, str) and part for made in found for part in (made.bucket, made.key, made.id))
+        for created in events:
+            assert all(isinstance(part, str) and part for part in (created.bucket, created.key, created.id))
 
 
 def settings(data: bytes) -> None:
-    """Settings, in JSON or in TOML: read, or refused with every mistake; published, they are read back."""
+    """Settings in JSON or TOML are parsed or cleanly refused, and published settings survive a round trip."""
     try:
         published = FederationSettings.from_bytes(data, "fuzz").to_bytes()
         assert FederationSettings.from_bytes(published, "again").to_bytes() == published
@@ -97,14 +98,14 @@ TARGETS: dict[str, Callable[[bytes], None]] = {
 
 
 def seeds(target: str) -> list[bytes]:
-    """Return sound input, to begin with."""
+    """Return the valid inputs from which fuzzing starts."""
     files = [update_file(FIRST, "alder", 0), layout.dump({}, {"a": "b"}), layout.dump(FIRST, {})]
     return {
         "file": files,
         "header": [data[8 : 8 + int.from_bytes(data[:8], "little")] for data in files],
         "key": [
-            str(found).encode()
-            for found in (
+            str(example).encode()
+            for example in (
                 keys.Answer("orchard", "alder", 7),
                 keys.Receipt("orchard", 7, "alder"),
                 keys.Attempt("orchard", 7, 3),

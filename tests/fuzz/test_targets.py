@@ -1,4 +1,4 @@
-"""The targets of `make fuzz` on what they begin with, and on a little noise; fuzzing itself takes longer."""
+"""Run the targets of `make fuzz` on their seeds, their corpus and a few random inputs."""
 
 import pytest
 from hypothesis import given, settings
@@ -12,20 +12,20 @@ EVERY_TARGET = pytest.mark.parametrize("target", TARGETS)
 
 
 @EVERY_TARGET
-def test_a_target_takes_what_it_begins_with(target: str):
+def test_target_passes_on_its_seeds(target: str):
     for data in seeds(target):
         TARGETS[target](data)
 
 
 @pytest.mark.lengthy
 @EVERY_TARGET
-def test_a_target_takes_what_fuzzing_has_found(target: str):
+def test_target_passes_on_its_corpus(target: str):
     for data in kept(target):
         TARGETS[target](data)
 
 
 @EVERY_TARGET
-def test_a_target_takes_noise(target: str):
+def test_target_passes_on_random_input(target: str):
     @settings(max_examples=60)
     @given(st.binary() | st.sampled_from(seeds(target)).flatmap(hostile.changed))
     def take(data: bytes) -> None:

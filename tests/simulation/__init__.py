@@ -1,6 +1,9 @@
-"""A deterministic simulation of whole federations: clock, randomness, stores, delivery and crashes are the simulator's,
-the handlers are the production code; only local training is replaced.
+"""A deterministic simulation of whole federations.
 
-    python -m tests.simulation --schedules 20000 --json OUT     a campaign, and every mutant
-    python -m tests.simulation --seed N                         one schedule again, in words; shrunk if it fails
+The simulator controls the clock, randomness, stores, event delivery and crashes. The handlers are the production code,
+and only local training is replaced. A *schedule* is one simulated run, a *task* is one invocation of a serverless
+function, and a *law* is an invariant that every schedule must satisfy.
+
+    python -m tests.simulation --schedules 20000 --json OUT     run many schedules, and search for every mutant
+    python -m tests.simulation --seed N                         trace one schedule, and shrink it if it fails
 """

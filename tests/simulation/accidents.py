@@ -1,4 +1,4 @@
-"""Accidents of private state: it is pruned, loses a release, or is set back to an earlier day, and is repaired."""
+"""Accidents to a client's private state (pruning, a lost release, a rollback), and their repair."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ _RESTORED_AFTER = 60.0
 
 
 class Accidents:
-    """Whoever acts on private state without being one of the client's functions.
+    """Changes to private state that do not come from the client's own functions.
 
     Attributes:
-        missing: client → what an operator is to put back, by key.
+        missing: for each client, the objects that an operator must restore, by key.
     """
 
     def __init__(self, world: World) -> None:
@@ -32,53 +32,61 @@ class Accidents:
         self._world = world
         self._name = world.settings.name
 
-    def tempt(self, client: str, round_: int) -> None:
-        """Let something happen after a client has uploaded for a round."""
+    def interfere(self, client: str, round_: int) -> None:
+        """Draw and schedule the accidents that follow a client's upload."""
         world = self._world
         name = f"the private state of {client} after round {round_}"
-        what = world.choices.departure(name, world.scenario.accidents, (LOST, LOST_TWICE, SET_BACK))
-        if what is not None:
-            world.act(f"{name} {what}", _STRIKES_AFTER, partial(self._strike, client, round_, what))
-        if (
-            world.choices.departure(f"{client} prunes after round {round_}", world.scenario.accidents, ("",))
-            is not None
-        ):
+        accident = world.choices.departure(name, world.scenario.accidents, (LOST, LOST_TWICE, SET_BACK))
+        if accident is not None:
+            world.act(f"{name} {accident}", _STRIKES_AFTER, partial(self._strike, client, round_, accident))
+
+        pruning = world.choices.departure(f"{client} prunes after round {round_}", world.scenario.accidents, ("",))
+        if pruning is not None:
             world.act(f"{client} prunes its releases", _STRIKES_AFTER, partial(self._prune, client))
 
     def is_set_back(self, client: str) -> bool:
-        """Return whether the client's account lacks its end."""
+        """Return whether the newest entries of the client's ledger are missing."""
         return any(key.startswith(keys.LEDGERS) for key in self.missing[client])
 
     def restore(self, client: str) -> None:
-        """Put back what is missing, and what was exchanged."""
+        """Restore the client's missing and replaced objects."""
         state = self._world.states[client]
         for key, data in self.missing[client].items():
             if not state.has(key) or state.read(key) != data:
                 state.replace(key, data)
         self.missing[client] = {}
 
-    def _strike(self, client: str, round_: int, what: str) -> None:
-        """Do it, if the client released that round and none of its functions runs: whoever sets it back stops them."""
+    def _strike(self, client: str, round_: int, accident: str) -> None:
+        """Apply an accident, if the client has uploaded its own release for the round."""
         world = self._world
         state = self._world.states[client]
         release = str(keys.Release(self._name, round_))
         update = str(keys.Answer(self._name, client, round_))
-        own = state.has(release) and world.parent.has(update) and world.parent.read(update) == state.read(release)
-        if world.faults.quiet or self.missing[client] or not own or world.scheduler.is_at_work(client):
+        if world.faults.quiet or self.missing[client]:
             return
-        gone = {release}
-        if what == SET_BACK and world.scenario.private and not world.others.lacks_updates(client):
+        if not state.has(release) or not world.parent.has(update):
+            return
+        if world.parent.read(update) != state.read(release):
+            return
+        if world.scheduler.is_running(client):
+            return  # an operator stops the functions before restoring a backup
+
+        lost_keys = {release}
+        if accident == SET_BACK and world.scenario.private and not world.others.lacks_updates(client):
             charge = layout.layout_of(state.read(release)).metadata[ENTRY]
             entries = [key for key in state.first if key.startswith(keys.LEDGERS)]
             digests = [state.first[key].sha256 for key in entries]
             if charge not in digests:  # a broken client has rewritten its ledger after an earlier accident
                 return
-            gone |= set(entries[digests.index(charge) :])
-            gone |= {key} if state.has(key := str(keys.Unmasked(self._name, round_))) else set()
-        self.missing[client] = {key: state.read(key) for key in sorted(gone)}
-        for key in gone:
+            lost_keys |= set(entries[digests.index(charge) :])
+            cohort_note = str(keys.Unmasked(self._name, round_))
+            if state.has(cohort_note):
+                lost_keys.add(cohort_note)
+
+        self.missing[client] = {key: state.read(key) for key in sorted(lost_keys)}
+        for key in lost_keys:
             state.lose(key)
-        if what == LOST_TWICE:
+        if accident == LOST_TWICE:
             world.others.lose(update)
         world.act(f"an operator restores the private state of {client}", _RESTORED_AFTER, partial(self.restore, client))
 

@@ -1,4 +1,4 @@
-"""What clients send that did not come of training, or not by our functions."""
+"""Answers that a client uploads with another tool: valid, late, contradictory or malformed."""
 
 from collections.abc import Iterator
 
@@ -32,46 +32,51 @@ _LATE = 130.0  # seconds; past the deadline
 def files(
     settings: FederationSettings, client: str, round_: int, model: bytes, kind: str, masked: bytes | None = None
 ) -> Iterator[tuple[float, bool, bytes]]:
-    """Yield (delay in seconds, whether it withdraws, bytes) of what is uploaded.
+    """Yield (delay in seconds, whether it is a withdrawal, content) for each upload of a `kind` of answer.
 
     Args:
-        masked: what is uploaded where an update should be, with secure aggregation.
+        masked: with secure aggregation, the file that takes the place of the valid update.
     """
     withdrawal = Withdrawal(federation=settings.name, round=round_, client=client).to_bytes()
     weights = trained(layout.load(model), f"{client} by hand", round_)
-    good = masked or update_file(weights, client, round_)
-    rubbish = {
-        "nothing": b"",
-        "no": b"not at all a weight file",
-        "NaN": update_file({name: array * np.float32("nan") for name, array in weights.items()}, client, round_),
-        "another": update_file({name: array.reshape(-1)[:2] for name, array in weights.items()}, client, round_),
-        "the": update_file(weights, client, round_ + 1),
-        "half": good[: len(good) // 2],
-        "rubbish,": b"late, and rubbish",
+    update = masked or update_file(weights, client, round_)
+    nan_weights = {name: array * np.float32("nan") for name, array in weights.items()}
+    misshapen_weights = {name: array.reshape(-1)[:2] for name, array in weights.items()}
+    malformed_files = {
+        "sends nothing at all": b"",
+        "sends no safetensors": b"not at all a weight file",
+        "sends NaN": update_file(nan_weights, client, round_),
+        "sends another shape": update_file(misshapen_weights, client, round_),
+        "sends the update of another round": update_file(weights, client, round_ + 1),
+        "sends half a file": update[: len(update) // 2],
+        "sends rubbish, late": b"late, and rubbish",
     }
-    late = _LATE if kind.endswith("late") else 0.0
+
+    delay = _LATE if kind.endswith("late") else 0.0
     if kind.startswith("withdraws"):
-        yield late, True, withdrawal
-    if kind.startswith(("uploads", "deals")) or kind.endswith("then uploads"):
-        yield late or (2.0 if "then uploads" in kind else 0.0), False, good
+        yield delay, True, withdrawal
+    if kind.startswith(("uploads", "deals")):
+        yield delay, False, update
+    if kind.endswith("then uploads"):
+        yield 2.0, False, update
     if kind.endswith("then withdraws"):
         yield 2.0, True, withdrawal
     if kind.startswith("sends"):
-        yield late, False, rubbish[kind.split()[1]]
+        yield delay, False, malformed_files[kind]
 
 
 def altered(data: bytes) -> bytes:
-    """Return another sound update in place of `data`; something else in place of what is none."""
+    """Return different bytes, which are a valid update if `data` is one."""
     try:
         metadata = layout.layout_of(data).metadata
         arrays = {name: array + array.dtype.type(1) for name, array in layout.load(data).items()}
-    except Exception:  # noqa: BLE001 - it was rubbish
+    except Exception:  # noqa: BLE001 - the file is malformed on purpose
         return data + b"!"
     return layout.dump(arrays, metadata)
 
 
 def other_ticket(settings: FederationSettings, round_: int) -> bytes:
-    """Return a ticket that names another model than there will be."""
+    """Return a ticket with a wrong digest for the round's model."""
     ticket: Document = Ticket(
         federation=settings.name,
         round=round_,

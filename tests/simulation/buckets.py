@@ -1,4 +1,4 @@
-"""Buckets that remember everything that was ever done to them."""
+"""In-memory buckets that record their whole history."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -12,11 +12,11 @@ from tests.simulation.scheduler import Scheduler
 
 @dataclass(frozen=True)
 class Creation:
-    """Somebody's attempt to create an object.
+    """An attempt to create an object.
 
     Attributes:
-        by, event_id: the task's; empty for whoever set the stage.
-        step, at: when, in steps and in true seconds.
+        by, event_id: the name and the event id of the writing task. Both are empty during setup.
+        step, at: the time of the attempt, in scheduler steps and in true seconds.
     """
 
     key: str
@@ -33,21 +33,21 @@ class Bucket(MemoryStore):
 
     Args:
         offset: seconds by which its clock is wrong.
-        whole_seconds: whether it tells the time as an HTTP date does.
-        created: is told of each new object, even if whoever made it was told that it failed.
+        whole_seconds: whether the current time is rounded down, as in an HTTP date.
+        on_created: called with each new key, even if the writer sees its request fail.
 
     Attributes:
-        attempts: to create, successful or not, in order.
-        first: the creation of each key, in order.
-        known: all bytes that were ever here, by digest.
+        attempts: all attempts to create an object, successful or not, in order.
+        first: the first creation of each key, in order.
+        known: the content of every object that the bucket has ever held, by digest.
         twice: keys that were written more than once.
-        tampered: keys that somebody replaced or removed, which nobody has the right to.
+        tampered: keys that were replaced or removed, which no party has permission to do.
         seen: the task, the key and the content of each successful `stat`.
-        listed: the steps at which a task listed a prefix, by both.
+        listed: the steps at which each (task, prefix) listing was made.
     """
 
     def __init__(
-        self, name: str, scheduler: Scheduler, offset: float, whole_seconds: bool, created: Callable[[str], None]
+        self, name: str, scheduler: Scheduler, offset: float, whole_seconds: bool, on_created: Callable[[str], None]
     ) -> None:
         super().__init__(lambda: scheduler.now + offset, f"memory://{name}")
         self.name = name
@@ -60,13 +60,13 @@ class Bucket(MemoryStore):
         self.listed: dict[tuple[str, str], list[int]] = {}
         self._scheduler = scheduler
         self._whole_seconds = whole_seconds
-        self._created = created
+        self._on_created = on_created
 
     def create(self, key: str, data: bytes) -> str:
         scheduler = self._scheduler
         digest = sha256(data)
-        by, event_id = (scheduler.current.name, scheduler.current.event_id) if scheduler.current else ("", "")
-        attempt = Creation(key, digest, bytes(data), by, event_id, scheduler.step, scheduler.now)
+        event_id = scheduler.current.event_id if scheduler.current else ""
+        attempt = Creation(key, digest, bytes(data), self._task_name, event_id, scheduler.step, scheduler.now)
         self.attempts.append(attempt)
         version = super().create(key, data)
         self.known[digest] = attempt.data
@@ -74,7 +74,7 @@ class Bucket(MemoryStore):
             self.first[key] = attempt
         elif key not in self.tampered:
             self.twice.append(key)
-        self._created(key)
+        self._on_created(key)
         return version
 
     def replace(self, key: str, data: bytes) -> None:
@@ -89,20 +89,21 @@ class Bucket(MemoryStore):
 
     def stat(self, key: str) -> ObjectInfo:
         info = super().stat(key)
-        self.seen.add((self._task, key, self.read(key)))
-        return self._told(info)
+        self.seen.add((self._task_name, key, self.read(key)))
+        return self._round_time(info)
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
-        self.listed.setdefault((self._task, prefix), []).append(self._scheduler.step)
-        return map(self._told, super().list(prefix))
+        self.listed.setdefault((self._task_name, prefix), []).append(self._scheduler.step)
+        return map(self._round_time, super().list(prefix))
 
     def has(self, key: object) -> bool:
-        """Return whether it is there now."""
+        """Return whether an object exists now."""
         return str(key) in self._objects
 
     def had(self, key: object, step: int) -> bool:
-        """Return whether it was there at a step."""
-        return (made := self.first.get(str(key))) is not None and made.step <= step
+        """Return whether an object had been created by a step."""
+        creation = self.first.get(str(key))
+        return creation is not None and creation.step <= step
 
     def age(self, key: object, now: float) -> float:
         """Return the true age of an object."""
@@ -113,12 +114,12 @@ class Bucket(MemoryStore):
         return self.first[str(key)].data
 
     @property
-    def _task(self) -> str:
+    def _task_name(self) -> str:
         if self._scheduler.current:
             return self._scheduler.current.name
         return ""
 
-    def _told(self, info: ObjectInfo) -> ObjectInfo:
+    def _round_time(self, info: ObjectInfo) -> ObjectInfo:
         if self._whole_seconds:
             return replace(info, now=float(floor(info.now)))
         return info

@@ -1,11 +1,11 @@
-"""Many schedules, over all cores; and for each mutant, schedules until one finds it."""
+"""Run many schedules on all cores, and search for a schedule that detects each mutant."""
 
 import logging
 import os
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from functools import partial
 from multiprocessing import get_context
 
@@ -19,7 +19,7 @@ _PATIENCE = 3000  # schedules in which a mutant must be found; all are, in a ten
 
 @dataclass
 class Tally:
-    """What came of many schedules."""
+    """Totals over many schedules."""
 
     schedules: int = 0
     store_calls: int = 0
@@ -29,13 +29,17 @@ class Tally:
 
     def __add__(self, other: "Tally") -> "Tally":
         return Tally(
-            *(mine + others for mine, others in zip(asdict(self).values(), asdict(other).values(), strict=True))
+            schedules=self.schedules + other.schedules,
+            store_calls=self.store_calls + other.store_calls,
+            crashes=self.crashes + other.crashes,
+            duplicates=self.duplicates + other.duplicates,
+            seeds_of_failures=self.seeds_of_failures + other.seeds_of_failures,
         )
 
 
 @contextmanager
 def hushed() -> Iterator[None]:
-    """Run schedules within the context: fast, and without the handlers' warnings."""
+    """Disable logging and memoize pure functions within the context."""
     disabled = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
     try:
@@ -46,14 +50,14 @@ def hushed() -> Iterator[None]:
 
 
 def run_all(seeds: Sequence[int], workers: int | None = None) -> Tally:
-    """Return what comes of the schedules of `seeds`."""
+    """Run the schedules of `seeds` in worker processes."""
     chunks = [seeds[begin : begin + _CHUNK] for begin in range(0, len(seeds), _CHUNK)]
     with _pool(workers) as pool:
         return sum(pool.map(run_some, chunks), Tally())
 
 
 def run_some(seeds: Sequence[int]) -> Tally:
-    """Return what comes of the schedules of `seeds`, in this process."""
+    """Run the schedules of `seeds` in this process."""
     tally = Tally()
     with hushed():
         for seed in seeds:
@@ -66,18 +70,20 @@ def run_some(seeds: Sequence[int]) -> Tally:
 def hunt_all(first_seed: int, workers: int | None = None) -> dict[str, int | None]:
     """Return, for each mutant, the first seed whose schedule finds it; None if none does."""
     with _pool(workers) as pool:
-        found = pool.map(partial(hunt, first_seed=first_seed), range(len(MUTANTS)))
-        return {mutant.name: seed for mutant, seed in zip(MUTANTS, found, strict=True)}
+        seeds = pool.map(partial(hunt, first_seed=first_seed), range(len(MUTANTS)))
+        return {mutant.name: seed for mutant, seed in zip(MUTANTS, seeds, strict=True)}
 
 
 def hunt(number: int, first_seed: int, patience: int = _PATIENCE) -> int | None:
-    """Return the first seed from `first_seed` on whose schedule finds mutant `number`."""
+    """Return the first seed whose schedule detects mutant `number`, or None after `patience` schedules."""
     with hushed(), MUTANTS[number].applied():
-        return next((seed for seed in range(first_seed, first_seed + patience) if run(seed).law), None)
+        for seed in range(first_seed, first_seed + patience):
+            if run(seed).law:
+                return seed
+    return None
 
 
-def called(name: str) -> Mutant:
-    """Return the mutant of that name."""
+def find_mutant(name: str) -> Mutant:
     return next(mutant for mutant in MUTANTS if mutant.name == name)
 
 

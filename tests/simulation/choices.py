@@ -1,7 +1,7 @@
-"""Where a schedule departs from the ordinary.
+"""The random choices that make up a schedule.
 
-A schedule is a set of departures, each under a name that says where it is. What has no departure goes its ordinary
-way, so that a schedule with some of its departures left out is a schedule, too: that is how a failing one shrinks.
+A schedule is a set of *departures* from the default behaviour, each named after the point at which it occurs. Every
+other point takes its default, so any subset of the departures is a schedule too. Shrinking relies on this.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,66 +12,68 @@ T = TypeVar("T")
 
 
 class Choices(Protocol):
-    """Who decides what happens.
+    """The source of a schedule's decisions.
 
     Attributes:
-        made: all departures so far, by name.
+        departures: all departures so far, by name.
     """
 
-    made: dict[str, str]
+    departures: dict[str, str]
 
     def rate(self, options: Sequence[float]) -> float:
-        """Return how often departures of one kind are to be tried; one of `options`."""
+        """Return one of `options`, as the probability of one kind of departure."""
 
     def setting(self, name: str, options: Sequence[T]) -> T:
-        """Return one of `options`, each as likely; the first is the ordinary one."""
+        """Return one of `options`, uniformly at random. The first option is the default."""
 
     def departure(self, name: str, rate: float, options: Sequence[str]) -> str | None:
-        """Return one of `options`, with probability `rate`; otherwise None, the ordinary way."""
+        """Return one of `options` with probability `rate`, and otherwise None for the default behaviour."""
 
 
 class Drawn:
     """Choices that follow from a seed."""
 
     def __init__(self, seed: int) -> None:
-        self.made: dict[str, str] = {}
+        self.departures: dict[str, str] = {}
         self._random = Random(seed)
 
     def rate(self, options: Sequence[float]) -> float:
         return self._random.choice(options)
 
     def setting(self, name: str, options: Sequence[T]) -> T:
-        found = self._random.choice(options)
-        if found != options[0]:
-            self.made[name] = str(found)
-        return found
+        option = self._random.choice(options)
+        if option != options[0]:
+            self.departures[name] = str(option)
+        return option
 
     def departure(self, name: str, rate: float, options: Sequence[str]) -> str | None:
         if self._random.random() >= rate:
             return None
-        self.made[name] = self._random.choice(options)
-        return self.made[name]
+        self.departures[name] = self._random.choice(options)
+        return self.departures[name]
 
 
 class Recorded:
     """The choices of an earlier schedule, or some of them."""
 
     def __init__(self, recorded: Mapping[str, str]) -> None:
-        self.made: dict[str, str] = {}
+        self.departures: dict[str, str] = {}
         self._recorded = recorded
 
     def rate(self, options: Sequence[float]) -> float:
         return 0.0
 
     def setting(self, name: str, options: Sequence[T]) -> T:
-        found = next((option for option in options if str(option) == self._recorded.get(name)), options[0])
-        if found != options[0]:
-            self.made[name] = str(found)
-        return found
+        default = options[0]
+        for option in options:
+            if option != default and str(option) == self._recorded.get(name):
+                self.departures[name] = str(option)
+                return option
+        return default
 
     def departure(self, name: str, rate: float, options: Sequence[str]) -> str | None:
-        found = self._recorded.get(name)
-        if found not in options:
+        option = self._recorded.get(name)
+        if option not in options:
             return None
-        self.made[name] = found
-        return found
+        self.departures[name] = option
+        return option

@@ -7,11 +7,12 @@ from tests.support.studies.consortium import TIME_LIMIT
 
 
 def step(consortium, random):
-    """Let one function run: for an event, which may be lost or come again, or for a timer."""
+    """Run one function, for a timer or for an event. The event may be lost or duplicated."""
     with tolerated():
         if consortium.events and random.random() < 0.8:
             event = consortium.events.pop(random.randrange(len(consortium.events)))
-            consortium.events += [event] * (random.random() < 0.1)
+            if random.random() < 0.1:
+                consortium.events.append(event)
             if random.random() > 0.1:
                 consortium.deliver(event)
             return

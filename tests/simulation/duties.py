@@ -1,4 +1,7 @@
-"""What a function owes when it returns, for an event that is acknowledged does not come again; and how it may fail."""
+"""Postconditions of a single invocation: the work that it must have done, and the errors that it may raise.
+
+An acknowledged event is not delivered again, so a function that returns must have completed its work.
+"""
 
 import json
 from collections.abc import Iterator
@@ -19,99 +22,110 @@ from fedbucket.protocol.records import Receipt, Ticket
 from fedbucket.protocol.weights import layout
 from tests.simulation import unmasking
 from tests.simulation.scheduler import Task, Violation
-from tests.simulation.world import PARENT, TIME_LIMIT, Wake, World
+from tests.simulation.world import PARENT, TIME_LIMIT, Trigger, World
 from tests.support.settings import DEADLINE
 from tests.support.stores.watched import Killed, Unavailable
 
-_SECOND = 1.0  # stores tell ages in whole seconds
+_SECOND = 1.0  # stores report ages in whole seconds
 
 
-def check(world: World, task: Task, wake: Wake, error: BaseException | None) -> None:
-    """Raise Violation if a function that ended left undone what it was woken for, or failed without a reason."""
+def check(world: World, task: Task, trigger: Trigger, error: BaseException | None) -> None:
+    """Raise Violation if a task returned with its work undone, or failed without a cause."""
     if error is not None:
-        _check_failure(world, task, wake, error)
+        _check_failure(world, task, trigger, error)
         return
-    match wake.key:
+    match trigger.key:
         case keys.Model(_, round_):
             _owes_tickets(world, task, round_)
         case keys.Answer() as key:
             _owes_receipt(world, task, key)
         case keys.Receipt(_, round_) | keys.UnmaskAnswer(_, _, round_):
-            _owes_model(world, task, round_, wake.event_id)
+            _owes_model(world, task, round_, trigger.event_id)
         case keys.Ticket(_, round_):
-            _owes_answer(world, task, wake.actor, round_)
+            _owes_answer(world, task, trigger.actor, round_)
         case keys.UnmaskTicket(_, round_):
-            unmasking.owes_shares(world, task, wake.actor, round_)
-        case None if wake.actor == PARENT:
-            _owes_successors(world, task, wake.event_id)
+            unmasking.owes_shares(world, task, trigger.actor, round_)
+        case None if trigger.actor == PARENT:
+            _owes_successors(world, task, trigger.event_id)
         case None:
-            _owes_answer_to_the_newest(world, task, wake.actor)
+            _owes_answer_to_the_newest(world, task, trigger.actor)
             if world.scenario.masked:
-                unmasking.owes_shares(world, task, wake.actor, world.newest(task.began))
+                unmasking.owes_shares(world, task, trigger.actor, world.newest(task.began))
 
 
-# How it may fail.
+# Permitted failures.
 
 
-def _check_failure(world: World, task: Task, wake: Wake, error: BaseException) -> None:
-    for cause in _leaves(error):
-        if not _excused(world, task, wake, cause):
+def _check_failure(world: World, task: Task, trigger: Trigger, error: BaseException) -> None:
+    for cause in _leaf_errors(error):
+        if not _is_excused(world, task, trigger, cause):
             raise Violation("functions fail for a reason only", f"{task.name} raised {cause!r}")
-    if (
-        wake.actor == PARENT
-        and isinstance(error, ExceptionGroup)
-        and all(" in inbox of " in trouble for trouble in task.troubles)
-    ):
-        # It failed at inboxes alone: it must have tried all others.
-        failed = {client for client in world.inboxes if any(f"inbox of {client}" in what for what in task.troubles)}
-        if isinstance(wake.key, keys.Receipt | keys.UnmaskAnswer):
-            unmasking.owes_requests(world, task, wake.key.round, failed)
-            return
-        if isinstance(wake.key, keys.Model):
-            round_ = wake.key.round
-        else:
-            round_ = world.newest(task.began)
-        _owes_tickets(world, task, round_, failed | {client for client, at in world.others.rogue if at == round_})
+    if trigger.actor != PARENT or not isinstance(error, ExceptionGroup):
+        return
+    if not all(" in inbox of " in trouble for trouble in task.troubles):
+        return
+
+    # Only inboxes failed, so the parent must have written to all the other inboxes.
+    failed_inboxes = set()
+    for client in world.inboxes:
+        if any(f"inbox of {client}" in trouble for trouble in task.troubles):
+            failed_inboxes.add(client)
+    if isinstance(trigger.key, keys.Receipt | keys.UnmaskAnswer):
+        unmasking.owes_requests(world, task, trigger.key.round, failed_inboxes)
+        return
+
+    if isinstance(trigger.key, keys.Model):
+        round_ = trigger.key.round
+    else:
+        round_ = world.newest(task.began)
+    occupied_inboxes = {client for client, ticket_round in world.others.foreign_tickets if ticket_round == round_}
+    _owes_tickets(world, task, round_, failed_inboxes | occupied_inboxes)
 
 
-def _leaves(error: BaseException) -> Iterator[BaseException]:
+def _leaf_errors(error: BaseException) -> Iterator[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
-            yield from _leaves(inner)
+            yield from _leaf_errors(inner)
     else:
         yield error
 
 
-def _excused(world: World, task: Task, wake: Wake, error: BaseException) -> bool:
-    others = world.others.by_hand | world.others.rogue
-    hurt = wake.actor != PARENT and bool(world.states[wake.actor].tampered)
+def _is_excused(world: World, task: Task, trigger: Trigger, error: BaseException) -> bool:
+    """Return whether an injected fault explains an error."""
+    others = world.others
+    had_interference = any(client == trigger.actor for client, _ in others.by_hand | others.foreign_tickets)
+    was_asked_twice = any(client == trigger.actor for client, _ in others.liars.asked_twice)
+    is_state_damaged = trigger.actor != PARENT and bool(world.states[trigger.actor].tampered)
+
     match error:
         case Unavailable() | Killed():
             return True
         case LedgerError():
-            return hurt or (world.scenario.masked and any(client == wake.actor for client, _ in others))
+            return is_state_damaged or (world.scenario.masked and had_interference)
         case TrainingPaused():
             return world.scheduler.now - task.began_at > TIME_LIMIT / 2
         case SecondCohort():
-            return any(client == wake.actor for client, _ in world.others.liars.asked_twice)
+            return was_asked_twice
         case ConsentRefused():
-            astray = any(client == wake.actor for client, _ in others | world.others.liars.asked_twice)
-            return world.scenario.agrees_after.get(wake.actor, 0) > 0 or (world.scenario.masked and (astray or hurt))
+            agrees_late = world.scenario.agrees_after.get(trigger.actor, 0) > 0
+            may_refuse_shares = had_interference or was_asked_twice or is_state_damaged
+            return agrees_late or (world.scenario.masked and may_refuse_shares)
         case CohortUnreadable() | NotFound() | VersionMismatch():
-            return hurt or bool(world.parent.tampered)
-        case DifferentContent() if wake.actor == PARENT:
-            rogue = "/inbox/" in str(error) and bool(world.others.rogue)
-            return rogue or ("/requests/" in str(error) and bool(world.others.liars.asked_twice))
+            return is_state_damaged or bool(world.parent.tampered)
+        case DifferentContent() if trigger.actor == PARENT:
+            met_foreign_ticket = "/inbox/" in str(error) and bool(others.foreign_tickets)
+            met_forged_request = "/requests/" in str(error) and bool(others.liars.asked_twice)
+            return met_foreign_ticket or met_forged_request
         case DifferentContent():
-            tampered = any(f"/{wake.actor}/" in key for key in world.parent.tampered)
-            return tampered or any(client == wake.actor for client, _ in others)
+            is_upload_damaged = any(f"/{trigger.actor}/" in key for key in world.parent.tampered)
+            return is_upload_damaged or had_interference
     return False
 
 
-# What the parent's owe.
+# Postconditions of the parent's functions.
 
 
-def _owes_tickets(world: World, task: Task, round_: int, spared: set[str] | None = None) -> None:
+def _owes_tickets(world: World, task: Task, round_: int, exempt_clients: set[str] | None = None) -> None:
     name = world.settings.name
     parent = world.parent
     if parent.has(keys.Model(name, round_ + 1)):
@@ -121,10 +135,10 @@ def _owes_tickets(world: World, task: Task, round_: int, spared: set[str] | None
             raise Violation("a final model ends the run", f"{task.name} left finished.json out")
         return
     model = parent.bytes_of(keys.Model(name, round_))
-    all_asked = asked(world, round_)
+    participants = participants_of(world, round_)
     for client, inbox in world.inboxes.items():
         key = keys.Ticket(name, round_)
-        if client not in all_asked or client in (spared or ()):
+        if client not in participants or client in (exempt_clients or ()):
             continue
         if not inbox.has(key):
             raise Violation("every client is told of a round", f"{task.name} left {client} without {key}")
@@ -139,39 +153,50 @@ def _owes_receipt(world: World, task: Task, key: keys.Answer) -> None:
         return
     if not parent.had(keys.Model(name, key.round), task.began) or not parent.had(key, task.began):
         return
-    if str(key) not in parent.tampered and key.client in asked(world, key.round) and not is_final(world, key.round):
+    if (
+        str(key) not in parent.tampered
+        and key.client in participants_of(world, key.round)
+        and not is_final(world, key.round)
+    ):
         raise Violation("every answer to an open round has a receipt", f"{task.name} left {key} without")
 
 
 def _owes_model(world: World, task: Task, round_: int, event_id: str) -> None:
-    """A round that could be closed when the function began is closed, or somebody else is at it."""
+    """A round that could close when the task started must be closed, unless another task is closing it."""
     parent = world.parent
     name = world.settings.name
     if parent.has(keys.Model(name, round_ + 1)):
         return
-    if not parent.has(cohort := keys.Cohort(name, round_)):
-        given = [receipt.outcome for step, receipt in receipts(world, round_) if step <= task.began]
+    cohort = keys.Cohort(name, round_)
+    if not parent.has(cohort):
+        outcomes = [receipt.outcome for step, receipt in receipts(world, round_) if step <= task.began]
         age = parent.age(keys.Model(name, round_), task.began_at) - _SECOND
-        if closes(world, round_, given, age)[0]:
+        is_closed, _ = closes(world, round_, outcomes, age)
+        if is_closed:
             raise Violation("a round that can close is closed", f"{task.name} left round {round_} open")
         return
     if world.scenario.masked:
         unmasking.owes_outcome(world, task, round_)
     decision = keys.Outcome(name, round_) if world.scenario.masked else cohort
-    if parent.has(decision) and (law := _left_to(world, task, decision, event_id)):
-        raise Violation(law, f"{task.name} left model {round_ + 1} out")
-    if not parent.has(decision) and _left_to(world, task, cohort, event_id):
+    if parent.has(decision):
+        law = _find_obligation(world, task, decision, event_id)
+        if law:
+            raise Violation(law, f"{task.name} left model {round_ + 1} out")
+    elif _find_obligation(world, task, cohort, event_id):
         unmasking.owes_requests(world, task, round_, set())
 
 
-def _left_to(world: World, task: Task, decision: keys.Cohort | keys.Outcome, event_id: str) -> str | None:
-    """Return the law by which what follows from a decision was left to this function; None if it was not."""
+def _find_obligation(world: World, task: Task, decision: keys.Cohort | keys.Outcome, event_id: str) -> str | None:
+    """Return the law that obliges this task to act on a decision, or None if no law does."""
     parent = world.parent
-    if json.loads(parent.bytes_of(decision))["frozen_by"] == event_id and (
-        parent.had(decision, task.began) or parent.first[str(decision)].by == task.name
-    ):  # not a redelivery that had looked before the first delivery of the event froze it
+    is_same_event = json.loads(parent.bytes_of(decision))["frozen_by"] == event_id
+    existed_at_start = parent.had(decision, task.began)
+    is_author = parent.first[str(decision)].by == task.name
+
+    # A redelivery is exempt if it started before the first delivery froze the decision.
+    if is_same_event and (existed_at_start or is_author):
         return "whoever decides goes on"
-    if parent.had(decision, task.began) and parent.age(decision, task.began_at) > TIME_LIMIT + _SECOND:
+    if existed_at_start and parent.age(decision, task.began_at) > TIME_LIMIT + _SECOND:
         return "an abandoned decision is taken up"
     return None
 
@@ -189,78 +214,85 @@ def _owes_successors(world: World, task: Task, event_id: str) -> None:
         _owes_model(world, task, round_, event_id)
 
 
-# What a client's owe.
+# Postconditions of a client's functions.
 
 
 def _owes_answer(world: World, task: Task, client: str, round_: int) -> None:
     parent = world.parent
     name = world.settings.name
     if parent.has(keys.Model(name, round_ + 1)) or not parent.had(keys.Model(name, round_), task.began):
-        return  # it is over; or it has not opened, and the ticket was somebody else's
+        return  # the round is over, or a foreign ticket arrived before it opened
     if parent.has(keys.UnmaskRequest(name, client, round_)):
         return  # its cohort is frozen, and an update would come too late
-    if client not in asked(world, round_):
+    if client not in participants_of(world, round_):
         return
-    found = [keys.Answer(name, client, round_, withdrawn) for withdrawn in (False, True)]
-    if not is_final(world, round_) and not any(parent.has(key) or str(key) in parent.tampered for key in found):
+    answer_keys = [keys.Answer(name, client, round_, withdrawn) for withdrawn in (False, True)]
+    has_answered = any(parent.has(key) or str(key) in parent.tampered for key in answer_keys)
+    if not is_final(world, round_) and not has_answered:
         raise Violation("every open round is answered", f"{task.name} left round {round_} without an answer")
 
 
 def _owes_answer_to_the_newest(world: World, task: Task, client: str) -> None:
-    """Unless an attempt is under way: one begun a short time ago, or meanwhile."""
+    """A sweep must answer the newest round, unless another attempt started shortly before or during the sweep."""
     state = world.states[client]
     round_ = world.newest(task.began)
-    begun = [key for key in state.first if key.startswith(marks_of_training(world, round_))]
-    ages = [state.age(key, task.began_at) if state.had(key, task.began) else 0.0 for key in begun]
+    marks = [key for key in state.first if key.startswith(marks_of_training(world, round_))]
+    ages = [state.age(key, task.began_at) if state.had(key, task.began) else 0.0 for key in marks]
     if min(ages, default=float("inf")) > TIME_LIMIT + _SECOND:
         _owes_answer(world, task, client, round_)
 
 
-# What the design says of rounds, in its words.
+# The rules of a round, implemented independently of the code under test.
 
 
-def asked(world: World, round_: int) -> list[str]:
-    """Return whom a round asks: all, or those with the smallest hashes of what came before, the round and their id."""
+def participants_of(world: World, round_: int) -> list[str]:
+    """Return a round's participants: the whole roster, or the sample with the smallest hashes."""
     settings = world.settings
     name = world.settings.name
     if settings.round.sample is None:
         return settings.roster
     if round_:
-        before = sha256(world.parent.bytes_of(keys.Model(name, round_ - 1)))
+        previous_sha256 = sha256(world.parent.bytes_of(keys.Model(name, round_ - 1)))
     else:
-        before = settings.sha256
-    accused = layout.layout_of(world.parent.bytes_of(keys.Model(name, round_))).metadata.get("disputed", "").split(",")
-    drawn = sorted((sha256(f"{before}/{round_}/{each}".encode()), each) for each in {*settings.roster} - {*accused})
-    return sorted(client for _, client in drawn[: settings.round.sample])
+        previous_sha256 = settings.sha256
+
+    model = world.parent.bytes_of(keys.Model(name, round_))
+    disputed = layout.layout_of(model).metadata.get("disputed", "").split(",")
+    candidates = set(settings.roster) - set(disputed)
+    ranking = sorted(candidates, key=lambda client: sha256(f"{previous_sha256}/{round_}/{client}".encode()))
+    return sorted(ranking[: settings.round.sample])
 
 
 def closes(world: World, round_: int, outcomes: list[str], age: float) -> tuple[bool, bool]:
     """Return whether a round with receipts of these outcomes closes at that age, and whether it is void then."""
     quorum = world.settings.round.quorum
     accepted = outcomes.count("accepted")
-    unanswered = len(asked(world, round_)) - len(outcomes)
-    if accepted + unanswered < quorum or (accepted < quorum and age >= 2 * DEADLINE):
+    unanswered = len(participants_of(world, round_)) - len(outcomes)
+    is_quorum_unreachable = accepted + unanswered < quorum
+    has_timed_out = accepted < quorum and age >= 2 * DEADLINE
+    if is_quorum_unreachable or has_timed_out:
         return True, True
-    return accepted >= quorum and (unanswered == 0 or age >= DEADLINE), False
+    is_wait_over = unanswered == 0 or age >= DEADLINE
+    return accepted >= quorum and is_wait_over, False
 
 
 def receipts(world: World, round_: int) -> list[tuple[int, Receipt]]:
     """Return (step of creation, receipt) of a round, in the order of creation."""
     prefix = keys.receipts(world.settings.name, round_)
     return [
-        (made.step, Receipt.from_bytes(made.data, key))
-        for key, made in world.parent.first.items()
+        (creation.step, Receipt.from_bytes(creation.data, key))
+        for key, creation in world.parent.first.items()
         if key.startswith(prefix)
     ]
 
 
 def is_final(world: World, round_: int) -> bool:
-    """Return whether a model says that it is the last."""
+    """Return whether a model is marked as the last one."""
     model = world.parent.bytes_of(keys.Model(world.settings.name, round_))
     return "final" in layout.layout_of(model).metadata
 
 
 def marks_of_training(world: World, round_: int) -> tuple[str, str]:
-    """Return what the keys begin with, in private state, that tell that training was begun or saved."""
+    """Return the key prefixes of a round's attempt markers and checkpoints in private state."""
     name = world.settings.name
     return keys.attempts(name, round_), keys.checkpoints(name, round_)

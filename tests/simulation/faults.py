@@ -1,4 +1,4 @@
-"""What may happen to a function at each of its calls to a store."""
+"""Fault injection at a function's calls to a store."""
 
 from fedbucket.protocol.errors import AlreadyExists
 from fedbucket.protocol.stores import Store
@@ -10,19 +10,21 @@ from tests.support.stores.watched import Killed, Unavailable, WatchedStore
 BEFORE = ("fails before", "dies before", "waits 3 s before", "waits 15 s before", "waits 40 s before")
 AFTER = ("fails after", "dies after", "waits 3 s after", "waits 15 s after", "waits 40 s after")
 CREATED = ("succeeds, is retried by the SDK, and told that it is there already",)
-_OPTIONS = (BEFORE + AFTER, BEFORE + AFTER + CREATED)
+_READ_FAULTS = BEFORE + AFTER
+_WRITE_FAULTS = BEFORE + AFTER + CREATED
 _WRITES = ("create", "commit")
-_HEAT = 3  # so much more often does something come between a function and its write: there the races are
+_WRITE_FACTOR = 3  # races occur at writes, so writes are disturbed this many times as often as reads
+_NO_FAULT = -1
 
 
 class Faults:
     """Lets functions fail, die, wait, or be overtaken, at their calls to stores.
 
     Attributes:
-        rate: how often, at each call.
+        rate: the probability of a fault per call.
         crashes: how many calls failed or ended the function.
-        quiet: whether nothing goes wrong any more.
-        unreachable: buckets that no function gets through to.
+        quiet: whether fault injection has ended.
+        unreachable: the names of the buckets that no function can reach.
     """
 
     def __init__(self, scheduler: Scheduler, choices: Choices, rate: float) -> None:
@@ -35,39 +37,47 @@ class Faults:
         self._pending: list[tuple[str, str]] = []
 
     def watch(self, bucket: Bucket) -> Store:
-        """Return a bucket as functions see it."""
+        """Wrap a bucket so that its calls are subject to faults."""
         name = bucket.name
         return WatchedStore(bucket, lambda call: self._before(f"{call} in {name}", name), self._after)
 
     def calm(self) -> None:
-        """From now on nothing goes wrong."""
+        """Stop injecting faults."""
         self.quiet = True
         self.unreachable.clear()
 
     def _before(self, call: str, bucket: str) -> int:
+        """Draw a call's fault. Return its index in `_pending` if it strikes after the call, or else `_NO_FAULT`."""
         scheduler = self._scheduler
-        task = self._scheduler.current
+        task = scheduler.current
         if task is None:
-            return -1
+            return _NO_FAULT
         scheduler.step += 1
         if bucket in self.unreachable:
             self._fail(f"{call}: {bucket} is out of reach")
         if self.quiet:
-            return -1
-        task.calls[call] = number = task.calls.get(call, 0) + 1
-        name = f"{task.name}: {call} ({number})"
-        writes = call.startswith(_WRITES)
-        scheduler.interrupt(name, _HEAT if writes else 1)
-        fault = self._choices.departure(name, self.rate * (_HEAT if writes else 1), _OPTIONS[writes])
+            return _NO_FAULT
+
+        task.calls[call] = task.calls.get(call, 0) + 1
+        name = f"{task.name}: {call} ({task.calls[call]})"
+        if call.startswith(_WRITES):
+            factor = _WRITE_FACTOR
+            options = _WRITE_FAULTS
+        else:
+            factor = 1
+            options = _READ_FAULTS
+        scheduler.interrupt(name, factor)
+
+        fault = self._choices.departure(name, self.rate * factor, options)
         if fault in BEFORE:
             self._strike(fault, name)
         elif fault is not None:
             self._pending.append((fault, name))
             return len(self._pending) - 1
-        return -1
+        return _NO_FAULT
 
     def _after(self, number: int) -> None:
-        if number >= 0 and self._scheduler.current is not None:
+        if number != _NO_FAULT and self._scheduler.current is not None:
             self._strike(*self._pending[number])
 
     def _strike(self, fault: str, name: str) -> None:
@@ -77,17 +87,17 @@ class Faults:
         elif verb == "fails":
             self._fail(f"{name} {fault}")
         elif verb == "dies":
-            self._trouble(f"{name} {fault}")
+            self._record_crash(f"{name} {fault}")
             raise Killed(f"{name} {fault}")
         else:
-            self._trouble(f"{name} {fault}")
+            self._record_crash(f"{name} {fault}")
             raise AlreadyExists(name)
 
-    def _fail(self, what: str) -> None:
-        self._trouble(what)
-        raise Unavailable(what)
+    def _fail(self, description: str) -> None:
+        self._record_crash(description)
+        raise Unavailable(description)
 
-    def _trouble(self, what: str) -> None:
+    def _record_crash(self, description: str) -> None:
         self.crashes += 1
         assert self._scheduler.current is not None
-        self._scheduler.current.troubles.append(what)
+        self._scheduler.current.troubles.append(description)

@@ -1,4 +1,4 @@
-"""What holds of the buckets when a run is over, whatever happened."""
+"""Invariants of the buckets at the end of every schedule."""
 
 from collections.abc import Sequence
 
@@ -10,33 +10,33 @@ from fedbucket.protocol.records import Cohort, Finished, Receipt, StoredUpdate, 
 from fedbucket.protocol.weights import layout
 from tests.simulation import pads, releases, unmasking
 from tests.simulation.buckets import Creation
-from tests.simulation.duties import asked, closes, receipts
+from tests.simulation.duties import closes, participants_of, receipts
 from tests.simulation.scheduler import Violation
 from tests.simulation.world import TIME_LIMIT, World
 from tests.support.federations.arithmetic import Arrays, mean, model_file
 from tests.support.settings import DEADLINE, EXAMPLES
 
-_VOID_ROUNDS = 3  # in a row, that finish a run
+_VOID_ROUNDS = 3  # this many consecutive void rounds end a run
 
 
 def check(world: World) -> None:
-    """Raise Violation if anything is not as it must be."""
+    """Raise Violation if an invariant does not hold."""
     _keys_are_written_once(world)
     cohorts = [_cohort(world, round_) for round_ in range(world.newest())]
     if world.scenario.masked:
         unmasking.check(world, cohorts)
         pads.check(world, cohorts)
     _models_follow_from_their_cohorts(world, cohorts)
-    _who_is_not_asked_is_left_alone(world)
+    _unsampled_clients_are_idle(world)
     for round_, cohort in enumerate(cohorts):
         _cohort_is_legal(world, round_, cohort)
-        _summary_is_of_the_cohort(world, round_, cohort)
-        _who_lost_left_the_work(world, round_, cohort)
+        _summary_matches_cohort(world, round_, cohort)
+        _only_the_winner_aggregates(world, round_, cohort)
         _members_were_in_the_bucket(world, round_, cohort)
         _nobody_was_left_out(world, round_, cohort)
-        _tickets_tell_how_it_ended(world, round_, cohort)
+        _tickets_report_last_outcome(world, round_, cohort)
     _nothing_follows_the_final_model(world)
-    _everybody_wrote_the_same(world)
+    _writers_agree(world)
     for client in world.scenario.clients:
         releases.check(world, client)
     for verdict in verify(world.parent, world.settings.name):
@@ -45,17 +45,23 @@ def check(world: World) -> None:
 
 
 def check_status(world: World) -> None:
-    """Raise Violation if a run that goes on does not say for whom it waits."""
-    if not world.parent.tampered and not world.finished:
-        found = status(world.parent, world.settings.name)
-        for answer in found.answers:
-            updates = [keys.Answer(found.federation, answer.client, found.round, w) for w in (False, True)]
-            told = world.parent.has(keys.Receipt(found.federation, found.round, answer.client))
-            waiting = not told and not any(map(world.parent.has, updates))
-            state = "waited for" if waiting else "decided" if told else "uploaded"
-            said = {"waiting": "waited for", "late": "waited for", "uploaded": "uploaded"}.get(answer.state, "decided")
-            if said != state:
-                raise Violation("a run says for whom it waits", f"of {answer.client} it says {answer.state}")
+    """Raise Violation if the status of a running federation misreports which clients it waits for."""
+    parent = world.parent
+    if parent.tampered or world.finished:
+        return
+
+    report = status(parent, world.settings.name)
+    for answer in report.answers:
+        update = keys.Answer(report.federation, answer.client, report.round)
+        withdrawal = keys.Answer(report.federation, answer.client, report.round, withdrawn=True)
+        if parent.has(keys.Receipt(report.federation, report.round, answer.client)):
+            is_correct = answer.state not in ("waiting", "late", "uploaded")
+        elif parent.has(update) or parent.has(withdrawal):
+            is_correct = answer.state == "uploaded"
+        else:
+            is_correct = answer.state in ("waiting", "late")
+        if not is_correct:
+            raise Violation("a run says for whom it waits", f"of {answer.client} it says {answer.state}")
 
 
 def _keys_are_written_once(world: World) -> None:
@@ -67,54 +73,65 @@ def _keys_are_written_once(world: World) -> None:
             raise Violation("no key is outside the grammar", f"{foreign[0]} in {bucket.name}")
 
 
-def _made(world: World, key: keys.Key) -> Creation:
+def _creation_of(world: World, key: keys.Key) -> Creation:
     return world.parent.first[str(key)]
 
 
 def _cohort(world: World, round_: int) -> Cohort:
     key = keys.Cohort(world.settings.name, round_)
     model = keys.Model(world.settings.name, round_ + 1)
-    if not world.parent.had(key, _made(world, model).step - 1):
+    if not world.parent.had(key, _creation_of(world, model).step - 1):
         raise Violation("a cohort is frozen before it is averaged", f"{model} was there before {key}")
-    return Cohort.from_bytes(_made(world, key).data, str(key))
+    return Cohort.from_bytes(_creation_of(world, key).data, str(key))
 
 
 def _models_follow_from_their_cohorts(world: World, cohorts: list[Cohort]) -> None:
-    """Compute all models anew, with NumPy, from the bytes that the cohorts name."""
+    """Recompute all models with NumPy from the updates that the cohorts name."""
     settings = world.settings
     void_rounds = 0
     forgiven = 0
     model = layout.load(world.parent.bytes_of(keys.Model(settings.name, 0)))
     for round_, cohort in enumerate(cohorts):
         members = unmasking.averaged(world, cohort)
-        void_rounds = 0 if members else void_rounds + 1
-        forgiven = 0 if members else forgiven
-        more = {}
+        if members:
+            model = _mean(world, members, model)
+            void_rounds = 0
+            forgiven = 0
+        else:
+            void_rounds += 1
+
+        extra_metadata = {}
         if world.scenario.masked:
             outcome = unmasking.outcome(world, round_)
             forgiven += outcome.forgiven
             left_out = excluded(outcome, colluding=0)
             if left_out:
-                more = {"disputed": ",".join(sorted(left_out))}
-            else:
-                more = {}
-        if void_rounds - forgiven >= _VOID_ROUNDS:
-            final = "void"
-        else:
-            final = "rounds" if round_ + 1 == settings.rounds else None
-        model = _mean(world, members, model) if members else model
-        found = world.parent.bytes_of(keys.Model(settings.name, round_ + 1))
+                extra_metadata = {"disputed": ",".join(sorted(left_out))}
+
+        final = _expected_ending(world, round_, void_rounds - forgiven)
+        stored_model = world.parent.bytes_of(keys.Model(settings.name, round_ + 1))
         if settings.round.sample:
-            more["before"] = sha256(world.parent.bytes_of(keys.Model(settings.name, round_)))
-        if found != model_file(settings, round_ + 1, model, final, **more):
-            said = layout.layout_of(found).metadata
-            raise Violation("a model is the pure function of its cohort", f"model {round_ + 1} is not; it says {said}")
+            extra_metadata["before"] = sha256(world.parent.bytes_of(keys.Model(settings.name, round_)))
+        if stored_model != model_file(settings, round_ + 1, model, final, **extra_metadata):
+            metadata = layout.layout_of(stored_model).metadata
+            raise Violation(
+                "a model is the pure function of its cohort", f"model {round_ + 1} is not; it says {metadata}"
+            )
         summary = _summary(world, round_)
         if (summary.void_rounds, summary.finished) != (void_rounds, final):
             raise Violation("a summary is true", f"of round {round_}: {summary.void_rounds}, {summary.finished}")
     ending = Finished.from_bytes(world.parent.bytes_of(keys.Finished(settings.name)), "ending")
-    if (ending.round, ending.sha256, ending.reason) != (len(cohorts), sha256(found), final):
+    if (ending.round, ending.sha256, ending.reason) != (len(cohorts), sha256(stored_model), final):
         raise Violation("a run says how it ended", f"{ending}")
+
+
+def _expected_ending(world: World, round_: int, void_rounds: int) -> str | None:
+    """Return the reason why the run must end after a round, or None if it must continue."""
+    if void_rounds >= _VOID_ROUNDS:
+        return "void"
+    if round_ + 1 == world.settings.rounds:
+        return "rounds"
+    return None
 
 
 def _mean(world: World, members: Sequence[StoredUpdate], model: Arrays) -> Arrays:
@@ -128,124 +145,140 @@ def _mean(world: World, members: Sequence[StoredUpdate], model: Arrays) -> Array
 def _summary(world: World, round_: int) -> Summary:
     key = keys.Summary(world.settings.name, round_)
     model = keys.Model(world.settings.name, round_ + 1)
-    if not world.parent.had(key, _made(world, model).step - 1):
+    if not world.parent.had(key, _creation_of(world, model).step - 1):
         raise Violation("no model is without its summary", f"{model} was there before {key}")
-    return Summary.from_bytes(_made(world, key).data, str(key))
+    return Summary.from_bytes(_creation_of(world, key).data, str(key))
 
 
 def _cohort_is_legal(world: World, round_: int, cohort: Cohort) -> None:
-    """Hold a cohort against the receipts that were there, by the store's clock."""
-    frozen = _made(world, keys.Cohort(world.settings.name, round_))
-    age = frozen.at - _made(world, keys.Model(world.settings.name, round_)).at
-    answers = [member.client for member in cohort.members]
-    if answers != sorted(set(answers)):
-        raise Violation("a cohort is sorted", f"round {round_}: {answers}")
-    given = [receipt for step, receipt in receipts(world, round_) if step < frozen.step]
-    if not any(_follows(world, cohort, given[:number], age) for number in range(len(given) + 1)):
-        told = {receipt.client: receipt.outcome for receipt in given}
+    """A cohort must follow from the receipts that existed at some moment before it was frozen."""
+    frozen = _creation_of(world, keys.Cohort(world.settings.name, round_))
+    age = frozen.at - _creation_of(world, keys.Model(world.settings.name, round_)).at
+    members = [member.client for member in cohort.members]
+    if members != sorted(set(members)):
+        raise Violation("a cohort is sorted", f"round {round_}: {members}")
+    earlier_receipts = [receipt for step, receipt in receipts(world, round_) if step < frozen.step]
+    if not any(
+        _follows_from_receipts(world, cohort, earlier_receipts[:number], age)
+        for number in range(len(earlier_receipts) + 1)
+    ):
+        outcomes = {receipt.client: receipt.outcome for receipt in earlier_receipts}
         raise Violation(
             "every cohort is legal by the store's clock",
-            f"round {round_}, {age:g} s old, quorum {world.settings.round.quorum}: the receipts say {told}, the "
-            f"cohort averages {answers}, void: {cohort.void}, rejected {list(cohort.rejected)}, "
+            f"round {round_}, {age:g} s old, quorum {world.settings.round.quorum}: the receipts say {outcomes}, the "
+            f"cohort averages {members}, void: {cohort.void}, rejected {list(cohort.rejected)}, "
             f"withdrawn {list(cohort.withdrawn)}, absent {list(cohort.absent)}",
         )
 
 
-def _follows(world: World, cohort: Cohort, given: list[Receipt], age: float) -> bool:
-    """Return whether a cohort is what these receipts and that age make."""
-    closed, void = closes(world, cohort.round, [receipt.outcome for receipt in given], age)
-    accepted = [] if void else [receipt.update for receipt in given if receipt.outcome == "accepted"]
+def _follows_from_receipts(world: World, cohort: Cohort, listing: list[Receipt], age: float) -> bool:
+    """Return whether a cohort is the correct decision for these receipts, in a round of this age."""
+    is_closed, is_void = closes(world, cohort.round, [receipt.outcome for receipt in listing], age)
+    if not is_closed or is_void != cohort.void:
+        return False
+
+    accepted = [] if is_void else [receipt.update for receipt in listing if receipt.outcome == "accepted"]
+    rejected = {receipt.client: receipt.code for receipt in listing if receipt.outcome == "rejected"}
+    withdrawn = {receipt.client for receipt in listing if receipt.outcome == "withdrawn"}
+    absent = set(participants_of(world, cohort.round)) - {receipt.client for receipt in listing}
     return (
-        (closed, void) == (True, cohort.void)
-        and {member.client: member for member in cohort.members} == {update.client: update for update in accepted}
-        and cohort.rejected == {receipt.client: receipt.code for receipt in given if receipt.outcome == "rejected"}
-        and set(cohort.withdrawn) == {receipt.client for receipt in given if receipt.outcome == "withdrawn"}
-        and set(cohort.absent) == set(asked(world, cohort.round)) - {receipt.client for receipt in given}
+        {member.client: member for member in cohort.members} == {update.client: update for update in accepted}
+        and cohort.rejected == rejected
+        and set(cohort.withdrawn) == withdrawn
+        and set(cohort.absent) == absent
     )
 
 
-def _summary_is_of_the_cohort(world: World, round_: int, cohort: Cohort) -> None:
+def _summary_matches_cohort(world: World, round_: int, cohort: Cohort) -> None:
     summary = _summary(world, round_)
-    told = (summary.averaged, summary.rejected, summary.withdrawn, summary.absent, summary.num_examples)
+    summary_fields = (summary.averaged, summary.rejected, summary.withdrawn, summary.absent, summary.num_examples)
     averaged = tuple(member.client for member in unmasking.averaged(world, cohort))
     examples = sum(member.num_examples for member in cohort.members)
-    if told != (averaged, cohort.rejected, cohort.withdrawn, cohort.absent, examples):
-        raise Violation("a summary is true", f"of round {round_}: {told}")
+    if summary_fields != (averaged, cohort.rejected, cohort.withdrawn, cohort.absent, examples):
+        raise Violation("a summary is true", f"of round {round_}: {summary_fields}")
 
 
-def _tickets_tell_how_it_ended(world: World, round_: int, cohort: Cohort) -> None:
-    told = {member.client: "averaged" for member in unmasking.averaged(world, cohort)}
-    told |= {client: f"rejected: {code}" for client, code in cohort.rejected.items()}
-    told |= dict.fromkeys(cohort.withdrawn, "withdrawn") | dict.fromkeys(cohort.absent, "absent")
+def _tickets_report_last_outcome(world: World, round_: int, cohort: Cohort) -> None:
+    outcomes = {member.client: "averaged" for member in unmasking.averaged(world, cohort)}
+    outcomes |= {client: f"rejected: {code}" for client, code in cohort.rejected.items()}
+    outcomes |= dict.fromkeys(cohort.withdrawn, "withdrawn") | dict.fromkeys(cohort.absent, "absent")
     for client, inbox in world.inboxes.items():
         key = keys.Ticket(world.settings.name, round_ + 1)
-        if inbox.has(key) and (client, round_ + 1) not in world.others.rogue:
+        if inbox.has(key) and (client, round_ + 1) not in world.others.foreign_tickets:
             last = Ticket.from_bytes(inbox.bytes_of(key), "ticket").last
-            if last != (told.get(client, "void") if client in asked(world, round_) else None):
+            expected = None
+            if client in participants_of(world, round_):
+                expected = outcomes.get(client, "void")
+            if last != expected:
                 raise Violation("a ticket tells how the last round ended", f"{key} of {client} says {last}")
 
 
-def _who_lost_left_the_work(world: World, round_: int, cohort: Cohort) -> None:
+def _only_the_winner_aggregates(world: World, round_: int, cohort: Cohort) -> None:
     if world.scenario.masked:
         decided_by = unmasking.outcome(world, round_).frozen_by
+        frozen = _creation_of(world, keys.Outcome(world.settings.name, round_))
     else:
         decided_by = cohort.frozen_by
-    frozen = _made(world, (keys.Outcome if world.scenario.masked else keys.Cohort)(world.settings.name, round_))
+        frozen = _creation_of(world, keys.Cohort(world.settings.name, round_))
     model = str(keys.Model(world.settings.name, round_ + 1))
-    for made in world.parent.attempts:
-        if made.key == model and made.event_id != decided_by and made.at - frozen.at < TIME_LIMIT:
-            raise Violation("who lost the race leaves the work", f"{made.by} made {model} all the same")
+    for creation in world.parent.attempts:
+        if creation.key == model and creation.event_id != decided_by and creation.at - frozen.at < TIME_LIMIT:
+            raise Violation("who lost the race leaves the work", f"{creation.by} made {model} all the same")
 
 
 def _members_were_in_the_bucket(world: World, round_: int, cohort: Cohort) -> None:
     """The call that wrote the model saw each member unchanged in the bucket, whatever its instance had cached."""
-    writer = _made(world, keys.Model(world.settings.name, round_ + 1)).by
+    writer = _creation_of(world, keys.Model(world.settings.name, round_ + 1)).by
     for member in cohort.members:
         if (writer, member.key, world.parent.known[member.sha256]) not in world.parent.seen:
             raise Violation("a cache hides no changed update", f"{writer} averaged {member.key} without seeing it")
 
 
 def _nobody_was_left_out(world: World, round_: int, cohort: Cohort) -> None:
-    """In a round that opened when all was well, whoever is there takes part, if it is not void at once."""
-    opened = _made(world, keys.Model(world.settings.name, round_)).at
-    hopeless = cohort.void and _made(world, keys.Cohort(world.settings.name, round_)).at - opened < 2 * DEADLINE
-    if hopeless or world.quiet_at is None or opened < world.quiet_at:
+    """Every available client takes part in a round that opened after the faults ended, unless it is voided early."""
+    opened_at = _creation_of(world, keys.Model(world.settings.name, round_)).at
+    frozen_at = _creation_of(world, keys.Cohort(world.settings.name, round_)).at
+    if cohort.void and frozen_at - opened_at < 2 * DEADLINE:
         return
+    if world.quiet_at is None or opened_at < world.quiet_at:
+        return
+
     accused = {client for client, code in cohort.rejected.items() if code == "disputed" and world.others.by_hand}
-    for client in set(asked(world, round_)) - accused:
-        astray = (client, round_) in world.others.by_hand | world.others.rogue
-        if not astray and world.is_there(client, opened) and (client in cohort.absent or client in cohort.rejected):
+    for client in set(participants_of(world, round_)) - accused:
+        had_interference = (client, round_) in world.others.by_hand | world.others.foreign_tickets
+        is_left_out = client in cohort.absent or client in cohort.rejected
+        if is_left_out and not had_interference and world.is_available(client, opened_at):
             raise Violation("whoever is there takes part", f"{client} is left out of round {round_}")
 
 
-def _who_is_not_asked_is_left_alone(world: World) -> None:
+def _unsampled_clients_are_idle(world: World) -> None:
     for learning in world.learned:
-        if learning.client not in asked(world, learning.round):
+        if learning.client not in participants_of(world, learning.round):
             raise Violation("who is not asked does not train", f"{learning.client} trained for round {learning.round}")
-    for made in world.parent.attempts:
-        key = keys.parse(made.key)
-        if isinstance(key, keys.Receipt) and key.client not in asked(world, key.round):
-            raise Violation("who is not asked has no receipt", f"{made.by} made {key}")
+    for creation in world.parent.attempts:
+        key = keys.parse(creation.key)
+        if isinstance(key, keys.Receipt) and key.client not in participants_of(world, key.round):
+            raise Violation("who is not asked has no receipt", f"{creation.by} made {key}")
 
 
 def _nothing_follows_the_final_model(world: World) -> None:
     name = world.settings.name
     last = world.newest()
     for bucket in [world.parent, *world.inboxes.values(), *world.states.values()]:
-        for key, made in bucket.first.items():
+        for key, creation in bucket.first.items():
             parsed = keys.parse(key)
-            if getattr(parsed, "federation", None) != name or not made.event_id or isinstance(parsed, keys.Model):
+            if getattr(parsed, "federation", None) != name or not creation.event_id or isinstance(parsed, keys.Model):
                 continue
             if getattr(parsed, "round", -1) >= last:
-                raise Violation("a final model opens no round", f"{made.by} made {key} in {bucket.name}")
+                raise Violation("a final model opens no round", f"{creation.by} made {key} in {bucket.name}")
 
 
-def _everybody_wrote_the_same(world: World) -> None:
-    """Whoever writes a model, a summary or the end writes the same bytes."""
-    found: dict[str, set[str]] = {}
-    for made in world.parent.attempts:
-        if isinstance(keys.parse(made.key), keys.Model | keys.Summary | keys.Finished):
-            found.setdefault(made.key, set()).add(made.sha256)
-    for key, digests in found.items():
+def _writers_agree(world: World) -> None:
+    """All writers of a model, a summary or finished.json write the same bytes."""
+    digests_by_key: dict[str, set[str]] = {}
+    for creation in world.parent.attempts:
+        if isinstance(keys.parse(creation.key), keys.Model | keys.Summary | keys.Finished):
+            digests_by_key.setdefault(creation.key, set()).add(creation.sha256)
+    for key, digests in digests_by_key.items():
         if len(digests) > 1:
             raise Violation("whoever makes a model makes the same bytes", f"{key}: {len(digests)} different ones")

@@ -1,4 +1,4 @@
-"""Who lies in secure aggregation: clients that deal or give away what is no share, and a parent that asks twice."""
+"""Byzantine parties in secure aggregation: clients with invalid shares, and a parent that presents two cohorts."""
 
 from __future__ import annotations
 
@@ -32,12 +32,13 @@ GIVERS = (
     "gives its shares late",
 )
 SMALLER_FIRST = "a smaller cohort first"
-_ASKINGS = (SMALLER_FIRST, "one without itself as well")
-_LATE, _RESTORED_AFTER = 130.0, 60.0  # seconds; the one is past the deadline
+_FORGERIES = (SMALLER_FIRST, "one without itself as well")
+_LATE = 130.0  # seconds; past the deadline
+_RESTORED_AFTER = 60.0  # seconds
 
 
-def dealt(masking: Masking, client: str, round_: int, model_sha256: str, update: bytes, kind: str) -> bytes:
-    """Return a masked update with the same words, whose shares are as `kind` says."""
+def corrupt_shares(masking: Masking, client: str, round_: int, model_sha256: str, update: bytes, kind: str) -> bytes:
+    """Return the masked update with its shares corrupted as `kind` describes."""
     arrays = dict(layout.load(update))
     metadata = dict(layout.layout_of(update).metadata)
     party = masking.party(client, round_, model_sha256)
@@ -45,18 +46,21 @@ def dealt(masking: Masking, client: str, round_: int, model_sha256: str, update:
     sealed = arrays["sealed"].copy()
     if kind == NO_SECRET:
         commitments = arrays["commit"].copy()
-        commitments[0, 0] = 0  # to the secret that all shares are to give
+        commitments[0, 0] = 0  # the commitment to the secret that the shares must reconstruct
         body = hashlib.sha256(arrays["masked"].tobytes() + commitments.tobytes()).hexdigest()
         rows = [party.seal(other, row[SEAL_BYTES:].tobytes(), body) for other, row in zip(roster, sealed, strict=True)]
-        arrays["commit"], sealed = commitments, np.frombuffer(b"".join(rows), np.uint8).reshape(sealed.shape)
+        arrays["commit"] = commitments
+        sealed = np.frombuffer(b"".join(rows), np.uint8).reshape(sealed.shape)
         metadata[BODY] = body
+    elif kind == FOR_ONE:
+        sealed[-1] = 0
     else:
-        sealed[-1 if kind == FOR_ONE else slice(None)] = 0
+        sealed[:] = 0
     return masking.same_words(update, layout.dump(arrays | {"sealed": sealed}, metadata))
 
 
 class Liars:
-    """Whoever lies between the freezing of a cohort and its mean.
+    """Byzantine behaviour between freezing a cohort and computing its mean.
 
     Attributes:
         lies: the SHA-256 of answers that must not count.
@@ -66,11 +70,11 @@ class Liars:
     def __init__(self, world: World) -> None:
         self.lies: set[str] = set()
         self.asked_twice: set[tuple[str, int]] = set()
-        self._askings: dict[tuple[str, int], str] = {}
+        self._planned_forgeries: dict[tuple[str, int], str] = {}
         self._world = world
         self._name = world.settings.name
 
-    def tempt_giver(self, client: str, round_: int) -> None:
+    def draw_bad_answer(self, client: str, round_: int) -> None:
         """Let a client that is asked for its shares answer with another tool."""
         world = self._world
         name = f"{client}, asked for its shares in round {round_},"
@@ -78,21 +82,21 @@ class Liars:
         if kind is not None:
             world.others.by_hand.add((client, round_))
             late = _LATE if "late" in kind else 0.0
-            world.act(f"{name} {kind}", late, partial(self._give, client, round_, kind))
+            world.act(f"{name} {kind}", late, partial(self._upload_shares, client, round_, kind))
 
-    def tempt_parent(self, client: str, round_: int) -> None:
+    def draw_forged_request(self, client: str, round_: int) -> None:
         """Let the parent ask a client for the masks of two cohorts, by which it could read single updates."""
         world = self._world
         name = f"the parent shows {client} in round {round_}"
-        kind = world.choices.departure(name, world.scenario.asking, _ASKINGS)
+        kind = world.choices.departure(name, world.scenario.asking, _FORGERIES)
         if kind is not None:
-            self._askings[client, round_] = kind
+            self._planned_forgeries[client, round_] = kind
             if kind == SMALLER_FIRST:
-                self._show(client, round_, all_but=max(set(world.scenario.clients) - {client}))
+                self._forge_request(client, round_, all_but=max(set(world.scenario.clients) - {client}))
 
     def ask_again(self, client: str, round_: int) -> None:
         """Let the parent ask for the second cohort, as soon as the client has answered for the first."""
-        kind = self._askings.pop((client, round_), None)
+        kind = self._planned_forgeries.pop((client, round_), None)
         if kind is not None and not self._world.faults.quiet:
             self._ask_again(client, round_, kind)
 
@@ -100,18 +104,19 @@ class Liars:
         key = str(keys.UnmaskRequest(self._name, client, round_))
         return UnmaskRequest.from_bytes(self._world.parent.bytes_of(key), key)
 
-    def _give(self, client: str, round_: int, kind: str) -> None:
+    def _upload_shares(self, client: str, round_: int, kind: str) -> None:
         request = self._request(client, round_)
-        true = answer_for(self._world.masking.party(client, round_, request.model_sha256), request)
-        said = true
+        honest_answer = answer_for(self._world.masking.party(client, round_, request.model_sha256), request)
+        answer = honest_answer
         if "not dealt" in kind:
-            first, *_ = true.shares
-            said = true.model_copy(update={"shares": true.shares | {first: Shares(own="1" * 64, pairs={})}})
+            first_dealer, *_ = honest_answer.shares
+            forged_shares = honest_answer.shares | {first_dealer: Shares(own="1" * 64, pairs={})}
+            answer = honest_answer.model_copy(update={"shares": forged_shares})
         elif "another cohort" in kind:
-            said = true.model_copy(update={"cohort_sha256": "0" * 64})
+            answer = honest_answer.model_copy(update={"cohort_sha256": "0" * 64})
         elif "complains" in kind:
-            said = true.model_copy(update={"shares": dict.fromkeys(true.shares)})
-        data = b"no answer at all" if "rubbish" in kind else said.to_bytes()
+            answer = honest_answer.model_copy(update={"shares": dict.fromkeys(honest_answer.shares)})
+        data = b"no answer at all" if "rubbish" in kind else answer.to_bytes()
         if not ("late" in kind or "complains" in kind):
             self.lies.add(sha256(data))
         self._world.others.upload(str(keys.UnmaskAnswer(self._name, client, round_)), data)
@@ -121,22 +126,22 @@ class Liars:
         note = str(keys.Unmasked(self._name, round_))
         answer = str(keys.UnmaskAnswer(self._name, client, round_))
         if world.states[client].has(note):
-            world.states[client].lose(note)  # by accident; the account has it as well
+            world.states[client].lose(note)  # the ledger still records the cohort
         if kind == SMALLER_FIRST:
             world.others.restore(str(keys.UnmaskRequest(self._name, client, round_)))
         else:
-            self._show(client, round_, all_but=client)
+            self._forge_request(client, round_, all_but=client)
         world.parent.lose(answer)
         world.act(f"{answer} is put back", _RESTORED_AFTER, partial(world.others.restore, answer))
         if client in world.inboxes:
             ticket = str(keys.UnmaskTicket(self._name, round_))
             world.deliver(ObjectCreated(f"inbox of {client}", ticket, f"{ticket} again"), 0.0)
 
-    def _show(self, client: str, round_: int, all_but: str) -> None:
-        """Show a client another cohort than was frozen."""
-        first = self._request(client, round_)
+    def _forge_request(self, client: str, round_: int, all_but: str) -> None:
+        """Replace a client's request by one that omits the member `all_but`."""
+        request = self._request(client, round_)
         key = str(keys.UnmaskRequest(self._name, client, round_))
-        members = tuple(member for member in first.members if member.client != all_but)
+        members = tuple(member for member in request.members if member.client != all_but)
         self.asked_twice.add((client, round_))
-        self._world.parent.replace(key, first.model_copy(update={"members": members}).to_bytes())
+        self._world.parent.replace(key, request.model_copy(update={"members": members}).to_bytes())
         self._world.act(f"{key} is put back", _RESTORED_AFTER, partial(self._world.others.restore, key))

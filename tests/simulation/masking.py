@@ -1,4 +1,4 @@
-"""Secure aggregation in a schedule: the true masks, and a note of what is under them."""
+"""Secure aggregation in a schedule: real masks, with a record of each update's plaintext."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -30,12 +30,12 @@ Difference = Mapping[str, NDArray[np.float64]]
 
 @dataclass(frozen=True)
 class Masked:
-    """What an update was before it was masked.
+    """The plaintext of a masked update.
 
     Attributes:
         at: the step in which it was masked.
-        difference: what went under the masks, with its noise.
-        steps: the same by tensor, times the client's weight, in whole steps.
+        difference: the change of the weights, including any noise.
+        steps: the difference times the client's weight, in fixed-point steps, by tensor.
         by_hand: whether another tool made it.
     """
 
@@ -51,22 +51,22 @@ class Masking:
     """The masked updates of one schedule.
 
     Args:
-        seed: of all secrets.
+        seed: the seed of all secrets.
 
     Attributes:
-        made: by the SHA-256 of their files.
-        random_bytes: what secrets are made of.
+        plaintexts: the plaintext of each update, by the SHA-256 of its masked file.
+        random_bytes: the source of the secrets.
     """
 
     def __init__(self, settings: FederationSettings, scheduler: Scheduler, seed: int) -> None:
-        self.made: dict[str, Masked] = {}
+        self.plaintexts: dict[str, Masked] = {}
         self.random_bytes: RandomBytes = np.random.default_rng([seed, 1]).bytes
         self._settings = settings
         self._scheduler = scheduler
 
     @contextmanager
-    def noted(self) -> Iterator[None]:
-        """Note, within the context, whatever clients mask."""
+    def recording(self) -> Iterator[None]:
+        """Record the plaintext of every update that a client masks within the context."""
         with ExitStack() as stack:
             stack.enter_context(patch.object(unmasking, "masked_file", self._masked_file))
             stack.enter_context(patch.object(parties, "_SEAL", Seal()))
@@ -79,52 +79,59 @@ class Masking:
     def upload(self, client: str, round_: int, model: bytes, difference: Difference) -> bytes:
         """Return a masked update that another tool made."""
         metadata = {"federation": self._settings.name, "round": str(round_), "client": client}
-        agreed = self._settings.guarantee
-        if agreed is not None:
-            said = {name: getattr(agreed, name) for name in ("mechanism", "unit", "adjacency", "clip_norm")}
-            metadata["privacy"] = json.dumps(said)
+        guarantee = self._settings.guarantee
+        if guarantee is not None:
+            statement = {name: getattr(guarantee, name) for name in ("mechanism", "unit", "adjacency", "clip_norm")}
+            metadata["privacy"] = json.dumps(statement)
         party = self.party(client, round_, sha256(model).hexdigest())
-        made = self._masked_file(party, self.random_bytes, difference, model, metadata)
-        digest = sha256(made).hexdigest()
-        self.made[digest] = replace(self.made[digest], by_hand=True)
-        return made
+        update = self._masked_file(party, self.random_bytes, difference, model, metadata)
+        digest = sha256(update).hexdigest()
+        self.plaintexts[digest] = replace(self.plaintexts[digest], by_hand=True)
+        return update
 
     def altered(self, data: bytes) -> bytes:
-        """Return another sound update under the masks of `data`: one step more everywhere."""
+        """Return a valid update with the masks of `data`, in which every value is one step larger."""
         arrays = layout.load(data)
-        before = self.made[sha256(data).hexdigest()]
+        plaintext = self.plaintexts[sha256(data).hexdigest()]
         arrays["masked"] = arrays["masked"] + arrays["masked"].dtype.type(1)
-        found = layout.dump(arrays, layout.layout_of(data).metadata)
-        more = {name: steps + 1 for name, steps in before.steps.items()}
-        self.made[sha256(found).hexdigest()] = replace(before, steps=more)
-        return found
+        update = layout.dump(arrays, layout.layout_of(data).metadata)
+        shifted_steps = {name: steps + 1 for name, steps in plaintext.steps.items()}
+        self.plaintexts[sha256(update).hexdigest()] = replace(plaintext, steps=shifted_steps)
+        return update
 
     def same_words(self, data: bytes, other: bytes) -> bytes:
-        """Return `other`, a masked update with the words of `data`."""
-        self.made[sha256(other).hexdigest()] = self.made[sha256(data).hexdigest()]
+        """Record that `other` has the same plaintext as `data`, and return `other`."""
+        self.plaintexts[sha256(other).hexdigest()] = self.plaintexts[sha256(data).hexdigest()]
         return other
 
     def mean(self, members: list[str], model: Arrays) -> Arrays | None:
-        """Return the mean of updates, from what is under their masks; None if honest clients cannot have made it.
+        """Compute the next model from the plaintexts. Return None if the sum is too large for honest clients.
 
         Args:
-            members: the SHA-256 of their files.
+            members: the SHA-256 of each member's masked file.
         """
-        summed = [self.made[member] for member in members]
-        examples = [entry.examples for each in summed if (entry := self._settings.entry(each.client))]
+        updates = [self.plaintexts[member] for member in members]
+        entries = [self._settings.entry(update.client) for update in updates]
+        examples = [entry.examples for entry in entries if entry]
         step = fixed_point_of(self._settings).step
-        weight = sum(weight_of(self._settings, each) for each in examples)
-        totals = {name: sum(each.steps[name] for each in summed) for name in summed[0].steps}
-        length = step * np.linalg.norm(np.concatenate([np.ravel(total) for total in totals.values()]).astype(float))
-        if length > largest_sum(self._settings, examples, sum(np.size(total) for total in totals.values())):
+        weight = sum(weight_of(self._settings, count) for count in examples)
+        totals = {name: sum(update.steps[name] for update in updates) for name in updates[0].steps}
+
+        flat_total = np.concatenate([np.ravel(total) for total in totals.values()])
+        norm = step * np.linalg.norm(flat_total.astype(float))
+        if norm > largest_sum(self._settings, examples, flat_total.size):
             return None
-        moved = {name: np.asarray(total, np.float64) * (step / weight) for name, total in totals.items()}
-        return dict(model) | {name: (moved[name] + model[name]).astype(model[name].dtype) for name in moved}
+
+        next_model = dict(model)
+        for name, total in totals.items():
+            change = np.asarray(total, np.float64) * (step / weight)
+            next_model[name] = (change + model[name]).astype(model[name].dtype)
+        return next_model
 
     def _masked_file(
         self, party: Party, random_bytes: RandomBytes, difference: Difference, model: bytes, metadata: Mapping[str, str]
     ) -> bytes:
-        made = masked_file(party, random_bytes, difference, model, metadata)
+        update = masked_file(party, random_bytes, difference, model, metadata)
         entry = party.settings.entry(party.client)
         settings = party.settings
         assert entry is not None
@@ -132,18 +139,18 @@ class Masking:
         step = fixed_point_of(settings).step
         steps = {name: np.floor(array * (scale / step) + 0.5).astype(np.int64) for name, array in difference.items()}
         masked = Masked(party.client, party.binding.round, self._scheduler.step, difference, steps)
-        self.made[sha256(made).hexdigest()] = masked
-        return made
+        self.plaintexts[sha256(update).hexdigest()] = masked
+        return update
 
 
 class Seal:
-    """Stands in for HPKE, which draws randomness of its own: then a seed would not be the same schedule again.
+    """A deterministic substitute for HPKE, whose own randomness would make schedules irreproducible.
 
-    It hides nothing, and is as strict: who has another key, or expects other circumstances, opens nothing.
+    It does not encrypt, but like HPKE it rejects a wrong key or context.
     """
 
     def encrypt(self, row: bytes, key: X25519PublicKey, info: bytes) -> bytes:
-        """Return `row` after a proof of whom and what it is for."""
+        """Prefix `row` with a digest that binds it to the recipient and the context."""
         proof = sha256(key.public_bytes_raw() + info + row).digest()
         return proof.ljust(SEAL_BYTES, b"\0") + row
 

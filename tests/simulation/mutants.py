@@ -38,7 +38,7 @@ class Mutant:
     def applied(self) -> Iterator[None]:
         """Run the broken code within the context; raises StaleMutant."""
         places = dict.fromkeys(edit.where for edit in self.edits)
-        broken = [(_function(where), _compiled(where, self.edits)) for where in places]
+        broken = [(_find_function(where), _compile_mutated(where, self.edits)) for where in places]
         originals = [function.__code__ for function, _ in broken]
         for function, code in broken:
             function.__code__ = code
@@ -49,7 +49,7 @@ class Mutant:
                 function.__code__ = original
 
 
-def _function(where: str) -> FunctionType:
+def _find_function(where: str) -> FunctionType:
     module, _, path = where.partition(":")
     target: Any = import_module(module)
     for name in path.split("."):
@@ -59,8 +59,8 @@ def _function(where: str) -> FunctionType:
     return function
 
 
-def _compiled(where: str, edits: Sequence[Edit]) -> CodeType:
-    function = _function(where)
+def _compile_mutated(where: str, edits: Sequence[Edit]) -> CodeType:
+    function = _find_function(where)
     source = textwrap.dedent(inspect.getsource(function))
     for edit in edits:
         if edit.where == where:
@@ -184,7 +184,7 @@ _MASKED = (
     ),
 )
 
-_KEPT = "vars(self._cache)"  # outlasts a step
+_CACHE_STATE = "vars(self._cache)"  # outlasts a step
 _STALE = (
     _mutant(
         "absence cached within a step",
@@ -193,7 +193,7 @@ _STALE = (
     ),
     _mutant(
         "the store's clock cached",
-        (f"{_VIEW}.stat", "return info", f"return {_KEPT}.setdefault(self.url + key + info.version, info)"),
+        (f"{_VIEW}.stat", "return info", f"return {_CACHE_STATE}.setdefault(self.url + key + info.version, info)"),
     ),
     _mutant(
         "the listing of the models cached within a step",
@@ -209,7 +209,7 @@ _STALE = (
     ),
     _mutant(
         "a version of an earlier step taken for the current one",
-        (f"{_VIEW}.__init__", "dict[str, ObjectInfo] = {}", f"dict = {_KEPT}.setdefault(self.url, {{}})"),
+        (f"{_VIEW}.__init__", "dict[str, ObjectInfo] = {}", f"dict = {_CACHE_STATE}.setdefault(self.url, {{}})"),
     ),
     _mutant(
         "a charge against the ledger as it was last seen",

@@ -1,4 +1,4 @@
-"""Those who do what the handlers cannot know of: other tools, other federations, accidents, and who repairs them."""
+"""Outside interference: other tools, other federations, accidents, and the operators who repair them."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from fedbucket.protocol.records import Outcome, Receipt
 from fedbucket.protocol.weights import layout
 from tests.simulation import answers
 from tests.simulation.accidents import Accidents
-from tests.simulation.liars import DEALERS, SPOILED, Liars, dealt
-from tests.simulation.scenario import granted
+from tests.simulation.liars import DEALERS, SPOILED, Liars, corrupt_shares
+from tests.simulation.scenario import budget_of
 from tests.support.federations.arithmetic import difference
 
 if TYPE_CHECKING:
@@ -27,34 +27,34 @@ _RESTORED_AFTER = 60.0  # seconds until an operator has noticed
 
 
 class Others:
-    """Whoever acts on a world without being one of its functions.
+    """Everything that changes the buckets, apart from the federation's own functions.
 
     Attributes:
-        by_hand: (client, round) that somebody answered with another tool, or tried to.
-        rogue: (client, round) whose inbox held somebody else's ticket.
-        accidents: of clients' private state.
-        liars: with secure aggregation.
+        by_hand: each (client, round) for which another tool answered, or tried to.
+        foreign_tickets: each (client, round) for which the inbox held a foreign ticket.
+        accidents: damage to the clients' private state.
+        liars: Byzantine behaviour in secure aggregation.
     """
 
     def __init__(self, world: World) -> None:
         self.by_hand: set[tuple[str, int]] = set()
-        self.rogue: set[tuple[str, int]] = set()
+        self.foreign_tickets: set[tuple[str, int]] = set()
         self.accidents = Accidents(world)
         self.liars = Liars(world)
         self._world = world
         self._name = world.settings.name
 
-    def tempt(self, bucket: str, key: keys.Key | None) -> None:
-        """Let others act upon a new object."""
+    def interfere(self, bucket: str, key: keys.Key | None) -> None:
+        """Draw and schedule the interference that follows the creation of an object."""
         match key:
             case keys.Model(_, round_):
                 self._answer_by_hand(round_)
             case keys.Answer(_, client, round_, False) if client != _STRANGER:
                 self._have_an_accident(str(key), f"update of {client} in round {round_}")
-                self.accidents.tempt(client, round_)
+                self.accidents.interfere(client, round_)
             case keys.UnmaskRequest(_, client, round_):
-                self.liars.tempt_giver(client, round_)
-                self.liars.tempt_parent(client, round_)
+                self.liars.draw_bad_answer(client, round_)
+                self.liars.draw_forged_request(client, round_)
             case keys.UnmaskAnswer(_, client, round_):
                 self._have_an_accident(str(key), f"shares that {client} gave in round {round_}")
                 self.liars.ask_again(client, round_)
@@ -62,14 +62,14 @@ class Others:
                 self._spend_elsewhere(bucket.removeprefix("state of "), round_, number)
 
     def plant_tickets(self) -> None:
-        """Leave tickets in inboxes that are not the federation's."""
+        """Put foreign tickets into some inboxes."""
         world = self._world
         for client, inbox in world.inboxes.items():
             name = f"somebody else's ticket in the inbox of {client}"
             planted = world.choices.departure(name, world.scenario.tampering, ("for round 0", "for round 1"))
             if planted is not None:
                 round_ = int(planted[-1])
-                self.rogue.add((client, round_))
+                self.foreign_tickets.add((client, round_))
                 inbox.create(str(keys.Ticket(self._name, round_)), answers.other_ticket(world.settings, round_))
 
     def restore_all(self) -> None:
@@ -82,8 +82,8 @@ class Others:
     def lacks_updates(self, client: str) -> bool:
         """Return whether the parent has lost an update of the client, or has another in its place."""
         parent = self._world.parent
-        own = [key for key in parent.tampered if f"/{client}/" in key]
-        return any(not parent.has(key) or parent.read(key) != parent.bytes_of(key) for key in own)
+        client_keys = [key for key in parent.tampered if f"/{client}/" in key]
+        return any(not parent.has(key) or parent.read(key) != parent.bytes_of(key) for key in client_keys)
 
     def lose(self, key: str) -> None:
         """Let the parent lose an update, until an operator restores it."""
@@ -93,23 +93,25 @@ class Others:
         world = self._world
         model = world.parent.bytes_of(keys.Model(self._name, round_))
         for client in [*world.scenario.clients, _STRANGER]:
-            masks = world.scenario.masked and client != _STRANGER
-            kinds = answers.KINDS + DEALERS * masks
+            is_masked = world.scenario.masked and client != _STRANGER
+            kinds = answers.KINDS
+            if is_masked:
+                kinds += DEALERS
             kind = world.choices.departure(f"{client} in round {round_}", world.scenario.behaviour, kinds)
             if kind is not None:
                 self.by_hand.add((client, round_))
-                good = self._masked(client, round_, model, kind) if masks else None
-                for delay, withdrawn, data in answers.files(world.settings, client, round_, model, kind, good):
+                masked_update = self._masked(client, round_, model, kind) if is_masked else None
+                for delay, withdrawn, data in answers.files(world.settings, client, round_, model, kind, masked_update):
                     key = str(keys.Answer(self._name, client, round_, withdrawn))
                     world.act(f"{client} answers round {round_} by hand", delay, partial(self.upload, key, data))
 
     def _masked(self, client: str, round_: int, model: bytes, kind: str) -> bytes:
         masking = self._world.masking
         learned = difference(layout.load(model), f"{client} by hand", round_)
-        size = 100 if kind == SPOILED else 0.1  # a clipped one is no longer than 1
+        size = 100 if kind == SPOILED else 0.1  # a clipped update has a norm of at most 1
         update = masking.upload(client, round_, model, {name: size * array for name, array in learned.items()})
         if kind.startswith("deals"):
-            return dealt(masking, client, round_, sha256(model), update, kind)
+            return corrupt_shares(masking, client, round_, sha256(model), update, kind)
         return update
 
     def upload(self, key: str, data: bytes) -> None:
@@ -118,14 +120,14 @@ class Others:
             self._world.parent.create(key, data)
 
     def _spend_elsewhere(self, client: str, round_: int, attempt: int) -> None:
-        """Let another federation charge the same data set's account while the client trains."""
+        """Let another federation charge the same data set's ledger while the client trains."""
         world = self._world
         name = f"another federation charges {client} during attempt {attempt} at round {round_}"
         if world.choices.departure(name, world.scenario.spending, ("a little",)) is None:
             return
         ledger = Ledger(world.faults.watch(world.states[client]), "data")
         spending = Spending("meadow", "e" * 64, round_, "test", (GaussianRelease(50.0),))
-        budget = granted(world.scenario, client)
+        budget = budget_of(world.scenario, client)
         assert budget is not None
 
         def charge() -> None:
@@ -135,36 +137,45 @@ class Others:
         world.begin(name, "", charge, world.note, world.scenario.duration)
 
     def _have_an_accident(self, key: str, name: str) -> None:
-        """Let an object be replaced or lost, which nobody has the right to do."""
+        """Draw whether an object is replaced or lost, although no party has permission to do either."""
         world = self._world
-        what = world.choices.departure(name, world.scenario.tampering, ("replaced at once", "replaced", "lost"))
-        if what is not None:
-            world.act(f"the {name} is {what}", 0 if "once" in what else 9, partial(self._tamper, key, what == "lost"))
+        accident = world.choices.departure(name, world.scenario.tampering, ("replaced at once", "replaced", "lost"))
+        if accident is not None:
+            delay = 0 if "once" in accident else 9
+            world.act(f"the {name} is {accident}", delay, partial(self._tamper, key, lost=accident == "lost"))
 
     def _tamper(self, key: str, lost: bool) -> None:
         parent = self._world.parent
         update = keys.parse(key)
         assert isinstance(update, keys.Answer | keys.UnmaskAnswer)
-        # Who loses both what he released and what he uploaded, with the account of it, cannot know of either.
+        # A client that loses its release, its ledger entry and its upload together cannot detect the loss.
         if self._world.faults.quiet or not parent.has(key) or self.accidents.is_set_back(update.client):
             return
         if lost:
             parent.lose(key)
         else:
             data = parent.read(key)
-            known = sha256(data) in self._world.masking.made
-            parent.replace(key, self._world.masking.altered(data) if known else answers.altered(data))
+            if sha256(data) in self._world.masking.plaintexts:
+                parent.replace(key, self._world.masking.altered(data))
+            else:
+                parent.replace(key, answers.altered(data))
         self._world.act(f"an operator restores {key}", _RESTORED_AFTER, partial(self.restore, key))
 
     def restore(self, key: str) -> None:
-        """Put back what the receipt or the outcome recorded, or else what was first there."""
+        """Restore the content that the receipt or the outcome names, or else the original content."""
         parent = self._world.parent
-        wanted = self._world.parent.first[key].sha256
+        digest = self._world.parent.first[key].sha256
         match keys.parse(key):
-            case keys.Answer(_, client, round_) if parent.has(receipt := keys.Receipt(self._name, round_, client)):
-                recorded = Receipt.from_bytes(parent.bytes_of(receipt), "receipt").update
-                wanted = recorded.sha256 if recorded is not None else wanted
-            case keys.UnmaskAnswer(_, client, round_) if parent.has(decided := keys.Outcome(self._name, round_)):
-                wanted = Outcome.from_bytes(parent.bytes_of(decided), "outcome").answers.get(client, wanted)
-        if not parent.has(key) or parent.read(key) != parent.known[wanted]:
-            parent.replace(key, parent.known[wanted])
+            case keys.Answer(_, client, round_):
+                receipt_key = keys.Receipt(self._name, round_, client)
+                if parent.has(receipt_key):
+                    update = Receipt.from_bytes(parent.bytes_of(receipt_key), "receipt").update
+                    if update is not None:
+                        digest = update.sha256
+            case keys.UnmaskAnswer(_, client, round_):
+                outcome_key = keys.Outcome(self._name, round_)
+                if parent.has(outcome_key):
+                    outcome = Outcome.from_bytes(parent.bytes_of(outcome_key), "outcome")
+                    digest = outcome.answers.get(client, digest)
+        if not parent.has(key) or parent.read(key) != parent.known[digest]:
+            parent.replace(key, parent.known[digest])

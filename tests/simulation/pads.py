@@ -1,8 +1,8 @@
-"""No stretch of a mask covers two things.
+"""Detect the reuse of any part of a mask.
 
-The laws of the loop cannot see that: whatever clients put on, the parent takes off again. So this one looks at updates
-as whoever holds the parent bucket does. He has their words, and for each unmasked sum the words without those masks for
-which clients gave shares away. Under one and the same mask, two stretches differ by no more than what is under it.
+The other laws cannot detect reuse, because the masks still cancel. This check takes the view of the parent bucket's
+owner, who sees each masked update and can remove the masks whose shares were revealed. Two windows of words under the
+same mask differ only by their plaintexts, and are therefore unusually close.
 """
 
 from collections.abc import Iterator
@@ -19,25 +19,25 @@ from tests.simulation.scheduler import Violation
 from tests.simulation.unmasking import outcome
 from tests.simulation.world import World
 
-_STRETCH = 3  # words, the smaller of the model's two tensors
-_SMALL = 15  # bits that a difference has less than a word. By chance, 3 words in a row are so close once in 2⁴²
+_WINDOW = 3  # words: the size of the smaller of the model's two tensors
+_SPARE_BITS = 15  # a plaintext is this much shorter than a word. Two random windows are as close once in 2⁴²
 
 
 def check(world: World, cohorts: list[Cohort]) -> None:
-    """Raise Violation if two stretches of what can be seen of a federation's updates are close."""
-    seen = [words for cohort in cohorts for words in _seen(world, cohort)]
-    if not seen:
+    """Raise Violation if two windows of the words that the parent can see are close."""
+    views = [words for cohort in cohorts for words in _visible_words(world, cohort)]
+    if not views:
         return
-    stretches = np.concatenate([np.lib.stride_tricks.sliding_window_view(words, _STRETCH) for words in seen])
-    stretches = stretches[np.argsort(stretches[:, 0])]  # those that are close stand side by side
-    apart = (stretches[1:] - stretches[:-1]).view(fixed_point_of(world.settings).signed)
-    closest = np.abs(apart.astype(np.float64)).max(axis=1).min()
-    if closest < 2.0 ** (8 * stretches.itemsize - _SMALL):
+    windows = np.concatenate([np.lib.stride_tricks.sliding_window_view(words, _WINDOW) for words in views])
+    windows = windows[np.argsort(windows[:, 0])]  # close windows become neighbours
+    gaps = (windows[1:] - windows[:-1]).view(fixed_point_of(world.settings).signed)
+    closest = np.abs(gaps.astype(np.float64)).max(axis=1).min()
+    if closest < 2.0 ** (8 * windows.itemsize - _SPARE_BITS):
         raise Violation("no stretch of a mask covers two things", f"two stretches differ by {closest:g} at most")
 
 
-def _seen(world: World, cohort: Cohort) -> Iterator[NDArray[Any]]:
-    """Yield the words of each member's update, and the same without the masks that were given away."""
+def _visible_words(world: World, cohort: Cohort) -> Iterator[NDArray[Any]]:
+    """Yield each member's masked words, and then those words with the revealed masks removed."""
     for member in cohort.members:
         yield layout.load(world.parent.known[member.sha256])["masked"]
     for client, secrets in outcome(world, cohort.round).secrets.items():

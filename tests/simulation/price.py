@@ -1,4 +1,4 @@
-"""What Gaussian releases cost together, by other means than the code under test."""
+"""The total privacy cost of Gaussian releases, computed independently of the code under test."""
 
 import math
 from collections.abc import Iterable
@@ -17,4 +17,8 @@ def epsilon_of(multipliers: Iterable[float], delta: float) -> float:
 def _epsilon(mu: float, delta: float) -> float:
     if mu == 0:
         return 0.0
-    return float(brentq(lambda e: ndtr(mu / 2 - e / mu) - math.exp(e) * ndtr(-mu / 2 - e / mu) - delta, 0, 100))
+
+    def excess_delta(epsilon: float) -> float:
+        return ndtr(mu / 2 - epsilon / mu) - math.exp(epsilon) * ndtr(-mu / 2 - epsilon / mu) - delta
+
+    return float(brentq(excess_delta, 0, 100))

@@ -1,7 +1,6 @@
-"""What holds of each client when a run is over: what it learned, released, uploaded and paid."""
+"""Invariants of each client's training, releases, uploads and privacy ledger at the end of a schedule."""
 
 import json
-from itertools import chain
 
 import numpy as np
 
@@ -14,19 +13,19 @@ from fedbucket.protocol.weights import layout
 from tests.simulation.buckets import Creation
 from tests.simulation.duties import marks_of_training
 from tests.simulation.price import epsilon_of
-from tests.simulation.scenario import granted
+from tests.simulation.scenario import budget_of
 from tests.simulation.scheduler import Violation
 from tests.simulation.world import TIME_LIMIT, Learning, World
 from tests.support.federations.arithmetic import difference, trained
 
 
 def check(world: World, client: str) -> None:
-    """Raise Violation if anything about `client` is not as it must be."""
+    """Raise Violation if an invariant does not hold for `client`."""
     for round_ in range(world.settings.rounds):
-        _one_release_a_round(world, client, round_)
+        _one_release_per_round(world, client, round_)
     _training_was_due(world, client)
     if world.scenario.private:
-        _account_is_true(world, client)
+        _ledger_is_correct(world, client)
         _ledger_was_listed_afresh(world, client)
 
 
@@ -34,59 +33,62 @@ def _ledger_was_listed_afresh(world: World, client: str) -> None:
     """A call appends to the ledger only after it has listed it, and after its training if it trains."""
     state = world.states[client]
     trained_until = {learning.task.name: learning.ended for learning in world.learned}
-    for made in state.attempts:
-        if made.event_id and made.key.startswith(keys.LEDGERS):
-            steps = state.listed.get((made.by, keys.LEDGERS), [])
-            if not any(trained_until.get(made.by, 0) <= step <= made.step for step in steps):
-                raise Violation("a ledger is listed afresh", f"{made.by} wrote {made.key} without a listing")
+    for entry in state.attempts:
+        if entry.event_id and entry.key.startswith(keys.LEDGERS):
+            steps = state.listed.get((entry.by, keys.LEDGERS), [])
+            if not any(trained_until.get(entry.by, 0) <= step <= entry.step for step in steps):
+                raise Violation("a ledger is listed afresh", f"{entry.by} wrote {entry.key} without a listing")
 
 
-def _one_release_a_round(world: World, client: str, round_: int) -> None:
-    """Hold what a client released against what it uploaded, and that against what it learned."""
+def _one_release_per_round(world: World, client: str, round_: int) -> None:
+    """Compare a client's stored release with its uploads, and the uploads with the result of its training."""
     state = world.states[client]
     name = world.settings.name
-    kept = [key for withdrawn in (False, True) if str(key := keys.Release(name, round_, withdrawn)) in state.first]
-    if len(kept) > 1:
+    release_keys = [keys.Release(name, round_, withdrawn) for withdrawn in (False, True)]
+    releases = [key for key in release_keys if str(key) in state.first]
+    if len(releases) > 1:
         raise Violation("one release a client and round", f"{client} released and withdrew from round {round_}")
     uploads = _uploads(world, client, round_)
     if world.scenario.masked:
-        for made in uploads:
-            _is_masked(world, made)
-        if not world.scenario.private and state.tampered & set(map(str, kept)):
-            return  # without an account nobody knows of a release that is lost, and the next has masks of its own
-    if len({made.sha256 for made in uploads}) > 1:
+        for upload in uploads:
+            _upload_is_masked(world, upload)
+        if not world.scenario.private and state.tampered & set(map(str, releases)):
+            return  # without a ledger a lost release goes unnoticed, and its replacement has fresh masks
+    if len({upload.sha256 for upload in uploads}) > 1:
         raise Violation("one release a client and round", f"{client} uploaded different bytes for round {round_}")
-    for made in uploads:
-        if not kept or not state.had(kept[0], made.step - 1) or state.bytes_of(kept[0]) != made.data:
-            raise Violation("what is uploaded was kept", f"{made.by} uploaded {made.key}, which {client} did not keep")
+    for upload in uploads:
+        if not releases or not state.had(releases[0], upload.step - 1) or state.bytes_of(releases[0]) != upload.data:
+            raise Violation(
+                "what is uploaded was kept", f"{upload.by} uploaded {upload.key}, which {client} did not keep"
+            )
         if not world.scenario.private and not world.scenario.masked:
             weights = trained(layout.load(world.parent.bytes_of(keys.Model(name, round_))), client, round_)
-            found = layout.load(made.data)
-            if any(np.any(found[tensor] != weights[tensor]) for tensor in weights):
-                raise Violation("an update is what was learned", f"{made.key} is not")
+            uploaded_weights = layout.load(upload.data)
+            if any(np.any(uploaded_weights[tensor] != weights[tensor]) for tensor in weights):
+                raise Violation("an update is what was learned", f"{upload.key} is not")
 
 
-def _is_masked(world: World, made: Creation) -> None:
-    """What leaves is under masks, and what is under them was learned."""
-    if made.key.endswith(".withdrawn.json"):
+def _upload_is_masked(world: World, upload: Creation) -> None:
+    """An upload is masked, and without differential privacy its plaintext is the result of training."""
+    if upload.key.endswith(".withdrawn.json"):
         return
-    masked = world.masking.made.get(made.sha256)
+    masked = world.masking.plaintexts.get(upload.sha256)
     if masked is None:
-        raise Violation("what leaves is masked", f"{made.key} is not")
+        raise Violation("what leaves is masked", f"{upload.key} is not")
     model = world.parent.bytes_of(keys.Model(world.settings.name, masked.round))
     learned = difference(layout.load(model), masked.client, masked.round)
     if not world.scenario.private and any(np.any(masked.difference[name] != learned[name]) for name in learned):
-        raise Violation("an update is what was learned", f"{made.key} is not")
+        raise Violation("an update is what was learned", f"{upload.key} is not")
 
 
 def _uploads(world: World, client: str, round_: int) -> list[Creation]:
     """Return all that the client's functions tried to upload for a round."""
-    wanted = [str(keys.Answer(world.settings.name, client, round_, withdrawn)) for withdrawn in (False, True)]
-    return [made for made in world.parent.attempts if made.key in wanted and made.event_id]
+    answer_keys = [str(keys.Answer(world.settings.name, client, round_, withdrawn)) for withdrawn in (False, True)]
+    return [upload for upload in world.parent.attempts if upload.key in answer_keys and upload.event_id]
 
 
 def _training_was_due(world: World, client: str) -> None:
-    """Training is for the newest round only, if that has no answer, and a sweep does not double what is under way."""
+    """A client trains only for the newest, unanswered round, and a sweep does not repeat a running attempt."""
     name = world.settings.name
     parent = world.parent
     for learning in world.learned:
@@ -104,7 +106,7 @@ def _training_was_due(world: World, client: str) -> None:
 
 
 def _is_under_way(world: World, learning: Learning) -> bool:
-    """Return whether another attempt, begun before the task of `learning`, was young when that trained all the same."""
+    """Return whether an earlier attempt was still within its time limit when this training started."""
     began = learning.task.began
     state = world.states[learning.client]
     marks = [key for key in state.first if key.startswith(marks_of_training(world, learning.round))]
@@ -117,33 +119,40 @@ def _is_under_way(world: World, learning: Learning) -> bool:
     return min(ages + trainings, default=TIME_LIMIT) < TIME_LIMIT
 
 
-def _account_is_true(world: World, client: str) -> None:
-    """Hold an account against what was released, and ε against what is computed by other means."""
+def _ledger_is_correct(world: World, client: str) -> None:
+    """Compare the ledger with the releases, and the budget with an independently computed ε."""
     state = world.states[client]
-    budget = granted(world.scenario, client)
+    budget = budget_of(world.scenario, client)
     try:
         account = Ledger(state, "data").chain()
     except FedbucketError as error:
         raise Violation("an account is a whole chain", f"{client}: {error}") from error
     charges = list(account.charges.values())
-    paid = [charge.round for charge in charges if charge.settings_sha256 == world.settings.sha256]
-    if len(paid) != len(set(paid)):
-        raise Violation("a round is paid for once", f"{client} paid for rounds {paid}")
+    paid_rounds = [charge.round for charge in charges if charge.settings_sha256 == world.settings.sha256]
+    if len(paid_rounds) != len(set(paid_rounds)):
+        raise Violation("a round is paid for once", f"{client} paid for rounds {paid_rounds}")
     assert budget is not None
     spent = _epsilon(charges, budget.delta)
     if spent > budget.epsilon * (1 + 1e-9):
         raise Violation("no budget is exceeded", f"{client} spent ε = {spent} of {budget.epsilon}, {budget.unit}")
-    entries = {made.sha256: made for key, made in state.first.items() if key.startswith(keys.LEDGERS)}
+    entries = {creation.sha256: creation for key, creation in state.first.items() if key.startswith(keys.LEDGERS)}
     for digest, charge in account.charges.items():
         if charge.federation != "meadow":
             _charge_was_due(world, client, charge.round, entries[digest])
-    for key, made in state.first.items():
+    _releases_match_ledger(world, client, account, entries, paid_rounds)
+
+
+def _releases_match_ledger(
+    world: World, client: str, account: Chain, entries: dict[str, Creation], paid_rounds: list[int]
+) -> None:
+    state = world.states[client]
+    for key, creation in state.first.items():
         match keys.parse(key):
             case keys.Release(_, round_, True):
-                before = [charge for digest, charge in account.charges.items() if entries[digest].step < made.step]
-                _withdrawal_was_due(world, client, made, before, round_ in paid)
+                before = [charge for digest, charge in account.charges.items() if entries[digest].step < creation.step]
+                _withdrawal_was_due(world, client, creation, before, round_ in paid_rounds)
             case keys.Release(_, round_, False):
-                _release_is_paid(world, round_, made, account, entries)
+                _release_is_paid(world, round_, creation, account, entries)
     for round_ in range(world.settings.rounds):
         _release_is_noted(world, client, round_, entries)
 
@@ -153,11 +162,11 @@ def _epsilon(charges: list[Charge], delta: float) -> float:
 
 
 def _multipliers(charges: list[Charge]) -> list[float]:
-    return list(chain.from_iterable((event.noise_multiplier for event in events_of([charge])) for charge in charges))
+    return [event.noise_multiplier for charge in charges for event in events_of([charge])]
 
 
 def _charge_was_due(world: World, client: str, round_: int, entry: Creation) -> None:
-    """Privacy is spent on what was learned, in a round that had not closed when training ended."""
+    """A charge follows training, in a round that was still open when the training ended."""
     ended = [learning.ended for learning in world.learned if learning.task.name == entry.by]
     if not ended:
         raise Violation("privacy is spent on what was learned", f"{entry.by} charged round {round_} of {client}")
@@ -165,53 +174,61 @@ def _charge_was_due(world: World, client: str, round_: int, entry: Creation) -> 
         raise Violation("no privacy is spent on a round that has closed", f"{entry.by} charged round {round_}")
 
 
-def _withdrawal_was_due(world: World, client: str, made: Creation, before: list[Charge], paid: bool) -> None:
+def _withdrawal_was_due(world: World, client: str, release: Creation, before: list[Charge], paid: bool) -> None:
     """A client withdraws by itself only where its budget, after the charges `before`, pays for no further round."""
     if paid:
-        raise Violation("what is paid for is released", f"{made.by} withdrew all the same")
-    if client in _left_out(world, made):
+        raise Violation("what is paid for is released", f"{release.by} withdrew all the same")
+    if client in _disputed_clients(world, release):
         return
-    budget = granted(world.scenario, client)
+    budget = budget_of(world.scenario, client)
     plan = mechanism_of(world.settings, client)
     assert budget is not None
     assert plan is not None
-    one_more = [event.noise_multiplier for event in plan.events]
-    if epsilon_of(_multipliers(before) + one_more, budget.delta) <= budget.epsilon:
-        raise Violation("a client withdraws only if it cannot pay", f"{made.by} withdrew")
+    next_round = [event.noise_multiplier for event in plan.events]
+    if epsilon_of(_multipliers(before) + next_round, budget.delta) <= budget.epsilon:
+        raise Violation("a client withdraws only if it cannot pay", f"{release.by} withdrew")
 
 
-def _left_out(world: World, made: Creation) -> list[str]:
-    """Return who takes no part in the round of a release, after a dispute about masks."""
-    key = keys.parse(made.key)
+def _disputed_clients(world: World, release: Creation) -> list[str]:
+    """Return the clients that a dispute about masks excludes from a release's round."""
+    key = keys.parse(release.key)
     assert isinstance(key, keys.Release)
     model = world.parent.bytes_of(keys.Model(world.settings.name, key.round))
     return layout.layout_of(model).metadata.get("disputed", "").split(",")
 
 
-def _release_is_paid(world: World, round_: int, made: Creation, account: Chain, entries: dict[str, Creation]) -> None:
-    """A release names the entry that it was charged by before, and says truly what was spent with it."""
-    metadata = layout.layout_of(made.data).metadata
-    own = {digest: each for digest, each in account.charges.items() if each.settings_sha256 == world.settings.sha256}
+def _release_is_paid(
+    world: World, round_: int, release: Creation, account: Chain, entries: dict[str, Creation]
+) -> None:
+    """A release names the earlier ledger entry that paid for it, and states the correct ε."""
+    metadata = layout.layout_of(release.data).metadata
+    study_charges = {
+        digest: charge for digest, charge in account.charges.items() if charge.settings_sha256 == world.settings.sha256
+    }
     entry = metadata.get(ENTRY, "")
-    if entry not in own or own[entry].round != round_:
-        raise Violation("a release names its entry", f"{made.key} names {entry}")
-    if entries[entry].step >= made.step:
-        raise Violation("a release is paid for before it is kept", made.key)
-    said = json.loads(metadata["privacy"])
-    charges = list(own.values())
-    upto = range(list(own).index(entry) + 1, len(own) + 1)  # others may have been charged since
-    sums = [_epsilon(charges[:count], said["delta"]) for count in upto]
-    if not any(abs(said["epsilon_federation"] - spent) < 1e-6 * spent for spent in sums):
-        raise Violation("an update says what was spent", f"{made.key}: not one of {sums}")
+    if entry not in study_charges or study_charges[entry].round != round_:
+        raise Violation("a release names its entry", f"{release.key} names {entry}")
+    if entries[entry].step >= release.step:
+        raise Violation("a release is paid for before it is kept", release.key)
+    statement = json.loads(metadata["privacy"])
+    charges = list(study_charges.values())
+    charge_counts = range(
+        list(study_charges).index(entry) + 1, len(study_charges) + 1
+    )  # others may have been charged since
+    epsilons = [_epsilon(charges[:count], statement["delta"]) for count in charge_counts]
+    if not any(abs(statement["epsilon_federation"] - spent) < 1e-6 * spent for spent in epsilons):
+        raise Violation("an update says what was spent", f"{release.key}: not one of {epsilons}")
 
 
 def _release_is_noted(world: World, client: str, round_: int, entries: dict[str, Creation]) -> None:
-    """What leaves stands in the account before, by its digest."""
-    noted = {Released.from_bytes(made.data, "entry").sha256: made.step for made in entries.values() if _notes(made)}
-    for made in _uploads(world, client, round_):
-        if not made.key.endswith(".withdrawn.json") and noted.get(made.sha256, made.step) >= made.step:
-            raise Violation("a release is noted before it leaves", f"{made.by} uploaded {made.key}")
+    """The ledger records a release's digest before the release is uploaded."""
+    step_by_digest = {}
+    for entry in entries.values():
+        if json.loads(entry.data)["kind"] == "released":
+            step_by_digest[Released.from_bytes(entry.data, "entry").sha256] = entry.step
 
-
-def _notes(entry: Creation) -> bool:
-    return json.loads(entry.data)["kind"] == "released"
+    for upload in _uploads(world, client, round_):
+        if upload.key.endswith(".withdrawn.json"):
+            continue
+        if upload.sha256 not in step_by_digest or step_by_digest[upload.sha256] >= upload.step:
+            raise Violation("a release is noted before it leaves", f"{upload.by} uploaded {upload.key}")

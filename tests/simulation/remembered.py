@@ -1,4 +1,4 @@
-"""Pure functions of the code under test, remembered: thousands of schedules ask them the same."""
+"""Memoize pure functions of the code under test, which thousands of schedules call with the same arguments."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -22,33 +22,33 @@ _PURE: tuple[tuple[Any, str], ...] = (
     (ornstein_uhlenbeck, "gaussian_mu"),
     (noise, "gaussian_mu"),
 )
-_SIZE = 1 << 14  # a schedule makes some hundred documents
+_CACHE_SIZE = 1 << 14  # a schedule makes some hundred documents
 
 
-@lru_cache(maxsize=_SIZE)
+@lru_cache(maxsize=_CACHE_SIZE)
 def _document(kind: type[Document], data: bytes, source: str) -> Any:
     return _parse_document(kind, data, source)
 
 
-def _copied(parse: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
-    """Return `parse` with a memory; whoever asks may take entries out of the object that comes back."""
-    known = lru_cache(maxsize=_SIZE)(parse)
+def _memoize_json(parse: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+    """Memoize a JSON parser. Dictionaries are copied, because callers may remove entries."""
+    cached_parse = lru_cache(maxsize=_CACHE_SIZE)(parse)
 
     def loads(data: bytes) -> Any:
-        found = known(data)
-        if isinstance(found, dict):
-            return dict(found)
-        return found
+        value = cached_parse(data)
+        if isinstance(value, dict):
+            return dict(value)
+        return value
 
     return loads
 
 
-def _shared(parse: Callable[[bytes, Any], Any]) -> Callable[[bytes, Any], Any]:
-    """Return the parser of weight files' headers with a memory; whoever asks gets metadata of its own."""
-    known = lru_cache(maxsize=_SIZE)(lambda header: parse(header, {}))
+def _memoize_headers(parse: Callable[[bytes, Any], Any]) -> Callable[[bytes, Any], Any]:
+    """Memoize the parser of weight file headers. Each caller gets its own copy of the metadata."""
+    cached_parse = lru_cache(maxsize=_CACHE_SIZE)(lambda header: parse(header, {}))
 
     def parse_header(header: bytes, alike: Any) -> Any:
-        metadata, tensors = known(header)
+        metadata, tensors = cached_parse(header)
         return dict(metadata), tensors
 
     return parse_header
@@ -56,13 +56,13 @@ def _shared(parse: Callable[[bytes, Any], Any]) -> Callable[[bytes, Any], Any]:
 
 @contextmanager
 def remembered() -> Iterator[None]:
-    """Remember, within the context, documents as parsed, keys as parsed, headers, and what privacy costs."""
+    """Memoize privacy costs and the parsing of documents, keys and headers within the context."""
     with ExitStack() as stack:
         for owner, name in _PURE:
-            stack.enter_context(patch.object(owner, name, lru_cache(maxsize=_SIZE)(getattr(owner, name))))
-        stack.enter_context(patch.object(memory, "is_key", lru_cache(maxsize=_SIZE)(is_key)))
-        stack.enter_context(patch.object(memory, "check_key", lru_cache(maxsize=_SIZE)(check_key)))
-        stack.enter_context(patch.object(layout, "_parse_header", _shared(layout._parse_header)))
-        stack.enter_context(patch.object(strict_json, "loads", _copied(strict_json.loads)))
+            stack.enter_context(patch.object(owner, name, lru_cache(maxsize=_CACHE_SIZE)(getattr(owner, name))))
+        stack.enter_context(patch.object(memory, "is_key", lru_cache(maxsize=_CACHE_SIZE)(is_key)))
+        stack.enter_context(patch.object(memory, "check_key", lru_cache(maxsize=_CACHE_SIZE)(check_key)))
+        stack.enter_context(patch.object(layout, "_parse_header", _memoize_headers(layout._parse_header)))
+        stack.enter_context(patch.object(strict_json, "loads", _memoize_json(strict_json.loads)))
         stack.enter_context(patch.object(Document, "from_bytes", classmethod(_document)))
         yield

@@ -1,4 +1,4 @@
-"""Which federation is simulated, and how unkindly: drawn before it begins."""
+"""The federation and the fault rates of a schedule, which are drawn before it starts."""
 
 from dataclasses import dataclass
 from functools import lru_cache
@@ -12,6 +12,10 @@ from tests.support.settings import DEADLINE, PRIVATE, client_settings, federatio
 
 NAMES = ("alder", "birch", "cedar", "dogwood", "elm")
 NEVER = float("inf")
+_NO_OUTAGE = (NEVER, NEVER)
+# Intervals in seconds. Repeating an option makes it more likely.
+_ABSENCES = (_NO_OUTAGE,) * 6 + ((0.0, 150.0), (120.0, 400.0), (0.0, NEVER))
+_INBOX_OUTAGES = (_NO_OUTAGE,) * 6 + ((0.0, 130.0), (60.0, 300.0))
 
 
 @dataclass(frozen=True)
@@ -19,18 +23,20 @@ class Scenario:
     """A federation and its circumstances.
 
     Attributes:
-        quiet_after: seconds from the start after which nothing goes wrong any more.
+        quiet_after: seconds from the start until fault injection ends.
         period: seconds between two firings of a timer.
-        absent: client → (from, to), the seconds in which it is not there.
-        unreachable: client → (from, to), the seconds in which the parent does not get through to its inbox.
-        agrees_after: client → when it agrees to the settings.
-        rounds_paid: client → how many rounds its budget pays for; more than there are where it is not tight.
-        offsets: bucket → seconds by which its clock is wrong.
-        whole_seconds: whether stores tell the time in whole seconds.
+        absent: for each client, the interval in seconds during which it is offline.
+        unreachable: for each client, the interval during which the parent cannot reach its inbox.
+        agrees_after: for each client, the seconds until it agrees to the settings.
+        rounds_paid: for each client, the number of rounds that its budget pays for.
+        offsets: for each bucket, the error of its clock in seconds.
+        whole_seconds: whether stores report the time in whole seconds.
         duration: seconds that training takes.
-        delivery, behaviour, tampering: how often an event, a client, an object goes astray.
-        accidents: how often private state is pruned, loses a release, or is set back.
-        spending: how often another federation charges the account of a client that trains.
+        delivery: how often an event or a timer is lost, delayed or duplicated.
+        behaviour: how often a client answers with another tool.
+        tampering: how often an object is replaced, lost or planted.
+        accidents: how often private state is pruned, loses a release, or is rolled back.
+        spending: how often another federation charges a client's ledger during training.
         asking: how often the parent asks a client for the masks of two cohorts.
     """
 
@@ -66,7 +72,10 @@ class Scenario:
 def draw(choices: Choices) -> Scenario:
     """Return a scenario."""
     masked = choices.setting("secure aggregation", (False, False, False, True))
-    clients = NAMES[: choices.setting("clients", (2, 3, 4)) + masked]
+    client_count = choices.setting("clients", (2, 3, 4))
+    if masked:
+        client_count += 1
+    clients = NAMES[:client_count]
     private = choices.setting("private", (False, True))
     rounds = choices.setting("rounds", (2, 3, 5))
     quorum = choices.setting("quorum", ("all", "one", "all but one"))
@@ -80,17 +89,9 @@ def draw(choices: Choices) -> Scenario:
         private=private,
         quiet_after=choices.setting("seconds until all is well", (0.0, 100.0, 300.0, 700.0)),
         period=choices.setting("seconds between timers", (40.0, 20.0, 75.0)),
-        absent={
-            client: choices.setting(
-                f"{client} is absent (seconds)", ((NEVER, NEVER),) * 6 + ((0.0, 150.0), (120.0, 400.0), (0.0, NEVER))
-            )
-            for client in clients
-        },
+        absent={client: choices.setting(f"{client} is absent (seconds)", _ABSENCES) for client in clients},
         unreachable={
-            client: choices.setting(
-                f"the inbox of {client} is out of reach (seconds)",
-                ((NEVER, NEVER),) * 6 + ((0.0, 130.0), (60.0, 300.0)),
-            )
+            client: choices.setting(f"the inbox of {client} is out of reach (seconds)", _INBOX_OUTAGES)
             for client in inboxes
         },
         agrees_after={
@@ -113,12 +114,12 @@ def draw(choices: Choices) -> Scenario:
 
 
 def own_settings(scenario: Scenario, client: str, agrees: bool) -> ClientSettings:
-    """Return a client's own settings: before it agrees, others are pinned."""
+    """Return a client's own settings. Until the client agrees, they pin a different digest."""
     return _own_settings(scenario.settings, client, agrees, scenario.rounds_paid[client])
 
 
-def granted(scenario: Scenario, client: str) -> Budget | None:
-    """Return what a client grants."""
+def budget_of(scenario: Scenario, client: str) -> Budget | None:
+    """Return a client's privacy budget."""
     return own_settings(scenario, client, agrees=True).budget
 
 
@@ -132,33 +133,33 @@ def _settings(
     masked: bool,
     sampled: bool,
 ) -> FederationSettings:
-    number = {"all": len(clients), "one": 1, "all but one": len(clients) - 1}[quorum]
-    privacy = {"privacy": PRIVATE} if private else {}
-    if not masked:
-        if sampled:
-            asked = {"round": {"quorum": number, "deadline": DEADLINE, "sample": number}}
-        else:
-            asked = {}
-        return federation_settings(clients, rounds, number, inboxes, **privacy, **asked)
-    secure = {"colluding": 0, "threshold": len(clients) // 2 + 1, "unmask_deadline": DEADLINE}
-    fewest = max(number, len(clients) - 1)  # with fewer, one client's noise could be alone in a sum
+    quorum_size = {"all": len(clients), "one": 1, "all but one": len(clients) - 1}[quorum]
+    if masked:
+        quorum_size = max(quorum_size, len(clients) - 1)  # with fewer, one client's noise could be alone in a sum
+
+    sections = {}
     if private:
-        more = {"strategy": {"name": "fedavg", "weights": "uniform"}}
-    else:
-        more = {}
-    more |= {"round": {"quorum": fewest, "deadline": DEADLINE, "sample": fewest}} if sampled else {}
-    return masked_settings(clients, fewest, inboxes, rounds=rounds, secure_aggregation=secure, **privacy, **more)
+        sections["privacy"] = PRIVATE
+    if sampled:
+        sections["round"] = {"quorum": quorum_size, "deadline": DEADLINE, "sample": quorum_size}
+    if not masked:
+        return federation_settings(clients, rounds, quorum_size, inboxes, **sections)
+
+    sections["secure_aggregation"] = {"colluding": 0, "threshold": len(clients) // 2 + 1, "unmask_deadline": DEADLINE}
+    if private:
+        sections["strategy"] = {"name": "fedavg", "weights": "uniform"}
+    return masked_settings(clients, quorum_size, inboxes, rounds=rounds, **sections)
 
 
 @lru_cache(maxsize=4096)
 def _own_settings(settings: FederationSettings, client: str, agrees: bool, rounds_paid: int) -> ClientSettings:
     pinned = {} if agrees else {"settings_sha256": "0" * 64}
     key = {"key": "env:KEY"} if settings.secure_aggregation else {}
-    own = client_settings(client, settings, **pinned, **key)
-    if own.budget is None:
-        return own
-    budget = own.budget.model_copy(update={"epsilon": _price(settings, client, rounds_paid) * (1 + 1e-6)})
-    return own.model_copy(update={"budget": budget})
+    site_settings = client_settings(client, settings, **pinned, **key)
+    if site_settings.budget is None:
+        return site_settings
+    budget = site_settings.budget.model_copy(update={"epsilon": _price(settings, client, rounds_paid) * (1 + 1e-6)})
+    return site_settings.model_copy(update={"budget": budget})
 
 
 @lru_cache(maxsize=1024)

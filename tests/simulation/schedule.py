@@ -1,4 +1,4 @@
-"""One schedule, run and judged; and a failing one, made as small as it gets."""
+"""Run and check one schedule, and shrink a failing schedule."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -12,12 +12,13 @@ from tests.simulation.world import World
 
 @dataclass(frozen=True)
 class Outcome:
-    """What came of a schedule.
+    """The result of a schedule.
 
     Attributes:
-        law, detail: which law was broken, and how; None if all was well.
-        departures: what made it.
-        log: what happened, a line a function.
+        law: the violated law, or None.
+        detail: a description of the violation.
+        departures: the choices that reproduce the schedule.
+        log: one line per finished task.
     """
 
     seed: int
@@ -31,7 +32,7 @@ class Outcome:
 
 
 def run(seed: int, departures: Mapping[str, str] | None = None) -> Outcome:
-    """Return what comes of the schedule of a seed; of these departures only, if they are given."""
+    """Run the schedule of a seed, or replay only `departures` if they are given."""
     choices: Choices = Drawn(seed) if departures is None else Recorded(departures)
     world = World(choices, seed, duties.check, laws.check_status)
     law = None
@@ -40,29 +41,31 @@ def run(seed: int, departures: Mapping[str, str] | None = None) -> Outcome:
         world.run()
         laws.check(world)
     except Violation as violation:
-        law, detail = violation.law, str(violation)
+        law = violation.law
+        detail = str(violation)
     return Outcome(
-        seed,
-        law,
-        detail,
-        choices.made,
-        world.scheduler.step,
-        world.faults.crashes,
-        world.duplicates,
-        [f"{at - BEGIN:9.1f} s  {words}" for at, words in world.log],
+        seed=seed,
+        law=law,
+        detail=detail,
+        departures=choices.departures,
+        store_calls=world.scheduler.step,
+        crashes=world.faults.crashes,
+        duplicates=world.duplicates,
+        log=[f"{time - BEGIN:9.1f} s  {message}" for time, message in world.log],
     )
 
 
 def shrink(failed: Outcome) -> Outcome:
-    """Return a schedule that breaks the same law with as few departures as leaving out finds (Zeller's ddmin)."""
+    """Remove departures for as long as the schedule still violates the same law (Zeller's ddmin)."""
     best = failed
     parts = 2
-    while (size := len(best.departures)) > 0:
+    while best.departures:
+        size = len(best.departures)
         parts = min(parts, size)
-        for fewer in _without_a_part(list(best.departures.items()), parts):
-            found = run(failed.seed, fewer)
-            if found.law == failed.law and len(found.departures) < size:
-                best = found
+        for subset in _without_a_part(list(best.departures.items()), parts):
+            candidate = run(failed.seed, subset)
+            if candidate.law == failed.law and len(candidate.departures) < size:
+                best = candidate
                 parts = max(2, parts - 1)
                 break
         else:
@@ -78,9 +81,13 @@ def _without_a_part(items: list[tuple[str, str]], parts: int) -> Iterator[dict[s
         yield dict(items[:begin] + items[end:])
 
 
-def in_words(outcome: Outcome) -> str:
-    """Return the trace of a schedule."""
+def format_trace(outcome: Outcome) -> str:
     lines = [f"seed {outcome.seed}", "", "What was out of the ordinary:"]
-    lines += [f"  {name}: {what}" for name, what in outcome.departures.items()] or ["  nothing"]
-    lines += ["", "What happened:", *(f"  {line[:200]}" for line in outcome.log)]
-    return "\n".join([*lines, "", f"BROKEN  {outcome.detail}" if outcome.law else "all laws hold"])
+    lines += [f"  {name}: {option}" for name, option in outcome.departures.items()]
+    if not outcome.departures:
+        lines.append("  nothing")
+
+    lines += ["", "What happened:"]
+    lines += [f"  {line[:200]}" for line in outcome.log]
+    verdict = f"BROKEN  {outcome.detail}" if outcome.law else "all laws hold"
+    return "\n".join([*lines, "", verdict])

@@ -1,4 +1,4 @@
-"""Functions at the same time, one call to a store at a time, on a clock that moves only when all of them wait."""
+"""Interleave concurrent tasks at their store calls, on a clock that advances only when all tasks wait."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -14,7 +14,7 @@ BEGIN = 1_700_000_000.0  # seconds since 1970
 
 
 class Violation(BaseException):
-    """The code under test broke a law; nothing catches that."""
+    """The code under test violated a law. This is a BaseException so that no handler catches it."""
 
     def __init__(self, law: str, detail: str) -> None:
         super().__init__(f"{law}: {detail}")
@@ -23,16 +23,16 @@ class Violation(BaseException):
 
 @dataclass(eq=False)
 class Task:
-    """One run of a function, or one act of somebody else.
+    """One invocation of a function, or one action by an outside party.
 
     Attributes:
-        name: says which, once in a schedule.
-        event_id: the platform's id of what woke it; empty if it is no function.
-        limit: seconds after which the platform ends it.
-        ended: is told the error that it ended with, None if it returned.
+        name: a description that is unique within the schedule.
+        event_id: the id of the triggering event. It is empty for an outside party.
+        limit: seconds after which the platform kills the task.
+        ended: called at the end with the task's error, or with None if the task returned.
         skew: seconds by which the clock of its machine is wrong.
-        began, began_at: when it began, in steps and in true seconds.
-        troubles: what was done to it, in words.
+        began, began_at: the start, in steps and in true seconds.
+        troubles: descriptions of the faults that were injected into the task.
         calls: how often it made each call so far.
     """
 
@@ -69,18 +69,18 @@ class Scheduler:
         self._order = count()
         self._ready: list[Task] = []
         self._later: list[tuple[float, int, Task]] = []
-        self._urged: Task | None = None
+        self._next_task: Task | None = None
 
     def add(self, task: Task, delay: float = 0.0) -> None:
-        """Let `task` begin, or go on, in `delay` seconds."""
+        """Start or resume `task` in `delay` seconds."""
         if delay > 0:
             heappush(self._later, (self.now + delay, next(self._order), task))
         else:
             self._ready.append(task)
 
-    def run(self, over: Callable[[], bool]) -> None:
-        """Run tasks until `over`, or until none is left."""
-        while not over() and (self._ready or self._later):
+    def run(self, is_over: Callable[[], bool]) -> None:
+        """Run tasks until `is_over()` is true or no task is left."""
+        while not is_over() and (self._ready or self._later):
             while self._later and (not self._ready or self._later[0][0] <= self.now):
                 due, _, task = heappop(self._later)
                 self.now = max(self.now, due)
@@ -88,62 +88,66 @@ class Scheduler:
             self._resume(self._pick())
 
     def pause(self, seconds: float) -> None:
-        """Let the current task wait, while others go on; it is killed if its time is over by then."""
+        """Suspend the current task, and kill it if it reaches its time limit meanwhile."""
         task = self.current
         assert task is not None
-        left = task.began_at + task.limit - self.now
-        self.add(task, min(seconds, left))
+        time_left = task.began_at + task.limit - self.now
+        self.add(task, min(seconds, time_left))
         self._hub.switch()
-        if seconds >= left:
+        if seconds >= time_left:
             task.troubles.append("its time was over")
             raise Killed("its time was over")
 
-    def interrupt(self, name: str, heat: int) -> None:
-        """Let another task go first, if so chosen, `heat` times as often as elsewhere.
+    def interrupt(self, name: str, factor: int) -> None:
+        """Draw whether another task runs before the current task continues.
 
         Args:
-            name: says where the current one stands.
+            name: the current task's position, which names the departure.
+            factor: multiplies the probability of a switch.
         """
         if self._ready:
             others = {task.name: task for task in self._ready}
-            chosen = self._choices.departure(f"{name}: first comes", self.switching * heat, list(others))
-            if (chosen) is not None:
-                self._urged = others[chosen]
+            chosen = self._choices.departure(f"{name}: first comes", self.switching * factor, list(others))
+            if chosen is not None:
+                self._next_task = others[chosen]
                 self.pause(0)
 
-    def is_at_work(self, name: str) -> bool:
-        """Return whether another task has begun, and not ended, whose name has `name` in it."""
-        waiting = [*self._ready, *(entry[2] for entry in self._later)]
-        return any(task.context is not None and name in task.name for task in waiting)
+    def is_running(self, name: str) -> bool:
+        """Return whether another task whose name contains `name` has started and not yet ended."""
+        return any(task.context is not None and name in task.name for task in self._waiting_tasks())
 
     def close(self) -> None:
-        """Kill whatever still waits."""
-        tasks = [*self._ready, *(entry[2] for entry in self._later)]
+        """Kill all suspended tasks."""
+        tasks = self._waiting_tasks()
         self._ready = []
         self._later = []
         for task in tasks:
             if task.context is not None:
                 task.context.throw(Killed("the schedule is over"))
 
+    def _waiting_tasks(self) -> list[Task]:
+        return self._ready + [task for _, _, task in self._later]
+
     def _pick(self) -> Task:
-        chosen = self._urged
-        self._urged = None
+        chosen = self._next_task
+        self._next_task = None
         if chosen is None:
             chosen = self._ready[0]
             if len(self._ready) > 1:
                 chosen.turns += 1
                 others = {task.name: task for task in self._ready[1:]}
                 name = f"turn {chosen.turns} of {chosen.name}: first comes"
-                urged = self._choices.departure(name, self.switching, list(others))
-                if urged is not None:
-                    chosen = others[urged]
+                overtaker = self._choices.departure(name, self.switching, list(others))
+                if overtaker is not None:
+                    chosen = others[overtaker]
         self._ready.remove(chosen)
         return chosen
 
     def _resume(self, task: Task) -> None:
         self._hub = getcurrent()
         if task.context is None:
-            task.began, task.began_at = self.step, self.now
+            task.began = self.step
+            task.began_at = self.now
             task.context = greenlet(lambda: self._run(task))
         self.current = task
         error = task.context.switch()
@@ -157,6 +161,6 @@ class Scheduler:
     def _run(self, task: Task) -> BaseException | None:
         try:
             task.run()
-        except BaseException as error:  # noqa: BLE001 - whoever made the task looks at it
+        except BaseException as error:  # noqa: BLE001 - passed to `task.ended`
             return error
         return None

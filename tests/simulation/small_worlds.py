@@ -1,5 +1,6 @@
-"""Two clients, two rounds, two functions at the same time: every interleaving of their calls to stores, and every place
-where one of them may die.
+"""Exhaustive search of races between two functions, in a federation with two clients and two rounds.
+
+The search covers every interleaving of the functions' store calls, and every point at which one function can crash.
 
 Interleavings that no function can tell apart are run once (partial-order reduction). Objects are only ever created, so
 a read commutes with every call but the creation of an object that it would find. States that are the same (what is in
@@ -28,7 +29,7 @@ from tests.support.stores.watched import Killed
 
 PAIR = ("alder", "birch")
 Act = Callable[[Federation], object]
-Step = tuple[int, bool]  # which function goes on, or dies
+Step = tuple[int, bool]  # the function's index, and whether it crashes instead of making its next call
 Path = list[Step]
 State = tuple[Any, ...]
 
@@ -38,8 +39,8 @@ class Race:
     """Two functions that are about to run at the same time.
 
     Attributes:
-        prepare: makes the federation as it stands before.
-        check: is handed the federation after each way to its end; raises AssertionError.
+        prepare: builds the federation's state before the race.
+        check: makes assertions about the finished federation, once per outcome of the race.
     """
 
     name: str
@@ -50,10 +51,10 @@ class Race:
 
 @dataclass
 class Explored:
-    """How much there was to see.
+    """The result of a search.
 
     Attributes:
-        states: how many were visited.
+        states: the number of visited states.
         ends: the different outcomes once both functions have ended.
     """
 
@@ -62,30 +63,33 @@ class Explored:
 
 
 def every_write(run: "Run") -> list[Path]:
-    """Return the ways to the next creation of an object, one for each set of reads that miss this object.
+    """Return the paths to the next creation of an object, one for each set of reads that miss this object.
 
     Each function runs up to its next creation. The other's reads come after that creation, or before it up to one that
-    would find the object. If neither creates anything, both have now ended, and there is no way on.
+    would find the object. If neither creates anything, both have now ended, and no path is returned.
     """
-    before = list(run.taken)
-    reads = [run.read_on(number) for number in (0, 1)]
-    ways = []
+    prefix = list(run.taken)
+    reads = [run.run_until_write(number) for number in (0, 1)]
+    paths = []
     for writer, reader in ((0, 1), (1, 0)):
         write = run.waiting[writer]
-        if write is not None:
-            early = [count for count, read in enumerate(reads[reader], 1) if read.finds(write)]
-            up_to_it = before + [(writer, False)] * len(reads[writer])
-            ways += [up_to_it + [(reader, False)] * count + [(writer, False)] for count in (0, *early)]
-    return ways
+        if write is None:
+            continue
+        writer_step = (writer, False)
+        reader_step = (reader, False)
+        before_write = prefix + [writer_step] * len(reads[writer])
+        read_counts = [count for count, read in enumerate(reads[reader], 1) if read.finds(write)]
+        paths += [before_write + [reader_step] * count + [writer_step] for count in (0, *read_counts)]
+    return paths
 
 
 def every_call(run: "Run") -> list[Path]:
-    """Return the ways to the next call of either function: no reduction, to check `every_write` against."""
+    """Return the paths to the next call of either function. This unreduced search validates `every_write`."""
     return [[*run.taken, (number, False)] for number in run.alive]
 
 
-def explore(race: Race, ways_on: Callable[["Run"], list[Path]] = every_write) -> Explored:
-    """Find every end of a race, and let the federation run from each to its own end."""
+def explore(race: Race, next_paths: Callable[["Run"], list[Path]] = every_write) -> Explored:
+    """Find every outcome of a race, and run the federation to completion from each."""
     federation = race.prepare()
     restore = _snapshot(federation)
     seen: set[State] = set()
@@ -97,16 +101,21 @@ def explore(race: Race, ways_on: Callable[["Run"], list[Path]] = every_write) ->
         run = Run(federation, race.functions)
         while paths and run.leads_to(paths[-1]):  # a path that only goes further needs no new start
             for step in paths.pop()[len(run.taken) :]:
-                run.go(*step)
+                run.advance(*step)
             state = run.state()
-            if state not in seen:
-                seen.add(state)
-                paths += run.deaths()
-                paths += ways_on(run)
-                if not run.alive and (end := run.state()) not in checked:
-                    checked.add(end)
-                    ends.add(run.outcome())
-                    _check_end(race, federation, run)
+            if state in seen:
+                continue
+            seen.add(state)
+            paths += run.crash_paths()
+            paths += next_paths(run)  # may advance the run
+            if run.alive:
+                continue
+
+            end = run.state()
+            if end not in checked:
+                checked.add(end)
+                ends.add(run.outcome())
+                _check_end(race, federation, run)
         run.close()
     return Explored(len(seen), ends)
 
@@ -116,7 +125,7 @@ def _check_end(race: Race, federation: Federation, run: "Run") -> None:
     try:
         for function, error in zip(race.functions, run.errors, strict=True):
             assert error is None or isinstance(error, Killed), error
-            if error is not None:  # whoever died is woken again
+            if error is not None:  # a crashed function is invoked again
                 function(federation)
         federation.run()
         federation.assert_sound()
@@ -132,7 +141,7 @@ class _Call:
     """A call to a store that a function is about to make.
 
     Attributes:
-        prefix: of every key that it touches.
+        prefix: the common prefix of all keys that the call touches.
     """
 
     store: Store
@@ -150,11 +159,11 @@ class _Call:
 
 @dataclass
 class Run:
-    """One way through a race, so far.
+    """A partial execution of a race.
 
     Attributes:
-        taken: the steps.
-        seen: by function, what its calls to stores came to.
+        taken: the steps so far.
+        seen: by function, the results of its store calls.
         waiting: by function, its next call; None once it has ended.
     """
 
@@ -187,31 +196,33 @@ class Run:
         """Return whether `path` begins with the steps taken so far."""
         return path[: len(self.taken)] == self.taken
 
-    def deaths(self) -> list[Path]:
-        """Return the ways on in which a function dies now; one death is enough."""
+    def crash_paths(self) -> list[Path]:
+        """Return the paths on which a function crashes now. A path has at most one crash."""
         if any(died for _, died in self.taken):
             return []
         return [[*self.taken, (number, True)] for number in self.alive]
 
-    def read_on(self, number: int) -> list[_Call]:
-        """Let a function go on until it would change a store, or ends. Return the calls that it made."""
+    def run_until_write(self, number: int) -> list[_Call]:
+        """Run a function until it would change a store, or ends. Return the calls that it made."""
         calls = []
         while (call := self.waiting[number]) is not None and not call.writes():
             calls.append(call)
-            self.go(number, dies=False)
+            self.advance(number, dies=False)
         return calls
 
-    def go(self, number: int, dies: bool) -> None:
-        """Let a function go on to its next call, or die before it."""
+    def advance(self, number: int, dies: bool) -> None:
+        """Advance a function by one call, or kill it before that call."""
         self.taken.append((number, dies))
         self._switch(number, Killed("here") if dies else None)
 
     def outcome(self) -> State:
         """Return what is in the buckets, and which function has died or failed."""
-        return (
-            *(frozenset((key, at.data) for key, at in bucket._objects.items()) for bucket in _buckets(self.federation)),
-            *(type(error) for error in self.errors),
-        )
+        contents = []
+        for bucket in _buckets(self.federation):
+            objects = frozenset((key, stored.data) for key, stored in bucket._objects.items())
+            contents.append(objects)
+        error_types = [type(error) for error in self.errors]
+        return (*contents, *error_types)
 
     def state(self) -> State:
         """Return all that the future and the checks depend on."""
@@ -227,12 +238,12 @@ class Run:
             self.waiting[self._current] = call
             getcurrent().parent.switch()
 
-    def note(self, what: Any) -> None:
-        """Take down what a call came to."""
-        self.seen[self._current].append(what)
+    def note(self, response: Any) -> None:
+        """Record the result of a store call."""
+        self.seen[self._current].append(response)
 
     def close(self) -> None:
-        """End whatever still waits."""
+        """Kill the functions that have not ended."""
         for number, context in enumerate(self._contexts):
             if not context.dead:
                 self._switch(number, Killed("over"))
@@ -242,13 +253,16 @@ class Run:
         self.waiting[number] = None
         context = self._contexts[number]
         context.parent = getcurrent()
-        context.throw(error) if error is not None else context.switch()
+        if error is None:
+            context.switch()
+        else:
+            context.throw(error)
         self._current = -1
 
     def _run(self, number: int) -> None:
         try:
             self.functions[number](self.federation)
-        except BaseException as error:  # noqa: BLE001 - the end of the race looks at it
+        except BaseException as error:  # noqa: BLE001 - checked by `_check_end`
             self.errors[number] = error
 
 
@@ -290,21 +304,21 @@ class _Stepped:
     def _step(self, call: Callable[[], Any], name: str, prefix: str) -> Any:
         self._run.stop(_Call(self._inner, prefix, creates=name == "create"))
         try:
-            found = call()
+            response = call()
         except FedbucketError as error:
             self._run.note((name, prefix, type(error)))
             raise
-        self._run.note((name, prefix, None if name == "create" else _without_versions(found)))
-        return found
+        self._run.note((name, prefix, None if name == "create" else _without_versions(response)))
+        return response
 
 
-def _without_versions(found: Any) -> Any:
+def _without_versions(response: Any) -> Any:
     """Return a call's result without versions, which only tell in what order objects were created."""
-    if isinstance(found, tuple):
-        return tuple(map(_without_versions, found))
-    if isinstance(found, ObjectInfo):
-        return found.key
-    return found
+    if isinstance(response, tuple):
+        return tuple(map(_without_versions, response))
+    if isinstance(response, ObjectInfo):
+        return response.key
+    return response
 
 
 def _buckets(federation: Federation) -> list[Bucket]:
@@ -312,7 +326,7 @@ def _buckets(federation: Federation) -> list[Bucket]:
 
 
 def _snapshot(federation: Federation) -> Callable[[], None]:
-    """Return what puts the federation back to where it is now."""
+    """Return a function that restores the federation's current state."""
     objects = [(bucket, dict(bucket._objects), bucket._versions) for bucket in _buckets(federation)]
     now = federation.clock.now
     firings = federation._firings
@@ -321,8 +335,10 @@ def _snapshot(federation: Federation) -> Callable[[], None]:
         federation.events.clear()
         federation.clock.now = now
         federation._firings = firings
-        for bucket, found, versions in objects:
-            bucket._objects, bucket._keys, bucket._versions = dict(found), sorted(found), versions
+        for bucket, contents, versions in objects:
+            bucket._objects = dict(contents)
+            bucket._keys = sorted(contents)
+            bucket._versions = versions
             bucket.attempts.clear()
 
     return restore
@@ -333,33 +349,44 @@ def _snapshot(federation: Federation) -> Callable[[], None]:
 
 def races() -> list[Race]:
     """Return all races."""
-    found = []
+    all_races = []
     for round_ in (0, 1):
-        at = f"in round {round_}"
-        both = partial(_ready_to_close, round_)
-        found += [
-            Race(f"two aggregates {at}", both, [_receipt("alder", round_), _receipt("birch", round_)], _all_averaged),
-            Race(f"an aggregate and its redelivery {at}", both, [_receipt("alder", round_)] * 2, _all_averaged),
+        in_round = f"in round {round_}"
+        ready = partial(_ready_to_close, round_)
+        all_races += [
             Race(
-                f"sweep and aggregate {at}", both, [Federation.sweep_parent, _receipt("alder", round_)], _all_averaged
+                f"two aggregates {in_round}",
+                ready,
+                [_receipt("alder", round_), _receipt("birch", round_)],
+                _all_averaged,
+            ),
+            Race(f"an aggregate and its redelivery {in_round}", ready, [_receipt("alder", round_)] * 2, _all_averaged),
+            Race(
+                f"sweep and aggregate {in_round}",
+                ready,
+                [Federation.sweep_parent, _receipt("alder", round_)],
+                _all_averaged,
             ),
             Race(
-                f"sweep and aggregate past the deadline {at}",
+                f"sweep and aggregate past the deadline {in_round}",
                 partial(_past_the_deadline, round_),
                 [Federation.sweep_parent, _receipt("alder", round_)],
                 _alder_averaged,
             ),
             Race(
-                f"train and its redelivery {at}", partial(_ticketed, round_, {}), [_ticket(round_)] * 2, _all_averaged
+                f"train and its redelivery {in_round}",
+                partial(_ticketed, round_, {}),
+                [_ticket(round_)] * 2,
+                _all_averaged,
             ),
             Race(
-                f"train and its redelivery, with noise, {at}",
+                f"train and its redelivery, with noise, {in_round}",
                 partial(_ticketed, round_, {"privacy": PRIVATE}),
                 [_ticket(round_)] * 2,
                 lambda federation: None,
             ),
         ]
-    return found
+    return all_races
 
 
 def _receipt(client: str, round_: int) -> Act:
@@ -375,15 +402,14 @@ def _ticket(round_: int) -> Act:
 def _ready_to_close(round_: int) -> Federation:
     """Return a federation in which both have their receipts, and nobody has acted on these."""
     federation = Federation(federation_settings(PAIR, rounds=2, quorum=2)).start()
-    _until_both(federation, lambda client: keys.Receipt("orchard", round_, client))
+    _pause_at(federation, keys.Receipt("orchard", round_, "alder"))
     return federation
 
 
 def _past_the_deadline(round_: int) -> Federation:
     """Return a federation in which alder has its receipt, birch's update has none, and the deadline has passed."""
     federation = Federation(federation_settings(PAIR, rounds=2, quorum=1)).start()
-    federation.deliver_until(keys.Answer("orchard", "birch", round_))
-    federation.events.clear()
+    _pause_at(federation, keys.Answer("orchard", "birch", round_))
     federation.clock.advance(DEADLINE)
     return federation
 
@@ -391,12 +417,13 @@ def _past_the_deadline(round_: int) -> Federation:
 def _ticketed(round_: int, sections: dict[str, Any]) -> Federation:
     """Return a federation in which alder has its ticket, and has not acted on it."""
     federation = Federation(federation_settings(PAIR, rounds=2, quorum=2, **sections)).start()
-    _until_both(federation, lambda client: keys.Ticket("orchard", round_))
+    _pause_at(federation, keys.Ticket("orchard", round_))
     return federation
 
 
-def _until_both(federation: Federation, key: Callable[[str], keys.Key]) -> None:
-    federation.deliver_until(key("alder"))
+def _pause_at(federation: Federation, key: keys.Key) -> None:
+    """Deliver events up to the event of `key`, and drop the pending events."""
+    federation.deliver_until(key)
     federation.events.clear()
 
 

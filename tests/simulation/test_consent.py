@@ -51,19 +51,20 @@ class World:
     def __init__(self, seed):
         self.random = Random(seed)
         self.faults = Flaky(seed, 0.003)
-        self.seen = Counter()
+        self.event_counts = Counter()
         self.consortium = consortium = Consortium(budget=BUDGET)
         for client, learn in consortium.learners.items():
-            consortium.learners[client] = lambda assignment, learn=learn: learn_either(assignment, learn)
+            consortium.learners[client] = lambda assignment, learn=learn: learn_weights_or_sum(assignment, learn)
         table = consortium.settings(
             "table", rounds=1, privacy=PRIVACY, table=TABLE, terms={"task_sha256": None}, **MASKED
         )
         propose(consortium.bucket, table, first_table_model(table))
         self.studies = [table, consortium.start("weights", rounds=4, privacy=PRIVACY, **MASKED)]
-        self.studies = self.studies[:: 1 if seed % 2 else -1]
+        if seed % 2 == 0:
+            self.studies.reverse()
         self.charged_at_end = {}  # by client and study: its charges when its approval ended
 
-    def faulty(self, action, faults=None):
+    def run_with_faults(self, action, faults=None):
         faults = faults or self.faults
         self.consortium.watch = lambda store: WatchedStore(store, faults.before, faults.after)
         with tolerated():
@@ -73,15 +74,15 @@ class World:
     def run(self, steps):
         for _ in range(steps):
             self.note_ended_approvals()
-            self.faulty(lambda: step(self.consortium, self.random))
+            self.run_with_faults(lambda: step(self.consortium, self.random))
             check_charges(self)
 
-    def insist(self, action, is_done):
+    def retry_command(self, action, is_done):
         """Let a person repeat a command, under frequent faults, until it has taken effect."""
         while not is_done():
             faults = Flaky(self.random.randrange(2**32), 0.02)
-            self.faulty(action, faults)
-            self.seen["a person's command crashed"] += faults.crashed
+            self.run_with_faults(action, faults)
+            self.event_counts["a person's command crashed"] += faults.crashed
             self.note_ended_approvals()
             self.run(self.random.randrange(3))
 
@@ -93,19 +94,24 @@ class World:
             rounds = estimate_cost(consortium.ledger(client), BUDGET, client, settings).affordable_rounds
             if 0 < rounds < settings.total_rounds:
                 fields = {"rounds": rounds}
+            elif rounds:
+                fields = {}
             else:
-                fields = {} if rounds else {"answer": "budget"}
+                fields = {"answer": "budget"}
             with suppress(ConsentRefused):  # the study has ended meanwhile
                 consortium.approve(settings, client, expires_at=int(consortium.clock()) + expires_in, **fields)
 
-        has_ended = lambda: exists(consortium.states[client], str(keys.Opening(settings.name)))  # noqa: E731
-        self.insist(decide, lambda: self.approval(client, settings) or has_ended())
+        def is_settled():
+            opening = str(keys.Opening(settings.name))
+            return self.approval(client, settings) or exists(consortium.states[client], opening)
+
+        self.retry_command(decide, is_settled)
 
     def withdraw(self, client, settings):
         approval = self.approval(client, settings)
         if approval and approval.answer == "ready":
             action = lambda: record_withdrawal(self.consortium.member(client), settings.name, "tester")  # noqa: E731
-            self.insist(action, lambda: self.is_revoked(client, settings))
+            self.retry_command(action, lambda: self.is_revoked(client, settings))
 
     def approval(self, client, settings):
         return find_approval(self.consortium.member(client), settings.name)
@@ -122,15 +128,15 @@ class World:
                     self.charged_at_end.setdefault((client, settings.name), charged)
 
 
-def learn_either(assignment, learn):
+def learn_weights_or_sum(assignment, learn):
     if not assignment.settings.uses_sums:
-        return Learned({name: each * 1e-6 for name, each in learn(assignment).difference.items()})  # within the bound
+        return Learned({name: array * 1e-6 for name, array in learn(assignment).difference.items()})  # within the bound
     total = learner_of(assignment.settings).row_sum(assignment.round, layout.load(assignment.model), Split(ROWS, ROWS))
     return Learned({SUM: total}, is_sum=True)
 
 
 def check_charges(world):
-    """Never charged beyond the approval or the budget."""
+    """No client is charged beyond its approval or its budget."""
     for client in CLIENTS:
         charges = world.consortium.ledger(client).read()[1]
         assert epsilon(events_of(charges), BUDGET.delta) <= BUDGET.epsilon, "charged beyond the budget"
@@ -158,18 +164,29 @@ def check_keys(world):
                 assert not has_key, "a key outlives its study"
 
 
+def approve_studies(world, accident):
+    """Approve both studies. A budget that has reserved the first pays for only a part of the second."""
+    first, second = world.studies
+    for settings in world.studies:
+        if settings is second and accident == "none":
+            world.run(world.random.randrange(20))
+        if settings is first and accident == "stop":
+            clients = ["alder"]
+        else:
+            clients = world.random.sample(CLIENTS, len(CLIENTS))
+        for client in clients:
+            expires_early = client == "cedar" and accident == "expiry"
+            world.approve(client, settings, DAY if expires_early else 60 * DAY)
+
+
 def simulate(seed):
     """Run one schedule, and return a count of what happened in it."""
     world = World(seed)
     consortium = world.consortium
     random = world.random
-    (first, second) = world.studies
+    first, _ = world.studies
     accident = ("stop", "expiry", "withdrawal", "none", "stop")[seed % 5]
-    for settings in world.studies:  # a budget that has reserved the first pays for only a part of the second
-        if settings is second and accident == "none":
-            world.run(random.randrange(20))
-        for client in ["alder"] if (accident, settings) == ("stop", first) else random.sample(CLIENTS, len(CLIENTS)):
-            world.approve(client, settings, DAY if (client, accident) == ("cedar", "expiry") else 60 * DAY)
+    approve_studies(world, accident)
     world.run(random.randrange(10, 50))
     if accident == "stop":  # frees alder's reservation, which must not extend its partial approval
         request_stop(consortium.bucket, first)
@@ -189,15 +206,17 @@ def simulate(seed):
     for settings in world.studies:
         assert consortium.ending(settings) is not None, f"{settings.name} is stuck"
         assert {verdict.verdict for verdict in inspection.verify(consortium.bucket, settings.name)} <= {"good"}
-        world.seen[consortium.ending(settings)[0]] += 1
+        reason, final_round = consortium.ending(settings)
+        world.event_counts[reason] += 1
         approval = world.approval("alder", settings)
-        world.seen["a partial approval ran"] += bool(approval and approval.rounds and consortium.ending(settings)[1])
-    return world.seen
+        if approval and approval.rounds and final_round:
+            world.event_counts["a partial approval ran"] += 1
+    return world.event_counts
 
 
-def test_two_studies_on_a_tight_budget_end_soundly_under_crashes():
-    seen = sum(map(simulate, SEEDS), Counter())
-    assert (+seen).keys() >= {
+def test_two_studies_on_a_tight_budget_survive_crashes():
+    event_counts = sum(map(simulate, SEEDS), Counter())
+    assert {event for event, count in event_counts.items() if count > 0} >= {
         "rounds",
         "declined",
         "stopped",

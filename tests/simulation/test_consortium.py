@@ -42,7 +42,7 @@ def simulate(seed, accident):
         assert not any(consortium.charged_rounds(settings).values()), "somebody paid before all were ready"
         consortium.approve(settings, client)
     run(random.randrange(70))
-    before = consortium.charged_rounds(settings)
+    earlier_charges = consortium.charged_rounds(settings)
     if accident == "absence":
         consortium.offline.add("cedar")
         run(20)
@@ -56,11 +56,11 @@ def simulate(seed, accident):
     run(30)
     for _ in range(4):
         consortium.settle(after=settings.round.deadline)
-    check_invariants(consortium, settings, accident, before)
+    check_invariants(consortium, settings, accident, earlier_charges)
     return consortium.ending(settings)
 
 
-def check_invariants(consortium, settings, accident, before):
+def check_invariants(consortium, settings, accident, earlier_charges):
     ending = consortium.ending(settings)
     charged = consortium.charged_rounds(settings)
     assert ending is not None, f"stuck at model {newest_model(consortium.bucket, settings.name)}"
@@ -69,8 +69,9 @@ def check_invariants(consortium, settings, accident, before):
     if accident == "absence":
         assert charged == {client: [0, 1] for client in CLIENTS}
         assert inspection.status(consortium.bucket, settings.name).outcome.warning is None
-    for client in {"absence": (), "stop": CLIENTS, "withdrawal": ("cedar",)}[accident]:
-        assert charged[client] == before[client], f"{client} paid after the {accident}"
+    stopped_clients = {"absence": (), "stop": CLIENTS, "withdrawal": ("cedar",)}
+    for client in stopped_clients[accident]:
+        assert charged[client] == earlier_charges[client], f"{client} paid after the {accident}"
     uploads = Counter(key for key, _ in set(consortium.bucket.attempts) if "/updates/" in key)
     assert max(uploads.values(), default=1) == 1, "two different uploads under one key"
     consortium.assert_clean()
@@ -80,7 +81,8 @@ def check_invariants(consortium, settings, accident, before):
 @pytest.mark.parametrize("accident", ENDINGS)
 def test_a_study_ends_soundly_under_crashes(accident):
     endings = {simulate(seed, accident) for seed in range(12)}
-    assert len(endings) > (accident != "absence"), "the accident always struck at the same moment"
+    fewest_endings = 1 if accident == "absence" else 2
+    assert len(endings) >= fewest_endings, "the accident always struck at the same moment"
 
 
 MUTANTS = {

@@ -1,5 +1,7 @@
-"""A few schedules on every run, from a fresh seed that is printed at the head of the tests; and whether the simulation
-itself keeps what it promises: the same seed is the same schedule, and a broken handler is found."""
+"""Random schedules, and checks that the simulation is reproducible and detects broken handlers.
+
+The first seed is drawn for each test run and printed in pytest's header.
+"""
 
 import os
 import subprocess
@@ -11,11 +13,11 @@ import pytest
 
 from tests.simulation import campaign
 from tests.simulation.mutants import MUTANTS, Edit, Mutant, StaleMutant
-from tests.simulation.schedule import in_words, run, shrink
+from tests.simulation.schedule import format_trace, run, shrink
 
 SCHEDULES = 80  # about three seconds
-MASKED = 9  # a schedule with noise under masks: they draw more randomness than any other
-QUORUM = "quorum off by one: less than it"
+MASKED_SEED = 9  # a schedule with DP and secure aggregation, which draws the most randomness
+QUORUM_MUTANT = "quorum off by one: less than it"
 
 
 @pytest.fixture(autouse=True)
@@ -33,7 +35,7 @@ def test_no_schedule_breaks_a_law():
 
 
 @pytest.mark.lengthy
-def test_schedules_are_unkind():
+def test_schedules_inject_crashes_and_duplicates():
     tally = campaign.run_some(range(30))
     assert tally.seeds_of_failures == []
     assert tally.store_calls > 300 * tally.schedules
@@ -43,9 +45,9 @@ def test_schedules_are_unkind():
 
 @pytest.mark.lengthy
 def test_a_seed_is_the_same_schedule_in_another_process():
-    told = [
+    traces = [
         subprocess.run(
-            [sys.executable, "-m", "tests.simulation", "--seed", str(MASKED)],
+            [sys.executable, "-m", "tests.simulation", "--seed", str(MASKED_SEED)],
             env=os.environ | {"PYTHONHASHSEED": hash_seed},
             capture_output=True,
             check=True,
@@ -53,34 +55,36 @@ def test_a_seed_is_the_same_schedule_in_another_process():
         ).stdout
         for hash_seed in ("1", "2")
     ]
-    assert told[0] == told[1] == in_words(run(MASKED)) + "\n"
+    assert traces[0] == traces[1] == format_trace(run(MASKED_SEED)) + "\n"
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("seed", range(10))
-def test_the_departures_of_a_schedule_are_the_whole_schedule(seed: int):
+def test_departures_reproduce_a_schedule(seed: int):
     drawn = run(seed)
     assert run(seed, drawn.departures) == drawn
 
 
 @pytest.mark.lengthy
-def test_a_failing_schedule_shrinks_to_the_few_departures_that_matter():
-    with campaign.called(QUORUM).applied():
+def test_failing_schedule_shrinks_to_a_minimal_one():
+    with campaign.find_mutant(QUORUM_MUTANT).applied():
         failed = next(outcome for outcome in map(run, range(100)) if outcome.law and len(outcome.departures) > 50)
         smallest = shrink(failed)
         assert smallest.law == failed.law
         assert len(smallest.departures) <= 10
         for name in smallest.departures:
-            fewer = {other: what for other, what in smallest.departures.items() if other != name}
-            assert run(failed.seed, fewer).law != failed.law, f"{name} does not matter"
-    assert f"BROKEN  {smallest.law}" in in_words(smallest)
+            subset = {other: option for other, option in smallest.departures.items() if other != name}
+            assert run(failed.seed, subset).law != failed.law, f"{name} does not matter"
+    assert f"BROKEN  {smallest.law}" in format_trace(smallest)
     assert run(failed.seed, smallest.departures).law is None, "the handlers as they are keep the law"
 
 
 @pytest.mark.lengthy
 def test_most_mutants_are_found_by_the_first_schedules():
-    found = (number for number in range(len(MUTANTS)) if campaign.hunt(number, first_seed=0, patience=6) is not None)
-    assert len(list(islice(found, 20))) == 20
+    detected_mutants = (
+        number for number in range(len(MUTANTS)) if campaign.hunt(number, first_seed=0, patience=6) is not None
+    )
+    assert len(list(islice(detected_mutants, 20))) == 20
 
 
 @pytest.mark.slow
@@ -97,7 +101,7 @@ def test_a_mutant_is_undone_afterwards(mutant: Mutant):
     assert run(0).law is None
 
 
-def test_a_mutant_of_code_that_has_changed_is_an_error():
+def test_stale_mutant_is_an_error():
     stale = Mutant("stale", (Edit("fedbucket.aggregator.cohort:close", "what once stood there", "pass"),))
     with pytest.raises(StaleMutant, match="what once stood there"), stale.applied():
         pass

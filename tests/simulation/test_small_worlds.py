@@ -1,4 +1,4 @@
-"""Two clients, two rounds, two functions at the same time: all there is to see."""
+"""Every interleaving of two concurrent functions, with two clients and two rounds."""
 
 from collections.abc import Iterator
 
@@ -25,10 +25,10 @@ def _hushed() -> Iterator[None]:
         for name, race in RACES.items()
     ],
 )
-def test_every_way_through_a_race_ends_well(race: Race):
-    found = explore(race)  # checks each end
-    print(f"{race.name}: {found.states} states, {len(found.ends)} ends")
-    assert found.states > len(found.ends) >= 3  # nobody dies, or either function does
+def test_every_interleaving_keeps_the_invariants(race: Race):
+    explored = explore(race)  # checks each end
+    print(f"{race.name}: {explored.states} states, {len(explored.ends)} ends")
+    assert explored.states > len(explored.ends) >= 3  # nobody dies, or either function does
 
 
 @pytest.mark.lengthy
@@ -53,5 +53,5 @@ def test_the_reduction_finds_the_ends_of_all_interleavings(name: str):
     ids=["cohort", "noise"],
 )
 def test_a_fault_that_needs_a_race_is_found(mutant: str, race: Race):
-    with campaign.called(mutant).applied(), pytest.raises(AssertionError, match="in the order"):
+    with campaign.find_mutant(mutant).applied(), pytest.raises(AssertionError, match="in the order"):
         explore(race)

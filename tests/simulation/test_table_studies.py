@@ -16,7 +16,7 @@ from tests.support.stores.buckets import contents
 from tests.support.stores.watched import Crash, CrashingStore, Flaky, Killed
 
 pytestmark = pytest.mark.lengthy
-PATIENT = {"quorum": 3, "deadline": 10**6}  # so that no crash makes a client miss a round
+LONG_ROUND = {"quorum": 3, "deadline": 10**6}  # so that no crash makes a client miss a round
 
 
 def study(folder, plan, masked=False, **sections):
@@ -24,7 +24,7 @@ def study(folder, plan, masked=False, **sections):
         masks = {"secure_aggregation": {"unmask_deadline": 10**6}}
     else:
         masks = {}
-    settings = table_settings(rounds=2, masked=masked, examples=80, round=PATIENT, **masks, **sections)
+    settings = table_settings(rounds=2, masked=masked, examples=80, round=LONG_ROUND, **masks, **sections)
     federation = TableFederation(folder, settings, rows=100)
     federation.watch = lambda store: CrashingStore(store, plan)
     return federation
@@ -35,21 +35,21 @@ def assert_one_charged_release_per_round(federation):
     uploads = contents(federation.parent_bucket)
     for client in settings.roster:
         charges = charges_of(federation, client)
-        kept = contents(federation.states[client])
+        state = contents(federation.states[client])
         assert [charge.round for charge in charges] == list(range(settings.total_rounds))
         assert 3.999 < epsilon(events_of(charges), 1e-5) <= 4
-        ledger = b"".join(data for key, data in kept.items() if key.startswith(keys.LEDGERS))
+        ledger = b"".join(data for key, data in state.items() if key.startswith(keys.LEDGERS))
         for round_ in range(settings.total_rounds):
             upload = uploads[str(keys.Answer("study", client, round_))]
-            assert upload == kept[str(keys.Release("study", round_))]
+            assert upload == state[str(keys.Release("study", round_))]
             assert sha256(upload).encode() in ledger
-    assert {each.verdict for each in verify(federation.parent_bucket, "study")} == {"good"}
+    assert {verdict.verdict for verdict in verify(federation.parent_bucket, "study")} == {"good"}
 
 
 @pytest.mark.parametrize("masked", [False, True])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.sampled
-def test_random_crashes_cost_no_second_release_and_leave_a_history_that_verifies(tmp_path, seed, masked):
+def test_random_crashes_cause_no_second_release(tmp_path, seed, masked):
     plan = Flaky(seed, 0.004)
     federation = study(tmp_path, plan, masked).run(Random(seed), duplicates=True, sweeps=Random(seed))
     assert plan.crashed
@@ -67,14 +67,15 @@ def test_random_crashes_cost_no_second_release_and_leave_a_history_that_verifies
     ids=["release", "summary", "model"],
 )
 @pytest.mark.sampled
-def test_a_function_that_is_killed_before_a_write_of_any_kind_of_round_is_resumed(tmp_path, round_, call):
+def test_function_killed_before_a_write_is_resumed(tmp_path, round_, call):
     plan = Crash(call(round_), "before", Killed)
     federation = study(tmp_path, plan).run()
     assert plan.crashed
     assert_one_charged_release_per_round(federation)
 
 
-def test_without_noise_crashes_change_no_digit_of_the_model(tmp_path):
-    calm, crashed = (study(tmp_path, plan, privacy=NO_PRIVACY).run(Random(1)) for plan in (Crash(), Flaky(1, 0.004)))
+def test_crashes_do_not_change_a_model_without_dp(tmp_path):
+    calm = study(tmp_path, Crash(), privacy=NO_PRIVACY).run(Random(1))
+    crashed = study(tmp_path, Flaky(1, 0.004), privacy=NO_PRIVACY).run(Random(1))
     for name, tensor in calm.state().items():
         np.testing.assert_array_equal(crashed.state()[name], tensor)

@@ -1,4 +1,4 @@
-"""What the hop from a frozen cohort to its unmasked sum owes, and what holds of it when a run is over."""
+"""Postconditions and final invariants of the unmasking phase of secure aggregation."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 Entry = TypeVar("Entry", bound=Document)
-_SECOND = 1.0  # stores tell ages in whole seconds
+_SECOND = 1.0  # stores report ages in whole seconds
 
 
-# What functions owe when they return.
+# Postconditions of a single invocation.
 
 
 def owes_shares(world: World, task: Task, client: str, round_: int) -> None:
-    """Whoever is asked for its shares gives them, while the round is open."""
+    """A client must answer a request for its shares while the round is open."""
     parent = world.parent
     name = world.settings.name
     answer = keys.UnmaskAnswer(name, client, round_)
@@ -35,37 +35,38 @@ def owes_shares(world: World, task: Task, client: str, round_: int) -> None:
         raise Violation("whoever is asked for its shares gives them", f"{task.name} left {answer} out")
 
 
-def owes_requests(world: World, task: Task, round_: int, spared: set[str]) -> None:
-    """Whoever freezes a cohort asks all clients for the masks, those that are not in it too."""
+def owes_requests(world: World, task: Task, round_: int, exempt_clients: set[str]) -> None:
+    """The task that freezes a cohort must request shares from all clients, including non-members."""
     name = world.settings.name
     if world.parent.has(keys.Outcome(name, round_)):
         return
     for client in world.scenario.clients:
-        if not world.parent.has(key := keys.UnmaskRequest(name, client, round_)):
+        key = keys.UnmaskRequest(name, client, round_)
+        if not world.parent.has(key):
             raise Violation("every client is asked for its shares", f"{task.name} left {key} out")
         inbox = world.inboxes.get(client)
-        if inbox is not None and client not in spared and not inbox.has(keys.UnmaskTicket(name, round_)):
+        if inbox is not None and client not in exempt_clients and not inbox.has(keys.UnmaskTicket(name, round_)):
             raise Violation("every client is asked for its shares", f"{task.name} did not tell {client}")
 
 
 def owes_outcome(world: World, task: Task, round_: int) -> None:
-    """A sum that can be unmasked is, and one that nobody helps to unmask is given up."""
+    """The parent must decide the outcome once enough clients have answered or the deadline has passed."""
     name = world.settings.name
     parent = world.parent
     key = keys.Cohort(name, round_)
     if parent.has(keys.Outcome(name, round_)) or not parent.had(key, task.began):
         return
     cohort = Cohort.from_bytes(parent.bytes_of(key), "cohort")
-    given = [
+    responders = [
         client for client in world.scenario.clients if parent.had(keys.UnmaskAnswer(name, client, round_), task.began)
     ]
-    all_is_well = not parent.tampered and not world.others.by_hand
-    late = parent.age(key, task.began_at) > DEADLINE + _SECOND
-    if cohort.void or late or (all_is_well and len(given) >= threshold(world)):
-        raise Violation("a sum that can be unmasked is", f"{task.name} left round {round_} open, with {given}")
+    is_undisturbed = not parent.tampered and not world.others.by_hand
+    is_late = parent.age(key, task.began_at) > DEADLINE + _SECOND
+    if cohort.void or is_late or (is_undisturbed and len(responders) >= threshold(world)):
+        raise Violation("a sum that can be unmasked is", f"{task.name} left round {round_} open, with {responders}")
 
 
-# What holds at the end.
+# Invariants at the end of a schedule.
 
 
 def outcome(world: World, round_: int) -> Outcome:
@@ -82,17 +83,16 @@ def averaged(world: World, cohort: Cohort) -> tuple[StoredUpdate, ...]:
     if not world.scenario.masked:
         return cohort.members
     members = [member.sha256 for member in cohort.members]
-    model = keys.Model(world.settings.name, cohort.round)
-    if (
-        outcome(world, cohort.round).void
-        or world.masking.mean(members, layout.load(world.parent.bytes_of(model))) is None
-    ):
+    if outcome(world, cohort.round).void:
+        return ()
+    model_file = world.parent.bytes_of(keys.Model(world.settings.name, cohort.round))
+    if world.masking.mean(members, layout.load(model_file)) is None:
         return ()
     return cohort.members
 
 
 def threshold(world: World) -> int:
-    """Return t."""
+    """Return t, the number of shares that reconstruct a secret."""
     secure = world.settings.secure_aggregation
     assert secure is not None
     assert secure.threshold is not None
@@ -100,100 +100,119 @@ def threshold(world: World) -> int:
 
 
 def check(world: World, cohorts: list[Cohort]) -> None:
-    """Raise Violation if a client gave away what it must keep, or a round ended otherwise than its answers say."""
+    """Raise Violation if a client revealed a forbidden share, or an outcome contradicts the answers."""
     for client in world.scenario.clients:
         for round_ in range(len(cohorts)):
-            _one_cohort_a_round(world, client, round_)
+            _one_cohort_per_round(world, client, round_)
         _nothing_is_masked_before_it_is_paid_for(world, client)
     for cohort in cohorts:
         _outcome_is_legal(world, cohort, outcome(world, cohort.round))
 
 
-def _given(world: World, client: str, round_: int) -> list[tuple[Creation, UnmaskAnswer]]:
-    """Return all answers that the client's functions tried to give, whether or not they came to stay."""
+def _attempted_answers(world: World, client: str, round_: int) -> list[tuple[Creation, UnmaskAnswer]]:
+    """Return all answers that the client's functions tried to upload, successfully or not."""
     key = str(keys.UnmaskAnswer(world.settings.name, client, round_))
-    tried = [made for made in world.parent.attempts if made.key == key and made.event_id]
-    return [(made, UnmaskAnswer.from_bytes(made.data, key)) for made in tried]
+    uploads = [upload for upload in world.parent.attempts if upload.key == key and upload.event_id]
+    return [(upload, UnmaskAnswer.from_bytes(upload.data, key)) for upload in uploads]
 
 
-def _one_cohort_a_round(world: World, client: str, round_: int) -> None:
-    """A client decides once, durably, for which cohort it gives shares away, and gives nothing else."""
+def _one_cohort_per_round(world: World, client: str, round_: int) -> None:
+    """A client durably records one cohort per round, and reveals only the shares for that cohort."""
     state = world.states[client]
-    given = _given(world, client, round_)
-    own = {dealer for _, answer in given for dealer, shares in answer.shares.items() if shares}
-    pairs = {other for _, answer in given for shares in answer.shares.values() if shares for other in shares.pairs}
-    both = own & pairs
-    if both:
+    answers = _attempted_answers(world, client, round_)
+    self_masks = set()
+    pair_masks = set()
+    for _, answer in answers:
+        for dealer, shares in answer.shares.items():
+            if shares:
+                self_masks.add(dealer)
+                pair_masks.update(shares.pairs)
+
+    exposed_clients = self_masks & pair_masks
+    if exposed_clients:
         raise Violation(
-            "nobody's own mask is given away beside its pairs'", f"{client}, round {round_}: {sorted(both)}"
+            "nobody's own mask is given away beside its pairs'", f"{client}, round {round_}: {sorted(exposed_clients)}"
         )
-    if len({answer.cohort_sha256 for _, answer in given}) > 1:
+    if len({answer.cohort_sha256 for _, answer in answers}) > 1:
         raise Violation("one cohort a client and round", f"{client} gave shares for two of round {round_}")
-    for made, answer in given:
-        noted = [str(keys.Unmasked(world.settings.name, round_))]
-        noted += [
-            entry.key
-            for entry, said in entries(world, client, UnmaskedCohort)
-            if (said.round, said.cohort_sha256) == (round_, answer.cohort_sha256)
-        ] or [f"an entry for round {round_}"]
-        for key in noted:
-            if not state.had(key, made.step - 1):
-                raise Violation("a cohort is noted before shares are given", f"{made.by} had not written {key}")
+    for upload, answer in answers:
+        note_key = str(keys.Unmasked(world.settings.name, round_))
+        ledger_keys = [
+            creation.key
+            for creation, entry in entries(world, client, UnmaskedCohort)
+            if (entry.round, entry.cohort_sha256) == (round_, answer.cohort_sha256)
+        ]
+        if not ledger_keys:
+            ledger_keys = [f"an entry for round {round_}"]  # not a key, so the check below fails
+        for key in [note_key, *ledger_keys]:
+            if not state.had(key, upload.step - 1):
+                raise Violation("a cohort is noted before shares are given", f"{upload.by} had not written {key}")
 
 
 def _nothing_is_masked_before_it_is_paid_for(world: World, client: str) -> None:
     if not world.scenario.private:
         return
-    paid = {
+    charge_steps = {
         charge.round: entry.step
         for entry, charge in entries(world, client, Charge)
         if charge.federation == world.settings.name
     }
-    for made in world.masking.made.values():
-        if made.client == client and not made.by_hand and not paid.get(made.round, made.at + 1) <= made.at:
+    for update in world.masking.plaintexts.values():
+        if update.client != client or update.by_hand:
+            continue
+        if update.round not in charge_steps or charge_steps[update.round] > update.at:
             raise Violation(
-                "nothing is masked before it is paid for", f"{client} masked its update of round {made.round}"
+                "nothing is masked before it is paid for", f"{client} masked its update of round {update.round}"
             )
 
 
-def _outcome_is_legal(world: World, cohort: Cohort, found: Outcome) -> None:
-    """Hold an outcome against the answers, the faults that there were, and the store's clock."""
-    if world.others.liars.lies & set(found.answers.values()):
-        raise Violation("lies do not count", f"round {cohort.round}: {found.answers}")
-    if not found.void and len(found.answers) < threshold(world):
-        raise Violation("t clients unmask a sum", f"round {cohort.round}: {found.answers}")
-    if not found.void or cohort.void or world.parent.tampered:
+def _outcome_is_legal(world: World, cohort: Cohort, decision: Outcome) -> None:
+    """Compare an outcome with the answers, the injected faults and the store's clock."""
+    if world.others.liars.lies & set(decision.answers.values()):
+        raise Violation("lies do not count", f"round {cohort.round}: {decision.answers}")
+    if not decision.void and len(decision.answers) < threshold(world):
+        raise Violation("t clients unmask a sum", f"round {cohort.round}: {decision.answers}")
+    if not decision.void or cohort.void or world.parent.tampered:
         return
-    before = outcome(world, cohort.round - 1) if cohort.round else None
-    blamed = set(found.faulty) - set(before.faulty if before else ())
-    disputes = set(found.disputes) - set(before.disputes if before else ())
+
+    previous = None
+    blamed = set(decision.faulty)
+    disputes = set(decision.disputes)
+    if cohort.round:
+        previous = outcome(world, cohort.round - 1)
+        blamed -= set(previous.faulty)
+        disputes -= set(previous.disputes)
+
     at_fault = {client for client, round_ in world.others.by_hand if round_ == cohort.round}
     if not blamed <= at_fault or not all(at_fault & set(dispute) for dispute in disputes):
         raise Violation("nobody is blamed who did as agreed", f"round {cohort.round}: {sorted(blamed)}, {disputes}")
     if not blamed and not disputes:
-        _silence_cost_the_round(world, cohort.round, set(world.scenario.clients) - excluded(before, colluding=0))
+        _abandonment_was_justified(world, cohort.round, set(world.scenario.clients) - excluded(previous, colluding=0))
 
 
-def _silence_cost_the_round(world: World, round_: int, asked: set[str]) -> None:
-    """A sum is given up past the deadline, or once too many have lied; and not if enough of those asked are there."""
+def _abandonment_was_justified(world: World, round_: int, asked: set[str]) -> None:
+    """Unmasking is abandoned only after the deadline or too many invalid answers, and with too few clients online."""
     name = world.settings.name
-    first = world.parent.first
-    frozen, decided = (first[str(key(name, round_))] for key in (keys.Cohort, keys.Outcome))
-    answers = [first.get(str(keys.UnmaskAnswer(name, client, round_))) for client in asked]
-    lies = [made for made in answers if made is not None and made.sha256 in world.others.liars.lies]
+    creations = world.parent.first
+    frozen = creations[str(keys.Cohort(name, round_))]
+    decided = creations[str(keys.Outcome(name, round_))]
+    answers = [creations.get(str(keys.UnmaskAnswer(name, client, round_))) for client in asked]
+    lies = [answer for answer in answers if answer is not None and answer.sha256 in world.others.liars.lies]
     if len(asked) - len(lies) >= threshold(world) and decided.at - frozen.at < DEADLINE - _SECOND:
         raise Violation("a sum is given up for a reason only", f"round {round_}, after {decided.at - frozen.at:g} s")
-    opened = first[str(keys.Model(name, round_))].at
-    own = [
-        client for client in asked if (client, round_) not in world.others.by_hand
-    ]  # others do not know their update
-    there = [client for client in own if world.is_there(client, opened)]
-    if world.quiet_at is not None and opened >= world.quiet_at and len(there) >= threshold(world):
-        raise Violation("K - t clients may be silent", f"round {round_} is void, though {sorted(there)} were there")
+    opened = creations[str(keys.Model(name, round_))].at
+    # A client does not recognize an update that another tool uploaded for it.
+    regular_clients = [client for client in asked if (client, round_) not in world.others.by_hand]
+    online = [client for client in regular_clients if world.is_available(client, opened)]
+    if world.quiet_at is not None and opened >= world.quiet_at and len(online) >= threshold(world):
+        raise Violation("K - t clients may be silent", f"round {round_} is void, though {sorted(online)} were there")
 
 
 def entries(world: World, client: str, kind: type[Entry]) -> list[tuple[Creation, Entry]]:
-    """Return the entries of a kind that were ever written to a client's account."""
-    said = f'"kind":"{kind.model_fields["kind"].default}"'.encode()
-    made = [made for key, made in world.states[client].first.items() if key.startswith(keys.LEDGERS)]
-    return [(each, kind.from_bytes(each.data, each.key)) for each in made if said in each.data.replace(b" ", b"")]
+    """Return the entries of a kind that were ever written to a client's ledger."""
+    kind_field = f'"kind":"{kind.model_fields["kind"].default}"'.encode()
+    matches = []
+    for key, creation in world.states[client].first.items():
+        if key.startswith(keys.LEDGERS) and kind_field in creation.data.replace(b" ", b""):
+            matches.append((creation, kind.from_bytes(creation.data, key)))
+    return matches

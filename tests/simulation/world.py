@@ -1,4 +1,4 @@
-"""A federation, its functions, and what wakes them: as the clouds do, and more unkindly."""
+"""A simulated cloud: a federation's buckets and functions, with unreliable events and timers."""
 
 import hashlib
 import time
@@ -27,7 +27,7 @@ from tests.simulation.choices import Choices
 from tests.simulation.faults import Faults
 from tests.simulation.masking import Masking
 from tests.simulation.others import Others
-from tests.simulation.scenario import NEVER, draw, granted, own_settings
+from tests.simulation.scenario import NEVER, budget_of, draw, own_settings
 from tests.simulation.scheduler import BEGIN, Scheduler, Task, Violation
 from tests.support.federations.arithmetic import FIRST, Arrays, difference, model_file
 from tests.support.federations.masked import key_of
@@ -38,20 +38,28 @@ TIME_LIMIT = 20.0  # seconds that a function may run
 TRAINING_STEPS = 2  # after each of which training may be saved
 PARENT = "the parent bucket"
 _TRIES = 5  # deliveries of an event whose handler fails; then it is dropped, as queues do
-_BACKOFF = (5.0, 10.0, 20.0, 40.0)  # seconds before each of the others
-_DELIVERY = ("lost", "twice", "twice, 3 s apart", "twice, 25 s apart", "late by 8 s", "late by 130 s", "late by 500 s")
-_TIMER = ("next one early", "late", "twice", "left out")
+_BACKOFF = (5.0, 10.0, 20.0, 40.0)  # seconds before each retry
+_DELIVERY_DELAYS = {  # for each fault, the delay in seconds of each copy of the event
+    "lost": (),
+    "twice": (0, 0),
+    "twice, 3 s apart": (0, 3),
+    "twice, 25 s apart": (0, 25),
+    "late by 8 s": (8,),
+    "late by 130 s": (130,),
+    "late by 500 s": (500,),
+}
+_TIMER_FAULTS = ("next one early", "late", "twice", "left out")
 _MODEL = {name: FIRST[name] for name in ("layer.bias", "steps")}  # the smallest with a tensor of either kind
 _MASKED_MODEL = FIRST  # two tensors: their masks must not be the same
-_STEPS = 100_000  # calls to stores; a schedule takes about a thousand
+_MAX_STEPS = 100_000  # calls to stores; a schedule takes about a thousand
 
 
 @dataclass(frozen=True)
-class Wake:
-    """What woke a function: the object of `key`, or a timer.
+class Trigger:
+    """The cause of an invocation: the creation of `key`, or a timer if `key` is None.
 
     Attributes:
-        actor: whose function; PARENT or a client.
+        actor: the function's owner, which is PARENT or a client's id.
     """
 
     actor: str
@@ -61,10 +69,11 @@ class Wake:
 
 @dataclass(frozen=True)
 class Learning:
-    """A training that came to its end.
+    """A completed local training.
 
     Attributes:
-        began, ended: at which step; `began_at`, in which second.
+        began, ended: its first and last scheduler steps.
+        began_at: its start, in true seconds.
     """
 
     task: Task
@@ -75,7 +84,7 @@ class Learning:
     ended: int
 
 
-Checker = Callable[["World", Task, Wake, BaseException | None], None]
+Checker = Callable[["World", Task, Trigger, BaseException | None], None]
 Ended = Callable[[Task, BaseException | None], None]
 
 
@@ -83,20 +92,20 @@ class World:
     """One schedule.
 
     Args:
-        seed: of the noise.
-        checked: is told of each run of a function, once it has ended.
-        calmed: is told when all is well from now on.
+        seed: the seed of the noise and the masks.
+        on_task_end: called after each invocation of a function.
+        on_calm: called just before fault injection ends.
 
     Attributes:
         parent, inboxes, states: the buckets.
-        learned: all trainings.
-        quiet_at: the second from which on all was well; None before.
-        duplicates: events that were delivered more than once.
-        log: what happened: (second, words).
-        masking: what is under the masks of updates, with secure aggregation.
+        learned: all completed trainings.
+        quiet_at: the time at which fault injection ended, or None until then.
+        duplicates: the number of events that were delivered twice.
+        log: the time and the description of each finished task.
+        masking: the plaintexts of the masked updates.
     """
 
-    def __init__(self, choices: Choices, seed: int, checked: Checker, calmed: Callable[["World"], None]) -> None:
+    def __init__(self, choices: Choices, seed: int, on_task_end: Checker, on_calm: Callable[["World"], None]) -> None:
         self.choices = choices
         self.scenario = scenario = draw(choices)
         self.settings = scenario.settings
@@ -108,33 +117,33 @@ class World:
         self.log: list[tuple[float, str]] = []
         self.masking = Masking(self.settings, self.scheduler, seed)
         self._normals = np.random.default_rng(seed).standard_normal
-        self._checked = checked
-        self._calmed = calmed
-        self._names: dict[str, int] = {}
+        self._on_task_end = on_task_end
+        self._on_calm = on_calm
+        self._name_counts: dict[str, int] = {}
         self._warm_clients: dict[tuple[str, bool], Client] = {}
-        self._on_their_way = 0
+        self._pending_tasks = 0
         self.parent = self._bucket(PARENT)
         self.inboxes = {entry.id: self._bucket(f"inbox of {entry.id}") for entry in self.settings.client if entry.inbox}
         self.states = {client: self._bucket(f"state of {client}") for client in scenario.clients}
         self.others = Others(self)
-        self._warm_parent = self._parent()  # one instance runs all its functions, so the most can be out of date
+        self._warm_parent = self._parent()  # a single instance, so that its caches are as stale as possible
 
-    # The whole of it.
+    # Running the schedule.
 
     def run(self) -> None:
-        """Start, and go on until the run is over and nothing is on its way; raise Violation if that never comes."""
-        with patch.object(time, "time", self._function_clock), self.masking.noted():
+        """Run until the federation has finished and no event is pending. Raise Violation if it gets stuck."""
+        with patch.object(time, "time", self._function_clock), self.masking.recording():
             try:
                 self._start()
-                self.scheduler.run(lambda: self._over() or self._stuck())
+                self.scheduler.run(lambda: self._is_over() or self._is_stuck())
                 if not self.finished:
-                    raise Violation("every run ends", self._where_it_stands())
+                    raise Violation("every run ends", self._describe_progress())
             finally:
                 self.scheduler.close()
 
     @property
     def finished(self) -> bool:
-        """Whether the parent said that the run is over."""
+        """Whether the parent has written finished.json."""
         return self.parent.has(keys.Finished(self.settings.name))
 
     @property
@@ -145,16 +154,18 @@ class World:
     def newest(self, step: int | None = None) -> int:
         """Return the number of the newest model, now or at a step."""
         prefix = keys.models(self.settings.name)
-        made = [made.step for key, made in self.parent.first.items() if key.startswith(prefix)]
-        return sum(step is None or at <= step for at in made) - 1
+        models = [creation for key, creation in self.parent.first.items() if key.startswith(prefix)]
+        if step is not None:
+            models = [creation for creation in models if creation.step <= step]
+        return len(models) - 1
 
-    def is_there(self, client: str, at: float) -> bool:
-        """Return whether a client takes part in a round that opens at a second in which all is well."""
+    def is_available(self, client: str, at: float) -> bool:
+        """Return whether a client can take part in a round that opens at time `at`, after the faults have ended."""
         return self.scenario.absent[client] != (0.0, NEVER) and at >= BEGIN + self.scenario.agrees_after[client]
 
     def _start(self) -> None:
         for client, state in self.states.items():
-            budget = granted(self.scenario, client)
+            budget = budget_of(self.scenario, client)
             if budget is not None:
                 Ledger(state, "data").open(budget.unit, budget.adjacency, bytes(32))
         self.others.plant_tickets()
@@ -168,96 +179,110 @@ class World:
             self.act(f"the {name} is back", end, partial(self.faults.unreachable.discard, name))
         self.act("all is well from here", self.scenario.quiet_after, self._calm)
 
-    def _over(self) -> bool:
-        return self.quiet_at is not None and self._on_their_way == 0 and self.finished
+    def _is_over(self) -> bool:
+        return self.quiet_at is not None and self._pending_tasks == 0 and self.finished
 
-    def _stuck(self) -> bool:
-        if self.scheduler.step > _STEPS:
-            raise Violation("every run ends", f"{_STEPS} calls to stores, and {self._where_it_stands()}")
+    def _is_stuck(self) -> bool:
+        if self.scheduler.step > _MAX_STEPS:
+            raise Violation("every run ends", f"{_MAX_STEPS} calls to stores, and {self._describe_progress()}")
         rounds = self.settings.rounds + 1
         patience = rounds * (3 * DEADLINE + 2 * self.scenario.period + 3 * TIME_LIMIT) + 600
         return self.quiet_at is not None and self.scheduler.now > self.quiet_at + patience
 
-    def _where_it_stands(self) -> str:
+    def _describe_progress(self) -> str:
         return f"after {self.seconds:g} s round {self.newest()} is open"
 
     def _calm(self) -> None:
-        self._calmed(self)
+        self._on_calm(self)
         self.faults.calm()
         self.scheduler.switching = 0.0
         self.quiet_at = self.scheduler.now
         self.others.restore_all()
 
-    # Functions, and what wakes them.
+    # Events, timers and invocations.
 
-    def _created(self, bucket: str, key: str) -> None:
-        """Tell of a new object, as unkindly as it comes; private state tells nobody."""
-        name = f"the event of {short(key)} in {bucket}"
-        if (times := self._count(name)) > 1:  # it was lost, and made again
-            name = f"{name} ({times})"
+    def _on_created(self, bucket: str, key: str) -> None:
+        """Send a new object's event, which may be lost, delayed or duplicated. Private state sends no events."""
+        name = f"the event of {short_key(key)} in {bucket}"
+        times_created = self._count(name)
+        if times_created > 1:  # the object was lost and created again
+            name = f"{name} ({times_created})"
         elif not self.faults.quiet:
-            self.others.tempt(bucket, keys.parse(key))
+            self.others.interfere(bucket, keys.parse(key))
         if bucket.startswith("state of"):
             return
-        if self.faults.quiet:
-            astray = None
-        else:
-            astray = self.choices.departure(name, self.scenario.delivery, _DELIVERY)
-        words = (astray or "").replace(",", "").split()
-        event = ObjectCreated(bucket, key, f"{bucket}: {key}")
-        if astray != "lost":
-            self.deliver(event, float(words[2]) if words[:1] == ["late"] else 0)
-        if words[:1] == ["twice"]:
+
+        fault = None
+        if not self.faults.quiet:
+            fault = self.choices.departure(name, self.scenario.delivery, list(_DELIVERY_DELAYS))
+        delays = (0,) if fault is None else _DELIVERY_DELAYS[fault]
+        if len(delays) > 1:
             self.duplicates += 1
-            self.deliver(event, float(words[1]) if len(words) > 1 else 0)
+
+        event = ObjectCreated(bucket, key, f"{bucket}: {key}")
+        for delay in delays:
+            self.deliver(event, delay)
 
     def deliver(self, event: ObjectCreated, delay: float, tries: int = 1) -> None:
-        """Let an event wake its function in `delay` seconds, and again if that fails."""
-        wake = Wake(event.bucket.removeprefix("inbox of "), keys.parse(event.key), event.id)
+        """Invoke an event's handler in `delay` seconds, and retry if it fails."""
+        trigger = Trigger(event.bucket.removeprefix("inbox of "), keys.parse(event.key), event.id)
 
         def ended(task: Task, error: BaseException | None) -> None:
-            self._on_their_way -= 1
+            self._pending_tasks -= 1
             self.note(task, error)
-            self._checked(self, task, wake, error)
+            self._on_task_end(self, task, trigger, error)
             if error is not None and tries < _TRIES:
                 self.deliver(event, _BACKOFF[tries - 1], tries + 1)
 
-        self._on_their_way += 1
-        self.begin(f"{short(event.key)} wakes {wake.actor}", event.id, partial(self._handle, wake, event), ended, delay)
+        self._pending_tasks += 1
+        self.begin(
+            f"{short_key(event.key)} wakes {trigger.actor}",
+            event.id,
+            partial(self._handle, trigger, event),
+            ended,
+            delay,
+        )
 
-    def _handle(self, wake: Wake, event: ObjectCreated) -> None:
-        if wake.actor == PARENT:
+    def _handle(self, trigger: Trigger, event: ObjectCreated) -> None:
+        if trigger.actor == PARENT:
             parent_rounds.handle(self._warm_parent, event)
         else:
-            self._refuse_absent(wake.actor)
-            client_rounds.handle(self._warm_client(wake), event)
+            self._refuse_absent(trigger.actor)
+            client_rounds.handle(self._warm_client(trigger), event)
 
     def _set_timer(self, actor: str, delay: float) -> None:
         self.begin(f"timer of {actor}", "", partial(self._fire, actor), lambda task, error: None, delay)
 
     def _fire(self, actor: str) -> None:
-        """Fire a timer, and set it anew."""
+        """Fire a timer, and schedule its next firing."""
         period = self.scenario.period
         firing = self._count(f"firing of {actor}")
-        astray = ""
+        fault = ""
         if not self.faults.quiet:
-            astray = self.choices.departure(f"timer {firing} of {actor}", self.scenario.delivery, _TIMER) or ""
-        self._set_timer(actor, 0.3 * period if astray == "next one early" else period)
-        wake = Wake(actor, None, f"timer:{firing}")
-        late = period if astray == "late" else 0.0
-        for _ in range({"twice": 2, "left out": 0}.get(astray, 1)):
-            self.begin(f"sweep of {actor}", wake.event_id, partial(self._sweep, wake), partial(self._swept, wake), late)
+            fault = self.choices.departure(f"timer {firing} of {actor}", self.scenario.delivery, _TIMER_FAULTS) or ""
+        self._set_timer(actor, 0.3 * period if fault == "next one early" else period)
+        trigger = Trigger(actor, None, f"timer:{firing}")
+        delay = period if fault == "late" else 0.0
+        sweep_count = {"twice": 2, "left out": 0}.get(fault, 1)
+        for _ in range(sweep_count):
+            self.begin(
+                f"sweep of {actor}",
+                trigger.event_id,
+                partial(self._sweep, trigger),
+                partial(self._on_sweep_end, trigger),
+                delay,
+            )
 
-    def _sweep(self, wake: Wake) -> None:
-        if wake.actor == PARENT:
-            parent_rounds.sweep(self._warm_parent, wake.event_id)
+    def _sweep(self, trigger: Trigger) -> None:
+        if trigger.actor == PARENT:
+            parent_rounds.sweep(self._warm_parent, trigger.event_id)
         else:
-            self._refuse_absent(wake.actor)
-            client_rounds.sweep(self._warm_client(wake))
+            self._refuse_absent(trigger.actor)
+            client_rounds.sweep(self._warm_client(trigger))
 
-    def _swept(self, wake: Wake, task: Task, error: BaseException | None) -> None:
+    def _on_sweep_end(self, trigger: Trigger, task: Task, error: BaseException | None) -> None:
         self.note(task, error)
-        self._checked(self, task, wake, error)
+        self._on_task_end(self, task, trigger, error)
 
     def begin(self, name: str, event_id: str, run: Callable[[], None], ended: Ended, delay: float = 0.0) -> None:
         """Let a function begin in `delay` seconds, on a machine whose clock is up to two minutes wrong."""
@@ -266,10 +291,10 @@ class World:
         self.scheduler.add(Task(name, run, ended, event_id, TIME_LIMIT, skew), delay)
 
     def act(self, name: str, delay: float, run: Callable[[], object]) -> None:
-        """Let somebody who is no function act in `delay` seconds; never, if that is infinite."""
+        """Schedule an outside party's action in `delay` seconds, unless the delay is infinite."""
 
         def ended(task: Task, error: BaseException | None) -> None:
-            self._on_their_way -= 1
+            self._pending_tasks -= 1
             self.note(task, error)
             if error is not None:
                 raise error
@@ -278,16 +303,17 @@ class World:
             run()
 
         if delay < float("inf"):
-            self._on_their_way += 1
+            self._pending_tasks += 1
             self.scheduler.add(Task(f"{name} ({self._count(name)})", act, ended), delay)
 
     def note(self, task: Task, error: BaseException | None) -> None:
-        """Take down that a task has ended, and how."""
-        self.log.append((self.scheduler.now, f"{task.name}{'' if error is None else f': {error!r}'}"))
+        """Log the end of a task, with its error if it failed."""
+        message = task.name if error is None else f"{task.name}: {error!r}"
+        self.log.append((self.scheduler.now, message))
 
     def _count(self, name: str) -> int:
-        self._names[name] = self._names.get(name, 0) + 1
-        return self._names[name]
+        self._name_counts[name] = self._name_counts.get(name, 0) + 1
+        return self._name_counts[name]
 
     def _function_clock(self) -> float:
         task = self.scheduler.current
@@ -295,10 +321,12 @@ class World:
 
     def _refuse_absent(self, client: str) -> None:
         begin, end = self.scenario.absent[client]
-        if begin <= self.seconds < end and not (self.faults.quiet and end < float("inf")):
+        if self.faults.quiet and end < NEVER:
+            return  # a temporary absence ends with the other faults
+        if begin <= self.seconds < end:
             raise Killed(f"{client} is not there")
 
-    # What they work with.
+    # The handlers' dependencies.
 
     def _parent(self) -> Parent:
         def open_inbox(url: str) -> Store:
@@ -306,10 +334,10 @@ class World:
 
         return Parent(self.faults.watch(self.parent), open_inbox, TIME_LIMIT)
 
-    def _warm_client(self, wake: Wake) -> Client:
+    def _warm_client(self, trigger: Trigger) -> Client:
         """Return a client with the caches of its instance. Events and the timer have one each, as in a cloud."""
-        current = self._client(wake.actor)
-        warm = self._warm_clients.setdefault((wake.actor, wake.key is None), current)
+        current = self._client(trigger.actor)
+        warm = self._warm_clients.setdefault((trigger.actor, trigger.key is None), current)
         return replace(warm, settings=current.settings, known_entries=warm.entries)
 
     def _client(self, name: str) -> Client:
@@ -344,9 +372,10 @@ class World:
         return Learned(_difference(model, client, round_))
 
     def _train(self, saves: Checkpointer) -> None:
-        """Take the time of training, and save how far it has come, as the loops of training do."""
-        left_off = saves.latest()
-        for step in range(int(left_off.place["steps"]) if left_off else 0, TRAINING_STEPS):
+        """Let the training time pass, and offer a checkpoint after each step, as real training does."""
+        checkpoint = saves.latest()
+        first_step = int(checkpoint.place["steps"]) if checkpoint else 0
+        for step in range(first_step, TRAINING_STEPS):
             if not self.faults.quiet:
                 self.scheduler.pause(self.scenario.duration / TRAINING_STEPS)
             saves.step_done(lambda done=step + 1: Checkpoint({}, {"steps": done}))  # type: ignore[misc]
@@ -354,12 +383,12 @@ class World:
     def _bucket(self, name: str) -> Bucket:
         scenario = self.scenario
         return Bucket(
-            name, self.scheduler, scenario.offsets[name], scenario.whole_seconds, partial(self._created, name)
+            name, self.scheduler, scenario.offsets[name], scenario.whole_seconds, partial(self._on_created, name)
         )
 
 
-def short(key: str) -> str:
-    """Return a key as a trace names it."""
+def short_key(key: str) -> str:
+    """Abbreviate a key for the trace."""
     return key.removeprefix("orchard/").removesuffix(".safetensors").removesuffix(".json")
 
 

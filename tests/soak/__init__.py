@@ -1,1 +1,1 @@
-"""Killed for real: a federation on emulated clouds, in real hosts, while these are killed, stalled and cut off."""
+"""The soak test: a federation on emulated clouds, whose real processes are killed, stalled and disconnected."""

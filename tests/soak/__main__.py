@@ -1,8 +1,8 @@
-"""`make soak MINUTES=10`: one disturbed run after the other, each with the next seed, until the time is up.
+"""`make soak MINUTES=10`: repeat disturbed runs with consecutive seeds until the time is up.
 
-Prints a JSON object for each: its seed, what was done to it, and what is wrong. A seed draws the same disturbances
-again (`--seed 7 --minutes 0` runs it once); what the processes were at when they were killed is the machine's affair.
-Exit status 1 at the first run with another model than undisturbed; its folder, with all logs, is left.
+Each run prints a JSON object with its seed, disturbances and problems. A seed reproduces the disturbances
+(`--seed 7 --minutes 0` runs it once), but not the point at which they hit each process. The command exits with status 1
+at the first run that differs from the undisturbed run, and keeps that run's logs.
 """
 
 from __future__ import annotations
@@ -21,23 +21,25 @@ from tests.soak.run import disturbed, undisturbed
 
 
 @click.command()
-@click.option("--minutes", default=10.0, show_default=True, help="No run begins later; one is always made.")
-@click.option("--seed", type=int, help="Of the first run; drawn if not given.")
+@click.option("--minutes", default=10.0, show_default=True, help="No run starts later, but there is at least one.")
+@click.option("--seed", type=int, help="The first run's seed. Random by default.")
 @click.option("--rounds", default=10, show_default=True)
 def main(minutes: float, seed: int | None, rounds: int) -> None:
-    """Kill, stall and cut off the parts of a federation, and hold its models to those of an undisturbed run."""
-    until = time.monotonic() + 60 * minutes
-    first = seed if seed is not None else int.from_bytes(os.urandom(3))
+    """Disturb a federation's processes, and compare its models with those of an undisturbed run."""
+    deadline = time.monotonic() + 60 * minutes
+    first_seed = seed if seed is not None else int.from_bytes(os.urandom(3))
     folder = Path(tempfile.mkdtemp(prefix="soak-"))
     expected = undisturbed(folder, rounds)
-    for number in count(first):
-        result = disturbed(expected, folder / str(number), "gcp" if number % 2 else "azure", number)
-        click.echo(json.dumps(result))
-        if result["wrong"]:
-            click.echo(f"the logs are in {folder / str(number)}", err=True)
+    for run_seed in count(first_seed):
+        run_folder = folder / str(run_seed)
+        parent_cloud = "gcp" if run_seed % 2 else "azure"
+        report = disturbed(expected, run_folder, parent_cloud, run_seed)
+        click.echo(json.dumps(report))
+        if report["wrong"]:
+            click.echo(f"the logs are in {run_folder}", err=True)
             raise SystemExit(1)
-        shutil.rmtree(folder / str(number))
-        if time.monotonic() >= until:
+        shutil.rmtree(run_folder)
+        if time.monotonic() >= deadline:
             break
     shutil.rmtree(folder)
 

@@ -1,4 +1,4 @@
-"""What lies between processes: connections that fail, and notifications that are lost on the way."""
+"""An unreliable network: failing connections and lost notifications."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from fedbucket.local.emulators.stores.processes import Created
 from tests.support.stores.faulty import CUT, DELAYED, LOST, REFUSED, Fault, Faulty
 
 _FAULTS = (REFUSED, LOST, CUT, DELAYED, 503)
-_LOST = 1 / 10  # of notifications; clouds lose fewer, but here one is hardly ever under way when its sender is killed
+_NOTIFICATION_LOSS_RATE = (
+    1 / 10
+)  # higher than in a real cloud, because a kill here hardly ever interrupts a notification
 
 
 class Line(Faulty):
-    """The only way to a cloud's storage.
+    """A proxy in front of a cloud's storage.
 
     Attributes:
-        state: what befalls requests: nothing, all are dropped, or each third has one of several faults.
+        state: "well" forwards all requests, "cut off" drops all, and "unkind network" disturbs a third of them.
     """
 
     def __init__(self, upstream: str, seed: int) -> None:
@@ -34,11 +36,11 @@ class Line(Faulty):
 
 
 def lossy(deliver: Created, seed: int, lost: list[Mapping[str, Any]]) -> Created:
-    """Return what delivers most notifications, and adds the others to `lost`."""
+    """Wrap `deliver` so that it drops some notifications, and appends those to `lost`."""
     random = Random(seed)
 
     def deliver_most(payload: Mapping[str, Any]) -> None:
-        if random.random() < _LOST:
+        if random.random() < _NOTIFICATION_LOSS_RATE:
             lost.append(payload)
         else:
             deliver(payload)

@@ -1,4 +1,4 @@
-"""One run of a federation while it is disturbed, and the same undisturbed."""
+"""Run a federation with and without disturbances, and compare the models."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from tests.soak.disturbances import Disturbance, kills, troubles
 from tests.soak.world import OwnDisk, World, small_disk, world
 
 NAME = "soak"
-_PATIENCE = 300.0  # seconds without a new model, after which nobody can be waiting for a disturbance to end
-_LOOK = 1.0  # seconds
+_STALL_TIMEOUT = 300.0  # seconds without a new model; far longer than any disturbance
+_POLL_INTERVAL = 1.0  # seconds
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class Setup:
 
     Attributes:
         first: the file of global model 0.
-        models: round → SHA-256 of the file of each global model that must come of it.
+        models: the expected SHA-256 of each global model's file, by round.
     """
 
     federation: FederationFolder
@@ -48,7 +48,7 @@ class Setup:
 
 
 def undisturbed(folder: Path, rounds_: int) -> Setup:
-    """Run three hospitals, without noise, in one process, and return what came of that."""
+    """Run three hospitals in one process, without differential privacy, to get the expected models."""
     new_federation(folder / NAME)
     settings = folder / NAME / "federation.toml"
     settings.write_text(settings.read_text().replace("rounds = 20", f"rounds = {rounds_}"))
@@ -63,19 +63,19 @@ def undisturbed(folder: Path, rounds_: int) -> Setup:
 
 
 def disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float = 1.0) -> dict[str, Any]:
-    """Run the same on emulated clouds, and disturb it until it is over.
+    """Run the federation on emulated clouds, and disturb it until it finishes.
 
     Args:
-        folder: a new folder for all that the run leaves.
-        scale: makes disturbances, and the pauses between them, shorter.
+        folder: a new folder for the run's files.
+        scale: multiplies the disturbances' durations and the pauses between them.
 
     Returns:
-        What was done, and what is wrong: nothing, if its models are those of the run that was left alone.
+        A report, in which "done" lists the disturbances and "wrong" lists the problems.
     """
     folder.mkdir()
-    done: list[dict[str, Any]] = []
+    history: list[dict[str, Any]] = []
     began = time.monotonic()
-    over = Event()
+    finished = Event()
     with small_disk(folder / "disk") as disk:
         placement = OwnDisk(setup.federation, parent, disk / "state")
         with world(placement, folder, seed) as running, ThreadPoolExecutor(2) as lanes:
@@ -83,61 +83,63 @@ def disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float
             store = open_store(placement.parent_bucket)
             rounds.start(store, placement.settings(), setup.first)
             plans = (kills(seed, victims, scale), troubles(seed, victims, scale))
-            lanes_ = [lanes.submit(_disturb, running, plan, over, began, done) for plan in plans]
+            futures = [lanes.submit(_disturb, running, plan, finished, began, history) for plan in plans]
             try:
                 newest = _wait_for_end(store)
             finally:
-                over.set()
-            for lane in lanes_:
+                finished.set()
+            for lane in futures:
                 lane.result()
             running.find_dead([*running.hosts, *running.storage])
-            wrong = [*what_is_wrong(store, setup.models, newest), *running.died]
+            problems = [*find_problems(store, setup.models, newest), *running.died]
     return {
         "seed": seed,
         "parent": parent,
         "rounds": len(setup.models) - 1,
         "seconds": round(time.monotonic() - began, 1),
-        "done": sorted(done, key=lambda each: each["at"]),
+        "done": sorted(history, key=lambda entry: entry["at"]),
         "lost_notifications": len(running.lost),
         "left_out": [] if victims.disks else ["full disk: this user may not mount one"],
-        "wrong": wrong,
+        "wrong": problems,
     }
 
 
 def _disturb(
-    running: World, plan: Iterator[Disturbance], over: Event, began: float, done: list[dict[str, Any]]
+    running: World, plan: Iterator[Disturbance], finished: Event, began: float, history: list[dict[str, Any]]
 ) -> None:
-    for what in plan:
-        if over.wait(what.after):
+    for disturbance in plan:
+        if finished.wait(disturbance.after):
             return
-        done.append({"at": round(time.monotonic() - began, 2), **asdict(what)})
-        with running.disturbed(what):
-            over.wait(what.seconds)
+        history.append({"at": round(time.monotonic() - began, 2), **asdict(disturbance)})
+        with running.disturbed(disturbance):
+            finished.wait(disturbance.seconds)
 
 
 def _wait_for_end(store: Store) -> int:
-    """Wait until the run is over, or for long too nothing new comes of it; return the number of its newest model."""
+    """Wait until the run finishes or stalls, and return the number of its newest model."""
     newest = -1
-    since = time.monotonic()
-    while time.monotonic() - since < _PATIENCE:
+    last_progress = time.monotonic()
+    while time.monotonic() - last_progress < _STALL_TIMEOUT:
         with suppress(StoreUnavailable):
-            found = newest_model(store, NAME)
-            if found is not None and found > newest:
-                newest, since = found, time.monotonic()
+            current = newest_model(store, NAME)
+            if current is not None and current > newest:
+                newest = current
+                last_progress = time.monotonic()
             if exists(store, str(keys.Finished(NAME))):
                 break
-        time.sleep(_LOOK)
+        time.sleep(_POLL_INTERVAL)
     return newest
 
 
-def what_is_wrong(store: Store, expected: Mapping[int, str], newest: int) -> Sequence[str]:
-    """Return in words how a parent bucket differs from one with the expected models, of which it has `newest`."""
+def find_problems(store: Store, expected: Mapping[int, str], newest: int) -> Sequence[str]:
+    """Describe how a parent bucket, whose last model is `newest`, differs from the expected result."""
     last = max(expected)
     if newest != last or not exists(store, str(keys.Finished(NAME))):
-        return [f"it stands still: model {newest} of {last}, and nothing new for {_PATIENCE:.0f} s"]
-    found = models_in(store, last)
-    other = [f"model {round_} is another" for round_ in expected if found[round_] != expected[round_]]
-    return other + [f"{info.key} is no key of ours" for info in store.list("") if keys.parse(info.key) is None]
+        return [f"it stands still: model {newest} of {last}, and nothing new for {_STALL_TIMEOUT:.0f} s"]
+    digests = models_in(store, last)
+    wrong_models = [f"model {round_} is another" for round_ in expected if digests[round_] != expected[round_]]
+    foreign_keys = [f"{info.key} is no key of ours" for info in store.list("") if keys.parse(info.key) is None]
+    return wrong_models + foreign_keys
 
 
 def models_in(store: Store, rounds_: int) -> dict[int, str]:

@@ -26,14 +26,14 @@ from tests.soak.disturbances import Disturbance, Victims
 from tests.soak.network import Line, lossy
 from tests.support.stores.faulty import serving
 
-TIME_LIMIT = 10  # seconds: who is killed is waited for no longer
+TIME_LIMIT = 10  # seconds until a killed function's work is taken over
 TIMER = 2.0  # seconds between two sweeps
-_DISK = "size=1m"  # of the client's own disk; what it keeps of ten rounds is 100 kB
+_DISK = "size=1m"  # the self-hosted client's disk; ten rounds need 100 kB
 
 
 @dataclass(frozen=True)
 class OwnDisk(Placement):
-    """The same, but the client on its own hardware keeps its state on its disk, and time limits are short."""
+    """A placement with short time limits, in which the self-hosted client keeps its state on a disk."""
 
     disk: Path
 
@@ -54,12 +54,12 @@ class OwnDisk(Placement):
 
 @dataclass
 class World:
-    """What runs, by name.
+    """The running processes and proxies, by name.
 
     Attributes:
-        disk: the folder of the small disk; None where there is none.
-        lost: the notifications that were lost on the way.
-        died: who ended by himself, and with which exit status. None should.
+        disk: the small disk's folder, or None if it could not be mounted.
+        lost: the dropped notifications.
+        died: a description of each process that failed without being killed.
     """
 
     hosts: Mapping[str, Process]
@@ -76,53 +76,53 @@ class World:
         return Victims(sorted(self.hosts), ["azure", "gcs"], sorted(self.storage), disks)
 
     @contextmanager
-    def disturbed(self, what: Disturbance) -> Iterator[None]:
-        """Have the disturbance within, and all well again afterwards."""
+    def disturbed(self, disturbance: Disturbance) -> Iterator[None]:
+        """Apply a disturbance within the context, and undo it afterwards."""
         with self._lock:
-            self._begin(what)
+            self._begin(disturbance)
         try:
             yield
         finally:
             with self._lock:
-                self._end(what)
+                self._end(disturbance)
 
     def find_dead(self, names: Iterable[str]) -> None:
-        """Take note of those that have ended by themselves; a client does when all is over."""
+        """Record the processes that have exited with an error. A client exits with 0 when the run finishes."""
         ended = {name: self._process(name).ended for name in names}
         self.died += [f"{name} ended by itself with {status}" for name, status in ended.items() if status]
 
-    def _begin(self, what: Disturbance) -> None:
-        match what.kind:
+    def _begin(self, disturbance: Disturbance) -> None:
+        match disturbance.kind:
             case "kill -9":
-                self.find_dead([what.whom])
-                self._process(what.whom).kill()
+                self.find_dead([disturbance.whom])
+                self._process(disturbance.whom).kill()
             case "stall":
-                self._process(what.whom).signal(signal.SIGSTOP)
+                self._process(disturbance.whom).signal(signal.SIGSTOP)
             case "full disk":
-                self._fill()
+                self._fill_disk()
             case kind:
-                self.lines[what.whom].state = kind
+                self.lines[disturbance.whom].state = kind
 
-    def _end(self, what: Disturbance) -> None:
-        match what.kind:
+    def _end(self, disturbance: Disturbance) -> None:
+        match disturbance.kind:
             case "kill -9":
-                self._process(what.whom).start()
+                self._process(disturbance.whom).start()
             case "stall":
-                self._process(what.whom).signal(signal.SIGCONT)
+                self._process(disturbance.whom).signal(signal.SIGCONT)
             case "full disk":
                 _filler(self.disk).unlink()
             case _:
-                self.lines[what.whom].state = "well"
+                self.lines[disturbance.whom].state = "well"
 
     def _process(self, name: str) -> Process:
         return self.hosts.get(name) or self.storage[name]
 
-    def _fill(self) -> None:
+    def _fill_disk(self) -> None:
         with _filler(self.disk).open("wb", buffering=0) as file:
             try:
                 while True:
                     file.write(bytes(256))
-            except OSError:  # so it is full
+            except OSError:  # the disk is full
                 return
 
 
@@ -133,28 +133,28 @@ def _filler(disk: Path | None) -> Path:
 
 @contextmanager
 def world(placement: OwnDisk, folder: Path, seed: int) -> Iterator[World]:
-    """Have everything run, each emulator with a folder that outlives it; this process goes to them directly."""
+    """Start the emulators, proxies and functions. The calling process bypasses the proxies."""
     logs = folder / "logs"
     logs.mkdir()
     with Router(dead_letters=folder / "dead-letters.jsonl") as router, ExitStack() as running:
         lost: list[Mapping[str, Any]] = []
         folders = {cloud: folder / cloud for cloud in ("gcs", "azure")}
-        for each in folders.values():
-            each.mkdir()
+        for cloud_folder in folders.values():
+            cloud_folder.mkdir()
         storage = {
             "gcs": running.enter_context(gcs_emulator(lossy(router.gcs_object, seed, lost), folders["gcs"])),
             "azure": running.enter_context(azure_emulator(lossy(router.blob, seed, lost), folders["azure"])),
             "s3": running.enter_context(s3_emulator()),
         }
-        here = running.enter_context(pytest.MonkeyPatch.context())
-        for variable, value in chain.from_iterable(each.environment.items() for each in storage.values()):
-            here.setenv(variable, value)
-        _provide(placement)
-        lines = {name: running.enter_context(serving(Line(_url(each), seed))) for name, each in storage.items()}
+        monkeypatch = running.enter_context(pytest.MonkeyPatch.context())
+        for variable, value in chain.from_iterable(emulator.environment.items() for emulator in storage.values()):
+            monkeypatch.setenv(variable, value)
+        _create_buckets_and_data(placement)
+        lines = {name: running.enter_context(serving(Line(_url(emulator), seed))) for name, emulator in storage.items()}
         environment = {
-            variable: value.replace(_url(each), lines[name].url)
-            for name, each in storage.items()
-            for variable, value in each.environment.items()
+            variable: value.replace(_url(emulator), lines[name].url)
+            for name, emulator in storage.items()
+            for variable, value in emulator.environment.items()
         }
         functions = Functions(placement, environment, folder / "functions", logs, router, TIMER)
         running.enter_context(functions.running(placement.settings()))
@@ -169,7 +169,7 @@ def world(placement: OwnDisk, folder: Path, seed: int) -> Iterator[World]:
 
 @contextmanager
 def small_disk(folder: Path) -> Iterator[Path]:
-    """Mount a small disk at `folder`, where this user may; else it is a folder like any other."""
+    """Mount a small disk at `folder`. Without permission to mount, it remains an ordinary folder."""
     folder.mkdir()
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", _DISK, "tmpfs", folder], capture_output=True, check=False)
     try:
@@ -184,7 +184,7 @@ def _url(emulator: Emulator) -> str:
     return str(url)
 
 
-def _provide(placement: OwnDisk) -> None:
+def _create_buckets_and_data(placement: OwnDisk) -> None:
     for url in placement.buckets():
         make_bucket(url)
     for client in placement.places:
