@@ -1,5 +1,7 @@
-"""Anything that a client may upload gets a receipt: no crash, no more reading than its size allows, and nothing unsound
-is accepted. What is sound is judged by the safetensors package and by NumPy."""
+"""Every upload gets a receipt, without a crash or excessive reads, and no invalid upload is accepted.
+
+The safetensors package and NumPy are the reference for validity.
+"""
 
 import json
 from contextlib import suppress
@@ -39,22 +41,27 @@ MODEL_HEADER = 1000  # bytes; more than that of FIRST
     | st.binary(max_size=300)
     | st.sampled_from((b"", A_PICKLE, b"PK\x03\x04" + bytes(200), bytes(10**6)))
 )
-def test_any_upload_gets_a_receipt_and_none_that_is_unsound_is_accepted(data: bytes):
+def test_only_valid_uploads_are_accepted(data: bytes):
     federation = Federation(federation_settings(rounds=1)).start()
     federation.upload("birch", 0, data)
     stores: list[Counting] = []
-    federation.watch = lambda store: stores.append(Counting(store)) or stores[-1]
+
+    def count_reads(store):
+        stores.append(Counting(store))
+        return stores[-1]
+
+    federation.watch = count_reads
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))
     receipt = federation.receipt("birch", 0)
     assert receipt is not None
     assert receipt.detail is None or len(receipt.detail) <= 300
-    assert (receipt.outcome == "accepted") == is_sound(data)
+    assert (receipt.outcome == "accepted") == is_valid_update(data)
     assert sum(store.asked for store in stores) <= 4 * (len(data) + MODEL_HEADER)
 
 
 @pytest.mark.parametrize("length", [100_000_000, 100_000_001])
 @pytest.mark.parametrize(("elements", "code"), [(3, "too-large"), (2**25, "not-safetensors")])
-def test_a_header_of_a_hundred_megabytes_is_refused_unread(length: int, elements: int, code: str):
+def test_huge_header_is_refused_unread(length: int, elements: int, code: str):
     bucket = Bucket(Clock())
     key = keys.Answer("orchard", "birch", 0)
     text = json.dumps({"__metadata__": METADATA}).encode()
@@ -63,7 +70,7 @@ def test_a_header_of_a_hundred_megabytes_is_refused_unread(length: int, elements
     # Only the model's header matters: an update may be as large as its tensors let it be.
     model = WeightFile(bucket, "model", "1", Layout({"w": Tensor("w", "F32", (elements,), 0, 4 * elements)}, {}, 80, 0))
     store = Counting(bucket)
-    receipt = validate_answer(store, spec, next(each for each in spec.client if each.id == "birch"), key, model)
+    receipt = validate_answer(store, spec, spec.declared("birch"), key, model)
     assert receipt.code == code
     assert store.asked <= 8
 
@@ -76,24 +83,24 @@ def test_a_receipt_is_the_same_for_any_number_of_threads(last: float):
     old, new = np.random.default_rng(0).standard_normal((2, 1_500_000), np.float32)
     new[-1] = last
     bucket.create("model", dump({"w": old}, {}))
-    bucket.create(str(key), data := dump({"w": new}, METADATA))
+    data = dump({"w": new}, METADATA)
+    bucket.create(str(key), data)
     model = open_weights(bucket, "model")
-    one, three = (
-        validate_answer(bucket, spec, spec.declared("birch"), key, model, workers=workers) for workers in (1, 3)
-    )
-    assert one == three
+    serial = validate_answer(bucket, spec, spec.declared("birch"), key, model, workers=1)
+    parallel = validate_answer(bucket, spec, spec.declared("birch"), key, model, workers=3)
+    assert serial == parallel
     if np.isnan(last):
-        assert three.code == "non-finite"
+        assert parallel.code == "non-finite"
     else:
-        assert three.update.sha256 == sha256(data)
-        assert three.update.norm == pytest.approx(np.linalg.norm(new.astype(np.float64) - old), rel=1e-12)
+        assert parallel.update.sha256 == sha256(data)
+        assert parallel.update.norm == pytest.approx(np.linalg.norm(new.astype(np.float64) - old), rel=1e-12)
 
 
-def is_sound(data: bytes) -> bool:
-    """Return whether `data` is an update of FIRST, by other means than the code under test; stricter on the header."""
+def is_valid_update(data: bytes) -> bool:
+    """Decide independently whether `data` is a valid update of FIRST. Duplicate header keys are invalid."""
     try:
-        arrays = {name: _widened(entry) for name, entry in safetensors.deserialize(data)}
-        header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")], object_pairs_hook=_once)
+        arrays = {name: _decode_tensor(entry) for name, entry in safetensors.deserialize(data)}
+        header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")], object_pairs_hook=_reject_duplicates)
         header.pop("__metadata__")
     except (safetensors.SafetensorError, ValueError, KeyError):
         return False
@@ -105,19 +112,20 @@ def is_sound(data: bytes) -> bool:
     return len(wide) == len(arrays) and all(bool(np.all(np.abs(array) <= largest)) for array in wide)
 
 
-def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    if len(found := dict(pairs)) != len(pairs):
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields = dict(pairs)
+    if len(fields) != len(pairs):
         raise ValueError("a name twice")
-    return found
+    return fields
 
 
 def _metadata_fits(data: bytes) -> bool:
     header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
-    found = header.get("__metadata__", {})
-    return "metrics" not in found and all(found.get(name) == value for name, value in METADATA.items())
+    metadata = header.get("__metadata__", {})
+    return "metrics" not in metadata and all(metadata.get(name) == value for name, value in METADATA.items())
 
 
-def _widened(entry: dict[str, Any]) -> np.ndarray[Any, Any]:
+def _decode_tensor(entry: dict[str, Any]) -> np.ndarray[Any, Any]:
     data = bytes(entry["data"])
     shape = tuple(entry["shape"])
     if entry["dtype"] == "BF16":
@@ -129,22 +137,22 @@ def _widened(entry: dict[str, Any]) -> np.ndarray[Any, Any]:
 
 
 @cache
-def published() -> bytes:
+def published_settings() -> bytes:
     return federation_settings(rounds=1).to_bytes()
 
 
 @settings(max_examples=100)
-@given(hostile.documents(published()))
-def test_any_settings_are_settings_or_an_error_of_ours(data: bytes):
+@given(hostile.documents(published_settings()))
+def test_malformed_settings_raise_only_known_errors(data: bytes):
     federation = Federation(federation_settings(rounds=1)).start()
     federation.parent_bucket.replace("orchard/public/federation.json", data)
-    federation.inboxes = Anywhere(federation.inboxes)
+    federation.inboxes = InboxesAtAnyUrl(federation.inboxes)
     for event in list(federation.events):
         with suppress(FedbucketError, ExceptionGroup):
             parent_rounds.handle(federation.parent, event)
 
 
-class Anywhere(dict[str, Bucket]):
+class InboxesAtAnyUrl(dict[str, Bucket]):
     """Inboxes: a bucket at whatever URL the settings name."""
 
     def __missing__(self, url: str) -> Bucket:
@@ -152,7 +160,7 @@ class Anywhere(dict[str, Bucket]):
 
 
 @pytest.mark.parametrize("key", hostile.PATHS)
-def test_a_key_that_plays_tricks_wakes_nothing(key: str):
+def test_malicious_key_is_ignored(key: str):
     federation = Federation(federation_settings(rounds=1)).start()
     before = contents(federation.parent_bucket)
     parent_rounds.handle(federation.parent, ObjectCreated("parent", key, "event"))
@@ -160,5 +168,5 @@ def test_a_key_that_plays_tricks_wakes_nothing(key: str):
 
 
 @given(st.text())
-def test_any_text_as_a_key_wakes_nothing(key: str):
-    test_a_key_that_plays_tricks_wakes_nothing(key)
+def test_arbitrary_key_is_ignored(key: str):
+    test_malicious_key_is_ignored(key)

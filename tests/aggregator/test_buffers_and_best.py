@@ -24,18 +24,18 @@ def run(strategy, buffers=()):
 
 
 @pytest.mark.parametrize("strategy", OPTIMIZERS, ids=lambda strategy: strategy["name"])
-def test_named_buffers_get_the_plain_mean_and_all_else_the_optimizer_s_step(strategy):
-    named = run(strategy, ["layer.bias"])
-    found, stepped, averaged = (
-        layout.load(each.models[-1]) for each in (named, run(strategy), run({"name": "fedavg"}))
-    )
-    assert np.array_equal(found["layer.bias"], averaged["layer.bias"])
+def test_buffers_are_averaged_without_the_optimizer(strategy):
+    federation = run(strategy, ["layer.bias"])
+    weights = layout.load(federation.models[-1])
+    stepped = layout.load(run(strategy).models[-1])
+    averaged = layout.load(run({"name": "fedavg"}).models[-1])
+    assert np.array_equal(weights["layer.bias"], averaged["layer.bias"])
     assert not np.allclose(stepped["layer.bias"], averaged["layer.bias"])
-    assert np.array_equal(found["layer.weight"], stepped["layer.weight"])
-    assert {verdict.verdict for verdict in inspection.verify(named.parent_bucket, "orchard")} == {"good"}
+    assert np.array_equal(weights["layer.weight"], stepped["layer.weight"])
+    assert {verdict.verdict for verdict in inspection.verify(federation.parent_bucket, "orchard")} == {"good"}
 
 
-def test_starting_again_keeps_a_first_model_that_names_no_buffers():
+def test_restart_keeps_a_first_model_without_buffers():
     federation = run(OPTIMIZERS[0])
     before = federation.models
     settings = federation.settings
@@ -49,8 +49,12 @@ def test_starting_again_keeps_a_first_model_that_names_no_buffers():
     ("accuracies", "best"),
     [([0.1, 0.7, 0.6, 0.7, 0.9], 1), ([0.5, 0.4, 0.8, 0.9, 0.3], 3), ([0.1, 0.2, 0.3, 0.4, 0.5], None)],
 )
-def test_the_first_model_with_the_best_metric_is_named_if_a_later_one_was_no_better(accuracies, best):
+def test_best_model_is_recorded_unless_it_is_the_last(accuracies, best):
     settings = federation_settings(rounds=5, metrics={"share": "open"}, stop={"patience": 2})
     federation = Federation(settings, metrics=lambda _, round_: {"accuracy": accuracies[round_]}).run()
-    found = find(federation.parent_bucket, str(keys.Best("orchard")), Best)
-    assert (found and (found.round, found.value)) == (best and (best, pytest.approx(accuracies[best])))
+    record = find(federation.parent_bucket, str(keys.Best("orchard")), Best)
+    if best is None:
+        assert record is None
+    else:
+        assert record.round == best
+        assert record.value == pytest.approx(accuracies[best])

@@ -1,4 +1,4 @@
-"""When a round closes: the table of quorum, deadline and void, with its boundaries."""
+"""The rules for closing a round (quorum, deadline and void rounds), including their boundaries."""
 
 from itertools import product
 
@@ -8,11 +8,10 @@ from fedbucket.aggregator.cohort import close
 from fedbucket.protocol.records import Receipt, RejectionCode, StoredUpdate
 from tests.support.settings import CLIENTS, DEADLINE, EXAMPLES, federation_settings
 
-JUST_BEFORE = DEADLINE - 0.001
-TWICE = 2 * DEADLINE
-JUST_BEFORE_TWICE = TWICE - 0.001
+BEFORE_DEADLINE = DEADLINE - 0.001
+LONGEST_WAIT = 2 * DEADLINE
+BEFORE_LONGEST_WAIT = LONGEST_WAIT - 0.001
 
-# One letter a client, in the order of the roster: accepted, rejected, withdrawn, or no answer yet.
 OPEN = "stays open"
 VOID = "is void"
 
@@ -35,7 +34,8 @@ def receipt(client: str, letter: str) -> Receipt:
     return Receipt(federation="orchard", round=4, client=client, outcome="accepted", update=update)
 
 
-def closed(answers: str, age: float, quorum: int):
+def close_round(answers: str, age: float, quorum: int):
+    """Try to close a round. `answers` has one letter per client: a(ccepted), r(ejected), w(ithdrawn) or - (none)."""
     receipts = {
         client: receipt(client, letter) for client, letter in zip(CLIENTS, answers, strict=True) if letter != "-"
     }
@@ -53,22 +53,22 @@ def closed(answers: str, age: float, quorum: int):
         ("wra", 0, 1, "cedar"),
         # a quorum, but somebody may still come: wait for the deadline
         ("aa-", 0, 2, OPEN),
-        ("aa-", JUST_BEFORE, 2, OPEN),
+        ("aa-", BEFORE_DEADLINE, 2, OPEN),
         ("aa-", DEADLINE, 2, "alder birch"),
-        ("a--", JUST_BEFORE, 1, OPEN),
+        ("a--", BEFORE_DEADLINE, 1, OPEN),
         ("a--", DEADLINE, 1, "alder"),
-        ("aaa", TWICE, 3, "alder birch cedar"),
-        # no quorum at the deadline: wait once more as long
+        ("aaa", LONGEST_WAIT, 3, "alder birch cedar"),
+        # no quorum at the deadline: wait until twice the deadline
         ("a--", DEADLINE, 2, OPEN),
-        ("a--", JUST_BEFORE_TWICE, 2, OPEN),
-        ("a--", TWICE, 2, VOID),
+        ("a--", BEFORE_LONGEST_WAIT, 2, OPEN),
+        ("a--", LONGEST_WAIT, 2, VOID),
         ("---", DEADLINE, 1, OPEN),
-        ("---", JUST_BEFORE_TWICE, 1, OPEN),
-        ("---", TWICE, 1, VOID),
-        ("aa-", TWICE, 3, VOID),
+        ("---", BEFORE_LONGEST_WAIT, 1, OPEN),
+        ("---", LONGEST_WAIT, 1, VOID),
+        ("aa-", LONGEST_WAIT, 3, VOID),
         # a quorum within that time closes the round at once
         ("aa-", DEADLINE + 50, 2, "alder birch"),
-        # out of reach: no need to wait
+        # the quorum is unreachable: no need to wait
         ("ra-", 0, 3, VOID),
         ("ww-", 0, 2, VOID),
         ("rrr", 0, 1, VOID),
@@ -78,8 +78,8 @@ def closed(answers: str, age: float, quorum: int):
         ("aar", 0, 3, VOID),
     ],
 )
-def test_a_round_closes_when_and_with_whom_it_should(answers: str, age: float, quorum: int, outcome: str):
-    cohort = closed(answers, age, quorum)
+def test_closing_time_and_members(answers: str, age: float, quorum: int, outcome: str):
+    cohort = close_round(answers, age, quorum)
     if outcome == OPEN:
         assert cohort is None
     elif outcome == VOID:
@@ -90,22 +90,22 @@ def test_a_round_closes_when_and_with_whom_it_should(answers: str, age: float, q
         assert [member.client for member in cohort.members] == outcome.split()
 
 
-def test_a_cohort_says_how_the_round_ended_for_everyone_else():
-    cohort = closed("rwa", 0, 1)
+def test_cohort_records_the_non_members():
+    cohort = close_round("rwa", 0, 1)
     assert cohort.rejected == {"alder": "norm"}
     assert cohort.withdrawn == ("birch",)
     assert cohort.absent == ()
     assert cohort.federation == "orchard"
     assert cohort.round == 4
     assert cohort.frozen_by == "event-1"
-    assert closed("-a-", DEADLINE, 1).absent == ("alder", "cedar")
-    void = closed("rw-", TWICE, 1)
+    assert close_round("-a-", DEADLINE, 1).absent == ("alder", "cedar")
+    void = close_round("rw-", LONGEST_WAIT, 1)
     assert void.rejected == {"alder": "norm"}
     assert void.withdrawn == ("birch",)
     assert void.absent == ("cedar",)
 
 
-def test_the_same_receipts_in_any_order_give_the_same_bytes():
+def test_cohort_ignores_the_order_of_receipts():
     settings = federation_settings()
     receipts = {client: receipt(client, "a") for client in CLIENTS}
     backwards = dict(reversed(receipts.items()))
@@ -122,12 +122,12 @@ def test_the_same_receipts_in_any_order_give_the_same_bytes():
 
 
 @pytest.mark.parametrize("quorum", [1, 2, 3])
-def test_nothing_waits_for_ever_and_no_round_closes_without_a_quorum(quorum: int):
+def test_every_round_closes_and_is_void_without_a_quorum(quorum: int):
     for answers in map("".join, product("arw-", repeat=3)):
         accepted = answers.count("a")
-        for age in (0, JUST_BEFORE, DEADLINE, JUST_BEFORE_TWICE, TWICE, 10 * TWICE):
-            cohort = closed(answers, age, quorum)
-            assert cohort is not None or age < TWICE, "still open after twice the deadline"
+        for age in (0, BEFORE_DEADLINE, DEADLINE, BEFORE_LONGEST_WAIT, LONGEST_WAIT, 10 * LONGEST_WAIT):
+            cohort = close_round(answers, age, quorum)
+            assert cohort is not None or age < LONGEST_WAIT, "still open after twice the deadline"
             assert cohort is not None or "-" in answers, "still open though everyone has answered"
             if cohort is not None:
                 assert cohort.void == (accepted < quorum)
@@ -138,9 +138,9 @@ def test_nothing_waits_for_ever_and_no_round_closes_without_a_quorum(quorum: int
 
 
 @pytest.mark.parametrize("quorum", [1, 2, 3])
-def test_a_round_that_can_close_closes_the_same_way_later(quorum: int):
-    ages = (0, JUST_BEFORE, DEADLINE, JUST_BEFORE_TWICE, TWICE)
+def test_closing_later_gives_the_same_cohort(quorum: int):
+    ages = (0, BEFORE_DEADLINE, DEADLINE, BEFORE_LONGEST_WAIT, LONGEST_WAIT)
     for answers in map("".join, product("arw-", repeat=3)):
-        outcomes = [closed(answers, age, quorum) for age in ages]
+        outcomes = [close_round(answers, age, quorum) for age in ages]
         first = next(index for index, cohort in enumerate(outcomes) if cohort is not None)
         assert all(cohort == outcomes[first] for cohort in outcomes[first:])

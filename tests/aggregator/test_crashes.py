@@ -1,5 +1,4 @@
-"""A function may die at any call to a store: before the store did what was asked, or after, when it is done and nobody
-knows. Every one of these places is tried, for every handler alone and for a whole small run."""
+"""Crashes before and after every store call, in each handler and in a whole small run."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,17 +19,17 @@ from tests.support.stores.watched import Crash, CrashingStore, Flaky, Killed, Un
 
 PAIR = ("alder", "birch")
 SETTINGS = federation_settings(PAIR, rounds=2, quorum=2)
-NOISED = federation_settings(PAIR, rounds=1, quorum=2, privacy=PRIVATE)
+DP_SETTINGS = federation_settings(PAIR, rounds=1, quorum=2, privacy=PRIVATE)
 
 
-def crashing(federation: Federation, plan: Crash) -> None:
+def inject_crashes(federation: Federation, plan: Crash) -> None:
     federation.watch = lambda store: CrashingStore(store, plan)
 
 
 def count_calls(act: Callable[[Federation], object], federation: Federation) -> int:
     """Return how many calls to stores `act` makes when nothing goes wrong."""
     plan = Crash()
-    crashing(federation, plan)
+    inject_crashes(federation, plan)
     act(federation)
     return len(plan.calls)
 
@@ -42,7 +41,12 @@ def count_calls(act: Callable[[Federation], object], federation: Federation) -> 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize(
     ("settings", "error", "redelivered"),
-    [(SETTINGS, Unavailable, True), (NOISED, Killed, True), (SETTINGS, Killed, False), (NOISED, Unavailable, False)],
+    [
+        (SETTINGS, Unavailable, True),
+        (DP_SETTINGS, Killed, True),
+        (SETTINGS, Killed, False),
+        (DP_SETTINGS, Unavailable, False),
+    ],
     ids=["failed-and-redelivered", "noised-killed-redelivered", "killed-and-swept", "noised-failed-swept"],
 )
 @pytest.mark.sampled
@@ -55,7 +59,7 @@ def test_a_crash_at_any_call_of_a_run_changes_nothing(
     for at in range(calls):
         plan = Crash(at, when, error)
         federation = Federation(settings).start()
-        crashing(federation, plan)
+        inject_crashes(federation, plan)
         try:
             federation.run(retries=redelivered)
             assert plan.crashed
@@ -69,10 +73,10 @@ def test_a_crash_at_any_call_of_a_run_changes_nothing(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_run_on_stores_that_fail_all_the_time_ends_well(seed: int):
+def test_run_completes_on_flaky_stores(seed: int):
     federation = Federation(federation_settings(PAIR, rounds=2, quorum=2, privacy=PRIVATE)).start()
     plan = Flaky(seed, probability=0.03)
-    crashing(federation, plan)
+    inject_crashes(federation, plan)
     federation.run(duplicates=True)
     assert plan.crashed
     assert federation.models == models_of_uploads(federation)
@@ -81,7 +85,7 @@ def test_a_run_on_stores_that_fail_all_the_time_ends_well(seed: int):
 
 
 def models_of_uploads(federation: Federation) -> list[bytes]:
-    """Return the models that the updates in the bucket must give, whatever these are."""
+    """Compute the expected models from the updates in the bucket."""
     model = FIRST
     rounds = federation.settings.rounds
     files = [model_file(federation.settings, 0, model)]
@@ -91,16 +95,17 @@ def models_of_uploads(federation: Federation) -> list[bytes]:
             (layout.load(updates[str(keys.Answer("orchard", client, round_))]), EXAMPLES[client]) for client in PAIR
         ]
         model = mean(members, model)
-        files.append(model_file(federation.settings, round_ + 1, model, "rounds" if round_ + 1 == rounds else None))
+        final = "rounds" if round_ + 1 == rounds else None
+        files.append(model_file(federation.settings, round_ + 1, model, final))
     return files
 
 
-# One handler at a time: what it was woken by comes again, and that alone must be enough.
+# One handler at a time: repeating its trigger must be enough to recover.
 
 
 @dataclass(frozen=True)
 class Scene:
-    """A federation in which one handler is about to be woken by `event`, or by the timer of `timer`."""
+    """A federation in which `event`, or the timer of the party `timer`, is about to trigger a handler."""
 
     federation: Federation
     event: ObjectCreated | None = None
@@ -114,27 +119,30 @@ class Scene:
         else:
             federation.sweep_client(self.timer)
 
-    def again(self) -> None:
-        """Wake the handler once more; a timer fires a few times, and later, when what it began is held for dead."""
-        for _ in range(1 if self.event else 3):
-            self.federation.clock.advance(0 if self.event else TIME_LIMIT)
+    def retry(self) -> None:
+        """Redeliver the event, or fire the timer three times, each time after the time limit has passed."""
+        if self.event:
+            self.act(self.federation)
+            return
+        for _ in range(3):
+            self.federation.clock.advance(TIME_LIMIT)
             self.act(self.federation)
 
     def outcome(self) -> dict[tuple[str, str], object]:
-        """Return all that is in the buckets, but for how often training was tried, which event froze a cohort, and the
-        tickets of rounds that are over."""
+        """Return the buckets' contents, without attempt markers, old tickets and the cohorts' event ids."""
         federation = self.federation
         newest = newest_model(federation.parent_bucket, "orchard")
         buckets = {"parent": federation.parent_bucket}
         buckets |= {f"inbox of {client}": inbox for client, inbox in federation.inboxes.items()}
         buckets |= {f"state of {client}": state for client, state in federation.states.items()}
-        return {
-            (name, key): _without_event(key, data)
-            for name, bucket in buckets.items()
-            for key, data in contents(bucket).items()
-            if not isinstance(parsed := keys.parse(key), keys.Attempt)
-            and not (isinstance(parsed, keys.Ticket) and parsed.round != newest)
-        }
+        objects = {}
+        for name, bucket in buckets.items():
+            for key, data in contents(bucket).items():
+                parsed = keys.parse(key)
+                is_old_ticket = isinstance(parsed, keys.Ticket) and parsed.round != newest
+                if not is_old_ticket and not isinstance(parsed, keys.Attempt):
+                    objects[name, key] = _without_event(key, data)
+        return objects
 
 
 def _without_event(key: str, data: bytes) -> object:
@@ -191,7 +199,7 @@ def train(settings: FederationSettings = SETTINGS) -> Scene:
     return Scene(federation, federation.deliver_until(keys.Ticket("orchard", 0)))
 
 
-def sweep_what_no_event_told() -> Scene:
+def sweep_lost_events() -> Scene:
     federation = Federation(SETTINGS).start()
     federation.events.clear()
     for client in PAIR:
@@ -226,7 +234,7 @@ SCENES = [
     aggregate_with_a_tolerance,
     aggregate_a_void_round,
     train,
-    sweep_what_no_event_told,
+    sweep_lost_events,
     sweep_a_deadline,
     sweep_the_end,
     sweep_as_a_client,
@@ -236,41 +244,41 @@ SCENES = [
 @pytest.mark.lengthy
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("prepare", SCENES)
-def test_a_handler_that_crashed_at_any_call_ends_as_if_nothing_had_happened(prepare: Callable[[], Scene], when: str):
+def test_handler_recovers_from_a_crash_at_any_call(prepare: Callable[[], Scene], when: str):
     undisturbed = prepare()
     before = undisturbed.outcome()
     calls = count_calls(undisturbed.act, undisturbed.federation)
     assert undisturbed.outcome() != before
-    undisturbed.again()
+    undisturbed.retry()
     for error in (Unavailable, Killed):
         for at in range(calls):
             scene = prepare()
             plan = Crash(at, when, error)
-            crashing(scene.federation, plan)
+            inject_crashes(scene.federation, plan)
             with tolerated():
                 scene.act(scene.federation)
             assert plan.crashed, f"call {at} did not fail"
-            scene.again()
+            scene.retry()
             assert scene.outcome() == undisturbed.outcome(), f"after a crash {when} call {at}, {plan.calls[at]}"
             scene.federation.assert_sound()
 
 
 @pytest.mark.parametrize("prepare", SCENES)
-def test_a_handler_that_was_done_already_changes_nothing(prepare: Callable[[], Scene]):
+def test_handlers_are_idempotent(prepare: Callable[[], Scene]):
     scene = prepare()
     scene.act(scene.federation)
-    scene.again()
+    scene.retry()
     before = scene.outcome()
-    scene.again()
+    scene.retry()
     assert scene.outcome() == before
 
 
-@pytest.mark.parametrize("settings", [SETTINGS, NOISED], ids=["plain", "noised"])
-def test_an_update_is_never_made_visible_before_it_is_kept_in_private_state(settings: FederationSettings):
+@pytest.mark.parametrize("settings", [SETTINGS, DP_SETTINGS], ids=["plain", "noised"])
+def test_release_is_stored_before_it_is_uploaded(settings: FederationSettings):
     for when in ("before", "after"):
         scene = train(settings)
         plan = Crash("create orchard/releases/000000.safetensors", when, Killed)
-        crashing(scene.federation, plan)
+        inject_crashes(scene.federation, plan)
         with tolerated():
             scene.act(scene.federation)
         assert plan.crashed
@@ -279,37 +287,38 @@ def test_an_update_is_never_made_visible_before_it_is_kept_in_private_state(sett
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("error", [Unavailable, Killed])
-def test_a_client_that_crashed_at_any_call_has_released_one_result_and_paid_once(when: str, error: type[BaseException]):
-    calls = count_calls((scene := train(NOISED)).act, scene.federation)
+def test_crashed_client_releases_and_pays_once(when: str, error: type[BaseException]):
+    scene = train(DP_SETTINGS)
+    calls = count_calls(scene.act, scene.federation)
     for at in range(calls):
-        scene = train(NOISED)
+        scene = train(DP_SETTINGS)
         plan = Crash(at, when, error)
-        crashing(scene.federation, plan)
+        inject_crashes(scene.federation, plan)
         with tolerated():
             scene.act(scene.federation)
         assert plan.crashed
         scene.federation.assert_sound()
-        scene.again()
-        scene.again()
+        scene.retry()
+        scene.retry()
         assert list(scene.federation.uploads()) == ["orchard/updates/alder/000000.safetensors"]
         scene.federation.assert_sound()
 
 
-def test_a_result_is_never_kept_before_it_is_paid_for():
+def test_release_is_charged_before_it_is_stored():
     for when in ("before", "after"):
-        scene = train(NOISED)
+        scene = train(DP_SETTINGS)
         plan = Crash("create ledger/data/000001.json", when, Killed)
-        crashing(scene.federation, plan)
+        inject_crashes(scene.federation, plan)
         with tolerated():
             scene.act(scene.federation)
         assert plan.crashed
         assert not [key for key in contents(scene.federation.states["alder"]) if "release" in key]
 
 
-def test_a_summary_is_there_before_the_model_that_it_is_of():
+def test_summary_is_written_before_the_model():
     scene = aggregate()
     plan = Crash("commit orchard/public/models/000001.safetensors", "before", Killed)
-    crashing(scene.federation, plan)
+    inject_crashes(scene.federation, plan)
     with tolerated():
         scene.act(scene.federation)
     assert plan.crashed

@@ -1,14 +1,15 @@
-"""Who is left out after a dispute, and what liars can cost: found by trying all that they can do, round after round."""
+"""Exclusion after disputes, and an exhaustive search for the most rounds that Byzantine clients can void."""
 
 from collections.abc import Iterator
 from itertools import combinations, product
+from typing import NamedTuple
 
 import pytest
 
 from fedbucket.aggregator.faults import Dispute, add_faults, disputes_of, excluded, smallest_cover
 from fedbucket.protocol.records import Outcome
 
-NOBODY = Outcome(
+NO_FAULTS = Outcome(
     federation="orchard",
     round=0,
     answers={},
@@ -27,73 +28,99 @@ def up_to_two(clients: list[str]) -> Iterator[tuple[str, ...]]:
         yield from combinations(clients, size)
 
 
+class Move(NamedTuple):
+    """A Byzantine client's behaviour in one round."""
+
+    action: str  # "absent", "silent" (uploads, but reveals no shares) or "answers"
+    cheated: tuple[str, ...] = ()  # the clients to which it deals unreadable shares
+    accused: tuple[str, ...] = ()  # the dealers about which it complains falsely
+
+
 class Game:
-    """A federation with liars that wish for void rounds; t = q.
+    """A federation whose Byzantine clients try to void as many rounds as possible.
 
     Attributes:
-        clients: ids in order; liars, some of them.
-        quorum: q.
+        clients: one letter per client, in order.
+        liars: the letters of the Byzantine clients.
+        quorum: the quorum, which is also the threshold of secret sharing.
     """
 
     def __init__(self, clients: str, liars: str, quorum: int) -> None:
         self.clients = clients
         self.liars = liars
         self.quorum = quorum
-        self.known: dict[object, int] = {}
+        self.cache: dict[object, int] = {}
 
-    def most_void_rounds(self, before: Outcome = NOBODY, absences: int = 0) -> int:
-        """Return how many rounds in a row can be void; raises RecursionError where there is no end to them.
+    def most_void_rounds(self, before: Outcome = NO_FAULTS, absences: int = 0) -> int:
+        """Return the most consecutive void rounds. Raises RecursionError if there is no bound.
 
         Args:
-            absences: how often an honest client is missing, just when the liars like it.
+            absences: how often an honest client is missing, at times that the Byzantine clients choose.
         """
-        state = (self._renamed(before), absences)
-        if state not in self.known:
-            after = {(self._renamed(outcome), left): outcome for outcome, left in self._void(before, absences)}
-            rounds = [1 + self.most_void_rounds(outcome, left) for (_, left), outcome in after.items()]
-            self.known[state] = max(rounds, default=0)
-        return self.known[state]
+        state = (self._canonical_form(before), absences)
+        if state not in self.cache:
+            successors = {}
+            for outcome, absences_left in self._void_outcomes(before, absences):
+                successors[self._canonical_form(outcome), absences_left] = (outcome, absences_left)
+            rounds = [1 + self.most_void_rounds(*successor) for successor in successors.values()]
+            self.cache[state] = max(rounds, default=0)
+        return self.cache[state]
 
-    def _void(self, before: Outcome, absences: int) -> Iterator[tuple[Outcome, int]]:
-        """Yield how void rounds can end: whatever each liar deals and says, and whether it is there."""
+    def _void_outcomes(self, before: Outcome, absences: int) -> Iterator[tuple[Outcome, int]]:
+        """Yield each possible void outcome of the next round, with the number of absences left."""
         left_out = excluded(before, len(self.liars))
-        here = [client for client in self.clients if client not in left_out]
-        liars, honest = [[each for each in here if (each in self.liars) is lying] for lying in (True, False)]
-        old = {client for dispute in before.disputes for client in dispute}
-        told = [each for each in honest if each in old] + [each for each in honest if each not in old][:2]
-        deeds = [("absent", (), ()), *product(["silent"], up_to_two(told), [()])]
-        deeds += product(["answers"], up_to_two(told), up_to_two(told))
-        for missing in [(), *((each,) for each in told if absences)]:
-            for does in product(deeds, repeat=len(liars)):
-                plan = dict(zip(liars, does, strict=True))
-                for late in (False, True):  # the honest client is missing from the first hop on, or in the second only
-                    ended = self._round(before, here, plan, missing, late)
-                    if ended is not None:
-                        yield ended, absences - len(missing)
+        active = [client for client in self.clients if client not in left_out]
+        liars = [client for client in active if client in self.liars]
+        honest = [client for client in active if client not in self.liars]
 
-    def _round(self, before: Outcome, here: list[str], plan: dict, missing: tuple[str, ...], late: bool):
-        """Return the outcome of a round; None for a mean."""
-        absent = {each for each, (does, *_) in plan.items() if does == "absent"} | (set() if late else set(missing))
-        members = [client for client in here if client not in absent]
+        # Honest clients without a dispute are interchangeable, so only two of them are tried.
+        disputants = {client for dispute in before.disputes for client in dispute}
+        targets = [client for client in honest if client in disputants]
+        targets += [client for client in honest if client not in disputants][:2]
+
+        moves = [Move("absent")]
+        moves += [Move("silent", cheated) for cheated in up_to_two(targets)]
+        moves += [Move("answers", cheated, accused) for cheated, accused in product(up_to_two(targets), repeat=2)]
+        missing_options = [()]
+        if absences:
+            missing_options += [(client,) for client in targets]
+
+        for missing in missing_options:
+            for chosen_moves in product(moves, repeat=len(liars)):
+                plan = dict(zip(liars, chosen_moves, strict=True))
+                for after_upload in (False, True):  # when the honest client goes missing
+                    outcome = self._play_round(before, active, plan, missing, after_upload)
+                    if outcome is not None:
+                        yield outcome, absences - len(missing)
+
+    def _play_round(
+        self, before: Outcome, active: list[str], plan: dict[str, Move], missing: tuple[str, ...], after_upload: bool
+    ):
+        """Return the outcome of a void round, or None if the round succeeds."""
+        absent = {liar for liar, move in plan.items() if move.action == "absent"}
+        if not after_upload:
+            absent |= set(missing)
+        members = [client for client in active if client not in absent]
         if len(members) < self.quorum:
             return add_faults(before, len(self.liars), silent=absent)
-        silent = absent | {each for each, (does, *_) in plan.items() if does == "silent"} | set(missing)
-        refusals: set[Dispute] = {(liar, each) for liar, (_, garbled, _) in plan.items() for each in garbled}
-        refusals |= {(dealer, liar) for liar, (_, _, accused) in plan.items() for dealer in accused}
-        refused = {
-            dealer: [each for each in here if each not in silent and (dealer, each) in refusals] for dealer in members
-        }
-        shares = {dealer: len(set(here) - silent) - len(by) for dealer, by in refused.items()}
+
+        silent = absent | {liar for liar, move in plan.items() if move.action == "silent"} | set(missing)
+        responders = [client for client in active if client not in silent]
+        refusals: set[Dispute] = {(liar, client) for liar, move in plan.items() for client in move.cheated}
+        refusals |= {(dealer, liar) for liar, move in plan.items() for dealer in move.accused}
+        refused_by = {dealer: [client for client in responders if (dealer, client) in refusals] for dealer in members}
+        shares = {dealer: len(responders) - len(clients) for dealer, clients in refused_by.items()}
         lacking = {dealer: self.quorum - count for dealer, count in shares.items()}
         if max(lacking.values()) <= 0:
             return None
-        disputes = disputes_of(lacking, refused)
+
+        disputes = disputes_of(lacking, refused_by)
         return add_faults(before, len(self.liars), disputes, silent=() if disputes else silent)
 
-    def _renamed(self, outcome: Outcome) -> object:
-        """Return the outcome's disputes with honest clients called in the order in which they come."""
+    def _canonical_form(self, outcome: Outcome) -> object:
+        """Return the disputes and suspects, with honest clients numbered in order of appearance."""
         names = {liar: liar for liar in self.liars}
-        for dispute in sorted(outcome.disputes, key=lambda each: [client in self.liars for client in each]):
+        for dispute in sorted(outcome.disputes, key=lambda pair: [client in self.liars for client in pair]):
             for client in dispute:
                 names.setdefault(client, str(len(names)))
         disputes = frozenset((names[one], names[other]) for one, other in outcome.disputes)
@@ -102,16 +129,16 @@ class Game:
 
 @pytest.mark.parametrize("liar", ["a", "e"])
 @pytest.mark.parametrize("absences", [0, 1, 2])
-def test_one_liar_costs_one_round_and_makes_two_of_every_honest_absence(liar: str, absences: int) -> None:
+def test_one_attacker_voids_one_round_plus_two_per_absence(liar: str, absences: int) -> None:
     assert Game("abcde", liar, quorum=4).most_void_rounds(absences=absences) == 1 + 2 * absences
 
 
 @pytest.mark.parametrize("liars", ["ab", "gh"])
-def test_two_liars_cost_three_rounds(liars: str) -> None:
+def test_two_attackers_void_three_rounds(liars: str) -> None:
     assert Game("abcdefgh", liars, quorum=6).most_void_rounds() == 3
 
 
-def test_the_fewest_clients_that_explain_all_disputes_are_left_out() -> None:
+def test_smallest_cover_of_the_disputes_is_excluded() -> None:
     assert smallest_cover([("a", "b")]) == {"a"}, "of two the dealer"
     assert smallest_cover([("a", "c"), ("b", "c")]) == {"c"}
     assert smallest_cover([("a", "c"), ("b", "c")], suspects=["a", "b"]) == {"a", "b"}
@@ -121,7 +148,7 @@ def test_the_fewest_clients_that_explain_all_disputes_are_left_out() -> None:
     assert smallest_cover([]) == set()
 
 
-def test_a_complaint_is_a_dispute_only_if_the_missing_share_would_have_been_enough() -> None:
+def test_only_a_decisive_complaint_is_a_dispute() -> None:
     assert disputes_of({"birch": 1}, {"birch": ["alder"]}) == {("birch", "alder")}
     assert disputes_of({"birch": 2}, {"birch": ["alder"]}) == set(), "the round is void whatever alder says"
     assert disputes_of({"birch": 0}, {"birch": ["alder"]}) == set()

@@ -1,4 +1,4 @@
-"""What is read of an object that was hashed is what was hashed, whatever its store says of its version."""
+"""A hashed object returns only the bytes that were hashed, whichever version its store reports."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ SIZE = 1000
 def bucket(monkeypatch: pytest.MonkeyPatch) -> Bucket:
     monkeypatch.setattr(hashed, "_BLOCK", 64)
     monkeypatch.setattr(hashed, "_BLOCKS", 3)
-    made = Bucket(Clock())
-    made.create("a", os.urandom(SIZE))
-    return made
+    store = Bucket(Clock())
+    store.create("a", os.urandom(SIZE))
+    return store
 
 
 def forge(bucket: Bucket, data: bytes) -> None:
@@ -36,31 +36,31 @@ def read(source: HashedObject | Bucket, offset: int, count: int) -> bytes:
     return bytes(data)
 
 
-def test_every_range_is_read_as_it_is(bucket: Bucket) -> None:
-    found = HashedObject(bucket, "a")
-    assert found.sha256 == sha256(bucket.read("a"))
+def test_every_range_matches_the_store(bucket: Bucket) -> None:
+    hashed_object = HashedObject(bucket, "a")
+    assert hashed_object.sha256 == sha256(bucket.read("a"))
     for offset in (0, 1, 63, 64, 65, 900, SIZE - 1, SIZE):
         for count in (0, 1, 63, 64, 129, SIZE):
             if offset + count <= SIZE:
-                assert read(found, offset, count) == read(bucket, offset, count)
+                assert read(hashed_object, offset, count) == read(bucket, offset, count)
             else:
                 with pytest.raises(StoreError, match="ends before"):
-                    read(found, offset, count)
+                    read(hashed_object, offset, count)
 
 
-def test_a_byte_that_was_changed_under_the_same_version_is_never_read(bucket: Bucket) -> None:
-    found = HashedObject(bucket, "a")
-    sound = bucket.read("a")
-    for place in (0, 63, 64, SIZE - 1):
-        forge(bucket, sound[:place] + bytes([sound[place] ^ 1]) + sound[place + 1 :])
+def test_change_under_the_same_version_is_detected(bucket: Bucket) -> None:
+    hashed_object = HashedObject(bucket, "a")
+    original = bucket.read("a")
+    for position in (0, 63, 64, SIZE - 1):
+        forge(bucket, original[:position] + bytes([original[position] ^ 1]) + original[position + 1 :])
         with pytest.raises(VersionMismatch, match="changed after it was hashed"):
-            read(found, place, 1)
-    forge(bucket, sound)
-    assert read(found, 0, SIZE) == sound
+            read(hashed_object, position, 1)
+    forge(bucket, original)
+    assert read(hashed_object, 0, SIZE) == original
 
 
-def test_an_empty_object_has_the_digest_of_nothing(bucket: Bucket) -> None:
+def test_empty_object_can_be_hashed(bucket: Bucket) -> None:
     bucket.create("empty", b"")
-    found = HashedObject(bucket, "empty")
-    assert found.sha256 == sha256(b"")
-    found.read_into("empty", 0, memoryview(bytearray()))
+    hashed_object = HashedObject(bucket, "empty")
+    assert hashed_object.sha256 == sha256(b"")
+    hashed_object.read_into("empty", 0, memoryview(bytearray()))

@@ -1,5 +1,7 @@
-"""The same bytes, whatever does not matter: the order of arrival, threads, stripes, the store, names, and where files
-keep their tensors. And the right bytes, at the sizes and in the dtypes in which arithmetic goes wrong."""
+"""Aggregation is correct to the bit, including at awkward sizes and dtypes.
+
+The result does not depend on the order of arrival, threads, stripes, the store, or the tensors' names and order.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -42,8 +44,8 @@ class Case:
     """A model and its updates, as the numbers that their files hold.
 
     Attributes:
-        dtypes: of each tensor of the model, then of each update; an update may have others.
-        weights: of the updates.
+        dtypes: the tensors' dtypes in the model, and then in each update.
+        weights: each update's weight in the mean.
     """
 
     shapes: Mapping[str, tuple[int, ...]]
@@ -53,21 +55,26 @@ class Case:
 
     @property
     def values(self) -> list[Wide]:
-        """What the files hold, in float64: the model's first."""
+        """The values of the model and then of each update, in float64."""
         generator = np.random.default_rng(self.seed)
         return [
-            {name: held(dtypes[name], generator.standard_normal(prod(shape))) for name, shape in self.shapes.items()}
+            {
+                name: round_to_dtype(dtypes[name], generator.standard_normal(prod(shape)))
+                for name, shape in self.shapes.items()
+            }
             for dtypes in self.dtypes
         ]
 
 
-def held(dtype: str, values: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the values that a file in this dtype keeps; some are zeros, of either sign."""
+def round_to_dtype(dtype: str, values: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Round values to a dtype, after setting every fifth value to negative zero."""
     values[::5] = -0.0
     return layout.decode(dtype, layout.encode(dtype, values).tobytes()).astype(np.float64)
 
 
-def written(shapes: Mapping[str, tuple[int, ...]], dtypes: Mapping[str, str], values: Wide, order: list[str]) -> bytes:
+def encode_file(
+    shapes: Mapping[str, tuple[int, ...]], dtypes: Mapping[str, str], values: Wide, order: list[str]
+) -> bytes:
     """Return a weight file that keeps its tensors in this order."""
     header = layout.encode_header({name: (dtypes[name], shapes[name]) for name in shapes}, {}, order)
     return header + b"".join(layout.encode(dtypes[name], values[name]).tobytes() for name in order)
@@ -83,11 +90,12 @@ names = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=
 
 @st.composite
 def cases(draw: st.DrawFn) -> Case:
-    found = draw(st.dictionaries(names, shapes, min_size=1, max_size=6))
+    tensor_shapes = draw(st.dictionaries(names, shapes, min_size=1, max_size=6))
     clients = draw(st.integers(1, 7))
     dtype = st.sampled_from(DTYPES)
-    dtypes = [{name: draw(dtype) for name in found} for _ in range(clients + 1)]
-    return Case(found, dtypes, draw(st.lists(st.integers(1, 10**6), min_size=clients, max_size=clients)), draw(seeds))
+    dtypes = [{name: draw(dtype) for name in tensor_shapes} for _ in range(clients + 1)]
+    weights = draw(st.lists(st.integers(1, 10**6), min_size=clients, max_size=clients))
+    return Case(tensor_shapes, dtypes, weights, draw(seeds))
 
 
 seeds = st.integers(0, 2**32 - 1)
@@ -106,7 +114,7 @@ def rules(case: Case, model: WeightFile, files: list[WeightFile]) -> dict[str, R
 
 
 def expected(case: Case) -> dict[str, Callable[[str], NDArray[np.float64]]]:
-    """Return what the rules give for a tensor, in float64, by NumPy on whole arrays."""
+    """Return a NumPy reference for each rule, which maps a tensor's name to its float64 result."""
     model, *updates = case.values
 
     def rows(name: str) -> NDArray[np.float64]:
@@ -138,7 +146,7 @@ def expected(case: Case) -> dict[str, Callable[[str], NDArray[np.float64]]]:
     return {"mean": weighted, "median": median, "trimmed mean": trimmed, "fedadam": adam}
 
 
-def cut_small(random: Random) -> ExitStack:
+def patch_block_sizes(random: Random) -> ExitStack:
     """Cut everything into pieces of random, odd sizes for as long as the context lasts."""
     stack = ExitStack()
     block = random.choice([1, 3, 50, 2**15])
@@ -151,68 +159,72 @@ def cut_small(random: Random) -> ExitStack:
     return stack
 
 
-def stored(case: Case, store: Store, random: Random) -> tuple[WeightFile, list[WeightFile]]:
+def store_files(case: Case, store: Store, random: Random) -> tuple[WeightFile, list[WeightFile]]:
     """Return model and updates in a store, each file with its tensors in an order of its own."""
-    found = []
+    files = []
     for number, (dtypes, values) in enumerate(zip(case.dtypes, case.values, strict=True)):
         order = random.sample(list(case.shapes), len(case.shapes))
-        store.create(f"file/{number}", written(case.shapes, dtypes, values, order))
-        found.append(open_weights(store, f"file/{number}"))
-    return found[0], found[1:]
+        store.create(f"file/{number}", encode_file(case.shapes, dtypes, values, order))
+        files.append(open_weights(store, f"file/{number}"))
+    return files[0], files[1:]
 
 
-def made(case: Case, store: Store, random: Random, small: bool = True) -> dict[str, tuple[bytes, bytes]]:
-    """Return the data of the next model, and of the state, by every rule; and whom multi-Krum chooses, as bytes.
+def apply_rules(case: Case, store: Store, random: Random, small: bool = True) -> dict[str, tuple[bytes, bytes]]:
+    """Return each rule's model data and optimizer state, and multi-Krum's selection as bytes.
 
     Args:
         small: whether to cut everything into small pieces: many calls to the store.
     """
-    model, files = stored(case, store, random)
-    found = {}
-    with cut_small(random) if small else ExitStack():
+    model, files = store_files(case, store, random)
+    outputs = {}
+    with patch_block_sizes(random) if small else ExitStack():
         for name, rule in rules(case, model, files).items():
             data = bytearray()
             state = bytearray()
             write_data(model, rule, data.extend, random.choice([1, 2, 3]), state.extend)
-            found[name] = bytes(data), bytes(state)
+            outputs[name] = bytes(data), bytes(state)
         if len(files) >= 5:
             chosen = nearest(model, files, [1.0] * len(files), 1, len(files) - 1, random.choice([1, 2]))
-            found["multi-krum"] = bytes(chosen), b""
-    return found
+            outputs["multi-krum"] = bytes(chosen), b""
+    return outputs
 
 
 @pytest.mark.lengthy
 @settings(max_examples=60)
 @given(cases(), seeds)
-def test_the_bytes_are_those_of_whole_arrays_whatever_store_threads_stripes_and_orders(case: Case, seed: int):
+def test_rules_match_numpy_for_any_partition(case: Case, seed: int):
     random = Random(seed)
-    first = made(case, MemoryStore(lambda: 0.0), random)
+    first = apply_rules(case, MemoryStore(lambda: 0.0), random)
     with TemporaryDirectory() as folder:
-        assert made(case, FileStore(Path(folder)), random) == first
-    own = case.dtypes[0]
-    order = layout.file_order({name: (own[name], shape) for name, shape in case.shapes.items()})
+        assert apply_rules(case, FileStore(Path(folder)), random) == first
+    model_dtypes = case.dtypes[0]
+    order = layout.file_order({name: (model_dtypes[name], shape) for name, shape in case.shapes.items()})
     for rule, value in expected(case).items():
-        assert first[rule][0] == b"".join(layout.encode(own[name], value(name)).tobytes() for name in order), rule
+        assert first[rule][0] == b"".join(layout.encode(model_dtypes[name], value(name)).tobytes() for name in order), (
+            rule
+        )
 
 
 @pytest.mark.lengthy
-def test_ten_thousand_small_tensors_are_each_their_own():
+def test_ten_thousand_small_tensors_match_numpy():
     generator = np.random.default_rng(0)
     shapes = {f"t{generator.integers(10**9)}.{number}": (number % 3,) for number in range(10_000)}
     case = Case(shapes, [dict.fromkeys(shapes, "F32")] * 4, [3, 1, 2], seed=1)
-    found = made(case, MemoryStore(lambda: 0.0), Random(0), small=False)
-    value = expected(case)
+    outputs = apply_rules(case, MemoryStore(lambda: 0.0), Random(0), small=False)
+    references = expected(case)
     for rule in ("mean", "median", "trimmed mean"):
-        parts = [layout.encode("F32", value[rule](name)).tobytes() for name in sorted(shapes)]
-        assert found[rule][0] == b"".join(parts)
+        parts = [layout.encode("F32", references[rule](name)).tobytes() for name in sorted(shapes)]
+        assert outputs[rule][0] == b"".join(parts)
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("name", [name for name in BACKENDS if name != "memory"])
-def test_every_store_gives_the_bytes_that_memory_gives(name: str, tmp_path: Path):
+def test_every_store_gives_the_same_bytes(name: str, tmp_path: Path):
     case = Case({"a": (3, 700), "b": (), "c": (50,)}, [{"a": "F32", "b": "F64", "c": "BF16"}] * 6, [5, 1, 9, 2, 2], 3)
     with BACKENDS[name].open(tmp_path) as bucket:
-        assert made(case, bucket.store, Random(1), small=False) == made(case, MemoryStore(lambda: 0.0), Random(2))
+        assert apply_rules(case, bucket.store, Random(1), small=False) == apply_rules(
+            case, MemoryStore(lambda: 0.0), Random(2)
+        )
 
 
 STRATEGIES: list[dict[str, Any]] = [
@@ -228,19 +240,19 @@ STRATEGIES: list[dict[str, Any]] = [
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=str)
 def test_the_order_of_arrival_does_not_matter(strategy: dict[str, Any]):
     clients = ("alder", "birch", "cedar", "dogwood", "elder")
-    run = partial(federation_settings, clients, rounds=2, quorum=5, strategy=strategy)
-    expected = Federation(run()).run()
+    make_settings = partial(federation_settings, clients, rounds=2, quorum=5, strategy=strategy)
+    expected = Federation(make_settings()).run()
     for seed in range(3):
-        federation = Federation(run()).run(order=Random(seed), duplicates=True, sweeps=Random(seed))
+        federation = Federation(make_settings()).run(order=Random(seed), duplicates=True, sweeps=Random(seed))
         assert federation.models == expected.models
         assert federation.folder("rounds/000001/optimizer") == expected.folder("rounds/000001/optimizer")
 
 
 @pytest.mark.slow
-def test_a_model_of_four_gigabytes_in_one_tensor_is_averaged_like_any_other(tmp_path: Path):
-    # Files full of holes, with a few values here and there: in memory there is never more than a stripe of them.
+def test_four_gigabyte_tensor_is_averaged(tmp_path: Path):
+    # The files are sparse, and at most one stripe of them is in memory at a time.
     count = 10**9 + 7
-    places = [0, 1, 2**20 - 1, 2**20, 5 * 10**8, 2**29 + 1, count - 2**20, count - 1]
+    positions = [0, 1, 2**20 - 1, 2**20, 5 * 10**8, 2**29 + 1, count - 2**20, count - 1]
     header = layout.encode_header({"w": ("F32", (count,))}, {})
     store = FileStore(tmp_path)
     for number in range(3):
@@ -248,13 +260,13 @@ def test_a_model_of_four_gigabytes_in_one_tensor_is_averaged_like_any_other(tmp_
         path.write_bytes(header)
         with path.open("r+b") as file:
             file.truncate(len(header) + 4 * count)
-            for place in places:
-                file.seek(len(header) + 4 * place)
-                file.write(np.float32(place % 97 + number).tobytes())
+            for position in positions:
+                file.seek(len(header) + 4 * position)
+                file.write(np.float32(position % 97 + number).tobytes())
     model, *files = (open_weights(store, str(number)) for number in range(3))
     with (tmp_path / "next").open("wb") as out:
         change = write_data(model, mean_of(list(zip(files, (3, 1), strict=True))), out.write, workers=2)
-    found = np.memmap(tmp_path / "next", np.float32, "r")
-    assert found.size == count
-    assert [found[place] for place in places] == [np.float32(place % 97 + 1.25) for place in places]
-    assert change.moved == pytest.approx(np.sqrt(len(places)) * 1.25)
+    values = np.memmap(tmp_path / "next", np.float32, "r")
+    assert values.size == count
+    assert [values[position] for position in positions] == [np.float32(position % 97 + 1.25) for position in positions]
+    assert change.moved == pytest.approx(np.sqrt(len(positions)) * 1.25)

@@ -1,4 +1,4 @@
-"""Looking at a federation from outside: where it stands, and whether its history is true."""
+"""A federation's status, and the verification of its history."""
 
 from dataclasses import replace
 
@@ -31,22 +31,22 @@ def test_a_federation_that_was_not_started_has_no_status():
         status(federation.parent_bucket, "orchard")
 
 
-def test_the_status_of_a_new_federation_is_that_everyone_is_waited_for():
+def test_new_federation_waits_for_every_client():
     federation = Federation().start()
     federation.clock.advance(30)
-    found = status(federation.parent_bucket, "orchard")
-    assert found.federation == "orchard"
-    assert found.round == 0
-    assert found.rounds == 3
-    assert found.quorum == 2
-    assert found.age == 30
-    assert found.deadline == DEADLINE
-    assert found.finished is None
-    assert found.settings_sha256 == federation.settings.sha256
+    report = status(federation.parent_bucket, "orchard")
+    assert report.federation == "orchard"
+    assert report.round == 0
+    assert report.rounds == 3
+    assert report.quorum == 2
+    assert report.age == 30
+    assert report.deadline == DEADLINE
+    assert report.finished is None
+    assert report.settings_sha256 == federation.settings.sha256
     assert answers(federation) == dict.fromkeys(CLIENTS, "waiting")
 
 
-def test_a_client_that_no_round_averaged_is_named_first_with_how_its_last_round_ended():
+def test_outcome_names_a_client_that_was_never_averaged():
     federation = Federation()
     federation.instead = {("birch", round_): lambda: None for round_ in range(3)}
     federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, b"garbage")
@@ -55,7 +55,7 @@ def test_a_client_that_no_round_averaged_is_named_first_with_how_its_last_round_
     assert outcome.warning.startswith("1 of 3 clients took no part in the model. birch: absent")
 
 
-def test_one_round_that_averaged_a_client_is_enough_for_it():
+def test_one_averaged_round_counts_as_participation():
     federation = Federation()
     federation.instead = {(client, round_): lambda: None for client in CLIENTS for round_ in (1, 2)}
     outcome = status(federation.run().parent_bucket, "orchard").outcome
@@ -64,7 +64,7 @@ def test_one_round_that_averaged_a_client_is_enough_for_it():
     assert outcome.warning == "The last 2 rounds were void: the last model is unchanged from the round before."
 
 
-def test_where_no_round_was_averaged_nothing_was_learned():
+def test_outcome_warns_if_no_round_was_averaged():
     federation = Federation()
     federation.offline = set(CLIENTS)
     outcome = status(federation.run().parent_bucket, "orchard").outcome
@@ -72,7 +72,7 @@ def test_where_no_round_was_averaged_nothing_was_learned():
     assert outcome.warning.startswith("No round was averaged, so nothing was learned")
 
 
-def test_three_void_rounds_after_everybody_was_averaged_are_an_error():
+def test_three_void_rounds_are_an_error():
     federation = Federation(federation_settings(rounds=9))
     federation.instead = {(client, round_): lambda: None for client in CLIENTS for round_ in (1, 2, 3)}
     outcome = status(federation.run().parent_bucket, "orchard").outcome
@@ -81,7 +81,7 @@ def test_three_void_rounds_after_everybody_was_averaged_are_an_error():
     assert outcome.exit_status == 1
 
 
-def test_the_status_tells_how_every_client_stands():
+def test_status_reports_each_clients_state():
     federation = Federation(federation_settings(("alder", "birch", "cedar", "dogwood", "elder"), quorum=3)).start()
     federation.offline = set(federation.settings.roster)
     federation.deliver_all()
@@ -102,7 +102,7 @@ def test_the_status_tells_how_every_client_stands():
     assert [details[0], *details[2:]] == [None] * 4
 
 
-def test_a_client_that_has_not_answered_by_the_deadline_is_late():
+def test_client_is_late_after_the_deadline():
     federation = Federation().start()
     federation.upload("alder", 0, update_file(trained(FIRST, "alder", 0), "alder", 0))
     federation.clock.advance(DEADLINE - 0.001)
@@ -111,33 +111,33 @@ def test_a_client_that_has_not_answered_by_the_deadline_is_late():
     assert answers(federation) == {"alder": "uploaded", "birch": "late", "cedar": "late"}
 
 
-def test_an_update_that_nobody_can_read_is_told_and_hides_no_other():
+def test_status_reports_an_unreadable_update():
     federation = Federation().start()
     federation.upload("alder", 0, b"for nobody")
     federation.parent_bucket.closed = {str(keys.Answer("orchard", "alder", 0))}
-    found = {answer.client: answer for answer in status(federation.parent_bucket, "orchard").answers}
-    assert found["alder"].state == "uploaded"
-    assert found["birch"].state == "waiting"
-    assert found["alder"].detail.startswith("cannot be read: ")
+    by_client = {answer.client: answer for answer in status(federation.parent_bucket, "orchard").answers}
+    assert by_client["alder"].state == "uploaded"
+    assert by_client["birch"].state == "waiting"
+    assert by_client["alder"].detail.startswith("cannot be read: ")
 
 
-def test_the_status_is_that_of_the_newest_round():
+def test_status_describes_the_newest_round():
     federation = Federation().start()
     federation.deliver_until(keys.Model("orchard", 2))
-    found = status(federation.parent_bucket, "orchard")
-    assert found.round == 2
+    report = status(federation.parent_bucket, "orchard")
+    assert report.round == 2
     assert answers(federation) == dict.fromkeys(CLIENTS, "waiting")
 
 
-def test_the_status_of_a_finished_run_says_why_it_ended_and_waits_for_nobody():
+def test_finished_status_gives_the_reason():
     federation = Federation().run()
-    found = status(federation.parent_bucket, "orchard")
-    assert found.round == 3
-    assert found.finished == "rounds"
-    assert found.answers == []
+    report = status(federation.parent_bucket, "orchard")
+    assert report.round == 3
+    assert report.finished == "rounds"
+    assert report.answers == []
 
 
-def test_looking_changes_nothing():
+def test_status_and_verify_do_not_write():
     federation = Federation().start()
     federation.deliver_until(keys.Model("orchard", 1))
     before = contents(federation.parent_bucket)
@@ -150,18 +150,18 @@ def test_looking_changes_nothing():
 
 
 def verdicts(federation: Federation, workers: int = 1) -> list[str]:
-    return [found.verdict for found in verify(federation.parent_bucket, "orchard", workers)]
+    return [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard", workers)]
 
 
-def tampered(federation: Federation, key: str, at: int = -1) -> Federation:
-    """Change one byte of an object behind the store's back."""
+def flip_bit(federation: Federation, key: str, at: int = -1) -> Federation:
+    """Flip one bit of a stored object."""
     data = bytearray(federation.parent_bucket.read(key))
     data[at] ^= 1
     federation.parent_bucket.replace(key, bytes(data))
     return federation
 
 
-def eventful() -> Federation:
+def eventful_run() -> Federation:
     """Return a run with a rejection, a withdrawal, an absence and a void round."""
     federation = Federation(federation_settings(rounds=4, stop={"tolerance": 1e-9}))
     federation.instead = {
@@ -174,8 +174,8 @@ def eventful() -> Federation:
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_a_true_history_is_good(workers: int):
-    assert verdicts(eventful(), workers) == ["good"] * 4
+def test_untouched_history_verifies(workers: int):
+    assert verdicts(eventful_run(), workers) == ["good"] * 4
     assert verdicts(Federation(federation_settings(rounds=2, privacy=PRIVATE)).run(), workers) == ["good"] * 2
 
 
@@ -185,32 +185,32 @@ def test_a_federation_without_rounds_has_no_history():
 
 @pytest.mark.parametrize("at", [-1, -30, 100], ids=["last-byte", "middle", "header"])
 @pytest.mark.parametrize("round_", [1, 2, 3])
-def test_a_byte_changed_in_a_model_is_found(round_: int, at: int):
-    found = verdicts(tampered(Federation().run(), f"orchard/public/models/{round_:06d}.safetensors", at))
-    assert found[round_ - 1] == "bad"
-    assert found[: round_ - 1] == ["good"] * (round_ - 1)
+def test_verify_detects_a_changed_model(round_: int, at: int):
+    history = verdicts(flip_bit(Federation().run(), f"orchard/public/models/{round_:06d}.safetensors", at))
+    assert history[round_ - 1] == "bad"
+    assert history[: round_ - 1] == ["good"] * (round_ - 1)
 
 
 @pytest.mark.parametrize("change", [{"absent": ("cedar",)}, {"relative_change": 0.5}, {"void_rounds": 1}])
-def test_a_summary_that_says_what_is_not_so_is_found(change: dict[str, object]):
+def test_verify_detects_a_false_summary(change: dict[str, object]):
     federation = Federation().run()
     key = str(keys.Summary("orchard", 1))
     federation.parent_bucket.replace(key, federation.summary(1).model_copy(update=change).to_bytes())
-    found = list(verify(federation.parent_bucket, "orchard"))
-    assert [verdict.verdict for verdict in found] == ["good", "bad", "good"]
-    assert key in found[1].detail
+    history = list(verify(federation.parent_bucket, "orchard"))
+    assert [verdict.verdict for verdict in history] == ["good", "bad", "good"]
+    assert key in history[1].detail
 
 
 @pytest.mark.parametrize("at", [-1, 8, 0], ids=["last-byte", "header", "first-byte"])
 @pytest.mark.parametrize("round_", [0, 1, 2])
-def test_a_byte_changed_in_an_update_is_found(round_: int, at: int):
-    federation = tampered(Federation().run(), f"orchard/updates/birch/{round_:06d}.safetensors", at)
-    found = list(verify(federation.parent_bucket, "orchard"))
-    assert [verdict.verdict for verdict in found] == ["bad" if n == round_ else "good" for n in range(3)]
-    assert f"updates/birch/{round_:06d}" in found[round_].detail
+def test_verify_detects_a_changed_update(round_: int, at: int):
+    federation = flip_bit(Federation().run(), f"orchard/updates/birch/{round_:06d}.safetensors", at)
+    history = list(verify(federation.parent_bucket, "orchard"))
+    assert [verdict.verdict for verdict in history] == ["bad" if n == round_ else "good" for n in range(3)]
+    assert f"updates/birch/{round_:06d}" in history[round_].detail
 
 
-def test_a_member_left_out_of_a_cohort_is_found():
+def test_verify_detects_an_omitted_member():
     federation = Federation().run()
     cohort = federation.cohort(1)
     fewer = cohort.model_copy(update={"members": cohort.members[:2]})
@@ -219,19 +219,19 @@ def test_a_member_left_out_of_a_cohort_is_found():
 
 
 @pytest.mark.parametrize("missing", ["rounds/000001/cohort.json", "updates/cedar/000001.safetensors"])
-def test_an_object_that_is_gone_is_bad_and_the_other_rounds_are_looked_at(missing: str):
+def test_missing_object_fails_only_its_round(missing: str):
     federation = Federation().run()
     federation.parent_bucket = copied(federation, without=f"orchard/{missing}")
     assert verdicts(federation) == ["good", "bad", "good"]
 
 
-def test_an_update_that_was_changed_under_its_old_version_is_found():
-    """Digests decide, also where no version can be forged."""
+def test_verify_detects_a_change_under_the_same_version():
+    """Verification relies on digests, even in a store whose versions cannot be forged."""
     federation = Federation().run()
     bucket = federation.parent_bucket
     key = "orchard/updates/birch/000001.safetensors"
     version = bucket.stat(key).version
-    tampered(federation, key)
+    flip_bit(federation, key)
     bucket._objects[key] = replace(bucket._objects[key], version=version)
     assert verdicts(federation) == ["good", "bad", "good"]
 
@@ -240,38 +240,38 @@ def test_an_update_that_was_changed_under_its_old_version_is_found():
 
 
 def pruned(federation: Federation, round_: int, *members: StoredUpdate) -> Federation:
-    """Write down that those updates of a round were removed; remove nothing."""
-    removed = tuple(RemovedUpdate(key=each.key, size=each.size, sha256=each.sha256) for each in members)
+    """Record these updates as pruned, without removing them."""
+    removed = tuple(RemovedUpdate(key=member.key, size=member.size, sha256=member.sha256) for member in members)
     record = Pruned(federation="orchard", round=round_, removed=removed)
     federation.parent_bucket.create(str(keys.Pruned("orchard", round_)), record.to_bytes())
     return federation
 
 
-def test_a_round_whose_updates_were_removed_on_record_is_pruned_and_the_others_are_looked_at():
+def test_verify_reports_a_pruned_round():
     federation = Federation().run()
     members = federation.cohort(1).members
     pruned(federation, 1, *members)
     for member in members:
         federation.parent_bucket.remove(member.key)
-    found = list(verify(federation.parent_bucket, "orchard"))
-    assert [verdict.verdict for verdict in found] == ["good", "pruned", "good"]
-    assert found[1].detail.startswith("3 of 3 updates were removed, as recorded in orchard/rounds/000001/pruned.json")
-    assert sha256(federation.models[2]) in found[1].detail
+    history = list(verify(federation.parent_bucket, "orchard"))
+    assert [verdict.verdict for verdict in history] == ["good", "pruned", "good"]
+    assert history[1].detail.startswith("3 of 3 updates were removed, as recorded in orchard/rounds/000001/pruned.json")
+    assert sha256(federation.models[2]) in history[1].detail
 
 
-def test_a_round_of_which_one_update_is_removed_so_far_is_pruned():
+def test_partly_pruned_round_counts_as_pruned():
     federation = Federation().run()
     members = federation.cohort(1).members
     federation.parent_bucket.remove(members[1].key)
     assert verdicts(pruned(federation, 1, *members)) == ["good", "pruned", "good"]
 
 
-def test_a_round_of_which_nothing_is_removed_yet_is_computed_anew():
+def test_round_is_recomputed_while_its_updates_exist():
     federation = Federation().run()
     assert verdicts(pruned(federation, 1, *federation.cohort(1).members)) == ["good", "good", "good"]
 
 
-def test_an_update_that_is_missing_and_not_on_record_is_bad():
+def test_unrecorded_removal_fails_verification():
     federation = Federation().run()
     members = federation.cohort(1).members
     federation.parent_bucket.remove(members[1].key)
@@ -280,23 +280,23 @@ def test_an_update_that_is_missing_and_not_on_record_is_bad():
 
 
 @pytest.mark.parametrize("change", [{"sha256": "0" * 64}, {"size": 1}], ids=["digest", "size"])
-def test_a_record_of_something_else_than_what_was_averaged_is_bad(change: dict[str, object]):
+def test_mismatched_pruning_record_fails_verification(change: dict[str, object]):
     federation = Federation().run()
     members = federation.cohort(1).members
     federation.parent_bucket.remove(members[1].key)
     assert verdicts(pruned(federation, 1, members[1].model_copy(update=change))) == ["good", "bad", "good"]
 
 
-def test_an_update_that_was_changed_beside_one_that_was_removed_is_bad():
+def test_changed_update_in_a_pruned_round_is_detected():
     federation = Federation().run()
     members = federation.cohort(1).members
     federation.parent_bucket.remove(members[0].key)
     pruned(federation, 1, members[0])
     assert verdicts(federation) == ["good", "pruned", "good"]
-    assert verdicts(tampered(federation, members[2].key)) == ["good", "bad", "good"]
+    assert verdicts(flip_bit(federation, members[2].key)) == ["good", "bad", "good"]
 
 
-def test_a_record_that_is_not_sound_is_bad():
+def test_malformed_pruning_record_fails_verification():
     federation = Federation().run()
     federation.parent_bucket.remove(federation.cohort(1).members[0].key)
     federation.parent_bucket.create("orchard/rounds/000001/pruned.json", b"{}")
@@ -306,8 +306,8 @@ def test_a_record_that_is_not_sound_is_bad():
 # Verify, after a copy.
 
 
-def test_a_bucket_that_was_copied_is_good_though_its_versions_are_new():
-    federation = eventful()
+def test_copied_bucket_verifies_despite_new_versions():
+    federation = eventful_run()
     federation.parent_bucket = copied(federation)
     member = federation.cohort(0).members[0]
     assert federation.parent_bucket.stat(member.key).version != member.version
@@ -317,5 +317,5 @@ def test_a_bucket_that_was_copied_is_good_though_its_versions_are_new():
 def test_a_copied_bucket_with_a_changed_update_is_bad():
     federation = Federation().run()
     federation.parent_bucket = copied(federation)
-    tampered(federation, "orchard/updates/birch/000001.safetensors")
+    flip_bit(federation, "orchard/updates/birch/000001.safetensors")
     assert verdicts(federation) == ["good", "bad", "good"]

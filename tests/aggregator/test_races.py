@@ -1,5 +1,4 @@
-"""Two functions at the same time: every way in which one may be interrupted, at a call to a store, by a part of the
-other or by all of it; and some random interleavings."""
+"""Races between two functions: every single interruption at a store call, and some random interleavings."""
 
 from collections.abc import Callable
 from typing import Any
@@ -36,7 +35,7 @@ def aggregate(client: str) -> Act:
     return lambda federation: federation.deliver(receipt_event(client))
 
 
-def writers(federation: Federation) -> int:
+def count_model_writers(federation: Federation) -> int:
     """Return how many functions wrote model 1."""
     return sum(key == "orchard/public/models/000001.safetensors" for key, _ in federation.parent_bucket.attempts)
 
@@ -46,7 +45,7 @@ def test_two_aggregates_make_one_cohort_and_one_model():
     for choose in schedules(ready_to_close, aggregate("alder"), aggregate("birch")):
         federation = race(ready_to_close, aggregate("alder"), aggregate("birch"), choose)
         assert federation.models[1:] == [MODEL_1]
-        assert writers(federation) == 1, "the loser of the cohort should have left the work to the winner"
+        assert count_model_writers(federation) == 1, "the loser of the cohort should have left the work to the winner"
         federation.assert_sound()
 
 
@@ -57,8 +56,8 @@ def test_two_deliveries_of_one_event_make_one_model():
         assert federation.models[1:] == [MODEL_1]
 
 
-def frozen(by: str) -> Callable[[], Federation]:
-    """Return how to make a federation whose cohort was frozen by the event of a receipt, by one who then died."""
+def abandoned_cohort(by: str) -> Callable[[], Federation]:
+    """Return a factory for a federation whose aggregator crashed after freezing the cohort on `by`'s receipt."""
 
     def prepare() -> Federation:
         federation = ready_to_close()
@@ -79,8 +78,8 @@ def frozen(by: str) -> Callable[[], Federation]:
     return prepare
 
 
-def test_the_loser_of_a_cohort_returns_at_once_and_a_redelivery_to_the_winner_goes_on():
-    federation = frozen("alder")()
+def test_only_the_freezing_event_resumes_a_fresh_cohort():
+    federation = abandoned_cohort("alder")()
     federation.deliver(receipt_event("birch"))
     assert len(federation.models) == 1
     federation.deliver(receipt_event("alder"))
@@ -88,8 +87,8 @@ def test_the_loser_of_a_cohort_returns_at_once_and_a_redelivery_to_the_winner_go
 
 
 @pytest.mark.parametrize("act", [Federation.sweep_parent, aggregate("birch")], ids=["sweep", "event"])
-def test_a_cohort_older_than_the_time_limit_is_taken_up_by_anybody(act: Act):
-    federation = frozen("alder")()
+def test_any_function_resumes_an_abandoned_cohort(act: Act):
+    federation = abandoned_cohort("alder")()
     federation.clock.advance(TIME_LIMIT - 0.001)
     act(federation)
     assert len(federation.models) == 1
@@ -98,10 +97,10 @@ def test_a_cohort_older_than_the_time_limit_is_taken_up_by_anybody(act: Act):
     assert federation.models[1:] == [MODEL_1]
 
 
-def test_the_time_limit_runs_by_the_stores_clock_from_the_creation_of_the_cohort():
+def test_time_limit_starts_when_the_cohort_is_created():
     federation = ready_to_close()
     federation.clock.advance(DEADLINE / 2)
-    federation.parent_bucket.create("orchard/rounds/000000/cohort.json", _cohort(frozen("alder")()))
+    federation.parent_bucket.create("orchard/rounds/000000/cohort.json", _cohort(abandoned_cohort("alder")()))
     federation.sweep_parent()
     assert len(federation.models) == 1
 
@@ -111,21 +110,23 @@ def _cohort(federation: Federation) -> bytes:
 
 
 @pytest.mark.lengthy
-def test_all_who_take_up_an_abandoned_cohort_write_the_same_bytes():
+def test_concurrent_takeovers_write_the_same_bytes():
     def prepare() -> Federation:
-        federation = frozen("alder")()
+        federation = abandoned_cohort("alder")()
         federation.clock.advance(TIME_LIMIT)
         return federation
 
     for choose in schedules(prepare, aggregate("birch"), Federation.sweep_parent):
         federation = race(prepare, aggregate("birch"), Federation.sweep_parent, choose)
-        digests = {d for key, d in federation.parent_bucket.attempts if "models/000001" in key or "summary" in key}
+        digests = {
+            digest for key, digest in federation.parent_bucket.attempts if "models/000001" in key or "summary" in key
+        }
         assert federation.models[1:] == [MODEL_1]
         assert len(digests) == 2  # one model, one summary, whoever wrote them and how often
 
 
 @pytest.mark.parametrize("moment", ["begin", "write", "commit"])
-def test_a_store_may_say_at_any_time_that_the_model_is_there_already(moment: str):
+def test_existing_model_is_tolerated_at_any_write_stage(moment: str):
     federation = ready_to_close()
     key = "orchard/public/models/000001.safetensors"
 
@@ -142,7 +143,7 @@ def test_a_store_may_say_at_any_time_that_the_model_is_there_already(moment: str
     assert federation.models[1:] == [MODEL_1]
 
 
-def test_a_model_that_is_there_with_other_bytes_is_an_error():
+def test_conflicting_model_is_an_error():
     federation = ready_to_close()
     key = "orchard/public/models/000001.safetensors"
 
@@ -170,7 +171,7 @@ def test_two_records_of_one_update_make_one_receipt():
         assert race(prepare, record, record, choose).receipt("alder", 0).outcome == "accepted"
 
 
-def test_of_an_update_and_a_withdrawal_at_the_same_time_the_first_decision_stands():
+def test_either_update_or_withdrawal_can_win_a_race():
     def prepare() -> Federation:
         federation = Federation(SETTINGS).start()
         federation.events.clear()
@@ -182,18 +183,20 @@ def test_of_an_update_and_a_withdrawal_at_the_same_time_the_first_decision_stand
         key = keys.Answer("orchard", "alder", 0, withdrawn)
         return lambda federation: parent_rounds.record(federation.parent, key)
 
+    record_update = record(withdrawn=False)
+    record_withdrawal = record(withdrawn=True)
     outcomes = {
-        race(prepare, record(False), record(True), choose).receipt("alder", 0).outcome
-        for choose in schedules(prepare, record(False), record(True))
+        race(prepare, record_update, record_withdrawal, choose).receipt("alder", 0).outcome
+        for choose in schedules(prepare, record_update, record_withdrawal)
     }
     assert outcomes == {"accepted", "withdrawn"}
 
 
 @pytest.mark.lengthy
-def test_an_update_that_comes_while_the_round_closes_is_averaged_or_not_but_never_half():
+def test_update_racing_the_close_is_all_or_nothing():
     settings = federation_settings(rounds=1)
     with_cedar = reference(settings, [("alder", "birch", "cedar")])[1]
-    without = reference(settings, [PAIR])[1]
+    without_cedar = reference(settings, [PAIR])[1]
 
     def prepare() -> Federation:
         federation = Federation(settings).start()
@@ -213,7 +216,7 @@ def test_an_update_that_comes_while_the_round_closes_is_averaged_or_not_but_neve
     for choose in schedules(prepare, record, close):
         federation = race(prepare, record, close, choose)
         averaged = federation.summary(0).averaged
-        assert federation.models[1:] == [with_cedar if "cedar" in averaged else without]
+        assert federation.models[1:] == [with_cedar if "cedar" in averaged else without_cedar]
         outcomes.add(averaged)
     assert len(outcomes) == 2
 
@@ -236,7 +239,7 @@ def test_two_publishers_make_one_ticket_each():
     [{}, {"inboxes": False}, {"privacy": PRIVATE}],
     ids=["by-ticket", "by-timer", "noised"],
 )
-def test_two_trainings_for_one_round_release_one_result_and_pay_once(settings: dict[str, Any]):
+def test_concurrent_trainings_release_and_pay_once(settings: dict[str, Any]):
     ticket = ObjectCreated("alder", "orchard/inbox/000000.json", "alder:orchard/inbox/000000.json")
 
     def prepare() -> Federation:
@@ -246,7 +249,10 @@ def test_two_trainings_for_one_round_release_one_result_and_pay_once(settings: d
         return federation
 
     def train(federation: Federation) -> None:
-        federation.deliver(ticket) if federation.inboxes else federation.sweep_client("alder")
+        if federation.inboxes:
+            federation.deliver(ticket)
+        else:
+            federation.sweep_client("alder")
 
     trained_twice = 0
     for choose in schedules(prepare, train, train):
@@ -254,14 +260,15 @@ def test_two_trainings_for_one_round_release_one_result_and_pay_once(settings: d
         assert exists(federation.parent_bucket, "orchard/updates/alder/000000.safetensors")
         assert exists(federation.states["alder"], "orchard/releases/000000.safetensors")
         federation.assert_sound()
-        trained_twice += len(federation.learners["alder"].calls) == 2
+        if len(federation.learners["alder"].calls) == 2:
+            trained_twice += 1
     assert trained_twice > 0
 
 
 @pytest.mark.lengthy
-def test_a_round_that_closes_while_a_client_trains_is_closed_without_it():
+def test_round_closes_without_a_client_still_training():
     settings = federation_settings(rounds=1)
-    without = reference(settings, [PAIR])[1]
+    without_cedar = reference(settings, [PAIR])[1]
 
     def prepare() -> Federation:
         federation = Federation(settings).start()
@@ -281,6 +288,6 @@ def test_a_round_that_closes_while_a_client_trains_is_closed_without_it():
     for choose in schedules(prepare, train, close):
         federation = race(prepare, train, close, choose)
         federation.run()
-        assert federation.models[1:] == [without]
+        assert federation.models[1:] == [without_cedar]
         assert federation.receipt("cedar", 0) is None
         federation.assert_sound()

@@ -1,4 +1,4 @@
-"""A round that asks a sample of the clients: anybody can compute whom, and whoever is not asked is left alone."""
+"""Client sampling: a round's sample follows from public objects, and the other clients are not involved."""
 
 import hashlib
 from random import Random
@@ -19,12 +19,12 @@ ROUNDS = 5
 
 
 def sampling(sample: int = 3, quorum: int = 3) -> FederationSettings:
-    sampled = {"quorum": quorum, "deadline": DEADLINE, "sample": sample}
-    return federation_settings(SIX, ROUNDS, quorum, SIX[:4], round=sampled)
+    round_section = {"quorum": quorum, "deadline": DEADLINE, "sample": sample}
+    return federation_settings(SIX, ROUNDS, quorum, SIX[:4], round=round_section)
 
 
-def drawn(federation: Federation, round_: int) -> list[str]:
-    """Return whom a round asks, as docs/specification/format.md tells others to compute it."""
+def expected_sample(federation: Federation, round_: int) -> list[str]:
+    """Compute a round's sample as docs/specification/format.md specifies it."""
     if round_:
         before = federation.models[round_ - 1]
     else:
@@ -34,11 +34,11 @@ def drawn(federation: Federation, round_: int) -> list[str]:
     return sorted(order[: federation.settings.round.sample])
 
 
-def test_each_round_averages_those_whom_anybody_can_compute_from_public_objects():
+def test_sample_follows_from_public_objects():
     federation = Federation(sampling())
     began = federation.clock()
     federation.run()
-    asked = [drawn(federation, round_) for round_ in range(ROUNDS)]
+    asked = [expected_sample(federation, round_) for round_ in range(ROUNDS)]
     assert [list(federation.summary(round_).averaged) for round_ in range(ROUNDS)] == asked
     assert len({tuple(clients) for clients in asked}) > 1
     assert federation.clock() < began + DEADLINE, "no round waits for a client that it did not ask"
@@ -49,52 +49,52 @@ def test_each_round_averages_those_whom_anybody_can_compute_from_public_objects(
     assert {verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")} == {"good"}
 
 
-def test_a_first_model_does_not_choose_its_clients():
+def test_first_model_cannot_influence_the_sample():
     federation = Federation(sampling()).start()
-    asked = drawn(federation, 0)
-    own = layout.load(federation.models[0])
+    asked = expected_sample(federation, 0)
+    weights = layout.load(federation.models[0])
     for guess in "abcd":
-        federation.parent_bucket.replace(str(keys.Model("orchard", 0)), layout.dump(own, {"before": guess}))
+        federation.parent_bucket.replace(str(keys.Model("orchard", 0)), layout.dump(weights, {"before": guess}))
         assert participants(federation.parent_bucket, federation.settings, 0) == asked
 
 
-def test_the_same_clients_are_asked_however_events_come():
-    calm = Federation(sampling()).run()
-    rough = Federation(sampling()).run(Random(3), duplicates=True, sweeps=Random(4))
-    assert calm.models == rough.models
+def test_sample_does_not_depend_on_event_delivery():
+    undisturbed = Federation(sampling()).run()
+    disturbed = Federation(sampling()).run(Random(3), duplicates=True, sweeps=Random(4))
+    assert undisturbed.models == disturbed.models
 
 
-def test_an_answer_that_was_not_asked_for_has_no_receipt_and_changes_nothing():
+def test_answer_from_an_unsampled_client_is_ignored():
     federation = Federation(sampling()).start()
-    stranger = next(client for client in SIX if client not in drawn(federation, 0))
+    stranger = next(client for client in SIX if client not in expected_sample(federation, 0))
     federation.upload(stranger, 0, b"an update")
     federation.run()
     assert federation.receipt(stranger, 0) is None
     assert federation.models == Federation(sampling()).run().models
 
 
-def test_status_tells_of_those_who_were_asked_alone():
+def test_status_lists_only_sampled_clients():
     federation = Federation(sampling()).start()
     federation.clock.advance(DEADLINE + 1)
     answers = status(federation.parent_bucket, "orchard").answers
     assert [(answer.client, answer.state) for answer in answers] == [
-        (client, "late") for client in drawn(federation, 0)
+        (client, "late") for client in expected_sample(federation, 0)
     ]
 
 
-def test_who_was_never_asked_is_not_missing_from_the_model():
+def test_unsampled_client_is_not_reported_missing():
     federation = Federation(sampling(sample=1, quorum=1)).run()
-    asked = {client for round_ in range(ROUNDS) for client in drawn(federation, round_)}
-    found = outcome(federation.parent_bucket, federation.settings, ROUNDS, "rounds")
-    assert set(found.clients) == asked
-    assert found.never_averaged == {}
+    asked = {client for round_ in range(ROUNDS) for client in expected_sample(federation, round_)}
+    run_outcome = outcome(federation.parent_bucket, federation.settings, ROUNDS, "rounds")
+    assert set(run_outcome.clients) == asked
+    assert run_outcome.never_averaged == {}
     assert asked < set(SIX)
 
 
-def test_a_cohort_with_a_client_that_was_not_asked_is_bad():
+def test_verify_detects_an_unsampled_client_in_a_cohort():
     federation = Federation(sampling()).run()
     cohort = federation.cohort(1)
-    stranger = next(client for client in SIX if client not in drawn(federation, 1))
+    stranger = next(client for client in SIX if client not in expected_sample(federation, 1))
     forged = cohort.model_copy(update={"absent": (stranger,)})
     federation.parent_bucket.replace(str(keys.Cohort("orchard", 1)), forged.to_bytes())
     bad = [verdict for verdict in verify(federation.parent_bucket, "orchard") if verdict.verdict == "bad"]
@@ -104,9 +104,11 @@ def test_a_cohort_with_a_client_that_was_not_asked_is_bad():
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("sample", [None, 4])
-def test_masks_of_a_sample_are_removed_with_the_help_of_all(sample: int | None):
-    sampled = {"quorum": 4, "deadline": DEADLINE} | ({"sample": sample} if sample else {})
-    federation = MaskedFederation(masked_settings(FIVE, round=sampled)).run()
+def test_sampling_works_with_secure_aggregation(sample: int | None):
+    round_section = {"quorum": 4, "deadline": DEADLINE}
+    if sample:
+        round_section["sample"] = sample
+    federation = MaskedFederation(masked_settings(FIVE, round=round_section)).run()
     for round_ in range(3):
         assert len(federation.summary(round_).averaged) == (sample or len(FIVE))
     assert {verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")} == {"good"}

@@ -39,12 +39,12 @@ def count_charges(federation):
 
 def assert_stopped_and_verified(federation):
     assert federation.ending().reason == "stopped"
-    assert {each.verdict for each in verify(federation.parent_bucket, federation.settings.name)} == {"good"}
+    assert {verdict.verdict for verdict in verify(federation.parent_bucket, federation.settings.name)} == {"good"}
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("sections", [{}, {"strategy": {"name": "fedadam", "learning_rate": 0.1}}])
-def test_a_stop_after_any_event_charges_nothing_more_and_keeps_the_last_weights(sections):
+def test_stop_keeps_the_weights_and_charges_nothing(sections):
     for delivered in range(20):
         federation = private_federation(**sections)
         for _ in range(delivered):
@@ -57,7 +57,7 @@ def test_a_stop_after_any_event_charges_nothing_more_and_keeps_the_last_weights(
         np.testing.assert_equal(layout.load(federation.models[-1]), layout.load(models[-1]))
 
 
-def test_a_stop_that_arrives_during_training_prevents_the_charge():
+def test_stop_during_training_prevents_the_charge():
     federation = private_federation()
     client = federation.client("alder")
 
@@ -71,23 +71,23 @@ def test_a_stop_that_arrives_during_training_prevents_the_charge():
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_a_crash_at_any_call_after_a_stop_gives_the_same_final_model(when):
+def test_stop_survives_a_crash_at_any_call(when):
     def run(plan):
         federation = private_federation()
         federation.deliver_until(keys.Model("orchard", 1))
         federation.watch = lambda store: CrashingStore(store, plan)
         return stop(federation).run()
 
-    calm = Crash()
-    expected = run(calm).models
-    for at in range(len(calm.calls)):
+    no_crash = Crash()
+    expected = run(no_crash).models
+    for at in range(len(no_crash.calls)):
         federation = run(Crash(at, when, Killed))
         assert_stopped_and_verified(federation)
         assert federation.models == expected
         assert count_charges(federation) == [1, 1]
 
 
-def test_a_stop_is_no_failure_and_is_logged_as_a_structured_event(caplog):
+def test_stop_succeeds_and_logs_a_structured_event(caplog):
     caplog.set_level(logging.INFO)
     federation = private_federation()
     federation.deliver_until(keys.Model("orchard", 1))
@@ -112,13 +112,13 @@ def test_verify_refuses_a_discarded_round_without_a_stop_request():
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("masked", "frozen"), [(False, False), (True, False), (True, True)])
-def test_a_stopped_table_study_keeps_its_fitted_model_despite_crashes(tmp_path, masked, frozen):
+def test_stopped_table_study_keeps_its_fitted_model(tmp_path, masked, frozen):
     if masked:
         masks = {"secure_aggregation": {"unmask_deadline": 10**6}}
     else:
         masks = {}
-    patient = {"quorum": 3, "deadline": 10**6}
-    settings = table_settings(rounds=4, masked=masked, examples=80, round=patient, **masks)
+    long_round = {"quorum": 3, "deadline": 10**6}
+    settings = table_settings(rounds=4, masked=masked, examples=80, round=long_round, **masks)
     federation = TableFederation(tmp_path, settings, rows=100).start()
     while newest_model(federation.parent_bucket, "study") < 5:
         for client in "abc":
@@ -141,8 +141,10 @@ def test_a_stopped_table_study_keeps_its_fitted_model_despite_crashes(tmp_path, 
         assert federation.summary(5).averaged == ("a", "b", "c")
     else:
         assert not [key for key in contents(federation.parent_bucket) if key.endswith("000005.unmask.json")]
-    assert federation.ending().round == 6 + frozen
-    final, before = (read_bucket_model(federation.parent_bucket, "study", at) for at in (None, 5 + frozen))
+    discarded_round = 6 if frozen else 5
+    assert federation.ending().round == discarded_round + 1
+    final = read_bucket_model(federation.parent_bucket, "study", None)
+    before = read_bucket_model(federation.parent_bucket, "study", discarded_round)
     assert final.is_fitted
     rows = pytest.importorskip("pandas").read_csv(federation.files["a"])
     np.testing.assert_array_equal(final.predict_proba(rows), before.predict_proba(rows))

@@ -1,5 +1,4 @@
-"""What a summary says of a round, and when it ends the run: the rounds are done, the model stands still, or the shared
-metric does."""
+"""Round summaries and the stopping rules: the round limit, the tolerance, and patience with a shared metric."""
 
 from fractions import Fraction
 from itertools import pairwise
@@ -24,17 +23,15 @@ WEIGHTS = [EXAMPLES[client] for client in CLIENTS]
 def relative_changes(rounds: int) -> list[float]:
     """Return ‖new − old‖ / ‖old‖ of every round of an undisturbed run, with NumPy."""
     files = reference(federation_settings(rounds=rounds), [CLIENTS] * rounds)
-    flat = [
-        np.concatenate(
-            [array.astype(np.float64).ravel() for array in layout.load(data).values() if array.dtype.kind == "f"]
-        )
-        for data in files
-    ]
+    flat = []
+    for data in files:
+        floating = [array for array in layout.load(data).values() if array.dtype.kind == "f"]
+        flat.append(np.concatenate([array.astype(np.float64).ravel() for array in floating]))
     return [float(np.linalg.norm(new - old) / np.linalg.norm(old)) for old, new in pairwise(flat)]
 
 
-def ended(federation: Federation) -> tuple[str, int]:
-    """Return why a run ended, and the number of its final model; all that say so must agree."""
+def ending_of(federation: Federation) -> tuple[str, int]:
+    """Return a run's reason for ending and its final model's number, after checking that all records agree."""
     ending = federation.ending()
     last = len(federation.models) - 1
     assert federation.summary(last - 1).finished == ending.reason
@@ -45,47 +42,47 @@ def ended(federation: Federation) -> tuple[str, int]:
     return ending.reason, last
 
 
-def test_the_relative_change_is_that_of_all_floating_tensors_to_six_digits():
+def test_relative_change_matches_numpy_to_six_digits():
     federation = Federation(federation_settings(rounds=4)).run()
-    found = [federation.summary(round_).relative_change for round_ in range(4)]
-    assert found == [float(f"{change:.6g}") for change in relative_changes(4)]
+    changes = [federation.summary(round_).relative_change for round_ in range(4)]
+    assert changes == [float(f"{change:.6g}") for change in relative_changes(4)]
 
 
-def test_a_run_ends_once_the_model_changes_less_than_the_tolerance():
+def test_run_ends_below_the_tolerance():
     changes = relative_changes(6)
     smallest = int(np.argmin(changes))
     assert smallest > 0  # or else the first round would end it anyway
     federation = Federation(federation_settings(rounds=6, stop={"tolerance": changes[smallest] * 1.00001})).run()
-    assert ended(federation) == ("tolerance", smallest + 1)
+    assert ending_of(federation) == ("tolerance", smallest + 1)
     undisturbed = reference(federation_settings(rounds=6), [CLIENTS] * 6)
     assert federation.models[:-1] == undisturbed[: smallest + 1]
 
 
-def test_a_tolerance_that_is_not_reached_ends_nothing():
+def test_run_continues_at_the_tolerance():
     changes = relative_changes(4)
     exactly = float(f"{min(changes):.6g}")  # a change that is as large as the tolerance is not below it
     federation = Federation(federation_settings(rounds=4, stop={"tolerance": exactly})).run()
-    assert ended(federation) == ("rounds", 4)
+    assert ending_of(federation) == ("rounds", 4)
     assert federation.models == reference(federation.settings, [CLIENTS] * 4)
 
 
-def test_a_void_round_does_not_end_a_run_by_its_tolerance():
+def test_void_round_does_not_trigger_the_tolerance():
     federation = Federation(federation_settings(rounds=3, stop={"tolerance": 1e-6}))
     federation.instead = {(client, 1): lambda: None for client in CLIENTS}
-    assert ended(federation.run()) == ("rounds", 3)
+    assert ending_of(federation.run()) == ("rounds", 3)
 
 
-def sharing(*accuracies: float | None, rounds: int | None = None, **stop: object) -> Federation:
+def run_with_accuracies(*accuracies: float | None, rounds: int | None = None, **stop: object) -> Federation:
     """Return a run in which all clients find these accuracies of model 0, 1, …, and share them."""
     settings = federation_settings(rounds=rounds or len(accuracies), metrics={"share": "open"}, stop=stop)
 
-    def found(_: str, round_: int) -> dict[str, float]:
+    def metrics(_: str, round_: int) -> dict[str, float]:
         accuracy = accuracies[round_]
         if accuracy is None:
             return {}
         return {"accuracy": accuracy}
 
-    return Federation(settings, metrics=found).run()
+    return Federation(settings, metrics=metrics).run()
 
 
 @pytest.mark.parametrize(
@@ -102,10 +99,8 @@ def sharing(*accuracies: float | None, rounds: int | None = None, **stop: object
         ([0.5, None, None, 0.6, None, 0.55], 1, ("patience", 6)),  # silence is no sign of anything
     ],
 )
-def test_a_run_ends_when_the_shared_metric_has_not_improved_for_so_many_rounds(
-    accuracies: list[float | None], patience: int, end: tuple[str, int]
-):
-    assert ended(sharing(*accuracies, patience=patience)) == end
+def test_patience_ends_a_run_without_improvement(accuracies: list[float | None], patience: int, end: tuple[str, int]):
+    assert ending_of(run_with_accuracies(*accuracies, patience=patience)) == end
 
 
 def test_patience_watches_the_metric_that_was_agreed_on():
@@ -113,12 +108,12 @@ def test_patience_watches_the_metric_that_was_agreed_on():
         rounds=4, metrics={"share": "open"}, stop={"patience": 1, "metric": "auc"}, inboxes=False
     )
     federation = Federation(settings, metrics=lambda client, round_: {"accuracy": 0.5, "auc": 0.1 * round_}).run()
-    assert ended(federation) == ("rounds", 4)
+    assert ending_of(federation) == ("rounds", 4)
 
 
-def test_without_patience_metrics_are_reported_and_end_nothing():
-    federation = sharing(0.5, 0.4, 0.3)
-    assert ended(federation) == ("rounds", 3)
+def test_metrics_do_not_end_a_run_without_patience():
+    federation = run_with_accuracies(0.5, 0.4, 0.3)
+    assert ending_of(federation) == ("rounds", 3)
     assert [federation.summary(round_).metrics for round_ in range(3)] == [
         {"accuracy": pytest.approx(value)} for value in (0.5, 0.4, 0.3)
     ]
@@ -129,28 +124,28 @@ def test_without_patience_metrics_are_reported_and_end_nothing():
     ]
 
 
-def test_metrics_are_averaged_by_examples_over_those_who_share_them():
-    own = {
+def test_shared_metrics_are_weighted_by_examples():
+    client_metrics = {
         "alder": {"accuracy": 0.9, "auc": 0.8},
         "birch": {"accuracy": 0.6},
         "cedar": {"accuracy": 0.1, "auc": 0.5},
     }
     settings = federation_settings(rounds=2, metrics={"share": "open"})
-    federation = Federation(settings, metrics=lambda client, round_: own[client])
+    federation = Federation(settings, metrics=lambda client, round_: client_metrics[client])
     federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, None)
     federation.run()
     assert federation.summary(0).metrics == {
         "accuracy": pytest.approx(np.average([0.9, 0.6, 0.1], weights=WEIGHTS), rel=1e-14),
         "auc": pytest.approx(np.average([0.8, 0.5], weights=[100, 7]), rel=1e-14),
     }
-    assert federation.summary(0).client_metrics == own
-    assert federation.summary(1).client_metrics == {client: own[client] for client in ("alder", "cedar")}
+    assert federation.summary(0).client_metrics == client_metrics
+    assert federation.summary(1).client_metrics == {client: client_metrics[client] for client in ("alder", "cedar")}
     assert federation.summary(1).metrics["accuracy"] == pytest.approx(np.average([0.9, 0.1], weights=[100, 7]))
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("seed", range(5))
-def test_summaries_are_the_same_bytes_however_events_came(seed: int):
+def test_summaries_do_not_depend_on_event_delivery(seed: int):
     settings = federation_settings(quorum=3, metrics={"share": "open"}, stop={"patience": 2, "tolerance": 1e-9})
 
     def summaries(federation: Federation) -> list[bytes]:
@@ -196,59 +191,61 @@ def cohort(*clients: str, round_: int = 0, **metrics: float) -> Cohort:
     )
 
 
-def test_a_mean_metric_is_rounded_once_so_that_every_python_finds_the_same():
-    """`sum` of floats is another one since Python 3.12; these values tell all ways apart."""
+def test_mean_metric_uses_exact_summation():
+    """Python 3.12 changed how `sum` adds floats. These values distinguish the methods."""
     values = dict(zip(CLIENTS, [1e15 / 3, 0.1, -1e15 / 3], strict=False))
-    found = cohort(*values)
+    base_cohort = cohort(*values)
     members = tuple(
-        each.model_copy(update={"metrics": {"loss": values[each.client]}, "num_examples": 1}) for each in found.members
+        member.model_copy(update={"metrics": {"loss": values[member.client]}, "num_examples": 1})
+        for member in base_cohort.members
     )
-    summary = summarise(federation_settings(), found.model_copy(update={"members": members}), Change(1, 1), None)
+    summary = summarise(federation_settings(), base_cohort.model_copy(update={"members": members}), Change(1, 1), None)
     assert summary.metrics["loss"] == float(sum(map(Fraction, values.values()))) / len(values)
     assert summary.metrics["loss"] != (values["alder"] + values["birch"] + values["cedar"]) / len(values)
 
 
-def after(settings: FederationSettings, found: Cohort, change: Change | None, **before: object) -> Summary:
+def summary_of(settings: FederationSettings, round_cohort: Cohort, change: Change | None, **before: object) -> Summary:
+    """Summarise a round. `before` holds fields of the previous round's summary."""
     earlier = None
     if before:
         earlier = summarise(settings, cohort("alder"), Change(1, 1), None).model_copy(update=before)
-    return summarise(settings, found, change, earlier)
+    return summarise(settings, round_cohort, change, earlier)
 
 
-def test_of_several_reasons_to_end_a_run_the_gravest_is_given():
+def test_priority_of_stopping_reasons():
     settings = federation_settings(
         rounds=3, metrics={"share": "open"}, stop={"patience": 1, "tolerance": 0.1}, quorum=1
     )
     worse = cohort("alder", round_=2, accuracy=0.1)
-    assert after(settings, worse, Change(0.01, 1), best=0.5).finished == "tolerance"
-    assert after(settings, worse, Change(1, 1), best=0.5).finished == "patience"
-    assert after(settings, worse, Change(1, 1), best=0.05).finished == "rounds"
-    assert after(settings, cohort(round_=2), None, void_rounds=2).finished == "void"
-    assert after(settings, cohort(round_=2), None, void_rounds=1).finished == "rounds"
-    assert after(settings, cohort(round_=1), None, void_rounds=1).finished is None
+    assert summary_of(settings, worse, Change(0.01, 1), best=0.5).finished == "tolerance"
+    assert summary_of(settings, worse, Change(1, 1), best=0.5).finished == "patience"
+    assert summary_of(settings, worse, Change(1, 1), best=0.05).finished == "rounds"
+    assert summary_of(settings, cohort(round_=2), None, void_rounds=2).finished == "void"
+    assert summary_of(settings, cohort(round_=2), None, void_rounds=1).finished == "rounds"
+    assert summary_of(settings, cohort(round_=1), None, void_rounds=1).finished is None
 
 
-def test_a_change_from_a_model_of_zeros_is_no_standstill():
+def test_zero_model_does_not_trigger_the_tolerance():
     settings = federation_settings(stop={"tolerance": 0.1})
-    found = after(settings, cohort("alder"), Change(1.0, 0.0))
-    assert found.relative_change is None
-    assert found.finished is None
+    summary = summary_of(settings, cohort("alder"), Change(1.0, 0.0))
+    assert summary.relative_change is None
+    assert summary.finished is None
 
 
-def test_a_void_round_has_no_metrics_and_ages_none():
+def test_void_round_does_not_use_up_patience():
     settings = federation_settings(metrics={"share": "open"}, stop={"patience": 2})
-    found = after(settings, cohort(round_=1), None, best=0.5, stale_rounds=1)
-    assert found.metrics == {}
-    assert found.best == 0.5
-    assert found.stale_rounds == 1
-    assert found.num_examples == 0
+    summary = summary_of(settings, cohort(round_=1), None, best=0.5, stale_rounds=1)
+    assert summary.metrics == {}
+    assert summary.best == 0.5
+    assert summary.stale_rounds == 1
+    assert summary.num_examples == 0
 
 
 def test_a_summary_is_a_pure_function():
     settings = federation_settings(metrics={"share": "open"})
-    first, second = (after(settings, cohort("alder", "cedar", b=0.1, a=0.3), Change(1, 3)) for _ in range(2))
+    first, second = (summary_of(settings, cohort("alder", "cedar", b=0.1, a=0.3), Change(1, 3)) for _ in range(2))
     assert first.to_bytes() == second.to_bytes()
     other_event = cohort("alder", "cedar", b=0.1, a=0.3).model_copy(update={"frozen_by": "another event"})
-    assert after(settings, other_event, Change(1, 3)).to_bytes() == first.to_bytes()
+    assert summary_of(settings, other_event, Change(1, 3)).to_bytes() == first.to_bytes()
     assert first.relative_change == 0.333333
     assert first.num_examples == 107

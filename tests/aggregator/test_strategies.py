@@ -1,5 +1,4 @@
-"""Strategies in whole runs: each makes the models that its paper says, whatever happens, and leaves what it remembers
-as objects that are written once."""
+"""Strategies in whole runs: each follows its paper despite crashes, and stores its state in write-once objects."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -37,7 +36,7 @@ TAU = 0.05
 Moments = dict[str, list[np.ndarray[Any, Any]]]
 
 
-def weighted(members: Sequence[tuple[Arrays, int]], name: str) -> np.ndarray[Any, Any]:
+def weighted_mean(members: Sequence[tuple[Arrays, int]], name: str) -> np.ndarray[Any, Any]:
     total = sum(weights[name].astype(np.float64) * count for weights, count in members)
     return np.asarray(total / sum(count for _, count in members))
 
@@ -54,7 +53,8 @@ def adaptive(second: Callable[[Any, Any], Any]) -> Callable[..., Any]:
 
 
 ADAPTIVE = {"learning_rate": ETA, "beta_1": BETA_1, "tau": TAU}
-SERVER: dict[str, tuple[dict[str, Any], Callable[..., Any], float]] = {
+# For each optimizer: its settings, its reference step, and the initial second moment.
+OPTIMIZERS: dict[str, tuple[dict[str, Any], Callable[..., Any], float]] = {
     "fedavgm": (
         {"learning_rate": ETA, "momentum": BETA_1},
         lambda delta, m, v: (ETA * (BETA_1 * m + delta), BETA_1 * m + delta, v),
@@ -75,7 +75,7 @@ SERVER: dict[str, tuple[dict[str, Any], Callable[..., Any], float]] = {
 
 
 def settings_of(name: str, clients: Sequence[str] = FIVE[:2], rounds: int = 3, **more: Any) -> FederationSettings:
-    strategy = {"name": name} | (SERVER[name][0] if name in SERVER else {})
+    strategy = {"name": name} | (OPTIMIZERS[name][0] if name in OPTIMIZERS else {})
     return federation_settings(clients, rounds=rounds, quorum=len(clients), strategy=strategy | more)
 
 
@@ -84,21 +84,24 @@ def examples(client: str) -> int:
 
 
 def expected_models(name: str, cohorts: Sequence[Sequence[str]]) -> list[Arrays]:
-    """Return the models that an optimizer makes, by its formulas; none in a cohort keeps model and moments."""
-    _, step, first = SERVER[name]
+    """Compute an optimizer's models from its formulas. An empty cohort changes neither model nor moments."""
+    _, step, initial_v = OPTIMIZERS[name]
     model = FIRST
     models = [FIRST]
-    kept: Moments = {
-        key: [np.zeros(array.shape), np.full(array.shape, first)] for key, array in FIRST.items() if key != "steps"
+    moments: Moments = {
+        key: [np.zeros(array.shape), np.full(array.shape, initial_v)] for key, array in FIRST.items() if key != "steps"
     }
     for round_, clients in enumerate(cohorts):
+        if not clients:
+            models.append(model)
+            continue
         members = [(trained(model, client, round_), examples(client)) for client in clients]
-        after: dict[str, Any] = dict(model)
-        for key, (m, v) in kept.items() if members else ():
-            moved, m, v = step(weighted(members, key) - model[key], m, v)
-            kept[key] = [part.astype(np.float32).astype(np.float64) for part in (m, v)]
-            after[key] = (model[key] + moved).astype(np.float32)
-        model = after
+        next_model: dict[str, Any] = dict(model)
+        for key, (m, v) in moments.items():
+            change, m, v = step(weighted_mean(members, key) - model[key], m, v)
+            moments[key] = [part.astype(np.float32).astype(np.float64) for part in (m, v)]
+            next_model[key] = (model[key] + change).astype(np.float32)
+        model = next_model
         models.append(model)
     return models
 
@@ -106,13 +109,13 @@ def expected_models(name: str, cohorts: Sequence[Sequence[str]]) -> list[Arrays]
 def assert_models(federation: Federation, expected: Sequence[Arrays]) -> None:
     assert len(federation.models) == len(expected)
     for data, arrays in zip(federation.models, expected, strict=True):
-        found = layout.load(data)
+        weights = layout.load(data)
         for name, array in arrays.items():
-            np.testing.assert_allclose(found[name], array, rtol=1e-6, atol=1e-7)
+            np.testing.assert_allclose(weights[name], array, rtol=1e-6, atol=1e-7)
 
 
-@pytest.mark.parametrize("name", SERVER)
-def test_a_server_optimizer_takes_the_steps_of_its_paper(name: str):
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_server_optimizer_matches_its_paper(name: str):
     federation = Federation(settings_of(name)).run()
     assert_models(federation, expected_models(name, [FIVE[:2]] * 3))
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 3
@@ -129,29 +132,29 @@ def test_fedadam_by_hand():
     assert np.frombuffer(state) == pytest.approx([0.4, 0.40225], rel=1e-15)
 
 
-@pytest.mark.parametrize("name", SERVER)
-def test_what_an_optimizer_remembers_lies_beside_the_round(name: str):
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_optimizer_state_is_stored_per_round(name: str):
     federation = Federation(settings_of(name)).run()
     for round_ in range(3):
         state = federation.folder(f"rounds/{round_:06d}/optimizer")
         ((key, data),) = state.items()
         assert key == f"orchard/rounds/{round_:06d}/optimizer.safetensors"
-        laid_out = layout.layout_of(data)
-        kinds = 1 if name == "fedavgm" else 2
-        assert laid_out.metadata == {"federation": "orchard", "round": str(round_)}
-        assert {tensor.name: tensor.shape for tensor in laid_out.tensors.values()} == {
-            "layer.weight": (2, 3, kinds),
-            "layer.bias": (3, kinds),
+        state_layout = layout.layout_of(data)
+        moment_count = 1 if name == "fedavgm" else 2
+        assert state_layout.metadata == {"federation": "orchard", "round": str(round_)}
+        assert {tensor.name: tensor.shape for tensor in state_layout.tensors.values()} == {
+            "layer.weight": (2, 3, moment_count),
+            "layer.bias": (3, moment_count),
         }
 
 
-def test_strategies_without_memory_leave_nothing_more():
+def test_stateless_strategies_store_no_state():
     for name in ("fedavg", "median"):
         assert Federation(settings_of(name)).run().folder("rounds/000000/optimizer") == {}
 
 
-@pytest.mark.parametrize("name", SERVER)
-def test_void_rounds_leave_model_and_memory_as_they_were(name: str):
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_void_rounds_keep_model_and_optimizer_state(name: str):
     federation = Federation(settings_of(name, rounds=5))
     for round_ in (1, 2):
         federation.instead[("birch", round_)] = lambda round_=round_: federation.upload("birch", round_, None)
@@ -162,7 +165,7 @@ def test_void_rounds_leave_model_and_memory_as_they_were(name: str):
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 5
 
 
-def test_the_tolerance_looks_at_the_step_that_is_taken():
+def test_tolerance_applies_to_the_optimizers_step():
     settings = federation_settings(
         FIVE[:2], rounds=3, strategy={"name": "fedavgm", "learning_rate": 1e-6}, stop={"tolerance": 1e-3}
     )
@@ -171,32 +174,30 @@ def test_the_tolerance_looks_at_the_step_that_is_taken():
     assert federation.ending().round == 1
 
 
-def test_the_state_of_an_optimizer_is_in_the_order_of_the_model_and_as_wide_as_need_be():
+def test_optimizer_state_order_and_dtypes():
     model = opened(
         file_of(
             {"a": np.zeros(3, np.float16), "b": np.zeros((2, 2)), "c": np.zeros(2, np.float32), "n": np.zeros(1, int)},
             {},
         )
     )
-    laid_out = layout.read_layout(
-        lambda offset, count: header[offset : offset + count],
-        layout.size_of(header := fedadam.optimizer(settings_of("fedadam").strategy, model, None).header({})),
-    )
-    assert [(tensor.name, tensor.dtype, tensor.shape) for tensor in laid_out.tensors.values()] == [
+    header = fedadam.optimizer(settings_of("fedadam").strategy, model, None).header({})
+    state_layout = layout.read_layout(lambda offset, count: header[offset : offset + count], layout.size_of(header))
+    assert [(tensor.name, tensor.dtype, tensor.shape) for tensor in state_layout.tensors.values()] == [
         ("b", "F64", (2, 2, 2)),
         ("c", "F32", (2, 2)),
         ("a", "F32", (3, 2)),
     ]
 
 
-def test_a_step_out_of_the_models_range_ends_at_its_edge():
+def test_huge_step_leaves_the_model_finite():
     federation = Federation(settings_of("fedavgm", learning_rate=1e300)).run()
     last = layout.load(federation.models[-1])
     assert all(np.isfinite(array).all() for array in last.values())
     assert federation.ending().reason == "rounds"
 
 
-# Whatever happens.
+# Crashes, races and damaged state.
 
 
 ROBUST = [
@@ -208,7 +209,7 @@ ROBUST = [
 
 
 @pytest.mark.lengthy
-def test_a_crash_at_any_call_of_a_run_with_memory_changes_nothing():
+def test_optimizer_survives_a_crash_at_any_call():
     settings = settings_of("fedyogi", rounds=2)
     undisturbed = Federation(settings).run()
     plan = Crash()
@@ -230,8 +231,8 @@ def test_a_crash_at_any_call_of_a_run_with_memory_changes_nothing():
 PAIR = ("alder", "birch")
 
 
-def ready(settings: FederationSettings) -> Federation:
-    """Return a federation with a frozen cohort whose maker is dead."""
+def abandoned_cohort(settings: FederationSettings) -> Federation:
+    """Return a federation whose aggregator crashed after freezing the cohort."""
     federation = Federation(settings).start()
     federation.deliver_until(keys.Receipt("orchard", 0, "alder"))
     federation.events.clear()
@@ -249,8 +250,8 @@ def aggregate(client: str) -> Act:
 
 
 @pytest.mark.lengthy
-def test_two_functions_that_aggregate_at_once_write_one_state_and_one_model():
-    prepare = partial(ready, settings_of("fedadam", PAIR, rounds=1))
+def test_concurrent_aggregators_write_the_same_state():
+    prepare = partial(abandoned_cohort, settings_of("fedadam", PAIR, rounds=1))
     alone = prepare()
     alone.deliver(receipt_event("alder"))
     for choose in schedules(prepare, aggregate("alder"), aggregate("birch")):
@@ -260,18 +261,18 @@ def test_two_functions_that_aggregate_at_once_write_one_state_and_one_model():
 
 
 @pytest.mark.parametrize("at", [-1, 20, 8])
-def test_a_byte_changed_in_what_an_optimizer_remembers_is_found(at: int):
+def test_verify_detects_changed_optimizer_state(at: int):
     federation = Federation(settings_of("fedadam")).run()
     key = "orchard/rounds/000001/optimizer.safetensors"
     data = bytearray(federation.parent_bucket.read(key))
     data[at] ^= 1
     federation.parent_bucket.replace(key, bytes(data))
-    found = list(verify(federation.parent_bucket, "orchard"))
-    assert [verdict.verdict for verdict in found][:2] == ["good", "bad"]
-    assert "optimizer" in found[1].detail
+    verdicts = list(verify(federation.parent_bucket, "orchard"))
+    assert [verdict.verdict for verdict in verdicts][:2] == ["good", "bad"]
+    assert "optimizer" in verdicts[1].detail
 
 
-def test_a_memory_that_is_gone_is_an_error_and_no_fresh_start():
+def test_missing_optimizer_state_is_an_error():
     federation = Federation(settings_of("fedadam")).start()
     federation.deliver_until(keys.Model("orchard", 1))
     state = "orchard/rounds/000000/optimizer.safetensors"
@@ -289,30 +290,30 @@ def test_a_memory_that_is_gone_is_an_error_and_no_fresh_start():
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("strategy", ROBUST, ids=str)
-def test_a_robust_rule_holds_a_liar_back_for_a_whole_run(strategy: dict[str, Any]):
+def test_robust_rule_withstands_a_byzantine_client(strategy: dict[str, Any]):
     settings = federation_settings(FIVE, rounds=3, quorum=5, strategy=strategy)
     federation = Federation(settings)
     for round_ in range(3):
-        federation.instead[("cedar", round_)] = lambda round_=round_: lie(federation, round_)
+        federation.instead[("cedar", round_)] = lambda round_=round_: upload_outlier(federation, round_)
     federation.run()
     for data in federation.models[1:]:
         assert all(np.abs(array).max() < 20 for array in layout.load(data).values())
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard", 2)] == ["good"] * 3
     again = Federation(settings)
-    again.instead = {key: partial(lie, again, key[1]) for key in federation.instead}
+    again.instead = {key: partial(upload_outlier, again, key[1]) for key in federation.instead}
     assert again.run().models == federation.models
 
 
-def lie(federation: Federation, round_: int) -> None:
+def upload_outlier(federation: Federation, round_: int) -> None:
     weights = {name: np.full(array.shape, 1e6, np.float32) for name, array in FIRST.items() if name != "steps"}
     metadata = {"federation": "orchard", "round": str(round_), "client": "cedar"}
     federation.upload("cedar", round_, file_of(weights, metadata))
 
 
-def test_those_whom_krum_leaves_out_are_named_and_told():
+def test_summary_and_ticket_report_krums_exclusions():
     settings = federation_settings(FIVE, rounds=2, quorum=5, strategy={"name": "multi-krum", "byzantine": 1})
     federation = Federation(settings)
-    federation.instead[("cedar", 0)] = lambda: lie(federation, 0)
+    federation.instead[("cedar", 0)] = lambda: upload_outlier(federation, 0)
     federation.run()
     summary = federation.summary(0)
     assert summary.left_out == ("cedar",)
@@ -321,35 +322,34 @@ def test_those_whom_krum_leaves_out_are_named_and_told():
     assert [ticket.last for ticket in federation.tickets("cedar")][:2] == [None, "left out"]
     assert [ticket.last for ticket in federation.tickets("alder")][:2] == [None, "averaged"]
     expected = {
-        name: weighted([(trained(FIRST, client, 0), 1) for client in summary.averaged], name)
+        name: weighted_mean([(trained(FIRST, client, 0), 1) for client in summary.averaged], name)
         for name in ("layer.weight", "layer.bias")
     }
     for name, array in expected.items():
         assert np.array_equal(layout.load(federation.models[1])[name], array.astype(np.float32))
 
 
-def test_uniform_weights_ignore_how_many_examples_a_client_declares():
+def test_uniform_weights_ignore_example_counts():
     federation = Federation(settings_of("fedavg", rounds=1, weights="uniform")).run()
     members = [(trained(FIRST, client, 0), 1) for client in PAIR]
-    found = layout.load(federation.models[1])
-    assert np.array_equal(found["layer.bias"], weighted(members, "layer.bias").astype(np.float32))
+    model = layout.load(federation.models[1])
+    assert np.array_equal(model["layer.bias"], weighted_mean(members, "layer.bias").astype(np.float32))
 
 
 def test_nothing_but_the_state_is_added_to_the_bucket():
-    plain, state = (
-        contents(Federation(settings_of(name)).run().parent_bucket).keys() for name in ("fedavg", "fedadam")
-    )
+    plain = contents(Federation(settings_of("fedavg")).run().parent_bucket).keys()
+    state = contents(Federation(settings_of("fedadam")).run().parent_bucket).keys()
     assert state - plain == {f"orchard/rounds/{round_:06d}/optimizer.safetensors" for round_ in range(3)}
 
 
 @pytest.mark.parametrize("strategy", [None, FedAvgM(name="fedavgm")])
-def test_a_round_reads_every_byte_of_the_model_and_of_an_update_once(strategy: FedAvgM | None):
+def test_model_and_update_are_read_once(strategy: FedAvgM | None):
     class Counting(MemoryStore):
         def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
-            read[key] += len(buffer)
+            bytes_read[key] += len(buffer)
             super().read_into(key, offset, buffer, version)
 
-    read: Counter[str] = Counter()
+    bytes_read: Counter[str] = Counter()
     store = Counting(lambda: 0.0)
     model, update = (opened(file_of(FIRST, {}), store, key) for key in ("model", "update"))
     mean = mean_of([(update, 1)])
@@ -357,7 +357,7 @@ def test_a_round_reads_every_byte_of_the_model_and_of_an_update_once(strategy: F
         rule = Rule(mean.combine, mean.elements, fedavgm.optimizer(strategy, model, None).step)
     else:
         rule = mean
-    read.clear()
+    bytes_read.clear()
     write_data(model, rule, discard)
     floating = sum(tensor.end - tensor.begin for tensor in update.layout.floating)
-    assert read == {"model": model.layout.size - model.layout.data_begin, "update": floating}
+    assert bytes_read == {"model": model.layout.size - model.layout.data_begin, "update": floating}

@@ -1,4 +1,4 @@
-"""No upload vanishes: the parent's log and `status` name it, with the expected key."""
+"""The parent's log and `status` report a misnamed upload, with the expected key."""
 
 import pytest
 
@@ -39,7 +39,7 @@ def trigger(bucket, names):
         "old/000000.safetensors",
     ],
 )
-def test_the_function_the_polling_parent_and_status_give_the_expected_key(tmp_path, caplog, name):
+def test_logs_and_status_give_the_expected_key(tmp_path, caplog, name):
     bucket = Federation(tmp_path).bucket
     upload(bucket, f"loop/updates/north/{name}")
     trigger(bucket, [f"loop/updates/north/{name}"])
@@ -51,7 +51,7 @@ def test_the_function_the_polling_parent_and_status_give_the_expected_key(tmp_pa
         assert "expected the key loop/updates/north/000000.safetensors" in output
 
 
-def test_the_output_is_bounded_and_stays_text(tmp_path, caplog):
+def test_output_is_bounded_and_printable(tmp_path, caplog):
     bucket = Federation(tmp_path).bucket
     names = [f"loop/updates/north/\x1b[2J\n{'x' * 200}{number}" for number in range(100)]
     names += [f"loop/updates/Stranger{number}/file" for number in range(100)]
@@ -61,10 +61,10 @@ def test_the_output_is_bounded_and_stays_text(tmp_path, caplog):
     assert 2 <= len(caplog.messages) <= 2 * MAX_NAMES
     assert all(message.isprintable() for message in caplog.messages)
     assert len(must("status", bucket.url)) < 1500
-    assert [each["count"] for each in read_json("status", bucket.url)["misnamed_uploads"]] == [100, 100]
+    assert [group["count"] for group in read_json("status", bucket.url)["misnamed_uploads"]] == [100, 100]
 
 
-def test_a_consortium_names_an_update_outside_its_study_but_none_of_its_own_objects(tmp_path, caplog):
+def test_consortium_reports_only_misplaced_uploads(tmp_path, caplog):
     members = MemberFolders(tmp_path)
     members.start("first")
     for client in ("alder", "birch"):

@@ -44,7 +44,7 @@ def auc_of(federation):
 
 
 def verdicts(store):
-    return {each.verdict for each in verify(store, "study")}
+    return {verdict.verdict for verdict in verify(store, "study")}
 
 
 def with_object(store, key, data):
@@ -60,14 +60,14 @@ def finished(tmp_path_factory):
     return TableFederation(tmp_path_factory.mktemp("tables"), table_settings(rounds=4)).run(Random(0), duplicates=True)
 
 
-def test_a_study_learns_under_duplicated_and_reordered_events_and_verifies(finished):
+def test_study_learns_despite_unreliable_events(finished):
     assert auc_of(finished) > 0.83
     assert verdicts(finished.parent_bucket) == {"good"}
     assert newest_model(finished.parent_bucket, "study") == 4 + 6
 
 
 @pytest.mark.parametrize("held_out", [False, True])
-def test_each_set_of_rows_costs_the_agreed_epsilon_by_an_independent_accountant(finished, held_out):
+def test_independent_accountant_confirms_epsilon(finished, held_out):
     accountant = dp_accounting.pld.PLDAccountant(value_discretization_interval=1e-3)
     for charge in charges_of(finished, "a"):
         if charge.held_out == held_out:
@@ -75,12 +75,12 @@ def test_each_set_of_rows_costs_the_agreed_epsilon_by_an_independent_accountant(
     assert accountant.get_epsilon(1e-5) == pytest.approx(4, abs=0.01)
 
 
-def test_the_ledger_counts_the_larger_of_training_and_evaluation_and_adds_up_federations(finished):
+def test_parallel_composition_applies_only_within_a_study(finished):
     charges = charges_of(finished, "a")
     assert 3.999 < epsilon(events_of(charges), 1e-5) <= 4
     assert epsilon(events_of([charges[0], *charges[-2:]]), 1e-5) == pytest.approx(4, abs=1e-6), "missed most training"
     assert epsilon(events_of(charges[:-1]), 1e-5) == pytest.approx(4, abs=1e-6)
-    elsewhere = [each.model_copy(update={"settings_sha256": "0" * 64}) for each in charges[-2:]]
+    elsewhere = [charge.model_copy(update={"settings_sha256": "0" * 64}) for charge in charges[-2:]]
     assert epsilon(events_of([*charges[:-2], *elsewhere]), 1e-5) > 5.9, "another federation may hold out other rows"
 
 
@@ -111,13 +111,13 @@ def test_a_client_refuses_a_round_beyond_the_plan(finished):
 
 
 @pytest.mark.parametrize(("factor", "expected"), [(1 + 1e-10, {"good"}), (1 + 1e-4, {"good", "bad"})])
-def test_verify_tolerates_the_rounding_of_another_solver_and_no_more(finished, monkeypatch, factor, expected):
+def test_verify_tolerates_only_solver_rounding(finished, monkeypatch, factor, expected):
     solve = np.linalg.eigh
     monkeypatch.setattr(np.linalg, "eigh", lambda matrix: (solve(matrix)[0] * factor, solve(matrix)[1] * factor))
     assert verdicts(finished.parent_bucket) == expected
 
 
-def test_a_racing_aggregator_with_another_solver_accepts_the_first_model(finished, monkeypatch):
+def test_racing_aggregator_tolerates_solver_rounding(finished, monkeypatch):
     key = str(keys.Cohort("study", 5))
     solve = np.linalg.eigh
     cohort = Cohort.from_bytes(finished.parent_bucket.read(key), key)
@@ -131,7 +131,7 @@ def test_a_racing_aggregator_with_another_solver_accepts_the_first_model(finishe
 
 
 @pytest.mark.lengthy
-def test_a_masked_study_with_pairs_site_effects_and_absences_verifies_and_costs_the_agreed_epsilon(tmp_path):
+def test_masked_study_with_pairs_and_absences_verifies(tmp_path):
     table = schema(PATIENTS, method=2, pairs=True, site_effects=True)
     federation = TableFederation(tmp_path, table_settings("abcd", 2, quorum=3, masked=True, table=table))
     run_with_absences(federation, lambda round_: "d" if round_ in (4, 5, 8) else "")
@@ -155,20 +155,17 @@ def test_verify_checks_the_total_to_the_byte(finished):
     ("spoil", "code"),
     [(lambda v: v[:-1], "wrong-shape"), (lambda v: v * np.nan, "non-finite"), (lambda v: v * 1e3, "norm")],
 )
-def test_an_unsound_sum_is_rejected(finished, spoil, code):
+def test_invalid_sum_is_rejected(finished, spoil, code):
     key = keys.Answer("study", "a", 0)
     data = finished.parent_bucket.read(str(key))
     spoiled = layout.dump({"sum": spoil(layout.load(data)["sum"])}, layout.layout_of(data).metadata)
     store = with_object(finished.parent_bucket, str(key), spoiled)
-    assert (
-        validate_answer(
-            store, finished.settings, finished.settings.declared("a"), key, open_model(store, "study", 0)
-        ).code
-        == code
-    )
+    model = open_model(store, "study", 0)
+    receipt = validate_answer(store, finished.settings, finished.settings.declared("a"), key, model)
+    assert receipt.code == code
 
 
-def test_masked_totals_have_the_shared_noise_in_the_smallest_and_the_largest_share(tmp_path, monkeypatch):
+def test_masked_totals_have_the_expected_noise(tmp_path, monkeypatch):
     totals = {}
     advance = AdditiveLearner.advance
 
@@ -183,11 +180,11 @@ def test_masked_totals_have_the_shared_noise_in_the_smallest_and_the_largest_sha
     splits = [read_split(file, settings.table) for file in federation.files.values()]
     for round_, (planned, charge) in enumerate(zip(learner.plan, charges_of(federation, "a"), strict=True)):
         exact = sum(learner.row_sum(round_, federation.state(round_), split) for split in splits)
-        own_sd = charge.events[0].noise_multiplier / math.sqrt(noises(settings))
+        client_sd = charge.events[0].noise_multiplier / math.sqrt(noises(settings))
         assert np.std(totals[round_].values - exact) == pytest.approx(
-            own_sd * 3**0.5, rel=4 / math.sqrt(2 * planned.size)
+            client_sd * 3**0.5, rel=4 / math.sqrt(2 * planned.size)
         )
-        assert own_sd / 128 < sum_fixed_point(settings, planned).step <= own_sd / 63
+        assert client_sd / 128 < sum_fixed_point(settings, planned).step <= client_sd / 63
     upload = layout.load(federation.parent_bucket.read(str(keys.Answer("study", "a", 0))))
     assert set(upload) == {"masked", "commit", "sealed"}
     assert epsilon_without_masks(events_of(charges_of(federation, "a")), 1e-5) == pytest.approx(
@@ -198,7 +195,7 @@ def test_masked_totals_have_the_shared_noise_in_the_smallest_and_the_largest_sha
 
 
 @pytest.mark.lengthy
-def test_without_noise_secure_aggregation_gives_the_same_model(tmp_path):
+def test_secure_aggregation_does_not_change_the_model(tmp_path):
     states = [
         TableFederation(tmp_path, table_settings(quorum=3, masked=masked, privacy=NO_PRIVACY)).run().state()
         for masked in (False, True)
@@ -207,7 +204,7 @@ def test_without_noise_secure_aggregation_gives_the_same_model(tmp_path):
 
 
 @pytest.mark.parametrize("masked", [False, pytest.param(True, marks=pytest.mark.lengthy)])
-def test_a_study_learns_while_another_client_is_absent_in_each_round(tmp_path, masked):
+def test_study_learns_with_rotating_absences(tmp_path, masked):
     clients = "abcde" if masked else "abc"
     settings = table_settings(clients, rounds=5, quorum=len(clients) - 1, masked=masked)
     federation = run_with_absences(TableFederation(tmp_path, settings), lambda round_: clients[round_ % len(clients)])
@@ -219,7 +216,7 @@ def test_a_study_learns_while_another_client_is_absent_in_each_round(tmp_path, m
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("void", range(12))
-def test_after_a_void_round_of_any_kind_the_study_proceeds_within_its_budget(tmp_path, void):
+def test_study_continues_after_any_void_round(tmp_path, void):
     federation = TableFederation(tmp_path, table_settings(rounds=6))
     run_with_absences(federation, lambda round_: "ab" if round_ == void else "")
     assert read_summary(federation.parent_bucket, "study", void).void_rounds == 1
@@ -230,10 +227,10 @@ def test_after_a_void_round_of_any_kind_the_study_proceeds_within_its_budget(tmp
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("method", "masked"), [(1, False), (2, False), (2, True)])
-def test_a_site_that_misses_fitting_rounds_is_named_and_most_rows_may_be_left_out(tmp_path, method, masked):
+def test_missing_sites_and_excluded_rows_are_reported(tmp_path, method, masked):
     table = schema(PATIENTS, method=method, include={"age": {"at_least": 83.0}})
     settings = table_settings("abcde", quorum=4, masked=masked, examples=90, table=table)
-    federation = run_with_absences(TableFederation(tmp_path, settings), lambda round_: "e" * (round_ > 4))
+    federation = run_with_absences(TableFederation(tmp_path, settings), lambda round_: "e" if round_ > 4 else "")
     results = kind_of(settings).read_results(federation.parent_bucket, settings.total_rounds)
     assert results["row_flow"]["missing_sites"] == {"e": {"fitting": 2, "other": 2}}
     assert any("e is missing from 2 of 3 fitting rounds" in line for line in read_findings(settings, results).warnings)
@@ -248,31 +245,31 @@ def test_a_site_that_misses_fitting_rounds_is_named_and_most_rows_may_be_left_ou
 def test_a_study_without_a_fitted_round_ends_as_failed(tmp_path):
     federation = TableFederation(tmp_path, table_settings(rounds=1))
     run_with_absences(federation, lambda round_: "ab" if round_ == 4 else "")
-    ended = outcome(federation.parent_bucket, federation.settings, 7, "rounds")
-    assert ended.exit_status == 1
-    assert "No fitting round" in ended.warning
+    run_outcome = outcome(federation.parent_bucket, federation.settings, 7, "rounds")
+    assert run_outcome.exit_status == 1
+    assert "No fitting round" in run_outcome.warning
     result = read_result(*read_bucket(federation.parent_bucket, federation.settings.name))
     assert result.answer is None
     assert "We fitted" not in " ".join(result.methods)
 
 
-def test_a_client_with_more_rows_than_declared_uses_all_of_them(tmp_path):
+def test_rows_beyond_the_declared_count_are_used(tmp_path):
     federation = TableFederation(tmp_path, table_settings(rounds=1, examples=500)).run()
     assert federation.state()["model.mass"][-3:].sum() == pytest.approx(2400, rel=0.1)
 
 
 @pytest.mark.parametrize("rounds", [1, 2, 15, 200])
 @pytest.mark.parametrize("privacy_epsilon", [0.05, 4.0, 1000.0])
-def test_the_shares_of_a_plan_add_up_to_the_whole_budget_on_each_set_of_rows(rounds, privacy_epsilon):
+def test_budget_shares_add_up_to_one(rounds, privacy_epsilon):
     settings = table_settings(rounds=rounds, privacy=PRIVACY | {"epsilon": privacy_epsilon})
     plan = learner_of(settings).plan
     assert len(plan) == settings.total_rounds
-    assert sum(each.kind == "fit" for each in plan) == rounds
+    assert sum(step.kind == "fit" for step in plan) == rounds
     for held_out in (False, True):
-        assert math.fsum(each.share for each in plan if each.held_out == held_out) == pytest.approx(1, abs=1e-12)
+        assert math.fsum(step.share for step in plan if step.held_out == held_out) == pytest.approx(1, abs=1e-12)
 
 
-def test_settings_that_the_model_does_not_read_get_a_warning():
+def test_unused_settings_get_a_warning():
     assert unused_settings(table_settings()) == []
     (warning,) = unused_settings(table_settings(train={"learning_rate": 4.0}, strategy={"name": "fedavgm"}))
     assert "train.learning_rate" in warning
@@ -287,7 +284,7 @@ def test_settings_that_the_model_does_not_read_get_a_warning():
         {"strategy": {"name": "median"}},
     ],
 )
-def test_a_protection_that_the_model_cannot_give_is_refused_and_not_ignored(section):
+def test_unsupported_protection_is_refused(section):
     with pytest.raises(SettingsError, match="--model"):
         table_settings(**section)
 

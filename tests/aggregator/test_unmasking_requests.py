@@ -1,4 +1,4 @@
-"""What the answers to a cohort cost the parent in requests."""
+"""The number of storage requests that the parent makes during unmasking."""
 
 import pytest
 
@@ -17,9 +17,14 @@ def requests_of_answers(clients: int) -> int:
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
     federation.events.clear()
     calls: list[str] = []
-    store = WatchedStore(federation.parent_bucket, lambda call: calls.append(call) or 0, lambda number: None)
+
+    def record_call(call: str) -> int:
+        calls.append(call)
+        return 0
+
+    store = WatchedStore(federation.parent_bucket, record_call, lambda number: None)
     parent = Parent(store, federation._open_inbox, time_limit=1)
-    federation.clock.advance(2)  # whoever froze the cohort has had its time: others would ask again
+    federation.clock.advance(2)  # past the time limit, so that other invocations may repeat the requests
     for client in names:
         client_rounds.unmask(federation.client(client), "orchard", 0)
         parent_rounds.aggregate(parent, "orchard", 0, client)

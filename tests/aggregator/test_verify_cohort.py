@@ -1,4 +1,4 @@
-"""A parent that decides a round otherwise than its settings have it, and makes the model that follows from that."""
+"""`verify` detects a parent that breaks the rules of a round, even if its model matches its cohort."""
 
 from collections.abc import Callable
 
@@ -16,8 +16,8 @@ from tests.support.stores.buckets import contents
 Change = Callable[[Cohort], Cohort]
 
 
-def decided(change: Change, federation: Federation | None = None) -> list[Verdict]:
-    """Return what `verify` says of a round whose cohort and receipts were changed before its model was made."""
+def verify_forged_round(change: Change, federation: Federation | None = None) -> list[Verdict]:
+    """Verify a round whose cohort and receipts were changed before its model was computed."""
     federation = federation or Federation(federation_settings(rounds=1)).run()
     cohort = change(federation.cohort(0))
     store = MemoryStore(lambda: 0.0)
@@ -39,22 +39,22 @@ def decided(change: Change, federation: Federation | None = None) -> list[Verdic
 
 def with_cedar(**changes: object) -> Change:
     def change(cohort: Cohort) -> Cohort:
-        def of(member: StoredUpdate) -> StoredUpdate:
+        def change_member(member: StoredUpdate) -> StoredUpdate:
             if member.client == "cedar":
                 return member.model_copy(update=changes)
             return member
 
-        return cohort.model_copy(update={"members": tuple(map(of, cohort.members))})
+        return cohort.model_copy(update={"members": tuple(map(change_member, cohort.members))})
 
     return change
 
 
-def test_what_the_settings_give_is_good() -> None:
-    assert [found.verdict for found in decided(lambda cohort: cohort)] == ["good"]
+def test_unchanged_round_verifies() -> None:
+    assert [verdict.verdict for verdict in verify_forged_round(lambda cohort: cohort)] == ["good"]
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         (with_cedar(num_examples=10**9), "validated again, it is accepted with"),
         (with_cedar(norm=1e-9), "validated again, it is accepted with"),
@@ -69,62 +69,66 @@ def test_what_the_settings_give_is_good() -> None:
     ],
     ids=["weight", "norm", "metrics", "twice", "order", "no quorum", "void"],
 )
-def test_a_round_that_was_decided_otherwise_is_bad(change: Change, said: str) -> None:
-    (found,) = decided(change)
-    assert found.verdict == "bad"
-    assert said in found.detail
+def test_forged_cohort_is_detected(change: Change, message: str) -> None:
+    (verdict,) = verify_forged_round(change)
+    assert verdict.verdict == "bad"
+    assert message in verdict.detail
 
 
-def test_a_sound_update_that_was_rejected_is_found() -> None:
+def test_false_rejection_is_detected() -> None:
     federation = Federation(federation_settings(rounds=1)).run()
     key = str(keys.Receipt("orchard", 0, "cedar"))
     receipt = Receipt.from_bytes(federation.parent_bucket.read(key), key)
-    lie = receipt.model_copy(update={"outcome": "rejected", "update": None, "code": RejectionCode.NORM, "detail": ""})
-    federation.parent_bucket.replace(key, lie.to_bytes())
-    (found,) = decided(
+    forged_receipt = receipt.model_copy(
+        update={"outcome": "rejected", "update": None, "code": RejectionCode.NORM, "detail": ""}
+    )
+    federation.parent_bucket.replace(key, forged_receipt.to_bytes())
+    (verdict,) = verify_forged_round(
         lambda cohort: cohort.model_copy(
             update={"members": cohort.members[:2], "rejected": {"cedar": RejectionCode.NORM}}
         ),
         federation,
     )
-    assert "its receipt: rejected, norm; validated again, it is accepted" in found.detail
+    assert "its receipt: rejected, norm; validated again, it is accepted" in verdict.detail
 
 
-def lie_about_cedar(federation: Federation, outcome: str) -> list[Verdict]:
+def verify_forged_receipt(federation: Federation, outcome: str) -> list[Verdict]:
     key = str(keys.Receipt("orchard", 0, "cedar"))
     receipt = Receipt.from_bytes(federation.parent_bucket.read(key), key)
     code = RejectionCode.NORM if outcome == "rejected" else None
-    lie = receipt.model_copy(update={"outcome": outcome, "update": None, "code": code})
-    federation.parent_bucket.replace(key, lie.to_bytes())
+    forged_receipt = receipt.model_copy(update={"outcome": outcome, "update": None, "code": code})
+    federation.parent_bucket.replace(key, forged_receipt.to_bytes())
     if code:
-        named = {"rejected": {"cedar": code}}
+        cohort_fields = {"rejected": {"cedar": code}}
     else:
-        named = {"withdrawn": ("cedar",)}
-    return decided(lambda cohort: cohort.model_copy(update={"members": cohort.members[:2]} | named), federation)
+        cohort_fields = {"withdrawn": ("cedar",)}
+    return verify_forged_round(
+        lambda cohort: cohort.model_copy(update={"members": cohort.members[:2]} | cohort_fields), federation
+    )
 
 
-def test_a_withdrawal_that_nobody_sent_is_found() -> None:
-    (found,) = lie_about_cedar(Federation(federation_settings(rounds=1)).run(), "withdrawn")
-    assert "cedar has no answer in the bucket, but has a receipt with the outcome withdrawn" in found.detail
+def test_false_withdrawal_is_detected() -> None:
+    (verdict,) = verify_forged_receipt(Federation(federation_settings(rounds=1)).run(), "withdrawn")
+    assert "cedar has no answer in the bucket, but has a receipt with the outcome withdrawn" in verdict.detail
 
 
-def test_a_rejected_update_that_was_removed_without_record_is_found() -> None:
+def test_removal_of_a_rejected_update_is_detected() -> None:
     federation = Federation(federation_settings(rounds=1)).run()
     federation.parent_bucket.remove(str(keys.Answer("orchard", "cedar", 0)))
-    (found,) = lie_about_cedar(federation, "rejected")
-    assert "cedar has no answer in the bucket, but has a receipt with the outcome rejected" in found.detail
+    (verdict,) = verify_forged_receipt(federation, "rejected")
+    assert "cedar has no answer in the bucket, but has a receipt with the outcome rejected" in verdict.detail
 
 
-@pytest.mark.parametrize("gone", [(3,), (2, 3), (1, 2, 3)])
-def test_a_run_that_has_lost_its_last_models_is_bad(gone: tuple[int, ...]) -> None:
+@pytest.mark.parametrize("lost_models", [(3,), (2, 3), (1, 2, 3)])
+def test_lost_models_of_a_finished_run_are_detected(lost_models: tuple[int, ...]) -> None:
     federation = Federation().run()
-    for round_ in gone:
+    for round_ in lost_models:
         federation.parent_bucket.remove(str(keys.Model("orchard", round_)))
-    found = list(verify(federation.parent_bucket, "orchard"))
-    assert [verdict.verdict for verdict in found] == [*["good"] * (3 - len(gone)), "bad"]
+    verdicts = list(verify(federation.parent_bucket, "orchard"))
+    assert [verdict.verdict for verdict in verdicts] == ["good"] * (3 - len(lost_models)) + ["bad"]
 
 
-def test_a_run_under_way_that_has_lost_a_model_is_bad() -> None:
+def test_lost_model_of_an_unfinished_run_is_detected() -> None:
     federation = Federation().start()
     federation.deliver_until(keys.Model("orchard", 3))
     for key in (keys.Model("orchard", 3), keys.Model("orchard", 2)):
@@ -135,23 +139,23 @@ def test_a_run_under_way_that_has_lost_a_model_is_bad() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         ({"sha256": "0" * 64}, f"sha256 = {'0' * 64}, expected "),
         ({"model": str(keys.Model("orchard", 1))}, "model = orchard/public/models/000001.safetensors, expected "),
         ({"reason": "patience"}, "reason = patience, expected rounds"),
     ],
 )
-def test_an_end_that_does_not_fit_the_last_model_is_bad(change: dict[str, str], said: str) -> None:
+def test_mismatched_finished_record_is_detected(change: dict[str, str], message: str) -> None:
     federation = Federation().run()
     key = str(keys.Finished("orchard"))
     federation.parent_bucket.replace(key, federation.ending().model_copy(update=change).to_bytes())
-    found = list(verify(federation.parent_bucket, "orchard"))
-    assert [verdict.verdict for verdict in found] == ["good", "good", "good", "bad"]
-    assert found[-1].detail.startswith(f"{key} does not match the settings and the last model: {said}")
+    verdicts = list(verify(federation.parent_bucket, "orchard"))
+    assert [verdict.verdict for verdict in verdicts] == ["good", "good", "good", "bad"]
+    assert verdicts[-1].detail.startswith(f"{key} does not match the settings and the last model: {message}")
 
 
-def test_settings_that_were_changed_after_the_run_are_bad() -> None:
+def test_changed_settings_are_detected() -> None:
     federation = Federation().run()
     key = str(keys.Settings("orchard"))
     federation.parent_bucket.replace(key, federation.parent_bucket.read(key) + b"\n")

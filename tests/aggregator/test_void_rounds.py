@@ -1,4 +1,4 @@
-"""Rounds that end without a quorum: the model stays as it is, and three in a row are the end."""
+"""A round without a quorum leaves the model unchanged, and three consecutive void rounds end the run."""
 
 import numpy as np
 import pytest
@@ -32,7 +32,7 @@ def test_a_void_round_passes_the_model_on_unchanged():
     assert summary.finished is None
 
 
-def test_updates_that_are_too_few_are_not_averaged():
+def test_updates_below_the_quorum_are_not_averaged():
     federation = Federation(federation_settings(quorum=3, rounds=2))
     federation.instead[("cedar", 0)] = lambda: federation.upload("cedar", 0, None)
     federation.run()
@@ -42,13 +42,13 @@ def test_updates_that_are_too_few_are_not_averaged():
     assert [ticket.last for ticket in federation.tickets("alder")] == [None, "void"]
 
 
-def test_a_round_that_nobody_answers_ends_at_twice_its_deadline():
+def test_unanswered_round_ends_at_twice_its_deadline():
     federation = Federation(federation_settings(rounds=5))
     federation.offline = set(CLIENTS)
-    began = federation.clock.now
+    started_at = federation.clock.now
     federation.run()
     cohorts = [federation.parent_bucket.stat(f"orchard/rounds/{round_:06d}/cohort.json") for round_ in range(3)]
-    assert [cohort.created - began for cohort in cohorts] == [2 * DEADLINE, 4 * DEADLINE, 6 * DEADLINE]
+    assert [cohort.created - started_at for cohort in cohorts] == [2 * DEADLINE, 4 * DEADLINE, 6 * DEADLINE]
 
 
 def test_three_void_rounds_in_a_row_finish_the_run():
@@ -62,7 +62,7 @@ def test_three_void_rounds_in_a_row_finish_the_run():
     assert layout.layout_of(federation.models[3]).metadata[FINAL] == "void"
 
 
-def test_a_round_that_is_not_void_sets_the_count_back():
+def test_successful_round_resets_the_void_count():
     federation = Federation(federation_settings(rounds=6))
     federation.instead = {(client, round_): lambda: None for client in CLIENTS for round_ in (0, 1, 3, 4)}
     federation.run()
@@ -71,23 +71,23 @@ def test_a_round_that_is_not_void_sets_the_count_back():
     assert federation.ending().reason == "rounds"
 
 
-def test_a_round_without_the_summary_before_it_is_an_error_and_no_fresh_count_of_void_rounds():
+def test_missing_previous_summary_is_an_error():
     federation = Federation(federation_settings()).start()
     federation.deliver_until(keys.Model("orchard", 1))
-    lost = str(keys.Summary("orchard", 0))
-    whole = contents(federation.parent_bucket)
-    federation.restore({key: data for key, data in whole.items() if key != lost})
+    lost_key = str(keys.Summary("orchard", 0))
+    objects = contents(federation.parent_bucket)
+    federation.restore({key: data for key, data in objects.items() if key != lost_key})
     federation.clock.advance(2 * DEADLINE)
     with pytest.raises(ExceptionGroup) as caught:
         federation.sweep_parent()
-    assert caught.group_contains(CohortUnreadable, match=lost)
+    assert caught.group_contains(CohortUnreadable, match=lost_key)
     assert len(federation.models) == 2
-    federation.parent_bucket.create(lost, whole[lost])
+    federation.parent_bucket.create(lost_key, objects[lost_key])
     federation.clock.advance(TIME_LIMIT)
     assert federation.run().models == reference(federation.settings, [CLIENTS, (), CLIENTS])
 
 
-def test_a_last_round_that_is_void_ends_the_run_with_its_rounds():
+def test_void_last_round_ends_the_run_normally():
     federation = Federation(federation_settings(rounds=2))
     federation.instead = {(client, 1): lambda: None for client in CLIENTS}
     federation.run()
@@ -95,7 +95,7 @@ def test_a_last_round_that_is_void_ends_the_run_with_its_rounds():
     assert federation.ending().reason == "rounds"
 
 
-def test_a_sweep_that_finds_a_round_past_its_deadline_without_a_quorum_says_so(caplog):
+def test_sweep_warns_of_an_overdue_round(caplog):
     federation = Federation(federation_settings()).start()
     federation.clock.advance(DEADLINE - 1)
     parent_rounds.sweep(federation.parent, "a timer")

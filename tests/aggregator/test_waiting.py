@@ -1,4 +1,4 @@
-"""What waiting costs: a firing of a timer makes a fixed number of requests, however old the run is."""
+"""The cost of waiting: each firing of a timer makes a fixed number of requests, however old the run is."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from tests.support.settings import federation_settings
 from tests.support.stores.watched import WatchedStore
 
 CLIENTS = [f"client-{number:03d}" for number in range(100)]
-# What a call comes to in a cloud. A cold instance also lists each folder that it finds, here one.
+# Cloud requests per store call. A cold instance also lists each folder that it finds, here one.
 LISTS = {"list": 1, "folders": 2}
 READS = {"read": 1, "read_into": 1, "stat": 1}
 
@@ -28,14 +28,16 @@ class Waiting:
     def __init__(self, rounds: int) -> None:
         self._calls: list[str] = []
         settings = federation_settings(CLIENTS, rounds=rounds + 1, quorum=len(CLIENTS))
-        self.federation = Federation(settings, watch=lambda store: WatchedStore(store, self._note, lambda _: None))
+        self.federation = Federation(
+            settings, watch=lambda store: WatchedStore(store, self._record_call, lambda _: None)
+        )
         self.federation.start()
         for _ in range(rounds):
             self.answer(CLIENTS)
         self.answer(CLIENTS[:50])
 
     def answer(self, clients: list[str]) -> None:
-        """Have these clients answer, and the parent do what follows; all by timer."""
+        """Sweep these clients and then the parent, without delivering events."""
         for client in clients:
             self.federation.sweep_client(client)
         self.federation.sweep_parent()
@@ -45,12 +47,12 @@ class Waiting:
         """Return how many requests a firing makes: lists, reads, and others."""
         self._calls.clear()
         firing()
-        counted = Counter(call.split()[0] for call in self._calls)
-        lists = sum(LISTS.get(kind, 0) * count for kind, count in counted.items())
-        reads = sum(READS.get(kind, 0) * count for kind, count in counted.items())
-        return lists, reads, sum(count for kind, count in counted.items() if kind not in LISTS | READS)
+        call_counts = Counter(call.split()[0] for call in self._calls)
+        lists = sum(LISTS.get(kind, 0) * count for kind, count in call_counts.items())
+        reads = sum(READS.get(kind, 0) * count for kind, count in call_counts.items())
+        return lists, reads, sum(count for kind, count in call_counts.items() if kind not in LISTS | READS)
 
-    def _note(self, call: str) -> int:
+    def _record_call(self, call: str) -> int:
         self._calls.append(call)
         return 0
 
@@ -72,16 +74,16 @@ def test_a_poll_makes_a_fixed_number_of_requests(rounds: int) -> None:
 
 
 def requests_of_a_round(clients: int) -> dict[str, int]:
-    """Return how many requests of each kind a later round takes, all of it woken by events, on warm instances."""
+    """Count the requests of a later, event-driven round on warm instances, by kind."""
     calls: list[str] = []
     names = CLIENTS[:clients]
     settings = federation_settings(names, rounds=3, quorum=clients, inboxes=names)
 
-    def note(call: str) -> int:
+    def record_call(call: str) -> int:
         calls.append(call)
         return 0
 
-    federation = Federation(settings, lambda store: WatchedStore(store, note, lambda _: None))
+    federation = Federation(settings, lambda store: WatchedStore(store, record_call, lambda _: None))
     federation.start()
     parent = federation.parent
     while (event := federation.events.pop(0)).key != str(keys.Model(settings.name, 2)):
@@ -99,25 +101,25 @@ def requests_of_a_round(clients: int) -> dict[str, int]:
     }
 
 
-def test_a_round_takes_requests_in_proportion_to_its_clients():
+def test_requests_grow_linearly_with_clients():
     few, more, many = map(requests_of_a_round, (10, 20, 40))
-    each = {kind: (more[kind] - few[kind]) // 10 for kind in few}
-    assert many == {kind: more[kind] + 20 * each[kind] for kind in each}
-    thousand = {kind: few[kind] + 990 * each[kind] for kind in each}
+    per_client = {kind: (more[kind] - few[kind]) // 10 for kind in few}
+    assert many == {kind: more[kind] + 20 * per_client[kind] for kind in per_client}
+    thousand = {kind: few[kind] + 990 * per_client[kind] for kind in per_client}
     assert list(thousand.values()) == [6002, 16007, 5003]  # lists, reads, writes
 
 
-def test_tickets_are_written_side_by_side_and_one_failure_holds_up_no_other():
-    """Each inbox waits for another one to be written to: one after the other, none would ever be."""
-    meeting = Barrier(4, timeout=10)
+def test_tickets_are_sent_concurrently_and_independently():
+    """The barrier needs all inboxes at once, so sequential writes would time out."""
+    barrier = Barrier(4, timeout=10)
     store = MemoryStore(lambda: 0.0)
-    told = []
+    opened_inboxes = []
 
     def open_inbox(url: str) -> Store:
-        meeting.wait()
+        barrier.wait()
         if url == "gs://birch":
             raise StoreError("birch is away")
-        told.append(url)
+        opened_inboxes.append(url)
         return MemoryStore(lambda: 0.0, url)
 
     settings = federation_settings(["alder", "birch", "cedar", "dogwood"])
@@ -125,11 +127,11 @@ def test_tickets_are_written_side_by_side_and_one_failure_holds_up_no_other():
     with pytest.raises(ExceptionGroup, match="for 1 clients") as caught:
         publish(Parent(store, open_inbox, time_limit=0, tickets=4), settings.name, 0)
     assert caught.value.exceptions[0].__notes__ == ["while opening round 0 of orchard for birch"]
-    assert sorted(told) == ["gs://alder", "gs://cedar", "gs://dogwood"]
+    assert sorted(opened_inboxes) == ["gs://alder", "gs://cedar", "gs://dogwood"]
 
 
 @pytest.mark.parametrize("present", [{"alder", "birch"}, {"alder"}], ids=["a quorum", "no quorum"])
-def test_a_clock_that_was_ahead_and_is_set_back_keeps_no_deadline_from_coming(present: set[str]):
+def test_large_clock_rollback_does_not_block_the_deadline(present: set[str]):
     year = 365 * 86_400
     federation = Federation(federation_settings(rounds=1))
     federation.offline = set(federation.settings.roster) - present
@@ -142,7 +144,7 @@ def test_a_clock_that_was_ahead_and_is_set_back_keeps_no_deadline_from_coming(pr
     assert {member.client for member in federation.cohort(0).members} == (present if len(present) > 1 else set())
 
 
-def test_a_clock_that_is_set_back_a_little_takes_no_time_from_a_round():
+def test_small_clock_rollback_does_not_close_the_round():
     federation = Federation(federation_settings(rounds=1)).start()
     federation.clock.advance(-2.0)
     federation.sweep_parent()

@@ -1,6 +1,6 @@
-"""Whole runs of the production handlers: three clients, three rounds, and every way in which delivery may be unkind.
+"""Whole runs of the production handlers, with three clients, three rounds and unreliable event delivery.
 
-What must come of them is computed with NumPy alone (tests/support/federations/arithmetic.py).
+The expected models are computed with NumPy only (tests/support/federations/arithmetic.py).
 """
 
 from collections import Counter
@@ -23,25 +23,25 @@ from tests.support.settings import CLIENTS, DEADLINE, federation_settings
 from tests.support.stores.buckets import contents
 from tests.support.stores.watched import Crash, CrashingStore, Killed, WatchedStore, tolerated
 
-ALL = [CLIENTS, CLIENTS, CLIENTS]
+FULL_COHORTS = [CLIENTS, CLIENTS, CLIENTS]
 
 
 def assert_outcome(federation: Federation, cohorts: Sequence[Sequence[str]]) -> None:
-    """Hold a finished run against the reference: its models, to the byte, and who was averaged in each round."""
+    """Compare a finished run's models, to the byte, and its cohorts with the reference."""
     assert federation.models == reference(federation.settings, cohorts)
     for round_, clients in enumerate(cohorts):
         assert federation.summary(round_).averaged == tuple(sorted(clients))
     federation.assert_sound()
 
 
-def test_a_run_makes_one_model_a_round_with_the_bytes_that_the_mean_gives():
+def test_models_match_the_reference():
     federation = Federation().run()
-    assert_outcome(federation, ALL)
+    assert_outcome(federation, FULL_COHORTS)
     assert list(federation.folder("public/models/")) == [f"orchard/public/models/{n:06d}.safetensors" for n in range(4)]
     assert all(learner.calls == [0, 1, 2] for learner in federation.learners.values())
 
 
-def test_the_end_of_a_run_is_said_once_and_for_all():
+def test_finished_record_describes_the_last_model():
     federation = Federation().run()
     last = federation.models[-1]
     ending = federation.ending()
@@ -66,57 +66,57 @@ def test_nothing_happens_after_the_end():
     assert all("orchard/inbox/000003.json" not in contents(inbox) for inbox in federation.inboxes.values())
 
 
-def test_starting_twice_is_starting_once():
+def test_start_is_idempotent():
     federation = Federation().start().start()
     assert len(contents(federation.parent_bucket)) == 2
-    assert_outcome(federation.run(), ALL)
+    assert_outcome(federation.run(), FULL_COHORTS)
 
 
-def test_every_event_may_come_twice():
+def test_duplicate_events_change_nothing():
     federation = Federation().run(duplicates=True)
-    assert_outcome(federation, ALL)
+    assert_outcome(federation, FULL_COHORTS)
     assert all(learner.calls == [0, 1, 2] for learner in federation.learners.values())
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("seed", range(30))
-def test_events_may_come_in_any_order_twice_and_among_sweeps(seed: int):
+def test_reordered_events_and_sweeps_change_nothing(seed: int):
     federation = Federation(federation_settings(quorum=3))
     federation.run(order=Random(seed), duplicates=True, sweeps=Random(seed))
-    assert_outcome(federation, ALL)
+    assert_outcome(federation, FULL_COHORTS)
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_under_noise_a_client_uploads_one_result_a_round_whatever_the_delivery(seed: int):
+def test_noisy_client_uploads_once_per_round(seed: int):
     federation = Federation(federation_settings(quorum=3), noisy=True)
     federation.run(order=Random(seed), duplicates=True, sweeps=Random(seed))
     assert len(federation.uploads()) == 9
     federation.assert_sound()
 
 
-def test_clients_without_inboxes_see_the_model_by_themselves():
+def test_clients_without_inboxes_poll():
     federation = Federation(federation_settings(inboxes=False, quorum=3)).run()
-    assert_outcome(federation, ALL)
+    assert_outcome(federation, FULL_COHORTS)
 
 
 def test_clients_with_and_without_inboxes_take_part_together():
     federation = Federation(federation_settings(quorum=3, inboxes=("alder", "cedar"))).run(duplicates=True)
-    assert_outcome(federation, ALL)
+    assert_outcome(federation, FULL_COHORTS)
 
 
 @pytest.mark.parametrize("inboxes", [True, False])
-def test_a_run_in_which_every_event_is_lost_goes_on_by_its_timers(inboxes: bool):
+def test_timers_complete_a_run_without_events(inboxes: bool):
     federation = Federation(federation_settings(inboxes=inboxes, quorum=3)).run(lossy=True)
-    assert_outcome(federation, ALL)
+    assert_outcome(federation, FULL_COHORTS)
 
 
-def test_a_withdrawal_and_a_rejection_whose_events_are_lost_are_recorded_by_the_timer():
+def test_timer_records_withdrawals_and_rejections():
     federation = Federation()
     federation.instead[("birch", 0)] = lambda: federation.upload("birch", 0, None)
     federation.instead[("cedar", 1)] = lambda: federation.upload("cedar", 1, b"garbage")
-    began = federation.clock.now
+    started_at = federation.clock.now
     assert_outcome(federation.run(lossy=True), [("alder", "cedar"), ("alder", "birch"), CLIENTS])
-    assert federation.clock.now - began < DEADLINE
+    assert federation.clock.now - started_at < DEADLINE
 
 
 def test_a_store_may_list_its_objects_in_any_order():
@@ -126,18 +126,18 @@ def test_a_store_may_list_its_objects_in_any_order():
 
     federation = Federation(federation_settings(quorum=3))
     federation.watch = lambda store: Backwards(store, lambda call: 0, lambda number: None)
-    assert_outcome(federation.run(), ALL)
+    assert_outcome(federation.run(), FULL_COHORTS)
 
 
-def test_a_run_started_by_hand_needs_nothing_but_its_two_objects():
+def test_settings_and_first_model_are_enough_to_start():
     federation = Federation()
     put(federation.parent_bucket, "orchard/public/federation.json", federation.settings.to_bytes())
     first = file_of(FIRST, {"made-by": "another tool"}, ["steps", "layer.bias", "layer.weight"])
     put(federation.parent_bucket, "orchard/public/models/000000.safetensors", first)
-    assert federation.run().models[1:] == reference(federation.settings, ALL)[1:]
+    assert federation.run().models[1:] == reference(federation.settings, FULL_COHORTS)[1:]
 
 
-def test_a_round_without_one_client_closes_at_its_deadline_by_the_stores_clock():
+def test_round_with_an_absence_closes_at_the_deadline():
     federation = Federation()
     federation.offline = {"cedar"}
     federation.run()
@@ -155,12 +155,12 @@ def test_a_client_that_missed_a_round_is_back_in_the_next():
     assert_outcome(federation.run(), [CLIENTS, ("alder", "birch"), CLIENTS])
 
 
-def test_a_round_that_everyone_answered_does_not_wait_for_its_deadline():
+def test_fully_answered_round_closes_at_once():
     federation = Federation()
     federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, None)
-    began = federation.clock.now
+    started_at = federation.clock.now
     assert_outcome(federation.run(), [CLIENTS, ("alder", "cedar"), CLIENTS])
-    assert federation.clock.now == began
+    assert federation.clock.now == started_at
     assert federation.summary(1).withdrawn == ("birch",)
     assert federation.receipt("birch", 1).outcome == "withdrawn"
 
@@ -173,7 +173,7 @@ def test_a_rejected_update_does_not_hold_up_the_others():
     assert federation.summary(0).rejected == {"alder": "non-finite"}
 
 
-def test_an_update_that_comes_after_the_freeze_is_not_averaged():
+def test_update_after_the_freeze_is_not_averaged():
     federation = Federation().start()
     federation.offline = {"cedar"}
     federation.deliver_all()
@@ -192,7 +192,7 @@ def test_an_update_that_comes_after_the_freeze_is_not_averaged():
     assert federation.summary(0).absent == ("cedar",)
 
 
-def test_an_update_that_comes_after_the_commit_is_left_alone():
+def test_update_after_the_commit_is_ignored():
     federation = Federation()
     late = update_file(trained(FIRST, "cedar", 0), "cedar", 0)
     federation.instead[("cedar", 0)] = lambda: None
@@ -202,21 +202,21 @@ def test_an_update_that_comes_after_the_commit_is_left_alone():
     assert federation.receipt("cedar", 0) is None
 
 
-def test_an_upload_made_with_any_tool_is_an_upload():
+def test_upload_from_another_tool_is_accepted():
     federation = Federation()
     by_hand = trained(FIRST, "cedar", 0)
     federation.instead[("cedar", 0)] = lambda: federation.upload(
         "cedar", 0, file_of(by_hand, {"client": "cedar", "round": "0", "federation": "orchard", "tool": "notebook"})
     )
-    assert_outcome(federation.run(), ALL)
+    assert_outcome(federation.run(), FULL_COHORTS)
 
 
-def test_tickets_tell_each_client_how_the_last_round_ended_for_it():
+def test_tickets_report_the_previous_outcome():
     federation = Federation(federation_settings(rounds=4, quorum=2))
-    unsound = update_file({"layer.bias": drift("birch", 1, (3,))}, "birch", 1)
+    invalid_update = update_file({"layer.bias": drift("birch", 1, (3,))}, "birch", 1)
     federation.instead = {
         ("alder", 0): lambda: federation.upload("alder", 0, None),
-        ("birch", 1): lambda: federation.upload("birch", 1, unsound),
+        ("birch", 1): lambda: federation.upload("birch", 1, invalid_update),
         ("cedar", 1): lambda: None,
         ("alder", 2): lambda: federation.upload("alder", 2, None),
         ("birch", 2): lambda: federation.upload("birch", 2, None),
@@ -230,7 +230,7 @@ def test_tickets_tell_each_client_how_the_last_round_ended_for_it():
 
 
 @pytest.mark.parametrize("error", [StoreUnavailable, RuntimeError])
-def test_an_inbox_out_of_reach_holds_up_nobody_else_and_is_served_once_it_is_back(error: type[Exception]):
+def test_unreachable_inbox_does_not_block_others(error: type[Exception]):
     federation = Federation()
     reachable = False
 
@@ -257,7 +257,7 @@ def test_an_inbox_out_of_reach_holds_up_nobody_else_and_is_served_once_it_is_bac
     assert_outcome(federation.run(), [("alder", "cedar"), CLIENTS, CLIENTS])
 
 
-def test_inboxes_that_take_a_sweep_all_its_time_hold_up_no_round_of_any_federation():
+def test_slow_inboxes_do_not_block_aggregation():
     federation = Federation().start()
     second = federation_settings(name="apiary")  # the first that a sweep comes to
     start(federation.parent_bucket, second, model_file(second, 0, FIRST))
@@ -280,7 +280,7 @@ def test_inboxes_that_take_a_sweep_all_its_time_hold_up_no_round_of_any_federati
 
 
 @pytest.mark.parametrize("error", [StoreUnavailable, RuntimeError])
-def test_an_update_that_cannot_be_read_holds_up_nobody_else(error: type[Exception]):
+def test_unreadable_update_does_not_block_others(error: type[Exception]):
     federation = Federation()
 
     def before(call: str) -> int:
@@ -300,7 +300,7 @@ def test_an_update_that_cannot_be_read_holds_up_nobody_else(error: type[Exceptio
     assert_outcome(federation.run(), [("alder", "cedar"), CLIENTS, CLIENTS])
 
 
-def test_one_bucket_serves_many_federations_and_one_that_fails_holds_up_no_other():
+def test_broken_federation_does_not_block_others():
     federation = Federation().start()
     put(federation.parent_bucket, "apiary/public/federation.json", b"not settings")
     put(federation.parent_bucket, "apiary/public/models/000000.safetensors", b"not a model")
@@ -311,7 +311,7 @@ def test_one_bucket_serves_many_federations_and_one_that_fails_holds_up_no_other
     assert contents(federation.inboxes["alder"]).keys() == {"orchard/inbox/000000.json"}
 
 
-def test_a_mistake_of_ours_in_one_federation_holds_up_no_other():
+def test_bug_in_one_federation_does_not_block_others():
     federation = Federation().start()
     put(federation.parent_bucket, "apiary/public/federation.json", b"any")
     federation.events.clear()
@@ -335,35 +335,35 @@ def test_a_second_federation_of_the_same_name_is_refused():
         start(federation.parent_bucket, federation.settings, model_file(federation.settings, 0, {}))
 
 
-def test_an_instance_reads_each_receipt_once_however_many_events_have_it_look():
+def test_instance_reads_each_receipt_once():
     federation = Federation(federation_settings(rounds=1)).start()
     reads: Counter[str] = Counter()
 
-    def note(call: str) -> int:
+    def record_call(call: str) -> int:
         reads.update([call])
         return 0
 
-    instance = replace(federation.parent, store=WatchedStore(federation.parent_bucket, note, lambda _: None))
+    instance = replace(federation.parent, store=WatchedStore(federation.parent_bucket, record_call, lambda _: None))
     for client in CLIENTS:
         client_rounds.train(federation.client(client), "orchard", 0)
     while federation.events:
         event = federation.events.pop(0)
         if event.bucket == "parent":
-            another_records = isinstance(keys.parse(event.key), keys.Answer)  # an instance knows its own receipts
-            handle(federation.parent if another_records else instance, event)
+            is_answer = isinstance(keys.parse(event.key), keys.Answer)  # an instance knows its own receipts
+            handle(federation.parent if is_answer else instance, event)
     assert {reads[f"read {keys.Receipt('orchard', 0, client)}"] for client in CLIENTS} == {1}
     assert federation.finished
 
 
-def test_a_sweep_looks_once_at_each_inbox_and_reads_again_neither_model_nor_ticket_nor_receipt():
+def test_warm_sweep_does_not_reread_objects():
     federation = Federation().start()
     calls: list[str] = []
 
-    def note(call: str) -> int:
+    def record_call(call: str) -> int:
         calls.append(call)
         return 0
 
-    federation.watch = lambda store: WatchedStore(store, note, lambda _: None)
+    federation.watch = lambda store: WatchedStore(store, record_call, lambda _: None)
     federation.offline = {"birch", "cedar"}
     federation.deliver_all()
     instance = federation.parent
@@ -375,7 +375,7 @@ def test_a_sweep_looks_once_at_each_inbox_and_reads_again_neither_model_nor_tick
     assert Counter(calls)["read_into orchard/public/models/000000.safetensors"] == 0
 
 
-def test_a_ticket_that_is_not_the_rounds_is_told_by_every_sweep_until_it_is_replaced():
+def test_every_sweep_reports_a_foreign_ticket():
     federation = Federation().start()
     key = str(keys.Ticket("orchard", 0))
     federation.inboxes["birch"].create(key, b"somebody else's")
@@ -388,20 +388,20 @@ def test_a_ticket_that_is_not_the_rounds_is_told_by_every_sweep_until_it_is_repl
     sweep(instance, "the last firing")
 
 
-def test_a_sweep_of_a_federation_that_is_over_asks_whether_it_is_over_and_nothing_else():
+def test_sweep_skips_a_finished_federation():
     federation = Federation(federation_settings(rounds=1)).run()
     calls: list[str] = []
 
-    def note(call: str) -> int:
+    def record_call(call: str) -> int:
         calls.append(call)
         return 0
 
-    federation.watch = lambda store: WatchedStore(store, note, lambda _: None)
+    federation.watch = lambda store: WatchedStore(store, record_call, lambda _: None)
     federation.sweep_parent()
     assert calls == ["folders", "stat orchard/public/finished.json"]
 
 
-def test_a_receipt_that_was_replaced_is_read_anew():
+def test_replaced_receipt_is_read_again():
     federation = Federation(federation_settings(rounds=1)).start()
     instance = federation.parent
     client_rounds.train(federation.client("alder"), "orchard", 0)

@@ -1,5 +1,4 @@
-"""Whatever the parent may put before a client: a ticket, settings or a model that are not what they should be make an
-error of ours, or nothing; nothing is released on their account."""
+"""A client refuses a malformed ticket, settings or model with a FedbucketError, and releases nothing."""
 
 from collections.abc import Callable
 from functools import cache
@@ -30,7 +29,7 @@ SHAPES = {name: array.shape for name, array in FIRST.items()}
 METADATA = {"federation": "orchard", "round": "0"}
 
 
-def ticketed() -> Federation:
+def federation_with_ticket() -> Federation:
     """Return a federation in which alder has its ticket and has not acted on it."""
     federation = Federation(federation_settings(("alder",), rounds=1, quorum=1, privacy=PRIVATE)).start()
     federation.deliver_until(keys.Ticket("orchard", 0))
@@ -39,19 +38,19 @@ def ticketed() -> Federation:
 
 
 @cache
-def sound(of: Callable[[Federation], bytes]) -> bytes:
-    return of(ticketed())
+def valid_bytes(read: Callable[[Federation], bytes]) -> bytes:
+    return read(federation_with_ticket())
 
 
 def learn(assignment: Assignment, /) -> Learned:
-    """Learn nothing, from a model of the task's shapes."""
+    """Return a zero update, if the model has the task's shapes."""
     if {name: array.shape for name, array in layout.load(assignment.model).items()} != SHAPES:
         raise TaskError("the task's model() is not the federation's global model")
     return Learned({name: np.zeros(array.shape) for name, array in FIRST.items() if array.dtype.kind == "f"})
 
 
-def wake(federation: Federation) -> bool:
-    """Wake alder by its ticket; return whether it failed, which is with an error of ours only."""
+def refuses_ticket(federation: Federation) -> bool:
+    """Deliver alder's ticket, and return whether the client raised a FedbucketError."""
     try:
         client_rounds.handle(federation.client("alder"), ObjectCreated("alder", TICKET, "event"))
     except FedbucketError:
@@ -60,37 +59,42 @@ def wake(federation: Federation) -> bool:
 
 
 @settings(max_examples=60)
-@given(hostile.documents(sound(lambda federation: contents(federation.inboxes["alder"])[TICKET])) | st.binary())
+@given(hostile.documents(valid_bytes(lambda federation: contents(federation.inboxes["alder"])[TICKET])) | st.binary())
 def test_any_ticket_is_answered_or_refused(data: bytes):
-    federation = ticketed()
+    federation = federation_with_ticket()
     model = federation.parent_bucket.read(MODEL)
     federation.inboxes["alder"].replace(TICKET, data)
-    failed = wake(federation)
+    failed = refuses_ticket(federation)
     assert failed == (federation.uploads() == {})
     assert federation.parent_bucket.read(MODEL) == model
     federation.assert_sound()
 
 
 @settings(max_examples=60)
-@given(hostile.documents(sound(lambda federation: contents(federation.parent_bucket)[SETTINGS])) | st.binary())
-def test_any_settings_but_those_that_were_pinned_are_refused_and_nothing_is_kept(data: bytes):
-    federation = ticketed()
+@given(hostile.documents(valid_bytes(lambda federation: contents(federation.parent_bucket)[SETTINGS])) | st.binary())
+def test_only_the_pinned_settings_are_accepted(data: bytes):
+    federation = federation_with_ticket()
     agreed = federation.parent_bucket.read(SETTINGS)
     before = contents(federation.states["alder"])
     federation.parent_bucket.replace(SETTINGS, data)
-    failed = wake(federation)
+    failed = refuses_ticket(federation)
     assert failed == (data != agreed)
     if failed:
         assert contents(federation.states["alder"]) == before
         assert federation.uploads() == {}
 
 
-def test_a_model_of_a_million_tensors_is_refused_after_one_short_read():
-    """That many take 95 MB of JSON, and took a client half a minute."""
-    federation = ticketed()
+def test_huge_header_is_refused_after_one_short_read():
+    """A million tensors need 95 MB of JSON, which would take half a minute to parse."""
+    federation = federation_with_ticket()
     federation.parent_bucket.replace(MODEL, (95_000_000).to_bytes(8, "little") + bytes(99_000_000))
     stores: list[Counting] = []
-    federation.watch = lambda store: stores.append(Counting(store)) or stores[-1]
+
+    def count_reads(store):
+        stores.append(Counting(store))
+        return stores[-1]
+
+    federation.watch = count_reads
     with pytest.raises(InvalidTensorFile, match="header of 95000000 bytes"):
         client_rounds.handle(federation.client("alder"), ObjectCreated("alder", TICKET, "event"))
     assert sum(store.asked for store in stores) == 2**14
@@ -101,11 +105,11 @@ def test_a_model_of_a_million_tensors_is_refused_after_one_short_read():
 def test_any_model_is_trained_on_or_refused(event: bool):
     @settings(max_examples=60)
     @given(hostile.weight_files(SHAPES, METADATA) | st.binary(max_size=300))
-    def refused(data: bytes) -> None:
-        federation = ticketed()
+    def check_model(data: bytes) -> None:
+        federation = federation_with_ticket()
         federation.parent_bucket.replace(MODEL, data)
         if event:
-            assert wake(federation), "the ticket names another digest"
+            assert refuses_ticket(federation), "the ticket names another digest"
             assert federation.uploads() == {}
         else:
             try:
@@ -115,4 +119,4 @@ def test_any_model_is_trained_on_or_refused(event: bool):
                 assert federation.uploads() == {}
         federation.assert_sound()
 
-    refused()
+    check_model()

@@ -1,5 +1,4 @@
-"""An organisation takes part in what it agreed to, and in nothing else: whatever is outside is refused by name, and
-nothing is created anywhere."""
+"""A client refuses anything outside its agreement, names the offending setting, and writes nothing."""
 
 from dataclasses import replace
 from typing import Any
@@ -18,79 +17,85 @@ from tests.support.stores.buckets import contents
 PLAIN = federation_settings()
 OPEN = federation_settings(metrics={"share": "open"})
 NOISED = federation_settings(privacy=PRIVATE)
-LAX = federation_settings(privacy=PRIVATE | {"delta": 1e-2})  # ε = 8 at δ = 0.01 is ε = 12.87 at δ = 1e-5
+LARGE_DELTA = federation_settings(privacy=PRIVATE | {"delta": 1e-2})  # ε = 8 at δ = 0.01 is ε = 12.87 at δ = 1e-5
 SAMPLED = {"mechanism": "dp-sgd", "epsilon": 8.0, "clip_norm": 1.0, "sampling_probability": 1.0}
-LAX_STEPS = federation_settings(privacy=SAMPLED | {"delta": 1e-2})
+LARGE_DELTA_SGD = federation_settings(privacy=SAMPLED | {"delta": 1e-2})
 UNIT = {"unit": "client", "adjacency": "replace-one", "delta": 1e-5}
 
 
-def asked(settings: FederationSettings, **agreement: Any) -> ClientSettings:
+def agreeing_to(settings: FederationSettings, **agreement: Any) -> ClientSettings:
     return client_settings("birch", settings, **agreement)
 
 
-def at_delta(own: ClientSettings, delta: float) -> ClientSettings:
-    assert own.budget is not None
-    return own.model_copy(update={"budget": own.budget.model_copy(update={"delta": delta, "epsilon": 1e6})})
+def at_delta(site_settings: ClientSettings, delta: float) -> ClientSettings:
+    assert site_settings.budget is not None
+    return site_settings.model_copy(
+        update={"budget": site_settings.budget.model_copy(update={"delta": delta, "epsilon": 1e6})}
+    )
 
 
 OBJECTIONS = {
-    "settings that changed": (PLAIN, asked(PLAIN, settings_sha256="0" * 64), "settings_sha256 is pinned to 00000"),
+    "settings that changed": (
+        PLAIN,
+        agreeing_to(PLAIN, settings_sha256="0" * 64),
+        "settings_sha256 is pinned to 00000",
+    ),
     "settings that were never pinned": (
         PLAIN,
-        asked(PLAIN, settings_sha256=None),
+        agreeing_to(PLAIN, settings_sha256=None),
         f"settings_sha256 is not pinned; to agree .* set it to {PLAIN.sha256}",
     ),
     "another mechanism": (
         PLAIN,
-        asked(PLAIN, mechanisms=("dp-sgd",)),
+        agreeing_to(PLAIN, mechanisms=("dp-sgd",)),
         r"privacy.mechanism is 'none', but the agreement allows \['dp-sgd'\]",
     ),
-    "too many rounds": (PLAIN, asked(PLAIN, max_rounds=2), "rounds is 3, but the agreement allows at most 2"),
+    "too many rounds": (PLAIN, agreeing_to(PLAIN, max_rounds=2), "rounds is 3, but the agreement allows at most 2"),
     "too many examples": (
         PLAIN,
-        asked(PLAIN, max_examples=49),
+        agreeing_to(PLAIN, max_examples=49),
         "examples of birch is 50, but the agreement allows at most 49",
     ),
     "shared metrics": (
         OPEN,
-        asked(OPEN, share_metrics=False),
+        agreeing_to(OPEN, share_metrics=False),
         "metrics.share is 'open', but the agreement does not set share_metrics",
     ),
     "a roster without it": (
         federation_settings(("alder", "cedar")),
-        asked(federation_settings(("alder", "cedar"))),
+        agreeing_to(federation_settings(("alder", "cedar"))),
         r"birch is not on the roster: \['alder', 'cedar'\]",
     ),
     "more ε than it agreed to": (
         NOISED,
-        asked(NOISED, max_epsilon=7.9),
+        agreeing_to(NOISED, max_epsilon=7.9),
         "privacy.epsilon is 8 .*unit: one client, replace-one.* but the agreement allows at most 7.9",
     ),
     "more ε at its own δ than it agreed to": (
-        LAX,
-        at_delta(asked(LAX, max_epsilon=12.8), 1e-5),
+        LARGE_DELTA,
+        at_delta(agreeing_to(LARGE_DELTA, max_epsilon=12.8), 1e-5),
         r"privacy.epsilon is 8 .*δ = 0.01\), which is ε = 12\.87 at the budget's δ = 1e-05.* at most 12.8 ",
     ),
     "an ε that nobody can tell at its own δ": (
-        LAX_STEPS,
-        at_delta(asked(LAX_STEPS, max_epsilon=1e6), 1e-5),
+        LARGE_DELTA_SGD,
+        at_delta(agreeing_to(LARGE_DELTA_SGD, max_epsilon=1e6), 1e-5),
         r"DP-SGD cannot convert that to the budget's δ = 1e-05: expected the same δ",
     ),
-    "an ε that it never limited": (NOISED, asked(NOISED, max_epsilon=None), "max_epsilon is not set.* ε = 8"),
+    "an ε that it never limited": (NOISED, agreeing_to(NOISED, max_epsilon=None), "max_epsilon is not set.* ε = 8"),
     "spending without a budget": (
         NOISED,
-        asked(NOISED).model_copy(update={"budget": None}),
+        agreeing_to(NOISED).model_copy(update={"budget": None}),
         r"no \[budget\]: add one to allow privacy spending",
     ),
     "another unit than that of its budget": (
         NOISED,
-        asked(NOISED).model_copy(update={"budget": Budget(**UNIT | {"unit": "example"}, epsilon=9.0)}),
+        agreeing_to(NOISED).model_copy(update={"budget": Budget(**UNIT | {"unit": "example"}, epsilon=9.0)}),
         r"protects one client .*budget is for one example",
     ),
 }
 
 
-def waiting(settings: FederationSettings) -> Federation:
+def open_first_round(settings: FederationSettings) -> Federation:
     """Return a federation whose first round has opened, and in which nobody has answered."""
     federation = Federation(settings).start()
     federation.offline = set(settings.roster)
@@ -98,38 +103,37 @@ def waiting(settings: FederationSettings) -> Federation:
     return federation
 
 
-def everything(federation: Federation) -> list[dict[str, bytes]]:
-    return [contents(bucket) for bucket in (federation.parent_bucket, *federation.inboxes.values())] + [
-        contents(state) for state in federation.states.values()
-    ]
+def all_contents(federation: Federation) -> list[dict[str, bytes]]:
+    buckets = [federation.parent_bucket, *federation.inboxes.values(), *federation.states.values()]
+    return [contents(bucket) for bucket in buckets]
 
 
 @pytest.mark.parametrize("what", OBJECTIONS)
-def test_whatever_is_outside_the_agreement_is_refused_by_name_and_nothing_is_created(what: str):
-    settings, own, message = OBJECTIONS[what]
-    federation = waiting(settings)
-    before = everything(federation)
-    known = "birch" if "birch" in settings.roster else "alder"
-    client = replace(federation.client(known), settings=own)
+def test_settings_outside_the_agreement_are_refused(what: str):
+    settings, site_settings, message = OBJECTIONS[what]
+    federation = open_first_round(settings)
+    before = all_contents(federation)
+    member = "birch" if "birch" in settings.roster else "alder"
+    client = replace(federation.client(member), settings=site_settings)
     with pytest.raises(ConsentRefused, match=message):
         client_rounds.train(client, "orchard", 0)
     with pytest.raises(ExceptionGroup) as caught:
         client_rounds.sweep(client)
     assert caught.group_contains(ConsentRefused, match=message)
-    assert everything(federation) == before
-    assert federation.learners[known].calls == []
+    assert all_contents(federation) == before
+    assert federation.learners[member].calls == []
 
 
-def test_a_federation_that_nothing_was_agreed_on_is_refused_before_its_bucket_is_opened():
-    federation = waiting(PLAIN)
+def test_bucket_is_not_opened_without_an_agreement():
+    federation = open_first_round(PLAIN)
     opened = []
     client = replace(
         federation.client("birch"),
         settings=ClientSettings(id="birch", data="data"),
         open_parent=lambda agreement: opened.append(agreement),
     )
-    ticket = federation.inboxes["birch"]
-    assert "orchard/inbox/000000.json" in contents(ticket)
+    inbox = federation.inboxes["birch"]
+    assert "orchard/inbox/000000.json" in contents(inbox)
     with pytest.raises(ConsentRefused, match=r"birch has no \[\[agreement\]\] on 'orchard'"):
         client_rounds.train(client, "orchard", 0)
     client_rounds.sweep(client)
@@ -137,47 +141,49 @@ def test_a_federation_that_nothing_was_agreed_on_is_refused_before_its_bucket_is
 
 
 def test_all_objections_are_listed_at_once():
-    own = asked(OPEN, share_metrics=False, max_rounds=1, max_examples=1, settings_sha256=None, mechanisms=())
+    site_settings = agreeing_to(
+        OPEN, share_metrics=False, max_rounds=1, max_examples=1, settings_sha256=None, mechanisms=()
+    )
     with pytest.raises(ConsentRefused) as caught:
-        consent.check(own, "orchard", OPEN)
+        consent.check(site_settings, "orchard", OPEN)
     assert len(str(caught.value).splitlines()) == 6
     assert str(caught.value).startswith("birch does not agree to orchard; nothing was sent:")
 
 
 @pytest.mark.parametrize(("delta", "epsilon"), [(1e-8, 10.3013), (1e-5, 8.0), (1e-2, 4.64656)])
-def test_an_epsilon_at_another_delta_is_weighed_as_what_it_is_at_the_budgets(delta: float, epsilon: float):
-    """Both ε from the curve of Gaussian DP, solved by bisection."""
-    consent.check(at_delta(asked(NOISED, max_epsilon=epsilon * 1.0001), delta), "orchard", NOISED)
+def test_epsilon_is_converted_to_the_budgets_delta(delta: float, epsilon: float):
+    """The expected values of ε come from the Gaussian DP curve, solved by bisection."""
+    consent.check(at_delta(agreeing_to(NOISED, max_epsilon=epsilon * 1.0001), delta), "orchard", NOISED)
     with pytest.raises(ConsentRefused, match="max_epsilon"):
-        consent.check(at_delta(asked(NOISED, max_epsilon=epsilon * 0.9999), delta), "orchard", NOISED)
+        consent.check(at_delta(agreeing_to(NOISED, max_epsilon=epsilon * 0.9999), delta), "orchard", NOISED)
 
 
-def test_what_sampled_steps_keep_at_a_smaller_delta_they_keep_at_a_greater():
+def test_dp_sgd_with_a_smaller_delta_is_accepted():
     strict = federation_settings(privacy=SAMPLED | {"delta": 1e-8})
-    consent.check(at_delta(asked(strict), 1e-5), "orchard", strict)
+    consent.check(at_delta(agreeing_to(strict), 1e-5), "orchard", strict)
 
 
-def test_settings_that_name_another_federation_than_the_agreement_are_refused():
+def test_settings_of_another_federation_are_refused():
     other = federation_settings(name="apiary")
-    own = asked(other, federation="orchard")
+    site_settings = agreeing_to(other, federation="orchard")
     with pytest.raises(ConsentRefused, match="settings are for 'apiary', but the agreement is for 'orchard'"):
-        consent.check(own, "orchard", other)
+        consent.check(site_settings, "orchard", other)
 
 
 @pytest.mark.parametrize("settings", [PLAIN, OPEN, NOISED])
-def test_what_was_agreed_to_the_letter_is_taken_part_in(settings: FederationSettings):
+def test_settings_at_the_agreed_limits_are_accepted(settings: FederationSettings):
     limits = {"max_rounds": 3, "max_examples": 50}
-    own = asked(settings, **limits)
-    assert consent.check(own, "orchard", settings) == own.agreement[0]
-    federation = waiting(settings)
-    client_rounds.train(replace(federation.client("birch"), settings=own), "orchard", 0)
+    site_settings = agreeing_to(settings, **limits)
+    assert consent.check(site_settings, "orchard", settings) == site_settings.agreement[0]
+    federation = open_first_round(settings)
+    client_rounds.train(replace(federation.client("birch"), settings=site_settings), "orchard", 0)
     assert federation.uploads().keys() == {str(keys.Answer("orchard", "birch", 0))}
 
 
 def test_a_client_that_refused_takes_part_once_it_agrees():
-    federation = waiting(PLAIN)
-    refusing = replace(federation.client("birch"), settings=asked(PLAIN, max_rounds=1))
+    federation = open_first_round(PLAIN)
+    refusing = replace(federation.client("birch"), settings=agreeing_to(PLAIN, max_rounds=1))
     with pytest.raises(ExceptionGroup):
         client_rounds.sweep(refusing)
-    client_rounds.sweep(replace(refusing, settings=asked(PLAIN, max_rounds=3)))
+    client_rounds.sweep(replace(refusing, settings=agreeing_to(PLAIN, max_rounds=3)))
     assert federation.uploads().keys() == {str(keys.Answer("orchard", "birch", 0))}

@@ -77,14 +77,18 @@ def sum_with(source, **settings):
     return sum_round(TableSums(client_with(source, **settings), source.parent, None), SETTINGS, FIT).tobytes()
 
 
-def killing(monkeypatch, marker, process=None):
+def kill_in_next_task(monkeypatch, marker, process=None):
     """Let the next task kill a process, by default its own worker."""
     original = Cluster.map
-    monkeypatch.setattr(Cluster, "map", lambda own, call, items: original(own, KillOnce(call, marker, process), items))
+
+    def map_and_kill(cluster, call, items):
+        return original(cluster, KillOnce(call, marker, process), items)
+
+    monkeypatch.setattr(Cluster, "map", map_and_kill)
 
 
 @pytest.mark.lengthy
-def test_any_workers_give_the_same_bytes_and_no_loss_gives_a_partial_sum(source, root, tmp_path, monkeypatch):
+def test_sums_are_identical_and_never_partial(source, root, tmp_path, monkeypatch):
     expected = sum_with(source)
     with Processes(tmp_path) as processes:
         processes.start_scheduler()
@@ -93,19 +97,19 @@ def test_any_workers_give_the_same_bytes_and_no_loss_gives_a_partial_sum(source,
         assert sum_with(source, dask=dask) == expected
 
         workers.append(processes.start_worker())
-        own = client_with(source, dask=dask)
-        observer = Cluster(own.dask, tmp_path, root)
+        site_settings = client_with(source, dask=dask)
+        observer = Cluster(site_settings.dask, tmp_path, root)
         observer.client.wait_for_workers(2, timeout=300)
         with monkeypatch.context() as patch:
             patch.setattr(observer.client, "nthreads", lambda: {"tcp://worker.invalid:1": 1})
             with pytest.raises(ClusterError, match="has no TLS"):
                 next(observer.map(abs, [1]))
         observer.close()
-        learn = TableSums(own, tmp_path, None)
+        learn = TableSums(site_settings, tmp_path, None)
         assert sum_round(learn, SETTINGS, FIT).tobytes() == expected
 
         with monkeypatch.context() as patch:
-            killing(patch, tmp_path / "worker-killed")
+            kill_in_next_task(patch, tmp_path / "worker-killed")
             assert sum_round(learn, SETTINGS, FIT).tobytes() == expected
         assert int((tmp_path / "worker-killed").read_text()) in [worker.pid for worker in workers]
 
@@ -121,7 +125,7 @@ def test_any_workers_give_the_same_bytes_and_no_loss_gives_a_partial_sum(source,
                 with pytest.raises(ClusterError, match="the same versions"):
                     sum_round(learn, SETTINGS, FIT)
 
-        killing(monkeypatch, tmp_path / "scheduler-killed", processes.scheduler.pid)
+        kill_in_next_task(monkeypatch, tmp_path / "scheduler-killed", processes.scheduler.pid)
         with pytest.raises(ClusterError, match="Nothing was sent"):
             sum_round(learn, SETTINGS, FIT)
 
@@ -143,13 +147,13 @@ def test_a_named_scheduler_is_reached_with_tls(source, tmp_path):
 
 
 @pytest.mark.lengthy
-def test_local_workers_use_tls_on_loopback_without_a_dashboard_or_spilling(root, caplog, monkeypatch):
+def test_local_workers_use_secure_defaults(root, caplog, monkeypatch):
     monkeypatch.setattr(logging.getLogger("distributed"), "propagate", True)  # as under `client run`
     cluster = Cluster(client_with("unused", dask={"workers": 1}).dask, Path(), root)
     try:
         (worker,) = cluster.map(describe_worker, [None])
         sockets = psutil.Process(worker["pid"]).net_connections()
-        assert {each.laddr.ip for each in sockets} == {"127.0.0.1"}
+        assert {socket.laddr.ip for socket in sockets} == {"127.0.0.1"}
         assert cluster.client.scheduler.address.startswith("tls://127.0.0.1:")
         assert worker["storage"] == "dict"
         assert worker["routes"] == []

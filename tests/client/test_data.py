@@ -1,4 +1,4 @@
-"""Data in a bucket: a local copy of one version, made once."""
+"""Training data in a bucket are downloaded once per version."""
 
 from pathlib import Path
 
@@ -47,14 +47,14 @@ def test_a_large_object_is_copied_whole(bucket: Bucket, tmp_path: Path, monkeypa
         assert fetch(bucket, f"rows-{size}", tmp_path).read_bytes() == bytes(range(size))
 
 
-def test_only_its_owner_may_look_at_a_copy(bucket: Bucket, tmp_path: Path):
+def test_copy_is_readable_only_by_its_owner(bucket: Bucket, tmp_path: Path):
     bucket.create("rows", b"a,b")
     copy = fetch(bucket, "rows", tmp_path / "data")
     assert all(not folder.stat().st_mode & 0o077 for folder in (tmp_path / "data", copy.parent.parent))
 
 
 @pytest.mark.parametrize("name", ["rows/a", "rows"])
-def test_it_is_copied_again_only_once_it_was_replaced_and_the_old_copy_goes(bucket: Bucket, tmp_path: Path, name: str):
+def test_copy_is_replaced_only_when_the_object_changes(bucket: Bucket, tmp_path: Path, name: str):
     bucket.create("rows/a", b"first")
     plan = Crash()
     watched = CrashingStore(bucket, plan)
@@ -68,7 +68,7 @@ def test_it_is_copied_again_only_once_it_was_replaced_and_the_old_copy_goes(buck
     assert second != first
 
 
-def test_a_copy_that_was_cut_off_is_no_copy(bucket: Bucket, tmp_path: Path):
+def test_interrupted_copy_leaves_no_files(bucket: Bucket, tmp_path: Path):
     for key in ("rows/a", "rows/b"):
         bucket.create(key, key.encode())
     with pytest.raises(Unavailable):
@@ -91,33 +91,33 @@ def test_an_object_replaced_while_it_is_copied_is_an_error(bucket: Bucket, tmp_p
     assert files(tmp_path) == {}
 
 
-def test_what_is_not_there_is_named(bucket: Bucket, tmp_path: Path):
+def test_error_names_the_missing_object(bucket: Bucket, tmp_path: Path):
     with pytest.raises(NotFound, match="data: there is no object rows in memory://, and none under rows/"):
         fetch(bucket, "rows", tmp_path)
 
 
-def test_a_name_that_no_store_takes_is_a_mistake_in_the_settings(bucket: Bucket, tmp_path: Path):
+def test_invalid_key_is_a_settings_error(bucket: Bucket, tmp_path: Path):
     with pytest.raises(SettingsError, match=r"data: memory:.*my rows: not a key"):
         fetch(bucket, "my rows", tmp_path)
 
 
-def test_what_is_no_url_of_an_object_is_handed_on_as_it_is(tmp_path: Path):
+def test_other_sources_are_passed_through(tmp_path: Path):
     for text in ("gs://bucket", "az://account/container", "https://host/rows", "postgresql://host/rows", "rows.csv"):
         assert data_source(tmp_path, text, tmp_path) == text
     assert data_source(tmp_path, "gs://bucket/rows", None) == "gs://bucket/rows"
 
 
-def test_a_bucket_in_another_cloud_is_opened_as_who_one_is_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_cross_cloud_bucket_uses_the_configured_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     bucket = Bucket(Clock())
     bucket.create("rows.npz", b"rows")
-    asked: list[tuple[object, ...]] = []
+    open_calls: list[tuple[object, ...]] = []
 
-    def opened(*arguments: object) -> Bucket:
-        asked.append(arguments)
+    def open_bucket(*arguments: object) -> Bucket:
+        open_calls.append(arguments)
         return bucket
 
-    monkeypatch.setattr(data, "open_store", opened)
+    monkeypatch.setattr(data, "open_store", open_bucket)
     identity = GoogleInAzure(trust="gcp-to-azure", bucket="az://account", tenant="tenant", client="client")
-    found = data_source(tmp_path, "az://account/data/rows.npz", tmp_path / "copies", [identity])
-    assert Path(found).read_bytes() == b"rows"
-    assert asked == [("az://account/data", [identity])]
+    local_path = data_source(tmp_path, "az://account/data/rows.npz", tmp_path / "copies", [identity])
+    assert Path(local_path).read_bytes() == b"rows"
+    assert open_calls == [("az://account/data", [identity])]

@@ -29,15 +29,15 @@ def modes(folder: Path) -> dict[str, str]:
 
 
 @pytest.mark.usefixtures("_any_umask")
-def test_what_is_made_anew_is_for_its_owner_alone_whatever_the_umask(tmp_path: Path) -> None:
+def test_new_files_are_private_under_any_umask(tmp_path: Path) -> None:
     state = open_state((tmp_path / "above" / "state").as_uri())
     state.create(KEY, b"weights without noise")
     with state.writer("ledger/data/000000.json", 2) as out:
         out.write(b"{}")
-    found = modes(tmp_path / "above")
+    mode_by_name = modes(tmp_path / "above")
     files = {"0000.safetensors", "000000.json"}
-    assert {name: mode for name, mode in found.items() if name in files} == dict.fromkeys(files, "600")
-    assert {mode for name, mode in found.items() if name not in files} == {"700"}
+    assert {name: mode for name, mode in mode_by_name.items() if name in files} == dict.fromkeys(files, "600")
+    assert {mode for name, mode in mode_by_name.items() if name not in files} == {"700"}
     assert state.read(KEY) == b"weights without noise"
     with pytest.raises(AlreadyExists):
         state.create(KEY, b"others")
@@ -45,14 +45,15 @@ def test_what_is_made_anew_is_for_its_owner_alone_whatever_the_umask(tmp_path: P
 
 @pytest.mark.parametrize("mode", [0o755, 0o775, 0o750, 0o701])
 @pytest.mark.parametrize("used", [True, False])
-def test_the_owners_readable_folder_is_restricted_with_one_warning(tmp_path, caplog, mode, used):
+def test_readable_folder_is_restricted_with_one_warning(tmp_path, caplog, mode, used):
     folder = tmp_path / "state"
     folder.mkdir()
     if used:
         FileStore(folder).create(KEY, b"weights without noise")
     folder.chmod(mode)
+    expected_keys = [KEY] if used else []
     for _ in range(2):
-        assert [info.key for info in open_state(folder.as_uri()).list("")] == [KEY] * used
+        assert [info.key for info in open_state(folder.as_uri()).list("")] == expected_keys
     assert modes(folder)["state"] == "700"
     (warning,) = caplog.messages
     assert str(folder) in warning
@@ -60,7 +61,7 @@ def test_the_owners_readable_folder_is_restricted_with_one_warning(tmp_path, cap
 
 
 @pytest.mark.parametrize("fault", ["another user's", "no state in it"])
-def test_a_readable_folder_that_may_serve_others_is_refused_and_keeps_its_mode(tmp_path, monkeypatch, fault):
+def test_possibly_shared_folder_is_refused_unchanged(tmp_path, monkeypatch, fault):
     tmp_path.chmod(0o755)
     if fault == "another user's":
         monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
@@ -72,7 +73,7 @@ def test_a_readable_folder_that_may_serve_others_is_refused_and_keeps_its_mode(t
 
 
 @pytest.mark.parametrize("mode", [0o777, 0o703])
-def test_a_world_writable_folder_is_refused_with_the_command_that_closes_it(tmp_path: Path, mode: int) -> None:
+def test_world_writable_folder_is_refused_with_a_fix(tmp_path: Path, mode: int) -> None:
     folder = tmp_path / "private state"
     FileStore(folder).create(KEY, b"weights without noise")
     folder.chmod(mode)
@@ -80,7 +81,8 @@ def test_a_world_writable_folder_is_refused_with_the_command_that_closes_it(tmp_
         SettingsError, match=f"that only its owner can access, got mode {mode:o}: chmod -R go= "
     ) as refused:
         open_state(folder.as_uri())
-    subprocess.run(shlex.split(str(refused.value).partition(f"{mode:o}: ")[2]), check=True)
+    _, _, command = str(refused.value).partition(f"{mode:o}: ")
+    subprocess.run(shlex.split(command), check=True)
     assert open_state(folder.as_uri()).read(KEY) == b"weights without noise"
     assert {mode[1:] for mode in modes(folder).values()} == {"00"}
 
@@ -107,7 +109,7 @@ def test_a_symbolic_link_is_refused_by_name(tmp_path: Path, link: str) -> None:
 
 
 def test_the_folder_itself_may_be_reached_by_a_link(tmp_path: Path) -> None:
-    """As /var/lib is on some machines, or the mount of an encrypted disk."""
+    """On some machines /var/lib, or the mount point of an encrypted disk, is a link."""
     (tmp_path / "disk").mkdir(0o700)
     (tmp_path / "state").symlink_to(tmp_path / "disk")
     state = open_state((tmp_path / "state").as_uri())

@@ -1,4 +1,4 @@
-"""The client's side of the loop: when it trains, what it keeps, and what it uploads."""
+"""A client's round: when it trains, and what it stores and uploads."""
 
 import logging
 import time
@@ -41,10 +41,10 @@ UPDATE = str(keys.Answer("orchard", "birch", 0))
 RELEASE = str(keys.Release("orchard", 0))
 TICKET = ObjectCreated("birch", str(keys.Ticket("orchard", 0)), "an event")
 
-both = pytest.mark.parametrize("settings", [PLAIN, NOISED], ids=["plain", "noised"])
+with_and_without_dp = pytest.mark.parametrize("settings", [PLAIN, NOISED], ids=["plain", "noised"])
 
 
-def opened(settings: FederationSettings = PLAIN) -> Federation:
+def open_first_round(settings: FederationSettings = PLAIN) -> Federation:
     """Return a federation in which birch has its first ticket, and nobody has answered."""
     federation = Federation(settings).start()
     federation.offline = set(settings.roster)
@@ -53,7 +53,7 @@ def opened(settings: FederationSettings = PLAIN) -> Federation:
     return federation
 
 
-def closed(federation: Federation) -> None:
+def close_without_birch(federation: Federation) -> None:
     """Close the round without birch."""
     for client in ("alder", "cedar"):
         federation.upload(client, 0, update_file(trained(FIRST, client, 0), client, 0))
@@ -66,39 +66,39 @@ def uploaded(federation: Federation, round_: int = 0) -> bool:
     return str(keys.Answer("orchard", "birch", round_)) in contents(federation.parent_bucket)
 
 
-def keep(federation: Federation, release: str, data: bytes, settings: FederationSettings = PLAIN) -> None:
+def store_release(federation: Federation, release: str, data: bytes, settings: FederationSettings = PLAIN) -> None:
     """Put a release into birch's private state, as from an earlier answer."""
     consent.bind_settings(federation.states["birch"], "birch", settings)
     federation.states["birch"].create(release, data)
 
 
-def learning(federation: Federation, learn: Callable[[Learned], Learned]) -> Client:
-    """Return birch, whose training is followed by `learn`."""
+def client_with_hook(federation: Federation, learn: Callable[[Learned], Learned]) -> Client:
+    """Return birch's client, with `learn` applied to the result of its training."""
     client = federation.client("birch")
     return replace(client, learn=lambda *arguments: learn(client.learn(*arguments)))
 
 
-# What it uploads.
+# Uploads.
 
 
-def test_an_update_is_the_global_model_and_what_was_learned():
-    federation = opened()
+def test_update_is_the_model_plus_the_difference():
+    federation = open_first_round()
     federation.deliver(TICKET)
     assert federation.parent_bucket.read(UPDATE) == update_file(trained(FIRST, "birch", 0), "birch", 0)
     assert federation.states["birch"].read(RELEASE) == federation.parent_bucket.read(UPDATE)
 
 
-def test_what_did_not_move_is_uploaded_as_it_was():
-    federation = opened()
-    client_rounds.handle(learning(federation, lambda learned: Learned({})), TICKET)
-    found = layout.load(federation.parent_bucket.read(UPDATE))
-    assert {name: array.tobytes() for name, array in found.items()} == {
+def test_untrained_tensors_are_uploaded_unchanged():
+    federation = open_first_round()
+    client_rounds.handle(client_with_hook(federation, lambda learned: Learned({})), TICKET)
+    weights = layout.load(federation.parent_bucket.read(UPDATE))
+    assert {name: array.tobytes() for name, array in weights.items()} == {
         name: array.tobytes() for name, array in FIRST.items() if array.dtype.kind == "f"
     }
 
 
-def test_metrics_travel_only_if_there_are_any():
-    federation = opened()
+def test_metrics_are_sent_only_if_present():
+    federation = open_first_round()
     federation.deliver(TICKET)
     assert "metrics" not in layout.layout_of(federation.parent_bucket.read(UPDATE)).metadata
     federation = Federation(
@@ -108,27 +108,27 @@ def test_metrics_travel_only_if_there_are_any():
     assert layout.layout_of(federation.parent_bucket.read(UPDATE)).metadata["metrics"] == '{"a": 1.0, "b": 0.5}'
 
 
-@both
+@with_and_without_dp
 def test_a_ticket_that_comes_twice_is_answered_once(settings: FederationSettings):
-    federation = opened(settings)
+    federation = open_first_round(settings)
     federation.deliver(TICKET)
     federation.deliver(TICKET)
     assert federation.learners["birch"].calls == [0]
     federation.assert_sound()
 
 
-def test_what_was_released_once_is_uploaded_again_without_training():
-    federation = opened()
-    keep(federation, RELEASE, b"what was released")
+def test_stored_release_is_uploaded_without_training():
+    federation = open_first_round()
+    store_release(federation, RELEASE, b"what was released")
     federation.deliver(TICKET)
     assert federation.parent_bucket.read(UPDATE) == b"what was released"
     assert federation.learners["birch"].calls == []
 
 
-@both
-def test_a_withdrawal_stands(settings: FederationSettings):
-    federation = opened(settings)
-    keep(federation, str(keys.Release("orchard", 0, withdrawn=True)), b"{}", settings)
+@with_and_without_dp
+def test_withdrawal_is_final(settings: FederationSettings):
+    federation = open_first_round(settings)
+    store_release(federation, str(keys.Release("orchard", 0, withdrawn=True)), b"{}", settings)
     federation.deliver(TICKET)
     federation.clock.advance(TIME_LIMIT)
     federation.sweep_client("birch")
@@ -137,12 +137,10 @@ def test_a_withdrawal_stands(settings: FederationSettings):
     assert federation.learners["birch"].calls == []
 
 
-@both
+@with_and_without_dp
 @pytest.mark.parametrize("answer", [b"from another machine", None], ids=["update", "withdrawal"])
-def test_a_round_that_another_tool_has_answered_for_the_client_costs_nothing(
-    settings: FederationSettings, answer: bytes | None
-):
-    federation = opened(settings)
+def test_round_answered_by_another_tool_costs_nothing(settings: FederationSettings, answer: bytes | None):
+    federation = open_first_round(settings)
     federation.upload("birch", 0, answer)
     before = contents(federation.parent_bucket), answers(federation.states["birch"])
     federation.deliver(TICKET)
@@ -151,60 +149,60 @@ def test_a_round_that_another_tool_has_answered_for_the_client_costs_nothing(
     assert federation.learners["birch"].calls == []
 
 
-def test_a_release_that_is_not_what_was_uploaded_in_its_place_is_an_error():
-    federation = opened()
-    keep(federation, RELEASE, b"what was released")
+def test_upload_that_differs_from_the_release_is_an_error():
+    federation = open_first_round()
+    store_release(federation, RELEASE, b"what was released")
     federation.upload("birch", 0, b"from another machine")
     with pytest.raises(DifferentContent, match=UPDATE):
         federation.deliver(TICKET)
 
 
-@both
-def test_a_new_federation_under_an_old_name_is_refused_and_gets_nothing_of_the_old_one(settings: FederationSettings):
-    federation = opened(settings)
+@with_and_without_dp
+def test_reused_federation_name_is_refused(settings: FederationSettings):
+    federation = open_first_round(settings)
     federation.deliver(TICKET)
     other = settings.model_copy(update={"rounds": settings.rounds + 1})
-    again = opened(FederationSettings.from_bytes(other.to_bytes(), "federation.json"))
-    again.states["birch"] = federation.states["birch"]
+    successor = open_first_round(FederationSettings.from_bytes(other.to_bytes(), "federation.json"))
+    successor.states["birch"] = federation.states["birch"]
     with pytest.raises(ConsentRefused, match="a new federation needs a new name"):
-        again.deliver(TICKET)
-    assert not uploaded(again)
+        successor.deliver(TICKET)
+    assert not uploaded(successor)
 
 
-@both
-def test_with_its_note_of_what_was_agreed_lost_a_client_sends_nothing_of_an_earlier_federation(
+@with_and_without_dp
+def test_lost_agreement_record_blocks_old_releases(
     settings: FederationSettings,
 ):
-    federation = opened(settings)
+    federation = open_first_round(settings)
     federation.deliver(TICKET)
     federation.states["birch"].remove(str(keys.Agreed("orchard")))
     other = settings.model_copy(update={"rounds": settings.rounds + 1})
-    again = opened(FederationSettings.from_bytes(other.to_bytes(), "federation.json"))
-    again.states["birch"] = federation.states["birch"]
+    successor = open_first_round(FederationSettings.from_bytes(other.to_bytes(), "federation.json"))
+    successor.states["birch"] = federation.states["birch"]
     with pytest.raises(ConsentRefused, match=r"orchard/agreed\.json in .* is lost"):
-        again.deliver(TICKET)
-    assert not uploaded(again)
+        successor.deliver(TICKET)
+    assert not uploaded(successor)
 
 
 @pytest.mark.parametrize("withdrawn", [False, True])
 def test_two_clients_cannot_share_a_private_state(withdrawn: bool):
-    federation = opened()
+    federation = open_first_round()
     data = update_file(trained(FIRST, "alder", 0), "alder", 0)
     if withdrawn:
         data = Withdrawal(federation="orchard", round=0, client="alder").to_bytes()
-    keep(federation, str(keys.Release("orchard", 0, withdrawn)), data)
+    store_release(federation, str(keys.Release("orchard", 0, withdrawn)), data)
     with pytest.raises(SettingsError, match="holds the releases of alder; give each client its own state"):
         federation.deliver(TICKET)
     assert not uploaded(federation)
 
 
-# When it trains.
+# Conditions for training.
 
 
-@both
-def test_it_trains_only_on_the_newest_model(settings: FederationSettings):
-    federation = opened(settings)
-    closed(federation)
+@with_and_without_dp
+def test_client_trains_only_on_the_newest_model(settings: FederationSettings):
+    federation = open_first_round(settings)
+    close_without_birch(federation)
     before = contents(federation.states["birch"])
     federation.deliver(TICKET)
     assert federation.learners["birch"].calls == []
@@ -212,14 +210,14 @@ def test_it_trains_only_on_the_newest_model(settings: FederationSettings):
     assert contents(federation.states["birch"]) == before
 
 
-def test_a_model_that_is_not_there_yet_is_not_waited_for():
-    federation = opened()
+def test_future_round_is_ignored():
+    federation = open_first_round()
     client_rounds.train(federation.client("birch"), "orchard", 1)
     assert federation.learners["birch"].calls == []
     assert contents(federation.states["birch"]) == {}
 
 
-def test_a_finished_run_is_left_alone():
+def test_finished_run_is_ignored():
     federation = Federation().run()
     before = contents(federation.parent_bucket), contents(federation.states["birch"])
     client_rounds.train(federation.client("birch"), "orchard", 3)
@@ -227,7 +225,7 @@ def test_a_finished_run_is_left_alone():
     assert (contents(federation.parent_bucket), contents(federation.states["birch"])) == before
 
 
-def test_a_final_model_is_not_trained_on_though_the_end_was_not_said_yet():
+def test_final_model_is_never_trained_on():
     federation = Federation(federation_settings(rounds=1)).start()
     federation.deliver_until(keys.Model("orchard", 1))
     assert not federation.finished
@@ -237,37 +235,37 @@ def test_a_final_model_is_not_trained_on_though_the_end_was_not_said_yet():
     assert not uploaded(federation, 1)
 
 
-@both
-def test_a_round_that_closed_during_training_costs_nothing_and_gets_nothing(settings: FederationSettings):
-    federation = opened(settings)
+@with_and_without_dp
+def test_round_closed_during_training_gets_no_release(settings: FederationSettings):
+    federation = open_first_round(settings)
 
-    def late(learned: Learned) -> Learned:
-        closed(federation)
+    def end_round(learned: Learned) -> Learned:
+        close_without_birch(federation)
         return learned
 
     before = set(answers(federation.states["birch"]))
-    client_rounds.handle(learning(federation, late), TICKET)
+    client_rounds.handle(client_with_hook(federation, end_round), TICKET)
     assert federation.learners["birch"].calls == [0]
     assert not uploaded(federation)
     assert set(answers(federation.states["birch"])) - before == {str(keys.Attempt("orchard", 0, 0))}
 
 
-@both
-def test_a_run_that_finished_during_training_costs_nothing_and_gets_nothing(settings: FederationSettings):
-    federation = opened(settings)
+@with_and_without_dp
+def test_run_finished_during_training_gets_no_release(settings: FederationSettings):
+    federation = open_first_round(settings)
 
-    def late(learned: Learned) -> Learned:
+    def end_round(learned: Learned) -> Learned:
         federation.parent_bucket.create(str(keys.Finished("orchard")), b"{}")
         return learned
 
     before = set(answers(federation.states["birch"]))
-    client_rounds.handle(learning(federation, late), TICKET)
+    client_rounds.handle(client_with_hook(federation, end_round), TICKET)
     assert not uploaded(federation)
     assert set(answers(federation.states["birch"])) - before == {str(keys.Attempt("orchard", 0, 0))}
 
 
 def test_a_model_other_than_the_ticket_names_is_refused():
-    federation = opened()
+    federation = open_first_round()
     with pytest.raises(DifferentContent, match=f"the ticket names {'0' * 64}"):
         client_rounds.train(federation.client("birch"), "orchard", 0, "0" * 64)
     assert federation.learners["birch"].calls == []
@@ -277,7 +275,7 @@ def test_a_model_other_than_the_ticket_names_is_refused():
 
 
 def test_a_model_replaced_after_the_ticket_was_written_is_refused():
-    federation = opened()
+    federation = open_first_round()
     model = bytearray(federation.models[0])
     model[-1] ^= 1
     federation.parent_bucket.replace(str(keys.Model("orchard", 0)), bytes(model))
@@ -286,11 +284,11 @@ def test_a_model_replaced_after_the_ticket_was_written_is_refused():
     assert not uploaded(federation)
 
 
-# What is none of its business.
+# Events and tickets.
 
 
-def test_events_of_other_keys_ask_for_nothing():
-    federation = opened()
+def test_events_for_other_keys_are_ignored():
+    federation = open_first_round()
     before = contents(federation.states["birch"])
     for key in (UPDATE, RELEASE, str(keys.Model("orchard", 0)), "orchard/inbox/notes.txt", "orchard/inbox/0.json", "x"):
         client_rounds.handle(federation.client("birch"), ObjectCreated("birch", key, "an event"))
@@ -304,15 +302,15 @@ def test_a_client_without_an_inbox_takes_no_tickets():
     assert federation.learners["birch"].calls == []
 
 
-def test_a_ticket_that_is_none_is_an_error():
-    federation = opened()
+def test_malformed_ticket_is_an_error():
+    federation = open_first_round()
     federation.inboxes["birch"].replace(TICKET.key, b'{"federation": "orchard"}')
     with pytest.raises(InvalidDocument, match=r"inbox/000000\.json: .*is missing"):
         federation.deliver(TICKET)
     assert federation.learners["birch"].calls == []
 
 
-def test_a_client_is_warned_when_its_last_update_was_not_averaged(caplog: pytest.LogCaptureFixture):
+def test_client_warns_if_its_update_was_not_averaged(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.WARNING, "fedbucket.client.rounds")
     federation = Federation(federation_settings(rounds=2))
     federation.instead[("birch", 0)] = lambda: federation.upload("birch", 0, b"garbage")
@@ -321,9 +319,9 @@ def test_a_client_is_warned_when_its_last_update_was_not_averaged(caplog: pytest
     assert messages == ["orchard: round 0 ended for birch: rejected: not-safetensors"]
 
 
-def test_a_timer_that_trains_says_so_too_for_a_job_is_told_by_no_ticket(caplog: pytest.LogCaptureFixture):
-    federation = opened()
-    closed(federation)
+def test_sweep_also_logs_the_previous_outcome(caplog: pytest.LogCaptureFixture):
+    federation = open_first_round()
+    close_without_birch(federation)
     federation.offline = {"birch"}
     federation.deliver_all()
     client_rounds.sweep(federation.client("birch"))
@@ -334,9 +332,9 @@ def test_a_timer_that_trains_says_so_too_for_a_job_is_told_by_no_ticket(caplog: 
 # The timer.
 
 
-@both
+@with_and_without_dp
 def test_a_sweep_answers_the_newest_model_once(settings: FederationSettings):
-    federation = opened(settings)
+    federation = open_first_round(settings)
     federation.sweep_client("birch")
     federation.clock.advance(10 * TIME_LIMIT)
     federation.sweep_client("birch")
@@ -344,14 +342,14 @@ def test_a_sweep_answers_the_newest_model_once(settings: FederationSettings):
     assert uploaded(federation)
 
 
-def failing(learned: Learned) -> Learned:
+def fail_training(learned: Learned) -> Learned:
     raise TaskError("the disk is full")
 
 
-def test_a_sweep_leaves_an_attempt_alone_until_it_is_older_than_a_function_may_run():
-    federation = opened()
+def test_sweep_waits_for_an_attempts_time_limit():
+    federation = open_first_round()
     with pytest.raises(TaskError):
-        client_rounds.handle(learning(federation, failing), TICKET)
+        client_rounds.handle(client_with_hook(federation, fail_training), TICKET)
     federation.clock.advance(TIME_LIMIT - 0.001)
     federation.sweep_client("birch")
     assert not uploaded(federation)
@@ -361,11 +359,11 @@ def test_a_sweep_leaves_an_attempt_alone_until_it_is_older_than_a_function_may_r
     assert federation.learners["birch"].calls == [0, 0]
 
 
-def test_an_attempt_from_the_future_of_a_clock_that_was_set_back_stops_nobody():
-    federation = opened()
+def test_clock_rollback_does_not_block_training():
+    federation = open_first_round()
     with pytest.raises(TaskError):
-        client_rounds.handle(learning(federation, failing), TICKET)
-    federation.clock.advance(-0.5)  # less than a second: stores tell whole ones
+        client_rounds.handle(client_with_hook(federation, fail_training), TICKET)
+    federation.clock.advance(-0.5)  # within the rounding of a store that reports whole seconds
     federation.sweep_client("birch")
     assert not uploaded(federation)
     federation.clock.advance(-86_400)
@@ -374,10 +372,10 @@ def test_an_attempt_from_the_future_of_a_clock_that_was_set_back_stops_nobody():
 
 
 def test_the_newest_attempt_counts():
-    federation = opened()
+    federation = open_first_round()
     for _ in range(2):
         with pytest.raises(TaskError):
-            client_rounds.handle(learning(federation, failing), TICKET)
+            client_rounds.handle(client_with_hook(federation, fail_training), TICKET)
         federation.clock.advance(TIME_LIMIT / 2)
     federation.sweep_client("birch")
     assert not uploaded(federation)
@@ -388,7 +386,7 @@ def test_the_newest_attempt_counts():
     assert attempts == [str(keys.Attempt("orchard", 0, number)) for number in range(5)]  # 3 starts, 2 failures
 
 
-def test_training_that_saves_nothing_is_marked_again_for_as_long_as_it_lasts():
+def test_attempt_marker_is_renewed_during_training():
     state = MemoryStore(lambda: 0.0)
 
     def marks() -> int:
@@ -404,14 +402,14 @@ def test_training_that_saves_nothing_is_marked_again_for_as_long_as_it_lasts():
 
 
 def test_attempts_of_other_rounds_do_not_count():
-    federation = opened()
+    federation = open_first_round()
     federation.states["birch"].create(str(keys.Attempt("orchard", 1, 0)), b"{}")
     federation.sweep_client("birch")
     assert uploaded(federation)
 
 
-def test_a_sweep_that_finds_its_answer_asks_three_things_and_one_that_finds_the_end_asks_one():
-    federation = opened(federation_settings(rounds=1))
+def test_idle_sweep_makes_few_requests():
+    federation = open_first_round(federation_settings(rounds=1))
     federation.sweep_client("birch")
     plan = Crash()
     federation.watch = lambda store: CrashingStore(store, plan)
@@ -430,8 +428,8 @@ def test_before_the_first_model_a_sweep_finds_nothing_to_do():
 
 
 @pytest.mark.parametrize("error", [StoreUnavailable("no answer"), RuntimeError("a bug")], ids=["ours", "any"])
-def test_a_federation_that_fails_holds_up_no_other(error: Exception):
-    federation = opened()
+def test_failing_federation_does_not_block_others(error: Exception):
+    federation = open_first_round()
     settings = client_settings("birch", PLAIN)
     other = settings.agreement[0].model_copy(update={"federation": "apiary"})
     client = federation.client("birch")
@@ -441,9 +439,9 @@ def test_a_federation_that_fails_holds_up_no_other(error: Exception):
             raise error
         return federation.parent_bucket
 
-    own = settings.model_copy(update={"agreement": (other, *settings.agreement)})
+    site_settings = settings.model_copy(update={"agreement": (other, *settings.agreement)})
     with pytest.raises(ExceptionGroup) as caught:
-        client_rounds.sweep(replace(client, settings=own, open_parent=open_parent))
+        client_rounds.sweep(replace(client, settings=site_settings, open_parent=open_parent))
     assert len(caught.value.exceptions) == 1
     assert uploaded(federation)
 
@@ -451,8 +449,8 @@ def test_a_federation_that_fails_holds_up_no_other(error: Exception):
 # State that was lost.
 
 
-def test_with_its_state_lost_a_client_that_has_answered_does_not_answer_again():
-    federation = opened()
+def test_lost_state_causes_no_second_answer():
+    federation = open_first_round()
     federation.deliver(TICKET)
     federation.states["birch"] = Bucket(federation.clock)
     federation.sweep_client("birch")
@@ -460,15 +458,15 @@ def test_with_its_state_lost_a_client_that_has_answered_does_not_answer_again():
     federation.assert_sound()
 
 
-def test_with_its_state_lost_a_client_without_noise_answers_as_before():
-    federation = opened()
+def test_redelivery_after_lost_state_is_safe_without_dp():
+    federation = open_first_round()
     federation.deliver(TICKET)
     federation.states["birch"] = Bucket(federation.clock)
     federation.deliver(TICKET)
     federation.assert_sound()
 
 
-def test_a_client_reads_each_entry_of_its_account_once_in_a_training():
+def test_training_reads_each_ledger_entry_once():
     federation = Federation(federation_settings(rounds=4, privacy=PRIVATE)).start()
     federation.deliver_until(keys.Model("orchard", 3))
     plan = Crash()
@@ -478,8 +476,8 @@ def test_a_client_reads_each_entry_of_its_account_once_in_a_training():
     assert [call for call in plan.calls if call.startswith("read ledger/")] == entries
 
 
-def test_with_its_account_lost_a_client_releases_nothing():
-    federation = opened(NOISED)
+def test_lost_ledger_blocks_releases():
+    federation = open_first_round(NOISED)
     federation.states["birch"] = Bucket(federation.clock)
     with pytest.raises(LedgerError, match="has no privacy ledger"):
         federation.deliver(TICKET)
@@ -488,8 +486,8 @@ def test_with_its_account_lost_a_client_releases_nothing():
     assert len(federation.uploads()) == 0
 
 
-def test_with_its_account_lost_a_client_that_has_answered_does_nothing():
-    federation = opened(NOISED)
+def test_answered_round_is_skipped_despite_a_lost_ledger():
+    federation = open_first_round(NOISED)
     federation.deliver(TICKET)
     federation.parent_bucket.replace(UPDATE, b"so that another upload would be seen")
     federation.states["birch"] = Bucket(federation.clock)
@@ -499,34 +497,34 @@ def test_with_its_account_lost_a_client_that_has_answered_does_nothing():
     assert len(federation.uploads()) == 1
 
 
-def test_what_was_released_stays_at_home_while_its_entry_in_the_account_is_lost():
-    federation = opened(NOISED)
+def test_release_is_withheld_while_its_charge_is_missing():
+    federation = open_first_round(NOISED)
     plan = Crash(f"create {UPDATE}", "before", Killed)
     federation.watch = lambda store: CrashingStore(store, plan)
     with tolerated():
         federation.deliver(TICKET)
     assert plan.crashed
     federation.watch = lambda store: store
-    whole = federation.states["birch"]
+    intact_state = federation.states["birch"]
     federation.states["birch"] = Bucket(federation.clock)
-    for key, data in contents(whole).items():
+    for key, data in contents(intact_state).items():
         if key != "ledger/data/000001.json":
             federation.states["birch"].create(key, data)
     with pytest.raises(LedgerError, match="is missing from the privacy ledger"):
         federation.deliver(TICKET)
     assert federation.uploads() == {}
-    federation.states["birch"] = whole  # restored
+    federation.states["birch"] = intact_state  # restored
     federation.deliver(TICKET)
     assert uploaded(federation)
     assert federation.learners["birch"].calls == [0]
     federation.assert_sound()
 
 
-# What it cannot pay for.
+# An exhausted budget.
 
 
-class Poor(Federation):
-    """birch has granted enough for some rounds, not for all."""
+class TightBudgetFederation(Federation):
+    """A federation in which birch's budget pays for only some of the rounds."""
 
     def client(self, name: str) -> Client:
         client = super().client(name)
@@ -536,8 +534,8 @@ class Poor(Federation):
         return replace(client, settings=client.settings.model_copy(update={"budget": budget}))
 
 
-def test_a_client_whose_budget_is_spent_withdraws_and_the_others_go_on():
-    federation = Poor(federation_settings(privacy=PRIVATE, quorum=2)).run(duplicates=True)
+def test_client_withdraws_when_its_budget_is_spent():
+    federation = TightBudgetFederation(federation_settings(privacy=PRIVATE, quorum=2)).run(duplicates=True)
     withdrawn = [federation.summary(round_).withdrawn for round_ in range(3)]
     paid = withdrawn.count(())
     assert 0 < paid < 3
@@ -548,8 +546,8 @@ def test_a_client_whose_budget_is_spent_withdraws_and_the_others_go_on():
     federation.assert_sound()
 
 
-def test_a_round_after_the_deadline_is_still_answered_while_it_is_open():
-    federation = opened()
+def test_open_round_is_answered_after_its_deadline():
+    federation = open_first_round()
     federation.clock.advance(DEADLINE + 1)
     federation.deliver(TICKET)
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))

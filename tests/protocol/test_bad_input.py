@@ -1,4 +1,4 @@
-"""Any bytes in place of a document: it is read as what it says, or refused as a document that is not sound."""
+"""Arbitrary bytes either parse to a document that survives a round trip, or raise InvalidDocument."""
 
 import pytest
 from hypothesis import given, settings
@@ -16,7 +16,7 @@ from tests.support.federations.records import RECORDS
 from tests.support.settings import CLIENTS, PRIVATE, federation_settings
 
 DIGEST = "0" * 64
-SOUND: list[Document] = [
+VALID_DOCUMENTS: list[Document] = [
     *RECORDS,
     Withdrawal(federation="orchard", round=0, client="alder"),
     Agreed(federation="orchard", settings_sha256=DIGEST),
@@ -39,18 +39,18 @@ SOUND: list[Document] = [
 ]
 
 
-@pytest.mark.parametrize("sound", SOUND, ids=lambda document: type(document).__name__)
-def test_any_document_is_read_as_what_it_says_or_refused(sound: Document):
+@pytest.mark.parametrize("example", VALID_DOCUMENTS, ids=lambda document: type(document).__name__)
+def test_any_document_round_trips_or_is_refused(example: Document):
     @settings(max_examples=40)
-    @given(hostile.documents(sound.to_bytes()) | st.binary(max_size=100))
+    @given(hostile.documents(example.to_bytes()) | st.binary(max_size=100))
     def read(data: bytes) -> None:
         try:
-            found = type(sound).from_bytes(data, "somewhere")
+            parsed = type(example).from_bytes(data, "somewhere")
         except InvalidDocument:
             return
-        again = type(sound).from_bytes(found.to_bytes(), "again")
-        assert again.to_bytes() == found.to_bytes()
-        if not isinstance(found, FederationSettings):  # which remember the bytes that they were published with
-            assert again == found
+        reparsed = type(example).from_bytes(parsed.to_bytes(), "again")
+        assert reparsed.to_bytes() == parsed.to_bytes()
+        if not isinstance(parsed, FederationSettings):  # which remember the bytes that they were published with
+            assert reparsed == parsed
 
     read()

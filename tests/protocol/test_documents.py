@@ -1,4 +1,4 @@
-"""JSON objects that travel: strict on the way in, the same bytes for the same content on the way out."""
+"""JSON documents are parsed strictly and serialized canonically."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def note(content: str | bytes) -> Note:
     return Note.from_bytes(data, "notes/1.json in file:///bucket")
 
 
-# In
+# Parsing
 
 
 REFUSED = {
@@ -70,19 +70,19 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_is_unsound_is_refused_in_words(case: str) -> None:
-    content, words = REFUSED[case]
+def test_invalid_document_is_refused_with_a_reason(case: str) -> None:
+    content, message = REFUSED[case]
     with pytest.raises(InvalidDocument) as caught:
         note(content)
     assert str(caught.value).startswith("notes/1.json in file:///bucket: ")
-    assert words in str(caught.value)
+    assert message in str(caught.value)
 
 
 def test_every_mistake_is_named() -> None:
     with pytest.raises(InvalidDocument) as caught:
         note('{"count":"x","share":null,"more":[]}')
-    for words in ("name: is missing", 'count: expected a valid integer, got "x"', "share: ", "more: no such field"):
-        assert words in str(caught.value)
+    for message in ("name: is missing", 'count: expected a valid integer, got "x"', "share: ", "more: no such field"):
+        assert message in str(caught.value)
 
 
 def test_a_long_value_is_shortened_in_an_error() -> None:
@@ -96,7 +96,7 @@ def test_a_document_cannot_be_changed() -> None:
         note('{"name":"a"}').name = "b"  # type: ignore[misc]
 
 
-# Out
+# Serializing
 
 
 def test_the_encoding_is_sorted_indented_and_ends_with_a_newline() -> None:
@@ -116,35 +116,35 @@ notes = st.builds(
 
 
 @given(notes)
-def test_a_document_survives_its_bytes(document: Note) -> None:
-    again = note(document.to_bytes())
-    assert again == document
-    assert again.to_bytes() == document.to_bytes()
+def test_document_round_trips(document: Note) -> None:
+    reparsed = note(document.to_bytes())
+    assert reparsed == document
+    assert reparsed.to_bytes() == document.to_bytes()
 
 
 @given(notes)
-def test_any_spelling_of_a_document_is_read_to_the_same_bytes(document: Note) -> None:
+def test_serialization_is_canonical(document: Note) -> None:
     spelled = json.dumps(dict(reversed(json.loads(document.to_bytes()).items())), ensure_ascii=True, indent=None)
     assert note(spelled).to_bytes() == document.to_bytes()
 
 
-def test_sha256_is_the_standards() -> None:
+def test_sha256_matches_the_test_vector() -> None:
     assert sha256(b"abc") == hashlib.sha256(b"abc").hexdigest()
     assert sha256(b"abc") == "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
 
 
-# What travels
+# The protocol's records
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda record: type(record).__name__)
-def test_every_record_survives_its_bytes(record: Document) -> None:
-    again = type(record).from_bytes(record.to_bytes(), "record")
-    assert again == record
-    assert again.to_bytes() == record.to_bytes()
+def test_every_record_round_trips(record: Document) -> None:
+    reparsed = type(record).from_bytes(record.to_bytes(), "record")
+    assert reparsed == record
+    assert reparsed.to_bytes() == record.to_bytes()
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda record: type(record).__name__)
-def test_a_record_with_a_field_more_is_refused(record: Document) -> None:
+def test_extra_field_is_refused(record: Document) -> None:
     content = json.loads(record.to_bytes())
     with pytest.raises(InvalidDocument, match="extra: no such field"):
         type(record).from_bytes(json.dumps({**content, "extra": 1}).encode(), "record")
@@ -155,7 +155,7 @@ def changed(record: Document, **fields: Any) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("record", "fields", "words"),
+    ("record", "fields", "message"),
     [
         (RECORDS[0], {"round": -1}, "round"),
         (RECORDS[0], {"round": 10**6}, "round"),
@@ -172,8 +172,8 @@ def changed(record: Document, **fields: Any) -> bytes:
         (RECORDS[6], {"reason": "boredom"}, "reason"),
     ],
 )
-def test_a_record_with_a_wrong_field_is_refused_by_name(record: Document, fields: dict[str, Any], words: str) -> None:
-    with pytest.raises(InvalidDocument, match=words):
+def test_a_record_with_a_wrong_field_is_refused_by_name(record: Document, fields: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidDocument, match=message):
         type(record).from_bytes(changed(record, **fields), "record")
 
 
@@ -187,13 +187,13 @@ json_values = st.recursive(
 
 
 @given(json_values, st.booleans())
-def test_all_sound_json_is_read_as_python_reads_it(value: Any, escaped: bool) -> None:
+def test_valid_json_matches_the_standard_parser(value: Any, escaped: bool) -> None:
     data = json.dumps(value, ensure_ascii=escaped).encode()
     assert strict_json.loads(data) == json.loads(data)
 
 
 @given(st.binary())
-def test_noise_is_json_or_a_value_error(data: bytes) -> None:
+def test_random_bytes_parse_or_raise_value_error(data: bytes) -> None:
     try:
         value = strict_json.loads(data)
     except ValueError:
@@ -202,15 +202,15 @@ def test_noise_is_json_or_a_value_error(data: bytes) -> None:
 
 
 @pytest.mark.parametrize("text", ['{"a":{"b":1,"b":1}}', '[{"b":1,"b":2}]', '{"a":1,"\\u0061":1}'])
-def test_a_name_twice_is_refused_at_any_depth(text: str) -> None:
+def test_duplicate_key_is_refused_at_any_depth(text: str) -> None:
     with pytest.raises(ValueError, match="twice"):
         strict_json.loads(text.encode())
 
 
-HALVES = ['"\\ud800"', '["\\udfff"]', '{"\\ud800":1}', '[[{"a":"x\\udc00\\ud800"}]]', '"\\\\\\ud800"']
+LONE_SURROGATES = ['"\\ud800"', '["\\udfff"]', '{"\\ud800":1}', '[[{"a":"x\\udc00\\ud800"}]]', '"\\\\\\ud800"']
 
 
-@pytest.mark.parametrize("text", HALVES)
+@pytest.mark.parametrize("text", LONE_SURROGATES)
 def test_half_a_surrogate_pair_is_refused_anywhere(text: str) -> None:
     with pytest.raises(ValueError, match="surrogates"):
         strict_json.loads(text.encode())
@@ -223,7 +223,7 @@ def test_a_whole_surrogate_pair_is_one_character() -> None:
 @pytest.mark.parametrize(
     "last", ["averaged\nhospital-a: all is well", "rejected: ", "rejected: \x1b[2J", "very well", ""]
 )
-def test_a_ticket_says_how_the_round_before_ended_in_set_words_only(last: str) -> None:
+def test_ticket_outcome_has_a_fixed_vocabulary(last: str) -> None:
     content = {"federation": "readmission", "round": 1, "model": "m", "sha256": DIGEST, "settings_sha256": DIGEST}
     assert Ticket.from_bytes(json.dumps(content | {"last": "rejected: non-finite"}).encode(), "a ticket").last
     with pytest.raises(InvalidDocument, match="last"):
@@ -231,7 +231,7 @@ def test_a_ticket_says_how_the_round_before_ended_in_set_words_only(last: str) -
 
 
 def test_a_document_of_many_small_values_is_refused_unread():
-    """Each takes a thousand times its bytes in memory once it is found to be wrong."""
+    """The validation error for a value takes a thousand times as much memory as the value."""
     settings = federation_settings(tuple(f"client-{number}" for number in range(2000)))
     assert FederationSettings.from_bytes(settings.to_bytes(), "federation.json") == settings
     crowded = b"[" + b",".join([b"{}"] * 200_000) + b"]"

@@ -1,4 +1,4 @@
-"""Names that look like others, and are not."""
+"""Invisible and direction-changing characters, which can make one name look like another."""
 
 import unicodedata
 
@@ -15,15 +15,15 @@ from fedbucket.protocol.visible import is_visible, visible
     ],
     ids=lambda character: f"{ord(character):x}",
 )
-def test_what_nobody_sees_is_written_by_its_number(character: str) -> None:
+def test_invisible_character_is_escaped(character: str) -> None:
     assert not is_visible(f"a{character}b")
     assert visible(f"a{character}b") == f"a\\u{ord(character):04x}b"
 
 
-def test_everything_that_directs_text_is_found() -> None:
-    every = map(chr, range(0x110000))
-    directing = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
-    assert not [each for each in every if unicodedata.bidirectional(each) in directing and is_visible(each)]
+def test_all_bidirectional_controls_are_detected() -> None:
+    characters = map(chr, range(0x110000))
+    controls = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
+    assert not [char for char in characters if unicodedata.bidirectional(char) in controls and is_visible(char)]
 
 
 def test_letters_of_any_language_stay_as_they_are() -> None:

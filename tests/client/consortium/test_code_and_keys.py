@@ -41,7 +41,8 @@ def test_cached_bytecode_of_other_code_does_not_run(tmp_path, code):
     path = tmp_path / "task.py"
     path.write_text(code + TRACE.format("B"))
     py_compile.compile(str(path), invalidation_mode=py_compile.PycInvalidationMode.UNCHECKED_HASH)
-    path.write_text(approved := code + "from pathlib import Path\nPath(__file__ + '.ran').write_text('A')\n")
+    approved = code + "from pathlib import Path\nPath(__file__ + '.ran').write_text('A')\n"
+    path.write_text(approved)
     load(path, approved)
     assert (tmp_path / "task.py.ran").read_text() == "A"
 
@@ -61,25 +62,27 @@ def test_before_a_decision_only_an_installed_task_runs(tmp_path, command, place,
 
 
 @pytest.mark.parametrize("killed", ["before the link", "after the link", "in an earlier version"])
-def test_deleting_a_key_deletes_what_a_killed_writer_left(tmp_path, monkeypatch, killed):
+def test_deleting_a_key_removes_its_temporary_copies(tmp_path, monkeypatch, killed):
     store = open_state((tmp_path / "keys").as_uri())
     key = str(keys.MaskingKey("grove.first"))
     link = os.link
-    left = []
+    temporary_files = []
 
     def note_copy(source, target):
-        left.append((source, source.read_bytes()))
+        temporary_files.append((source, source.read_bytes()))
         link(source, target)
 
     monkeypatch.setattr(os, "link", note_copy)
     for study in ("grove.first", "grove.second"):
         create_masking_key(store, study, os.urandom)
-    for source, secret in left:
+    for source, secret in temporary_files:
         source.write_bytes(secret)
+    first_temporary, _ = temporary_files[0]
+    _, second_secret = temporary_files[1]
     if killed == "before the link":
         (store.root / key).unlink()
     elif killed == "in an earlier version":
-        left[0][0].unlink()
-        link(store.root / key, left[0][0].with_name("0" * 32))
+        first_temporary.unlink()
+        link(store.root / key, first_temporary.with_name("0" * 32))
     store.remove(key)
-    assert [path.read_bytes() for path in store.root.rglob("*") if path.is_file()] == [left[1][1]] * 2
+    assert [path.read_bytes() for path in store.root.rglob("*") if path.is_file()] == [second_secret] * 2

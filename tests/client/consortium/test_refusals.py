@@ -19,7 +19,7 @@ from tests.support.studies.consortium import ID, MASKED, NAME, Consortium
 PARENT_KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
 
 
-def opened(study="first", consortium=None):
+def open_study(study="first", consortium=None):
     """Return a masked study whose model 0 exists, and for which no client has trained."""
     consortium = consortium or Consortium()
     settings = consortium.start(study, **MASKED)
@@ -61,7 +61,7 @@ FORGERIES = {
 
 @pytest.mark.parametrize("forgery", FORGERIES)
 def test_a_forged_opening_is_refused_before_any_charge(forgery):
-    consortium, settings = opened()
+    consortium, settings = open_study()
     opening = read_opening(consortium.bucket, settings.name)
     forged = opening.model_copy(update={"ready": FORGERIES[forgery](opening.ready)})
     replace_object(consortium.bucket, keys.Opening(settings.name), forged.to_bytes())
@@ -69,17 +69,18 @@ def test_a_forged_opening_is_refused_before_any_charge(forgery):
 
 
 def test_a_decision_from_an_earlier_study_is_refused():
-    consortium, first = opened()
+    consortium, first = open_study()
     consortium.settle()
-    _, second = opened("second", consortium)
-    earlier, opening = (read_opening(consortium.bucket, each.name) for each in (first, second))
+    _, second = open_study("second", consortium)
+    earlier = read_opening(consortium.bucket, first.name)
+    opening = read_opening(consortium.bucket, second.name)
     replayed = opening.model_copy(update={"ready": opening.ready | {"birch": earlier.ready["birch"]}})
     replace_object(consortium.bucket, keys.Opening(second.name), replayed.to_bytes())
     assert_refused(consortium, second, "not signed for this study by birch")
 
 
-def test_clients_that_were_shown_different_keys_cannot_be_unmasked():
-    consortium, settings = opened()
+def test_clients_shown_different_keys_cannot_be_unmasked():
+    consortium, settings = open_study()
     opening = read_opening(consortium.bucket, settings.name)
     colluding = read_signing_key(consortium.states["cedar"], NAME)
     other = opening.ready | {"cedar": signed(opening.ready["cedar"], colluding, masking_key=new_key()[1])}
@@ -104,15 +105,19 @@ def test_a_study_that_starts_without_an_approval_gets_nothing():
 @pytest.mark.parametrize("source", ["another study", "another client"])
 def test_a_replayed_approval_is_refused(source):
     consortium = Consortium()
-    first, second = (consortium.start(study, **MASKED) for study in ("first", "second"))
-    approval = consortium.approval(*{"another study": ("alder", first), "another client": ("birch", second)}[source])
+    first = consortium.start("first", **MASKED)
+    second = consortium.start("second", **MASKED)
+    if source == "another study":
+        approval = consortium.approval("alder", first)
+    else:
+        approval = consortium.approval("birch", second)
     consortium.approvals["alder"].create(str(keys.Approval(second.name)), approval.to_bytes())
     assert_refused(consortium, second, "is the decision of")
     assert not exists(consortium.bucket, str(keys.Decision(second.name, "alder")))
 
 
 def test_settings_that_change_after_the_approval_are_refused():
-    consortium, settings = opened()
+    consortium, settings = open_study()
     weaker = consortium.settings(privacy=PRIVATE | {"epsilon": 16.0}, **MASKED)
     replace_object(consortium.bucket, keys.Settings(settings.name), weaker.to_bytes())
     assert_refused(consortium, weaker, "settings_sha256 is pinned")
@@ -121,23 +126,24 @@ def test_settings_that_change_after_the_approval_are_refused():
 @pytest.mark.parametrize("when", ["before the decision", "after the start"])
 def test_changed_task_code_is_refused(when):
     if when == "after the start":
-        consortium, settings = opened()
+        consortium, settings = open_study()
     else:
         consortium = Consortium()
-        consortium.approve(settings := consortium.start(**MASKED))
+        settings = consortium.start(**MASKED)
+        consortium.approve(settings)
     consortium.tasks["alder"] = {"8" * 64: "task.py"}
     assert_refused(consortium, settings, "not installed or has changed")
     assert consortium.learners["alder"].calls == []
 
 
-def test_a_roster_with_a_client_outside_the_member_list_cannot_be_approved():
+def test_roster_with_a_non_member_cannot_be_approved():
     consortium = Consortium()
     settings = consortium.start(clients=["alder", "birch", "mallory"], **MASKED)
     with pytest.raises(ConsentRefused, match="not on the member list: mallory"):
         consortium.approve(settings, "alder")
 
 
-def test_an_invented_member_changes_the_fingerprint_and_does_not_pass_for_the_confirmed_list():
+def test_invented_member_changes_the_fingerprint():
     consortium = Consortium()
     confirmed = read_members(consortium.bucket, NAME)
     consortium.entries.append(MemberEntry(id="mallory", signing_key=verifying_key(PARENT_KEY)))
@@ -148,7 +154,7 @@ def test_an_invented_member_changes_the_fingerprint_and_does_not_pass_for_the_co
 
 
 @pytest.mark.parametrize("change", ["own key", "consortium"])
-def test_a_member_list_with_another_key_for_the_client_or_of_another_consortium_is_refused(change):
+def test_member_list_with_a_wrong_key_or_id_is_refused(change):
     consortium = Consortium()
     swapped = (MemberEntry(id="alder", signing_key=verifying_key(PARENT_KEY)), *consortium.entries[1:])
     members = Members(consortium=NAME, id=ID, members=swapped)
@@ -160,20 +166,22 @@ def test_a_member_list_with_another_key_for_the_client_or_of_another_consortium_
 
 
 def test_a_deleted_masking_key_is_never_recreated():
-    consortium, settings = opened()
+    consortium, settings = open_study()
     consortium.masking_keys["alder"].remove(str(keys.MaskingKey(settings.name)))
-    for key in (keys.Decision(settings.name, "alder"), keys.Model(settings.name, 0), keys.Opening(settings.name)):
-        saved = consortium.bucket.read(str(key))
+    opening_key = keys.Opening(settings.name)
+    opening = consortium.bucket.read(str(opening_key))
+    for key in (keys.Decision(settings.name, "alder"), keys.Model(settings.name, 0), opening_key):
+        assert exists(consortium.bucket, str(key))
         consortium.bucket.remove(str(key))
     relay.sweep(consortium.member("alder"))
     assert contents(consortium.masking_keys["alder"]) == {}
-    consortium.bucket.create(str(key), saved)
+    consortium.bucket.create(str(opening_key), opening)
     consortium.bucket.create(str(keys.Model(settings.name, 0)), model_file(settings, 0, FIRST))
     assert_refused(consortium, settings, "never recreated")
 
 
 def test_a_closed_study_is_not_reopened():
-    consortium, settings = opened()
+    consortium, settings = open_study()
     consortium.offline.add("cedar")
     consortium.settle()
     consortium.settle(after=settings.study.wait)

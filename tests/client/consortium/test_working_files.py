@@ -1,4 +1,4 @@
-"""Embeddings and checkpoints go when their study ends, or with `client prune` where a function may not delete."""
+"""Embeddings and checkpoints are deleted when their study ends, or by `client prune` if a function may not delete."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -33,7 +33,7 @@ def start_two(erasable=None):
 
 
 @pytest.mark.parametrize("how", ["finished", "withdrawn", "expired"])
-def test_a_member_on_its_own_machine_deletes_those_of_an_ended_study_only(how):
+def test_only_an_ended_studys_files_are_deleted(how):
     consortium, member = start_two()
     if how == "finished":
         consortium.settle()
@@ -56,7 +56,7 @@ def test_a_denied_deletion_is_reported_and_stops_nothing(caplog):
 
 
 @pytest.mark.parametrize(("client", "named"), [("birch", "client prune"), ("alder", "deletes the training")])
-def test_the_review_says_which_applies(tmp_path, client, named):
+def test_review_states_how_files_are_deleted(tmp_path, client, named):
     grove = MemberFolders(tmp_path)
     grove.start()
     member = open_member(grove.file(client))
@@ -66,7 +66,7 @@ def test_the_review_says_which_applies(tmp_path, client, named):
 
 
 @pytest.mark.lengthy
-def test_client_run_deletes_them_in_the_poll_that_sees_the_end(tmp_path):
+def test_client_run_deletes_files_when_the_study_ends(tmp_path):
     grove = MemberFolders(tmp_path)
     grove.start()
     grove.approve("alder")
@@ -80,9 +80,10 @@ def test_client_run_deletes_them_in_the_poll_that_sees_the_end(tmp_path):
 
 
 @pytest.mark.lengthy
-def test_prune_deletes_those_of_ended_and_abandoned_federations(tmp_path):
+def test_prune_deletes_files_of_ended_and_abandoned_runs(tmp_path):
     grove = MemberFolders(tmp_path)
-    grove.start("left"), grove.start("running")
+    grove.start("left")
+    grove.start("running")
     grove.approve("birch", "left")
     run("withdraw", grove.file("birch"), "--study", "left", "--yes")
     state = grove.member("birch").state

@@ -1,7 +1,6 @@
-"""Another process that charges the account of a data set: `python -m tests.client.ledger.charging_process URL EPSILON
-ROUND…`.
+"""Charge a ledger from another process: `python -m tests.client.ledger.charging_process URL EPSILON ROUND…`.
 
-It says on standard output that it is ready, goes on when its standard input ends, and prints the rounds that are paid.
+The process prints "ready", waits for its standard input to close, and then prints the rounds that it could pay for.
 """
 
 import json

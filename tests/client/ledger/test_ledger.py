@@ -1,5 +1,7 @@
-"""The privacy account of a data set: begun once, added to and never changed, and never overdrawn, whoever charges it at
-the same time. Whatever is wrong with it is an error, and never a fresh budget."""
+"""A data set's privacy ledger is created once, is append-only, and is never overdrawn, even by concurrent charges.
+
+A damaged ledger is an error, and never a fresh budget.
+"""
 
 import json
 import math
@@ -36,20 +38,20 @@ from tests.support.stores.watched import Crash, CrashingStore, WatchedStore
 
 PARENT = Bucket(Clock())  # a parent bucket that has nothing of this client
 NONCE = bytes(range(32))
-RICH = Budget(unit="example", adjacency="add-or-remove", epsilon=50.0, delta=DELTA)
+LARGE_BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=50.0, delta=DELTA)
 SAMPLED = SampledSteps(0.5, 1.0, 4)
-MODEL = "d" * 64  # what every round begins with
+MODEL = "d" * 64  # the digest of every round's global model
 
 
 def spending(round_: int, *events: PrivacyEvent, federation: str = "orchard", settings: str = "a" * 64) -> Spending:
     return Spending(federation, settings, round_, "test", events or (GaussianRelease(5.0),), MODEL)
 
 
-def granted(epsilon: float) -> Budget:
-    return RICH.model_copy(update={"epsilon": epsilon})
+def budget_of(epsilon: float) -> Budget:
+    return LARGE_BUDGET.model_copy(update={"epsilon": epsilon})
 
 
-def opened(store: Store | None = None, dataset: str = "data") -> Ledger:
+def open_ledger(store: Store | None = None, dataset: str = "data") -> Ledger:
     ledger = Ledger(store if store is not None else Bucket(Clock()), dataset)
     ledger.open("example", "add-or-remove", NONCE)
     return ledger
@@ -66,10 +68,10 @@ def entry(number: int, dataset: str = "data") -> str:
     return str(keys.LedgerEntry(dataset, number))
 
 
-# How it begins.
+# Creating a ledger.
 
 
-def test_an_account_begins_with_a_genesis_that_says_what_it_protects():
+def test_genesis_records_the_unit_of_privacy():
     state = Bucket(Clock())
     Ledger(state, "admissions").open("client", "replace-one", NONCE)
     assert contents(state).keys() == {"ledger/admissions/000000.json"}
@@ -82,10 +84,14 @@ def test_an_account_begins_with_a_genesis_that_says_what_it_protects():
     }
 
 
-def test_a_missing_account_is_an_error_and_not_a_fresh_budget():
+def test_missing_ledger_is_an_error():
     state = Bucket(Clock())
     ledger = Ledger(state, "data")
-    for act in (ledger.read, lambda: ledger.check(RICH, spending(0)), lambda: ledger.charge(RICH, spending(0))):
+    for act in (
+        ledger.read,
+        lambda: ledger.check(LARGE_BUDGET, spending(0)),
+        lambda: ledger.charge(LARGE_BUDGET, spending(0)),
+    ):
         with pytest.raises(
             LedgerError, match=r"'data' has no privacy ledger in memory://; .*create.*`fedbucket privacy open`"
         ):
@@ -93,9 +99,9 @@ def test_a_missing_account_is_an_error_and_not_a_fresh_budget():
     assert contents(state) == {}
 
 
-def test_an_account_is_begun_once():
+def test_ledger_is_created_only_once():
     state = Bucket(Clock())
-    opened(state).charge(RICH, spending(0))
+    open_ledger(state).charge(LARGE_BUDGET, spending(0))
     before = contents(state)
     for unit, adjacency in (("example", "add-or-remove"), ("client", "replace-one")):
         with pytest.raises(LedgerError, match="'data' already has a privacy ledger, which stays in use"):
@@ -103,17 +109,17 @@ def test_an_account_is_begun_once():
     assert contents(state) == before
 
 
-def test_the_hash_that_an_update_names_tells_nothing_of_an_account_whose_nonce_is_not_known():
+def test_entry_digests_depend_on_the_nonce():
     hashes = set()
     for nonce in (bytes(32), NONCE):
         ledger = Ledger(Bucket(Clock()), "data")
         ledger.open("example", "add-or-remove", nonce)
-        hashes.add(ledger.charge(RICH, spending(0)))
+        hashes.add(ledger.charge(LARGE_BUDGET, spending(0)))
     assert len(hashes) == 2
 
 
 @pytest.mark.parametrize("nonce", [b"", bytes(31), bytes(33)])
-def test_an_account_is_not_begun_without_all_of_its_nonce(nonce: bytes):
+def test_nonce_must_have_32_bytes(nonce: bytes):
     state = Bucket(Clock())
     with pytest.raises(ValueError, match="nonce"):
         Ledger(state, "data").open("example", "add-or-remove", nonce)
@@ -121,21 +127,23 @@ def test_an_account_is_not_begun_without_all_of_its_nonce(nonce: bytes):
 
 
 @pytest.mark.parametrize(
-    ("unit", "adjacency", "came"),
+    ("unit", "adjacency", "budget_unit"),
     [
         ("client", "replace-one", r"unit client \(replace-one\)"),
         ("example", "replace-one", r"unit example \(replace-one\)"),
     ],
 )
-def test_a_budget_for_another_unit_or_adjacency_than_the_account_is_refused(unit: str, adjacency: str, came: str):
+def test_budget_must_match_the_unit_and_adjacency(unit: str, adjacency: str, budget_unit: str):
     state = Bucket(Clock())
-    ledger = opened(state)
-    other = RICH.model_copy(update={"unit": unit, "adjacency": adjacency})
-    ledger.charge(RICH, spending(0))
+    ledger = open_ledger(state)
+    other = LARGE_BUDGET.model_copy(update={"unit": unit, "adjacency": adjacency})
+    ledger.charge(LARGE_BUDGET, spending(0))
     before = contents(state)
     for act in (ledger.check, ledger.charge):
         for round_ in (0, 1):  # also where the round is paid for
-            with pytest.raises(LedgerError, match=rf"is for unit example \(add-or-remove\), the budget is for {came}"):
+            with pytest.raises(
+                LedgerError, match=rf"is for unit example \(add-or-remove\), the budget is for {budget_unit}"
+            ):
                 act(other, spending(round_))
     assert contents(state) == before
 
@@ -143,11 +151,11 @@ def test_a_budget_for_another_unit_or_adjacency_than_the_account_is_refused(unit
 # A charge.
 
 
-def test_a_charge_is_the_next_entry_and_names_the_one_before():
+def test_charge_links_to_the_previous_entry():
     state = Bucket(Clock())
-    ledger = opened(state)
-    first = ledger.charge(RICH, spending(0))
-    second = ledger.charge(RICH, spending(1, GaussianRelease(4.0), SAMPLED))
+    ledger = open_ledger(state)
+    first = ledger.charge(LARGE_BUDGET, spending(0))
+    second = ledger.charge(LARGE_BUDGET, spending(1, GaussianRelease(4.0), SAMPLED))
     assert contents(state).keys() == {entry(0), entry(1), entry(2)}
     assert (first, second) == tuple(sha256(state.read(entry(number))).hexdigest() for number in (1, 2))
     assert json.loads(state.read(entry(1)))["previous"] == sha256(state.read(entry(0))).hexdigest()
@@ -170,72 +178,72 @@ def test_a_charge_is_the_next_entry_and_names_the_one_before():
     assert hashes[1:] == [first, second]
 
 
-def test_an_account_that_was_read_once_sees_what_others_do_to_it():
-    ledger = opened()
+def test_ledger_sees_outside_changes():
+    ledger = open_ledger()
     assert len(ledger.chain().charges) == 0
-    Ledger(ledger.state, "data").charge(RICH, spending(1))
+    Ledger(ledger.state, "data").charge(LARGE_BUDGET, spending(1))
     assert len(ledger.chain().charges) == 1
     ledger.state.remove(entry(0))
     with pytest.raises(LedgerError, match="is missing entries"):
         ledger.chain()
 
 
-def test_a_round_is_charged_once_though_the_budget_is_cut_or_the_federation_is_called_otherwise():
+def test_charging_a_round_is_idempotent():
     state = Bucket(Clock())
-    ledger = opened(state)
-    done = [ledger.charge(RICH, spending(round_)) for round_ in range(3)]
+    ledger = open_ledger(state)
+    digests = [ledger.charge(LARGE_BUDGET, spending(round_)) for round_ in range(3)]
     before = contents(state)
     attempts = len(state.attempts)
-    poor = granted(1e-6)  # what is paid for is not weighed again
-    for budget in (RICH, poor):
-        for round_, hash_ in enumerate(done):
-            assert ledger.charge(budget, spending(round_)) == hash_
-            assert ledger.charge(budget, spending(round_, federation="by-another-name")) == hash_
+    tiny_budget = budget_of(1e-6)  # a paid round is not checked against the budget again
+    for budget in (LARGE_BUDGET, tiny_budget):
+        for round_, digest in enumerate(digests):
+            assert ledger.charge(budget, spending(round_)) == digest
+            assert ledger.charge(budget, spending(round_, federation="by-another-name")) == digest
             ledger.check(budget, spending(round_))
     assert contents(state) == before
     assert len(state.attempts) == attempts
 
 
-def test_what_another_library_rounds_off_is_the_same_release_and_a_digit_more_is_not():
-    """z is computed anew on each machine; a federation goes on where another library gives it another last digit."""
-    ledger = opened()
-    paid = ledger.charge(RICH, spending(0, GaussianRelease(4.0)))
-    assert ledger.charge(RICH, spending(0, GaussianRelease(4.0 * (1 - 1e-12)))) == paid
+def test_repeated_charge_tolerates_only_rounding():
+    """Each machine recomputes the noise multiplier, and another library may round its last digit differently."""
+    ledger = open_ledger()
+    paid = ledger.charge(LARGE_BUDGET, spending(0, GaussianRelease(4.0)))
+    assert ledger.charge(LARGE_BUDGET, spending(0, GaussianRelease(4.0 * (1 - 1e-12)))) == paid
     with pytest.raises(LedgerError, match=r"is charged as .* and would be released as"):
-        ledger.charge(RICH, spending(0, GaussianRelease(4.0 * (1 - 1e-9))))
+        ledger.charge(LARGE_BUDGET, spending(0, GaussianRelease(4.0 * (1 - 1e-9))))
     with pytest.raises(LedgerError, match=r"is charged as .* and would be released as"):
-        ledger.charge(RICH, spending(0, SampledSteps(0.5, 4.0, 1)))
+        ledger.charge(LARGE_BUDGET, spending(0, SampledSteps(0.5, 4.0, 1)))
 
 
-def test_a_round_that_is_charged_is_not_released_as_something_else():
-    """The same settings may be calibrated otherwise by another version of this program."""
-    ledger = opened()
-    ledger.charge(RICH, spending(0, GaussianRelease(4.0)))
+def test_charged_round_cannot_change_its_noise():
+    """Another version of fedbucket may calibrate the same settings differently."""
+    ledger = open_ledger()
+    ledger.charge(LARGE_BUDGET, spending(0, GaussianRelease(4.0)))
     with pytest.raises(LedgerError, match=r"is charged as .* and would be released as"):
-        ledger.charge(RICH, spending(0, GaussianRelease(3.0)))
+        ledger.charge(LARGE_BUDGET, spending(0, GaussianRelease(3.0)))
 
 
 def test_the_same_round_under_other_settings_is_another_charge():
-    ledger = opened()
-    assert ledger.charge(RICH, spending(0)) != ledger.charge(RICH, spending(0, settings="b" * 64))
+    ledger = open_ledger()
+    assert ledger.charge(LARGE_BUDGET, spending(0)) != ledger.charge(LARGE_BUDGET, spending(0, settings="b" * 64))
     assert [len(ledger.charges(settings)) for settings in ("a" * 64, "b" * 64, "c" * 64)] == [1, 1, 0]
 
 
 def test_an_event_is_read_back_to_its_last_bit():
-    ledger = opened()
+    ledger = open_ledger()
     events = (GaussianRelease(math.nextafter(7.0, 8)), SampledSteps(1 / 3, math.pi, 7), SampledSteps(1.0, 2.5, 1))
-    ledger.charge(RICH, spending(0, *events[:2]))
-    ledger.charge(RICH, spending(1, events[2]))
+    ledger.charge(LARGE_BUDGET, spending(0, *events[:2]))
+    ledger.charge(LARGE_BUDGET, spending(1, events[2]))
     assert events_of(ledger.read()[1]) == list(events)
 
 
-# What it allows.
+# Enforcing the budget.
 
 
-def test_a_charge_beyond_the_budget_says_what_it_would_cost_and_writes_nothing():
+def test_overdraft_reports_its_cost_and_writes_nothing():
     state = Bucket(Clock())
-    ledger = opened(state)
-    ledger.charge(granted(1.5), spending(3, GaussianRelease(4.0)))
+    ledger = open_ledger(state)
+    ledger.charge(budget_of(1.5), spending(3, GaussianRelease(4.0)))
     before = contents(state)
     attempts = len(state.attempts)
     cost = gaussian_epsilon([4.0, 2.5])
@@ -245,39 +253,39 @@ def test_a_charge_beyond_the_budget_says_what_it_would_cost_and_writes_nothing()
     )
     for act in (ledger.check, ledger.charge):
         with pytest.raises(BudgetExceeded) as caught:
-            act(granted(1.5), spending(4, GaussianRelease(2.5)))
+            act(budget_of(1.5), spending(4, GaussianRelease(2.5)))
         assert str(caught.value) == message
     assert contents(state) == before
     assert len(state.attempts) == attempts
 
 
-def test_a_budget_is_enough_for_exactly_what_it_pays_for():
-    budget = granted(gaussian_epsilon([5.0] * 3) * (1 + 1e-9))
-    ledger = opened()
+def test_budget_boundary_is_exact():
+    budget = budget_of(gaussian_epsilon([5.0] * 3) * (1 + 1e-9))
+    ledger = open_ledger()
     for round_ in range(3):
         ledger.charge(budget, spending(round_))
     with pytest.raises(BudgetExceeded):
         ledger.charge(budget, spending(3, GaussianRelease(1000.0)))
-    ledger = opened()
+    ledger = open_ledger()
     with pytest.raises(BudgetExceeded):
-        ledger.charge(granted(gaussian_epsilon([5.0]) * (1 - 1e-9)), spending(0))
+        ledger.charge(budget_of(gaussian_epsilon([5.0]) * (1 - 1e-9)), spending(0))
 
 
 @pytest.mark.lengthy
-def test_gaussian_releases_and_sampled_steps_are_weighed_together():
-    ledger = opened()
-    ledger.charge(RICH, spending(0, SAMPLED, GaussianRelease(4.0)))
-    ledger.charge(RICH, spending(0, GaussianRelease(5.0), settings="b" * 64))
+def test_gaussian_and_sampled_charges_are_composed():
+    ledger = open_ledger()
+    ledger.charge(LARGE_BUDGET, spending(0, SAMPLED, GaussianRelease(4.0)))
+    ledger.charge(LARGE_BUDGET, spending(0, GaussianRelease(5.0), settings="b" * 64))
     truth = oracle_epsilon([4.0, 5.0], [(0.5, 1.0, 8)])
     with pytest.raises(BudgetExceeded) as caught:
-        ledger.check(granted(0.999 * truth), spending(1, SAMPLED))
+        ledger.check(budget_of(0.999 * truth), spending(1, SAMPLED))
     assert f"ε = {truth:.4g}, " in str(caught.value)
-    ledger.check(granted(1.001 * truth), spending(1, SAMPLED))
+    ledger.check(budget_of(1.001 * truth), spending(1, SAMPLED))
 
 
 def test_a_budget_is_for_the_data_set_over_all_federations():
-    ledger = opened()
-    budget = granted(gaussian_epsilon([5.0] * 3) * 1.0001)
+    ledger = open_ledger()
+    budget = budget_of(gaussian_epsilon([5.0] * 3) * 1.0001)
     ledger.charge(budget, spending(0, settings="a" * 64))
     ledger.charge(budget, spending(0, settings="b" * 64, federation="apiary"))
     ledger.charge(budget, spending(1, settings="a" * 64))
@@ -286,35 +294,35 @@ def test_a_budget_is_for_the_data_set_over_all_federations():
             ledger.charge(budget, spending(7, settings=settings))
 
 
-def test_data_sets_have_accounts_of_their_own():
+def test_each_data_set_has_its_own_ledger():
     state = Bucket(Clock())
-    budget = granted(gaussian_epsilon([5.0]) * 1.0001)
-    opened(state, "data").charge(budget, spending(0))
+    budget = budget_of(gaussian_epsilon([5.0]) * 1.0001)
+    open_ledger(state, "data").charge(budget, spending(0))
     with pytest.raises(LedgerError, match="'data-2' has no privacy ledger"):
         Ledger(state, "data-2").charge(budget, spending(0))
-    opened(state, "data-2").charge(budget, spending(0))
+    open_ledger(state, "data-2").charge(budget, spending(0))
     for dataset in ("data", "data-2"):
         with pytest.raises(BudgetExceeded):
             Ledger(state, dataset).charge(budget, spending(1))
 
 
-# Whoever tampers with it. Three rounds were released, each under its entry. The client died before it had the digest of
-# the last release in its account, and is about to answer a fourth round.
+# Tampering. Three rounds were charged and released. The client crashed before it recorded the last release's digest,
+# and is about to answer a fourth round.
 
 ENTRIES = 6  # genesis, then charge and release, charge and release, charge
 NOISED = federation_settings(rounds=4, privacy=PRIVATE | {"unit": "example"})
 
 
 def account_of(state: Store) -> RoundAccount:
-    plan = mechanism_of(NOISED, "birch")
-    assert plan is not None
-    return RoundAccount(client_settings("birch", NOISED), state, NOISED, 3, plan)
+    mechanism = mechanism_of(NOISED, "birch")
+    assert mechanism is not None
+    return RoundAccount(client_settings("birch", NOISED), state, NOISED, 3, mechanism)
 
 
 @pytest.fixture(scope="module")
 def released() -> Mapping[str, bytes]:
     state = Bucket(Clock())
-    opened(state)
+    open_ledger(state)
     for round_ in range(3):
         account = replace(account_of(state), round=round_)
         release = keys.Release("orchard", round_)
@@ -326,7 +334,7 @@ def released() -> Mapping[str, bytes]:
     return contents(state)
 
 
-def test_a_sound_account_with_its_releases_is_gone_on_with(released: Mapping[str, bytes]):
+def test_intact_ledger_accepts_the_next_charge(released: Mapping[str, bytes]):
     account = account_of(bucket_of(released))
     account.check(PARENT)
     charged = account.charge(MODEL)
@@ -335,7 +343,7 @@ def test_a_sound_account_with_its_releases_is_gone_on_with(released: Mapping[str
 
 
 @pytest.mark.lengthy
-def test_any_byte_that_is_changed_in_any_entry_is_an_error(released: Mapping[str, bytes]):
+def test_any_changed_byte_is_detected(released: Mapping[str, bytes]):
     state = bucket_of(released)
     account = account_of(state)
     for number in range(ENTRIES):
@@ -356,11 +364,12 @@ def rewritten(data: bytes) -> bytes:
 
 def cheaper(data: bytes) -> bytes:
     content = json.loads(data)
-    content |= {
+    changes_by_kind = {
         "genesis": {"adjacency": "replace-one"},
         "charge": {"events": []},
         "released": {"sha256": "0" * 64},
-    }[content["kind"]]
+    }
+    content |= changes_by_kind[content["kind"]]
     return (json.dumps(content, indent=2, sort_keys=True) + "\n").encode()
 
 
@@ -378,44 +387,44 @@ def exchanged(one: int, other: int) -> Callable[[dict[str, bytes]], None]:
     return tamper
 
 
-def written(number: int, change: Callable[[bytes], bytes]) -> Callable[[dict[str, bytes]], None]:
+def edit_entry(number: int, change: Callable[[bytes], bytes]) -> Callable[[dict[str, bytes]], None]:
     def tamper(objects: dict[str, bytes]) -> None:
         objects[entry(number)] = change(objects[entry(number)])
 
     return tamper
 
 
-def moved_up(objects: dict[str, bytes]) -> None:
+def shift_last_entry(objects: dict[str, bytes]) -> None:
     objects[entry(4)] = objects.pop(entry(5))
 
 
-def moved_away(objects: dict[str, bytes]) -> None:
+def renumber_last_entry(objects: dict[str, bytes]) -> None:
     objects[entry(7)] = objects.pop(entry(5))
 
 
-def said_twice(objects: dict[str, bytes]) -> None:
+def duplicate_last_entry(objects: dict[str, bytes]) -> None:
     objects[entry(6)] = objects[entry(5)]
 
 
-def of_another_account(objects: dict[str, bytes]) -> None:
+def substitute_ledger(objects: dict[str, bytes]) -> None:
     other = Bucket(Clock())
     ledger = Ledger(other, "data")
     ledger.open("example", "add-or-remove", bytes(32))
     for round_ in range(3):
-        ledger.charge(RICH, spending(round_))
+        ledger.charge(LARGE_BUDGET, spending(round_))
     objects |= contents(other)
 
 
-def of_no_kind(objects: dict[str, bytes]) -> None:
+def add_stray_object(objects: dict[str, bytes]) -> None:
     objects["ledger/data/notes.txt"] = b"do not look here"
 
 
-def begun_anew(objects: dict[str, bytes]) -> None:
+def keep_only_genesis(objects: dict[str, bytes]) -> None:
     for number in range(1, ENTRIES):
         del objects[entry(number)]
 
 
-def all_gone(objects: dict[str, bytes]) -> None:
+def remove_all_entries(objects: dict[str, bytes]) -> None:
     for number in range(ENTRIES):
         del objects[entry(number)]
 
@@ -426,21 +435,21 @@ TAMPERINGS: dict[str, Callable[[dict[str, bytes]], None]] = {
         f"entries {one} and {other} exchanged": exchanged(one, other)
         for one, other in ((0, 1), (1, 2), (1, 3), (2, 4), (4, 5))
     },
-    **{f"entry {number} rewritten": written(number, rewritten) for number in range(ENTRIES)},
-    **{f"entry {number} made cheaper": written(number, cheaper) for number in range(ENTRIES)},
-    **{f"entry {number} emptied": written(number, lambda data: b"") for number in range(ENTRIES)},
-    "an entry moved into a gap": moved_up,
-    "the last entry under another number": moved_away,
-    "an entry said twice": said_twice,
-    "the entries of another account": of_another_account,
-    "an object that is no entry": of_no_kind,
-    "only the genesis left": begun_anew,
-    "no entry left": all_gone,
+    **{f"entry {number} rewritten": edit_entry(number, rewritten) for number in range(ENTRIES)},
+    **{f"entry {number} made cheaper": edit_entry(number, cheaper) for number in range(ENTRIES)},
+    **{f"entry {number} emptied": edit_entry(number, lambda data: b"") for number in range(ENTRIES)},
+    "an entry moved into a gap": shift_last_entry,
+    "the last entry under another number": renumber_last_entry,
+    "an entry said twice": duplicate_last_entry,
+    "the entries of another account": substitute_ledger,
+    "an object that is no entry": add_stray_object,
+    "only the genesis left": keep_only_genesis,
+    "no entry left": remove_all_entries,
 }
 
 
 @pytest.mark.parametrize("what", TAMPERINGS)
-def test_an_account_that_was_tampered_with_is_an_error(released: Mapping[str, bytes], what: str):
+def test_tampering_is_detected(released: Mapping[str, bytes], what: str):
     objects = dict(released)
     TAMPERINGS[what](objects)
     state = bucket_of(objects)
@@ -449,7 +458,7 @@ def test_an_account_that_was_tampered_with_is_an_error(released: Mapping[str, by
     assert contents(state) == objects
 
 
-def test_an_account_whose_releases_are_of_an_entry_that_was_lost_is_to_be_restored(released: Mapping[str, bytes]):
+def test_release_with_a_lost_entry_requires_a_restore(released: Mapping[str, bytes]):
     objects = dict(released)
     lost = sha256(objects.pop(entry(5))).hexdigest()
     state = bucket_of(objects)
@@ -461,7 +470,7 @@ def test_an_account_whose_releases_are_of_an_entry_that_was_lost_is_to_be_restor
     check_releases(state)
 
 
-def test_an_entry_that_was_lost_before_anything_was_released_is_charged_again(released: Mapping[str, bytes]):
+def test_lost_charge_without_a_release_is_repeated(released: Mapping[str, bytes]):
     lost = {entry(5), str(keys.Release("orchard", 2))}
     state = bucket_of({key: data for key, data in released.items() if key not in lost})
     account = replace(account_of(state), round=2)
@@ -469,7 +478,7 @@ def test_an_entry_that_was_lost_before_anything_was_released_is_charged_again(re
     assert account.charge(MODEL) == sha256(released[entry(5)]).hexdigest()
 
 
-def test_every_federations_newest_release_is_held_against_the_accounts(released: Mapping[str, bytes]):
+def test_newest_release_of_every_federation_is_checked(released: Mapping[str, bytes]):
     state = bucket_of(released)
     state.create(str(keys.Release("apiary", 0)), layout.dump({}, {"federation": "apiary"}))  # without privacy
     state.create(str(keys.Release("meadow", 5, withdrawn=True)), b"{}")
@@ -479,31 +488,31 @@ def test_every_federations_newest_release_is_held_against_the_accounts(released:
         check_releases(state)
 
 
-# Whoever charges it at the same time.
+# Concurrent charges.
 
 
-def test_a_release_made_while_the_accounts_are_looked_through_is_not_taken_for_a_lost_entry(
+def test_concurrent_release_is_not_mistaken_for_a_loss(
     released: Mapping[str, bytes],
 ):
-    counted = Crash()
-    check_releases(CrashingStore(bucket_of(released), counted))
-    for at in range(len(counted.calls)):
+    call_log = Crash()
+    check_releases(CrashingStore(bucket_of(released), call_log))
+    for at in range(len(call_log.calls)):
         state = bucket_of(released)
         calls = count()
 
         def before(call: str, at: int = at, state: Bucket = state, calls: Iterator[int] = calls) -> int:
             if next(calls) == at:
-                hash_ = account_of(state).charge(MODEL)
-                state.create(str(keys.Release("orchard", 3)), layout.dump({}, {ENTRY: hash_}))
+                digest = account_of(state).charge(MODEL)
+                state.create(str(keys.Release("orchard", 3)), layout.dump({}, {ENTRY: digest}))
             return 0
 
         check_releases(WatchedStore(state, before, lambda number: None))
         assert str(keys.Release("orchard", 3)) in contents(state), "it was made meanwhile, and nothing was raised"
 
 
-def test_two_charges_of_consecutive_rounds_never_share_an_entry_and_never_slip_under_the_budget():
-    """In every order of their calls to the store in which one is interrupted by the other."""
-    prices = {1: granted(gaussian_epsilon([5.0]) * 1.0001), 2: granted(gaussian_epsilon([5.0] * 2) * 1.0001)}
+def test_interleaved_charges_never_overdraw():
+    """Try every schedule in which one charge interrupts the other at a store call."""
+    prices = {1: budget_of(gaussian_epsilon([5.0]) * 1.0001), 2: budget_of(gaussian_epsilon([5.0] * 2) * 1.0001)}
 
     def race(paid: int, turns: Turns, store: Store) -> list[Callable[[], object]]:
         ledger = Ledger(turns.watch(store), "data")
@@ -511,7 +520,7 @@ def test_two_charges_of_consecutive_rounds_never_share_an_entry_and_never_slip_u
 
     alone = Turns()
     store = Bucket(Clock())
-    opened(store)
+    open_ledger(store)
     for charge in race(2, alone, store):
         alone.run([charge], lambda waiting: waiting[0])
     schedules = list(interruptions([alone.calls[0]] * 2))
@@ -520,7 +529,7 @@ def test_two_charges_of_consecutive_rounds_never_share_an_entry_and_never_slip_u
         for schedule in schedules:
             turns = Turns()
             store = Bucket(Clock())
-            opened(store)
+            open_ledger(store)
             turns.run(race(paid, turns, store), schedule)
             failed = [error for error in turns.errors if error is not None]
             assert [type(error) for error in failed] == [BudgetExceeded] * (2 - paid), turns.steps
@@ -530,7 +539,7 @@ def test_two_charges_of_consecutive_rounds_never_share_an_entry_and_never_slip_u
 
 
 def overtaken(store: Bucket, act: Callable[[], object]) -> Store:
-    """Return `store`, on which `act` comes first wherever entry 1 is about to be created."""
+    """Wrap `store` so that `act` runs just before entry 1 is created."""
 
     def before(call: str) -> int:
         if call == f"create {entry(1)}" and entry(1) not in contents(store):
@@ -540,26 +549,28 @@ def overtaken(store: Bucket, act: Callable[[], object]) -> Store:
     return WatchedStore(store, before, lambda number: None)
 
 
-def test_a_charge_that_was_overtaken_is_weighed_again():
+def test_overtaken_charge_rechecks_the_budget():
     store = Bucket(Clock())
-    opened(store)
-    budget = granted(gaussian_epsilon([5.0]) * 1.0001)
+    open_ledger(store)
+    budget = budget_of(gaussian_epsilon([5.0]) * 1.0001)
     late = Ledger(overtaken(store, lambda: Ledger(store, "data").charge(budget, spending(1))), "data")
     with pytest.raises(BudgetExceeded):
         late.charge(budget, spending(0))
     assert [charge.round for charge in late.read()[1]] == [1]
 
 
-def test_a_charge_that_was_overtaken_by_itself_is_paid_once():
+def test_overtaken_duplicate_charge_is_paid_once():
     store = Bucket(Clock())
-    opened(store)
+    open_ledger(store)
     hashes = []
-    late = Ledger(overtaken(store, lambda: hashes.append(Ledger(store, "data").charge(RICH, spending(0)))), "data")
-    assert [late.charge(RICH, spending(0))] == hashes
+    late = Ledger(
+        overtaken(store, lambda: hashes.append(Ledger(store, "data").charge(LARGE_BUDGET, spending(0)))), "data"
+    )
+    assert [late.charge(LARGE_BUDGET, spending(0))] == hashes
     assert len(late.read()[1]) == 1
 
 
-def at_once(store: Store, rounds: list[int], budget: Budget) -> list[str | None]:
+def charge_concurrently(store: Store, rounds: list[int], budget: Budget) -> list[str | None]:
     """Charge all `rounds` at the same time; return their entries' hashes, None where the budget was exceeded."""
     barrier = Barrier(len(rounds))
 
@@ -575,31 +586,32 @@ def at_once(store: Store, rounds: list[int], budget: Budget) -> list[str | None]
 
 
 @pytest.mark.parametrize("kind", ["memory", "file"])
-def test_twenty_charges_at_once_never_overdraw_the_account(tmp_path: Path, kind: str):
+def test_concurrent_threads_never_overdraw(tmp_path: Path, kind: str):
     store = Bucket(Clock()) if kind == "memory" else FileStore(tmp_path)
-    opened(store)
-    hashes = at_once(store, list(range(20)), granted(gaussian_epsilon([5.0] * 7) * 1.0001))
-    _, charges, found = Ledger(store, "data").read()
-    assert sorted(filter(None, hashes)) == sorted(found[1:])
+    open_ledger(store)
+    hashes = charge_concurrently(store, list(range(20)), budget_of(gaussian_epsilon([5.0] * 7) * 1.0001))
+    _, charges, entry_hashes = Ledger(store, "data").read()
+    assert sorted(digest for digest in hashes if digest) == sorted(entry_hashes[1:])
     assert len(charges) == len({charge.round for charge in charges}) == 7
 
 
-def test_one_round_charged_by_twenty_at_once_is_paid_once():
+def test_concurrent_charges_of_one_round_pay_once():
     store = Bucket(Clock())
-    opened(store)
-    assert len(set(at_once(store, [0] * 20, granted(gaussian_epsilon([5.0]) * 1.0001)))) == 1
+    open_ledger(store)
+    assert len(set(charge_concurrently(store, [0] * 20, budget_of(gaussian_epsilon([5.0]) * 1.0001)))) == 1
     assert len(Ledger(store, "data").read()[1]) == 1
 
 
 @pytest.mark.lengthy
-def test_four_processes_never_overdraw_an_account_that_they_share(tmp_path: Path):
+def test_concurrent_processes_never_overdraw(tmp_path: Path):
     store = FileStore(tmp_path)
-    opened(store)
+    open_ledger(store)
     budget = gaussian_epsilon([charging_process.MULTIPLIER] * 9) * 1.0001
     command = [sys.executable, "-m", charging_process.__name__, store.url, str(budget)]
     rounds = [map(str, [*range(first, 24, 4), 0]) for first in range(4)]  # and all of them round 0
     processes = [
-        subprocess.Popen([*command, *own], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for own in rounds
+        subprocess.Popen([*command, *process_rounds], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        for process_rounds in rounds
     ]
     try:
         for process in processes:

@@ -1,4 +1,4 @@
-"""A warm instance refuses a damaged or restored ledger, although it remembers a sound one."""
+"""A warm instance refuses a damaged or rolled-back ledger, although it has cached an intact one."""
 
 from dataclasses import replace
 
@@ -72,20 +72,20 @@ DAMAGES = [alter_an_entry, remove_an_entry, truncate, restore_a_backup, lose_the
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_nothing_is_released_until_the_ledger_is_repaired(federation, damage):
     state = federation.states["alder"]
-    sound = contents(state)
+    backup = contents(state)
     damage(federation)
     with pytest.raises(LedgerError):
         rounds.train(federation.client("alder"), "orchard", ROUND)
     assert not exists(state, str(keys.Release("orchard", ROUND)))
 
     state.remove(str(keys.Release("meadow", 0)))
-    for key, content in sound.items():
+    for key, content in backup.items():
         state.replace(key, content)
     assert rounds.train(federation.client("alder"), "orchard", ROUND) == keys.Answer("orchard", "alder", ROUND)
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_no_shares_are_revealed(federation, damage):
+def test_damaged_ledger_reveals_no_shares(federation, damage):
     federation.advance_to(keys.UnmaskTicket("orchard", ROUND))
     damage(federation)
     with pytest.raises(LedgerError):
@@ -137,7 +137,7 @@ def test_only_new_entries_are_verified(federation, monkeypatch):
     assert verified == [7, 8]
 
 
-def test_a_backup_that_is_restored_after_the_charge_gets_no_gap(federation):
+def test_rollback_after_the_charge_leaves_no_gap(federation):
     client = federation.client("alder")
 
     def restore_and_draw(*arguments):

@@ -1,4 +1,4 @@
-"""What a client does whose private state no longer says for which cohort it answered."""
+"""A client whose private state has lost the record of the cohort for which it revealed shares."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -12,11 +12,11 @@ from tests.support.federations.masked import MaskedFederation, masked_settings
 from tests.support.federations.unmasking import opened, replaced, request
 from tests.support.settings import PRIVATE
 
-OPEN: Mapping[str, Any] = {}
-NOISED = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform"}}
-MECHANISMS = pytest.mark.parametrize("sections", [OPEN, NOISED], ids=["none", "noised"])
+WITHOUT_DP: Mapping[str, Any] = {}
+WITH_DP = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform"}}
+MECHANISMS = pytest.mark.parametrize("sections", [WITHOUT_DP, WITH_DP], ids=["none", "noised"])
 ANSWER = keys.UnmaskAnswer("orchard", "alder", 0)
-ASKED = keys.UnmaskRequest("orchard", "alder", 0)
+REQUEST = keys.UnmaskRequest("orchard", "alder", 0)
 
 
 def answered_once(sections: Mapping[str, Any]) -> MaskedFederation:
@@ -24,12 +24,12 @@ def answered_once(sections: Mapping[str, Any]) -> MaskedFederation:
     federation = opened(**sections)
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
     federation.parent_bucket.remove(str(ANSWER))
-    asked = request(federation, "alder")
-    replaced(federation, ASKED, asked.model_copy(update={"members": asked.members[1:]}).to_bytes())
+    original = request(federation, "alder")
+    replaced(federation, REQUEST, original.model_copy(update={"members": original.members[1:]}).to_bytes())
     return federation
 
 
-def lose(federation: MaskedFederation, *parts: str) -> None:
+def remove_state_matching(federation: MaskedFederation, *parts: str) -> None:
     state = federation.states["alder"]
     for info in list(state.list("")):
         if any(part in info.key for part in parts):
@@ -49,31 +49,29 @@ def lose(federation: MaskedFederation, *parts: str) -> None:
         ([""], LedgerError),
     ],
 )
-def test_whatever_is_lost_no_second_cohort_gets_an_answer(
-    sections: Mapping[str, Any], lost: list[str], error: type[Exception]
-) -> None:
+def test_no_loss_allows_a_second_cohort(sections: Mapping[str, Any], lost: list[str], error: type[Exception]) -> None:
     federation = answered_once(sections)
-    lose(federation, *lost)
+    remove_state_matching(federation, *lost)
     with pytest.raises(error):
         client_rounds.unmask(federation.client("alder"), "orchard", 0)
     assert not federation.folder("updates/alder/000000.unmask")
 
 
 @MECHANISMS
-def test_private_state_put_back_to_before_the_round_gives_no_shares_away(sections: Mapping[str, Any]) -> None:
+def test_rolled_back_state_reveals_no_shares(sections: Mapping[str, Any]) -> None:
     federation = MaskedFederation(opened(**sections).settings).start()
     earlier = {info.key: federation.states["alder"].read(info.key) for info in federation.states["alder"].list("")}
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
-    lose(federation, "")
+    remove_state_matching(federation, "")
     for key, data in earlier.items():
         federation.states["alder"].create(key, data)
     with pytest.raises(LedgerError, match="private state was lost, or rolled back"):
         client_rounds.unmask(federation.client("alder"), "orchard", 0)
 
 
-def test_nothing_is_noted_in_an_account_that_has_lost_its_end() -> None:
-    """It would take the place of what is to be restored."""
-    federation = opened(**NOISED)
+def test_truncated_ledger_gets_no_new_entry() -> None:
+    """A new entry would occupy the key of an entry that must be restored."""
+    federation = opened(**WITH_DP)
     state = federation.states["alder"]
     opening, *later = [info.key for info in state.list(keys.LEDGERS)]
     for key in later:
@@ -84,7 +82,7 @@ def test_nothing_is_noted_in_an_account_that_has_lost_its_end() -> None:
 
 
 @MECHANISMS
-def test_an_answer_that_was_lost_on_its_way_is_given_again(sections: Mapping[str, Any]) -> None:
+def test_lost_answer_is_sent_again(sections: Mapping[str, Any]) -> None:
     federation = opened(**sections)
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
     first = federation.parent_bucket.read(str(ANSWER))
@@ -93,8 +91,8 @@ def test_an_answer_that_was_lost_on_its_way_is_given_again(sections: Mapping[str
     assert federation.parent_bucket.read(str(ANSWER)) == first
 
 
-def test_a_federation_named_like_a_data_set_begins_no_privacy_account() -> None:
-    """An account that was lost must stay an error, not become a fresh budget."""
+def test_federation_name_cannot_create_a_privacy_ledger() -> None:
+    """A lost ledger must remain an error, and not become a fresh budget."""
     federation = MaskedFederation(masked_settings(name="data")).start()
     federation.deliver_until(keys.UnmaskTicket("data", 0))
     assert federation.client("alder").settings.dataset == "data"

@@ -32,7 +32,7 @@ def masked(**sections):
 
 
 @pytest.mark.parametrize("absent", [(), ("cedar",)])
-def test_the_model_is_the_mean_of_the_clients_noised_updates_and_verifies(absent):
+def test_model_is_the_mean_of_the_noised_updates(absent):
     federation = MaskedFederation(masked())
     federation.offline.update(absent)
     federation.run()
@@ -42,7 +42,7 @@ def test_the_model_is_the_mean_of_the_clients_noised_updates_and_verifies(absent
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 3
 
 
-def test_masks_change_neither_the_noise_nor_the_charge_and_hide_the_update():
+def test_masking_changes_neither_noise_nor_charge():
     federation = MaskedFederation(masked(rounds=1)).run()
     plain = federation_settings(FIVE, rounds=1, privacy=DP_SGD, train={"learning_rate": 1.0})
     assert mechanism_of(federation.settings, "alder").events == mechanism_of(plain, "alder").events
@@ -54,14 +54,14 @@ def test_masks_change_neither_the_noise_nor_the_charge_and_hide_the_update():
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e300])
-def test_a_diverged_update_is_bounded_and_neither_fails_nor_voids_the_round(value):
+def test_diverged_update_is_bounded(value):
     federation = MaskedFederation(masked(rounds=1))
     federation.learners = dict.fromkeys(FIVE, lambda _: Learned({"layer.bias": np.array([value, 0.0, 0.0])}))
     federation.run()
     assert federation.summary(0).averaged == FIVE
     moved = layout.load(federation.models[1])["layer.bias"] - FIRST["layer.bias"]
     examples = [entry.examples for entry in federation.settings.client]
-    largest = np.average([masked_bound(federation.settings, each, 1) for each in examples], weights=examples)
+    largest = np.average([masked_bound(federation.settings, count, 1) for count in examples], weights=examples)
     assert moved == pytest.approx([largest if np.isfinite(value) else 0, 0, 0], abs=1e-4)
 
 
@@ -82,7 +82,7 @@ def test_a_client_that_ignores_the_bound_voids_the_round(monkeypatch):
         ({"learning_rate": 5.0}, {"epsilon": 0.1, "sampling_probability": 1.0}),
     ],
 )
-def test_real_training_stays_within_the_bound_and_keeps_its_precision(train, privacy):
+def test_real_training_fits_the_fixed_point_range(train, privacy):
     settings = masked(train=train, privacy=DP_SGD | privacy, rounds=1)
     inputs, labels = separable(settings.declared("alder").examples)
     rows = TensorDataset(inputs.double(), labels)

@@ -24,20 +24,20 @@ from tests.support.stores.buckets import contents
 from tests.support.stores.watched import WatchedStore
 
 
-def same(models: list[bytes], expected: list[bytes]) -> None:
+def assert_models_close(models: list[bytes], expected: list[bytes]) -> None:
     assert len(models) == len(expected)
-    for found, wanted in zip(models, expected, strict=True):
-        for name, tensor in layout.load(wanted).items():
-            np.testing.assert_allclose(layout.load(found)[name], tensor, rtol=0, atol=1e-6)
+    for model, expected_model in zip(models, expected, strict=True):
+        for name, tensor in layout.load(expected_model).items():
+            np.testing.assert_allclose(layout.load(model)[name], tensor, rtol=0, atol=1e-6)
 
 
 def without(*absent: str) -> list[str]:
     return [client for client in FIVE if client not in absent]
 
 
-def test_the_sum_of_masked_updates_is_the_mean_of_the_plain_ones() -> None:
+def test_masked_mean_equals_the_plain_mean() -> None:
     federation = MaskedFederation(masked_settings()).run()
-    same(federation.models, reference(federation.settings, [FIVE] * 3))
+    assert_models_close(federation.models, reference(federation.settings, [FIVE] * 3))
     assert federation.summary(0).averaged == FIVE
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 3
 
@@ -46,11 +46,11 @@ def test_masks_of_an_absent_client_are_removed_from_the_sum() -> None:
     federation = MaskedFederation(masked_settings())
     federation.offline.add("cedar")
     federation.run()
-    same(federation.models, reference(federation.settings, [without("cedar")] * 3))
+    assert_models_close(federation.models, reference(federation.settings, [without("cedar")] * 3))
 
 
 @pytest.mark.lengthy
-def test_any_order_of_events_doubled_and_lost_makes_the_same_model() -> None:
+def test_models_do_not_depend_on_event_delivery() -> None:
     models = MaskedFederation(masked_settings()).run().models
     for seed in range(3):
         order = Random(seed)
@@ -66,7 +66,7 @@ def test_clients_without_an_inbox_take_part() -> None:
     assert federation.run().summary(2).averaged == FIVE
 
 
-def test_an_update_is_uniform_words_to_whoever_reads_it() -> None:
+def test_masked_bits_look_uniform() -> None:
     federation = opened(privacy=PRIVATE, strategy={"name": "fedavg", "weights": "uniform"})
     masked = [layout.load(data)["masked"] for key, data in federation.folder("updates/").items() if "unmask" not in key]
     bits = np.unpackbits(np.concatenate(masked).view(np.uint8))
@@ -74,27 +74,27 @@ def test_an_update_is_uniform_words_to_whoever_reads_it() -> None:
     assert abs(bits.mean() - 0.5) < 5 * 0.5 / np.sqrt(len(bits)), "a frozen tensor, or a sign, would show"
 
 
-def test_a_client_gives_shares_for_one_cohort_a_round() -> None:
+def test_client_answers_for_one_cohort_per_round() -> None:
     federation = opened()
     client = federation.client("alder")
     client_rounds.unmask(client, "orchard", 0)
-    asked = request(federation, "alder")
-    fewer = asked.model_copy(update={"members": asked.members[:4]})
-    replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), fewer.to_bytes())
+    original = request(federation, "alder")
+    smaller_cohort = original.model_copy(update={"members": original.members[:4]})
+    replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), smaller_cohort.to_bytes())
     federation.parent_bucket.remove(str(keys.UnmaskAnswer("orchard", "alder", 0)))
     with pytest.raises(SecondCohort, match="could read single updates"):
         client_rounds.unmask(client, "orchard", 0)
 
 
-def test_a_lost_note_of_the_cohort_frees_nobody_to_answer_for_a_second_one() -> None:
+def test_ledger_blocks_a_second_cohort_if_the_note_is_lost() -> None:
     federation = opened(privacy=PRIVATE, strategy={"name": "fedavg", "weights": "uniform"})
     client = federation.client("alder")
     client_rounds.unmask(client, "orchard", 0)
     federation.states["alder"].remove(str(keys.Unmasked("orchard", 0)))
     federation.parent_bucket.remove(str(keys.UnmaskAnswer("orchard", "alder", 0)))
-    asked = request(federation, "alder")
-    fewer = asked.model_copy(update={"members": asked.members[:4]})
-    replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), fewer.to_bytes())
+    original = request(federation, "alder")
+    smaller_cohort = original.model_copy(update={"members": original.members[:4]})
+    replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), smaller_cohort.to_bytes())
     with pytest.raises(SecondCohort, match="the privacy ledger records"):
         client_rounds.unmask(client, "orchard", 0)
 
@@ -108,17 +108,17 @@ def test_a_lost_note_of_the_cohort_frees_nobody_to_answer_for_a_second_one() -> 
         (lambda members: (members[0].model_copy(update={"body_sha256": "0" * 64}), *members[1:]), "did not upload"),
     ],
 )
-def test_a_cohort_that_could_give_an_update_away_gets_no_answer(change, problem) -> None:
+def test_unsafe_cohort_is_refused(change, problem) -> None:
     federation = opened()
-    asked = request(federation, "alder")
-    other = asked.model_copy(update={"members": tuple(change(asked.members))})
+    original = request(federation, "alder")
+    other = original.model_copy(update={"members": tuple(change(original.members))})
     replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), other.to_bytes())
     with pytest.raises(ConsentRefused, match=problem):
         client_rounds.unmask(federation.client("alder"), "orchard", 0)
     assert not any("unmasked" in key for key in contents(federation.states["alder"]))
 
 
-def test_after_its_answer_a_client_uploads_nothing_more_for_the_round() -> None:
+def test_client_does_not_upload_after_revealing_shares() -> None:
     federation = MaskedFederation(masked_settings(rounds=1))
     federation.offline.add("elm")
     federation.start()
@@ -130,7 +130,7 @@ def test_after_its_answer_a_client_uploads_nothing_more_for_the_round() -> None:
     assert client_rounds.train(federation.client("elm"), "orchard", 0) is None
 
 
-def test_a_client_that_comes_after_the_cohort_pays_for_no_update_and_gives_its_shares() -> None:
+def test_late_client_reveals_shares_without_a_charge() -> None:
     settings = masked_settings(rounds=1, privacy=PRIVATE, strategy={"name": "fedavg", "weights": "uniform"})
     federation = MaskedFederation(settings)
     federation.offline.add("elm")
@@ -146,7 +146,7 @@ def test_a_client_that_comes_after_the_cohort_pays_for_no_update_and_gives_its_s
     assert Ledger(elm.state, elm.settings.dataset).charges(settings.sha256) == []
 
 
-def test_a_request_for_another_round_than_its_key_says_gets_no_answer() -> None:
+def test_request_for_the_wrong_round_is_refused() -> None:
     federation = opened()
     other = request(federation, "alder").model_copy(update={"round": 1})
     replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), other.to_bytes())
@@ -154,29 +154,29 @@ def test_a_request_for_another_round_than_its_key_says_gets_no_answer() -> None:
         client_rounds.unmask(federation.client("alder"), "orchard", 0)
 
 
-def test_a_lying_answer_does_not_count() -> None:
+def test_forged_answer_is_ignored() -> None:
     federation = opened()
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     key = keys.UnmaskAnswer("orchard", "alder", 0)
-    lie = json.loads(federation.parent_bucket.read(str(key)))
-    lie["shares"]["birch"]["own"] = "1" * 64
-    replaced(federation, key, json.dumps(lie).encode())
+    forged_answer = json.loads(federation.parent_bucket.read(str(key)))
+    forged_answer["shares"]["birch"]["own"] = "1" * 64
+    replaced(federation, key, json.dumps(forged_answer).encode())
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert sorted(outcome(federation).answers) == without("alder")
-    same(federation.models, reference(federation.settings, [FIVE]))
+    assert_models_close(federation.models, reference(federation.settings, [FIVE]))
 
 
-def test_a_dispute_costs_a_round_at_most_and_then_one_of_the_two_is_left_out() -> None:
+def test_dispute_voids_one_round_and_excludes_a_client() -> None:
     federation = opened(rounds=3)
     garbled(federation, "birch", ("alder", "cedar", "elm"))
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
-    found = outcome(federation)
-    assert found.void
-    assert found.disputes == (("birch", "alder"), ("birch", "cedar"), ("birch", "elm"))
-    assert found.forgiven == 1
+    decision = outcome(federation)
+    assert decision.void
+    assert decision.disputes == (("birch", "alder"), ("birch", "cedar"), ("birch", "elm"))
+    assert decision.forgiven == 1
     federation.run()
     assert [federation.summary(round_).averaged for round_ in range(3)] == [
         (),
@@ -186,7 +186,7 @@ def test_a_dispute_costs_a_round_at_most_and_then_one_of_the_two_is_left_out() -
     assert federation.receipt("birch", 1).code == "disputed"
 
 
-def test_a_round_that_a_dispute_cost_is_forgiven_until_the_next_mean() -> None:
+def test_disputed_round_is_forgiven_until_the_next_mean() -> None:
     federation = opened(rounds=9)
     garbled(federation, "birch", ("alder", "cedar", "elm"))
     for client in FIVE:
@@ -209,26 +209,25 @@ def test_too_few_answers_make_a_void_round_after_the_deadline() -> None:
     federation.sweep_parent()
     assert outcome(federation).void
     assert federation.summary(0).void_rounds == 1
-    assert (
-        layout.load(federation.models[1])["layer.bias"].tolist()
-        == layout.load(federation.models[0])["layer.bias"].tolist()
-    )
+    old_bias = layout.load(federation.models[0])["layer.bias"]
+    new_bias = layout.load(federation.models[1])["layer.bias"]
+    assert new_bias.tolist() == old_bias.tolist()
 
 
 def test_a_forged_row_is_refused() -> None:
-    """Whoever lacks the secret of a pair cannot seal a row in the name of one of the two."""
+    """Sealing a row in a client's name requires the pair's secret."""
     federation = opened()
-    asked = request(federation, "alder")
-    stolen = asked.members[1].model_copy(update={"row": b64encode(b"\1" * 240)})
-    forged = asked.model_copy(update={"members": (asked.members[0], stolen, *asked.members[2:])})
+    original = request(federation, "alder")
+    forged_member = original.members[1].model_copy(update={"row": b64encode(b"\1" * 240)})
+    forged = original.model_copy(update={"members": (original.members[0], forged_member, *original.members[2:])})
     replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), forged.to_bytes())
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
     key = str(keys.UnmaskAnswer("orchard", "alder", 0))
     assert UnmaskAnswer.from_bytes(federation.parent_bucket.read(key), key).shares["birch"] is None
 
 
-def test_an_update_of_many_clients_and_few_weights_is_not_too_large() -> None:
-    """What forty clients are dealt is longer than the words of a small model."""
+def test_size_limit_allows_the_shares_of_many_clients() -> None:
+    """The shares for forty clients are larger than a small model."""
     many = [f"client-{number}" for number in range(40)]
     federation = MaskedFederation(masked_settings(many, quorum=39, rounds=1)).start()
     uploaded = client_rounds.train(federation.client(many[0]), "orchard", 0)
@@ -236,7 +235,7 @@ def test_an_update_of_many_clients_and_few_weights_is_not_too_large() -> None:
     assert federation.receipt(many[0], 0).detail is None
 
 
-def test_of_two_that_decide_at_once_by_other_answers_the_first_outcome_stands_and_both_make_its_model() -> None:
+def test_first_of_two_racing_outcomes_wins() -> None:
     federation = opened()
     for client in FIVE[:4]:
         client_rounds.unmask(federation.client(client), "orchard", 0)
@@ -254,4 +253,4 @@ def test_of_two_that_decide_at_once_by_other_answers_the_first_outcome_stands_an
     parent_rounds.aggregate(slow, "orchard", 0, "the slow one")
     assert outcome(federation).frozen_by == "the other"
     assert sorted(outcome(federation).answers) == list(FIVE)
-    same(federation.models, reference(federation.settings, [FIVE]))
+    assert_models_close(federation.models, reference(federation.settings, [FIVE]))

@@ -36,42 +36,42 @@ def vectors() -> dict[str, str]:
     model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": "orchard", "round": "0"})
     binding = Binding(settings.sha256, 0, sha256(model))
     party = Party(settings, "alder", key_of("alder"), binding)
-    own = int.from_bytes(ones(31))
+    self_secret = int.from_bytes(ones(31))
     pairs = {client: party.pair_secret(client) for client in THREE[1:]}
     file = masked_file(party, ones, DIFFERENCE, model, {})
-    share = split(own, 3, 3, ones)[1].to_bytes(32)
+    share = split(self_secret, 3, 3, ones)[1].to_bytes(32)
     return {
         "settings": settings.sha256,
         "model": sha256(model),
         **{f"private {client}": key_of(client).private_bytes_raw().hex() for client in THREE},
         **{f"public {client}": public_line(key_of(client)).removeprefix("x25519:") for client in THREE},
         **{f"k alder {client}": f"{pairs[client]:062x}" for client in THREE[1:]},
-        "PRG b": stream(OWN, own),
+        "PRG b": stream(OWN, self_secret),
         "PRG k alder birch": stream(PAIR, pairs["birch"]),
         "share of b for birch": share.hex(),
-        "hash of b": binding.commitment("alder", 0, 0, own.to_bytes(32)).hex(),
+        "hash of b": binding.commitment("alder", 0, 0, self_secret.to_bytes(32)).hex(),
         "hash of that share": binding.commitment("alder", 0, 2, share).hex(),
         "masked": layout.load(file)["masked"].tobytes().hex(),
         "body": layout.layout_of(file).metadata["body"],
     }
 
 
-def test_the_format_has_the_vectors_that_the_code_makes() -> None:
+def test_documented_vectors_match_the_code() -> None:
     (block,) = re.findall(r"### Test vectors\n.*?```text\n(.*?)```", FORMAT.read_text(encoding="utf-8"), re.DOTALL)
-    told = dict(line.rsplit(maxsplit=1) for line in block.splitlines())
-    assert {name.strip(): value for name, value in told.items()} == vectors()
+    documented = dict(line.rsplit(maxsplit=1) for line in block.splitlines())
+    assert {name.strip(): value for name, value in documented.items()} == vectors()
 
 
-def test_the_upload_has_the_share_and_the_hashes_of_the_vectors() -> None:
-    """What is dealt is what was committed to: the vectors are of the upload, not of functions beside it."""
-    found = vectors()
+def test_upload_matches_the_vectors() -> None:
+    """The vectors describe the real upload, and not only the helper functions."""
+    expected = vectors()
     settings = masked_settings(THREE, quorum=3, secure_aggregation={"colluding": 0})
     model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": "orchard", "round": "0"})
     binding = Binding(settings.sha256, 0, sha256(model))
     file = layout.load(masked_file(Party(settings, "alder", key_of("alder"), binding), ones, DIFFERENCE, model, {}))
-    assert file["commit"][0, 0].tobytes().hex() == found["hash of b"]
-    assert file["commit"][0, 2].tobytes().hex() == found["hash of that share"]
+    assert file["commit"][0, 0].tobytes().hex() == expected["hash of b"]
+    assert file["commit"][0, 2].tobytes().hex() == expected["hash of that share"]
     birch = Party(settings, "birch", key_of("birch"), binding)
-    row = birch.open("alder", file["sealed"][1].tobytes(), found["body"])
+    row = birch.open("alder", file["sealed"][1].tobytes(), expected["body"])
     assert row is not None
-    assert row[:32].hex() == found["share of b for birch"]
+    assert row[:32].hex() == expected["share of b for birch"]

@@ -42,14 +42,14 @@ def exact_delta(mu, epsilon):
     ("rounds", "multiplier", "expected"),
     [(20, 4, 4.98331), (20, 10, 1.76006), (100, 10, 4.37718), (100, 5, 9.99726), (1, 3.7306, 1.00001)],
 )
-def test_the_check_values_come_out(rounds, multiplier, expected):
+def test_epsilon_matches_reference_values(rounds, multiplier, expected):
     assert epsilon([GaussianRelease(multiplier)] * rounds, 1e-5) == pytest.approx(expected, abs=5e-6)
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("multipliers", [[4.0] * 20, [0.7, 3.0, 11.0], [2.0, 2.0, 9.5, 30.0]])
 @pytest.mark.parametrize("delta", [1e-3, 1e-8])
-def test_a_composition_is_what_the_pld_accountant_says(multipliers, delta):
+def test_composition_matches_the_pld_accountant(multipliers, delta):
     exact = epsilon([GaussianRelease(multiplier) for multiplier in multipliers], delta)
     assert exact == pytest.approx(
         pld_epsilon([dp_accounting.GaussianDpEvent(multiplier) for multiplier in multipliers], delta), rel=1e-6
@@ -65,7 +65,7 @@ def test_the_renyi_accountant_is_never_below_the_exact_one():
 
 @pytest.mark.parametrize("target", [0.05, 1.0, 8.0, 60.0])
 @pytest.mark.parametrize("delta", [1e-3, 1e-5, 1e-9])
-def test_one_release_is_calibrated_as_analytically(target, delta):
+def test_calibration_matches_the_analytic_gaussian(target, delta):
     assert calibrate_multiplier(target, delta, 1) == pytest.approx(
         dp_accounting.get_sigma_gaussian(target, delta), rel=2e-9
     )
@@ -81,14 +81,14 @@ def test_the_curve_is_exact_for_tiny_and_huge_mu(mu, share):
 @pytest.mark.parametrize("mu", [1e-3, 0.03, 0.5, 3.0, 20.0, 1e3, 1e6])
 @pytest.mark.parametrize("delta", [1e-2, 1e-5, 1e-12])
 def test_epsilon_inverts_the_curve(mu, delta):
-    found = gaussian_epsilon(mu, delta)
-    if found == 0:
+    spent = gaussian_epsilon(mu, delta)
+    if spent == 0:
         assert gaussian_delta(mu, 0.0) <= delta
     else:
-        assert float(exact_delta(mu, found)) == pytest.approx(delta, rel=1e-6 if mu < 1e4 else 1e-2)
+        assert float(exact_delta(mu, spent)) == pytest.approx(delta, rel=1e-6 if mu < 1e4 else 1e-2)
 
 
-def test_a_delta_that_hides_everything_costs_nothing():
+def test_large_delta_or_no_events_give_zero_epsilon():
     assert gaussian_epsilon(1e-3, 0.01) == 0.0
     assert epsilon([], 1e-5) == 0.0
 
@@ -109,17 +109,17 @@ def test_a_calibrated_sequence_ends_just_within_its_budget(target, rounds, delta
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("multiplier", "expected"), [(1.0, 9.97), (2.0, 3.36)])
-def test_twenty_rounds_of_ten_sampled_steps_cost_what_the_pld_says(multiplier, expected):
+def test_sampled_steps_match_the_pld_accountant(multiplier, expected):
     spent = epsilon([SampledSteps(0.1, multiplier, 10)] * 20, 1e-5)
     assert spent == pytest.approx(expected, abs=5e-3)
-    too_large_samples = 200 * 1e-12  # at most so likely, over all steps
+    too_large_samples = 200 * 1e-12  # bounds the probability of an oversized sample in any step
     assert spent == pytest.approx(pld_epsilon([poisson(0.1, multiplier, 200)], 1e-5 - too_large_samples), rel=2e-4)
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("rate", [0.001, 0.1, 0.9])
 @pytest.mark.parametrize("multiplier", [0.5, 3.0, 30.0])
-def test_a_coarse_discretisation_adds_next_to_nothing(rate, multiplier):
+def test_discretisation_error_is_small_and_conservative(rate, multiplier):
     finest = pld_epsilon([poisson(rate, multiplier, 50)], 1e-5 - 50e-12)
     assert finest <= epsilon([SampledSteps(rate, multiplier, 50)], 1e-5) * (1 + 1e-9) <= 1.0002 * finest
 
@@ -134,7 +134,7 @@ def test_sampled_steps_and_releases_are_composed_together():
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("multiplier", [1 / 9.9, 1 / 10.1, 1e-3, 1e-6])
-def test_steps_beside_a_release_that_protects_nobody_cost_no_less_than_it_and_little_more(multiplier):
+def test_composition_with_a_nearly_noiseless_release(multiplier):
     alone = epsilon([GaussianRelease(multiplier)], 1e-5)
     steps = epsilon([SampledSteps(0.1, 1.0, 10)], 1e-5)
     both = epsilon([GaussianRelease(multiplier), SampledSteps(0.1, 1.0, 10)], 1e-5)
@@ -143,7 +143,7 @@ def test_steps_beside_a_release_that_protects_nobody_cost_no_less_than_it_and_li
         assert both == gaussian_epsilon(1 / multiplier, 5e-6) + epsilon([SampledSteps(0.1, 1.0, 10)], 5e-6)
 
 
-def test_steps_that_take_everybody_are_releases():
+def test_full_sampling_equals_gaussian_releases():
     assert epsilon([SampledSteps(1.0, 8.0, 16)], 1e-5) == epsilon([GaussianRelease(2.0)], 1e-5)
     assert calibrate_sampled(2.0, 1e-5, 1.0, 16) == calibrate_multiplier(2.0, 1e-5, 16)
 
@@ -159,11 +159,11 @@ def test_calibrated_steps_end_just_within_their_budget(target, probability, step
 
 
 @pytest.mark.lengthy
-def test_a_budget_that_asks_for_next_to_no_noise_gets_the_smallest_multiplier():
+def test_huge_budget_gets_the_smallest_multiplier():
     assert calibrate_sampled(50.0, 1e-2, 0.001, 1) == 0.2
 
 
-def test_a_budget_below_what_the_accountant_can_show_is_refused():
+def test_unreachably_small_budget_is_refused():
     with pytest.raises(ValueError, match="epsilon: expected a value that the accountant can reach in 100000 steps"):
         calibrate_sampled(1e-3, 1e-5, 0.1, 100_000)
 
@@ -172,7 +172,7 @@ BAD = [0, -1.0, math.nan, math.inf, "1"]
 
 
 @pytest.mark.parametrize("value", BAD)
-def test_bad_values_are_refused_by_their_names(value):
+def test_error_names_the_invalid_argument(value):
     with pytest.raises(ValueError, match="noise_multiplier"):
         GaussianRelease(value)
     with pytest.raises(ValueError, match="noise_multiplier"):
@@ -202,14 +202,14 @@ def test_a_probability_above_one_and_a_delta_of_one_are_refused():
         gaussian_epsilon(1.0, 1.0)
 
 
-def test_what_one_process_has_found_out_another_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_accountant_results_are_cached_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     event = SampledSteps(0.25, 2.0, 3)
     accounting.share_accountant_cache(tmp_path / "accounting.txt")
     try:
-        found = epsilon([event], 1e-5)
+        spent = epsilon([event], 1e-5)
         sampled_loss.pld_epsilon.cache_clear()
         monkeypatch.setattr(sampled_loss, "_composed", lambda *_: pytest.fail("it was found out before"))
-        assert epsilon([event], 1e-5) == found
+        assert epsilon([event], 1e-5) == spent
         (tmp_path / "accounting.txt").write_text("torn")
         assert sampled_loss._file_cache.find("torn") is None
     finally:

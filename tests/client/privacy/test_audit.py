@@ -1,6 +1,7 @@
-"""The auditor must come near an honest claim from below, and must catch a dishonest one."""
+"""The audit's lower bound is close to a correct privacy claim, and exceeds a false one."""
 
 import math
+from collections import Counter
 
 import numpy as np
 import pytest
@@ -16,34 +17,34 @@ TRIALS = 1_000_000
 CLIP = 1.0
 
 
-def claimed(multiplier, releases=1):
+def claimed_epsilon(multiplier, releases=1):
     return epsilon([GaussianRelease(multiplier)] * releases, DELTA)
 
 
 def released(u, process, normals):
-    """Return one coordinate, along the canary, of many releases of u; contracted, as the process leaves it."""
+    """Return the canary's coordinate in many releases of u, without debiasing the contraction."""
     return process.contraction * release(np.full(TRIALS, u), process.debiased_sd, normals)
 
 
 @pytest.mark.parametrize("multiplier", [0.5, 1.0, 2.0, 4.0])
 def test_an_honest_mechanism_is_audited_just_below_its_claim(normals, multiplier):
     process = calibrate(multiplier, sensitivity=2 * CLIP)
-    result = audited_epsilon(released(CLIP, process, normals), released(-CLIP, process, normals), DELTA)
-    assert 0.93 * claimed(multiplier) < result.epsilon <= claimed(multiplier)
+    report = audited_epsilon(released(CLIP, process, normals), released(-CLIP, process, normals), DELTA)
+    assert 0.93 * claimed_epsilon(multiplier) < report.epsilon <= claimed_epsilon(multiplier)
 
 
 def test_half_of_the_sensitivity_is_caught(normals):
     process = calibrate(2.0, sensitivity=CLIP)  # but a client is replaced: u moves by 2C
-    result = audited_epsilon(released(CLIP, process, normals), released(-CLIP, process, normals), DELTA)
-    assert claimed(2.0) == pytest.approx(1.99, abs=0.01)
-    assert result.epsilon > 2 * claimed(2.0)
+    report = audited_epsilon(released(CLIP, process, normals), released(-CLIP, process, normals), DELTA)
+    assert claimed_epsilon(2.0) == pytest.approx(1.99, abs=0.01)
+    assert report.epsilon > 2 * claimed_epsilon(2.0)
 
 
-def test_the_stationary_noise_in_place_of_the_transitions_is_caught(normals):
+def test_claim_from_the_stationary_noise_is_caught(normals):
     process = calibrate(1.0, sensitivity=2 * CLIP)
     stationary_multiplier = process.sigma / math.sqrt(2 * process.theta) / (2 * CLIP)
-    result = audited_epsilon(released(CLIP, process, normals), released(-CLIP, process, normals), DELTA)
-    assert result.epsilon > claimed(stationary_multiplier)
+    report = audited_epsilon(released(CLIP, process, normals), released(-CLIP, process, normals), DELTA)
+    assert report.epsilon > claimed_epsilon(stationary_multiplier)
 
 
 def test_the_same_noise_on_two_updates_is_caught(generator):
@@ -55,9 +56,9 @@ def test_the_same_noise_on_two_updates_is_caught(generator):
         second = release(np.full(20_000, u), process.debiased_sd, np.random.default_rng(seeds).standard_normal)
         return second - first
 
-    result = audited_epsilon(difference_of_two(CLIP), difference_of_two(-CLIP), DELTA)
-    assert claimed(4.0, releases=2) == pytest.approx(1.36, abs=0.01)
-    assert result.epsilon > 10 * claimed(4.0, releases=2)
+    report = audited_epsilon(difference_of_two(CLIP), difference_of_two(-CLIP), DELTA)
+    assert claimed_epsilon(4.0, releases=2) == pytest.approx(1.36, abs=0.01)
+    assert report.epsilon > 10 * claimed_epsilon(4.0, releases=2)
 
 
 def test_correlated_noise_composed_as_independent_is_caught(generator):
@@ -75,69 +76,71 @@ def test_correlated_noise_composed_as_independent_is_caught(generator):
     def whitened(path):
         return np.concatenate([path[..., :1], (path[..., 1:] - rho * path[..., :-1]) / math.sqrt(1 - rho**2)], axis=-1)
 
-    scores = whitened(observed) @ whitened(signal)  # the likelihood ratio, but for constants
-    result = audited_epsilon(scores[:trials], scores[trials:], DELTA)
+    scores = whitened(observed) @ whitened(signal)  # the log-likelihood ratio, up to constants
+    report = audited_epsilon(scores[:trials], scores[trials:], DELTA)
     truth = gaussian_epsilon(math.sqrt(1 + (rounds - 1) * (1 + rho) / (1 - rho)) / multiplier, DELTA)
-    assert claimed(multiplier, rounds) == pytest.approx(4.38, abs=0.01)
+    assert claimed_epsilon(multiplier, rounds) == pytest.approx(4.38, abs=0.01)
     assert truth == pytest.approx(27.2, abs=0.1)
-    assert 2 * claimed(multiplier, rounds) < result.epsilon <= truth
+    assert 2 * claimed_epsilon(multiplier, rounds) < report.epsilon <= truth
 
 
 @pytest.mark.lengthy
-def test_the_confidence_is_kept():
+def test_false_alarms_stay_within_the_confidence_level():
     """At 80 %, at most 20 % of audits of an honest mechanism may end above its claim; the bound is not tight."""
     generator = np.random.default_rng(7)
     above = 0
     for _ in range(200):
         scores_in, scores_out = generator.standard_normal((2, 400))
-        above += audited_epsilon(scores_in + 1.0, scores_out, DELTA, confidence=0.8).epsilon > claimed(1.0)
+        if audited_epsilon(scores_in + 1.0, scores_out, DELTA, confidence=0.8).epsilon > claimed_epsilon(1.0):
+            above += 1
     assert above < 0.2 * 200
 
 
-def test_choosing_a_threshold_on_what_it_is_judged_by_is_avoided(generator):
+def test_threshold_is_chosen_on_separate_scores(generator):
     scores_in, scores_out = generator.standard_normal((2, 1000))
-    result = audited_epsilon(scores_in, scores_out, DELTA)
+    report = audited_epsilon(scores_in, scores_out, DELTA)
     judged_in = scores_in[500:]
     judged_out = scores_out[500:]
-    assert result.true_positive_rate < (judged_in > result.threshold).mean()
-    assert result.false_positive_rate > (judged_out > result.threshold).mean()
+    assert report.true_positive_rate < (judged_in > report.threshold).mean()
+    assert report.false_positive_rate > (judged_out > report.threshold).mean()
     moved = np.concatenate([scores_in[:500], judged_in + 100])
-    assert audited_epsilon(moved, scores_out, DELTA).threshold == result.threshold
+    assert audited_epsilon(moved, scores_out, DELTA).threshold == report.threshold
 
 
-def test_the_bounds_are_those_of_clopper_and_pearson():
-    """0 of 10 and 10 of 10 at 95 % shared by two: the bound is 1 − 0.025^(1/10) = 0.3085 (any table)."""
-    result = audited_epsilon(np.full(20, 1.0), np.zeros(20), DELTA)
-    assert result.true_positive_rate == pytest.approx(0.6915, abs=1e-4)
-    assert result.false_positive_rate == pytest.approx(0.3085, abs=1e-4)
-    assert result.mu == pytest.approx(1.0003, abs=1e-3)
+def test_bounds_match_clopper_pearson():
+    """For 0 of 10 and 10 of 10, at a joint confidence of 95 %, the bound is 1 − 0.025^(1/10) = 0.3085."""
+    report = audited_epsilon(np.full(20, 1.0), np.zeros(20), DELTA)
+    assert report.true_positive_rate == pytest.approx(0.6915, abs=1e-4)
+    assert report.false_positive_rate == pytest.approx(0.3085, abs=1e-4)
+    assert report.mu == pytest.approx(1.0003, abs=1e-3)
 
 
-def test_a_release_function_is_played_in_both_worlds(generator):
+def test_audit_runs_with_and_without_the_canary(generator):
     worlds = []
 
     def play(canary_present):
         worlds.append(canary_present)
-        return 3.0 * canary_present + generator.standard_normal()
+        mean = 3.0 if canary_present else 0.0
+        return mean + generator.standard_normal()
 
-    result = audit(play, trials=2000, delta=DELTA)
-    assert worlds.count(True) == worlds.count(False) == 2000
-    assert 2 < result.mu <= 3
+    report = audit(play, trials=2000, delta=DELTA)
+    assert Counter(worlds) == {True: 2000, False: 2000}
+    assert 2 < report.mu <= 3
 
 
-def test_a_blind_score_finds_nothing(generator):
-    result = audited_epsilon(np.zeros(1000), np.zeros(1000), DELTA)
-    assert result.epsilon == 0.0
-    assert result.mu == 0.0
+def test_constant_scores_give_zero_epsilon(generator):
+    report = audited_epsilon(np.zeros(1000), np.zeros(1000), DELTA)
+    assert report.epsilon == 0.0
+    assert report.mu == 0.0
 
 
 @pytest.mark.parametrize("scores", [np.zeros(3), np.zeros((4, 2)), np.array([0.0, 1.0, np.nan, 2.0])])
-def test_scores_that_cannot_be_judged_are_refused(scores):
+def test_invalid_scores_are_refused(scores):
     with pytest.raises(ValueError, match="scores_out: expected at least 4"):
         audited_epsilon(np.zeros(4), scores, DELTA)
 
 
-def test_bad_values_are_refused_by_their_names():
+def test_error_names_the_invalid_argument():
     with pytest.raises(ValueError, match="delta"):
         audited_epsilon(np.zeros(4), np.zeros(4), 0.0)
     with pytest.raises(ValueError, match="confidence"):
@@ -147,7 +150,7 @@ def test_bad_values_are_refused_by_their_names():
 
 
 def test_the_threshold_lies_midway_between_separate_scores():
-    absent = np.linspace(0, 1, 40)  # the half that judges exceeds the half that chooses
-    result = audited_epsilon(absent + 10, absent, DELTA)
-    assert result.threshold == pytest.approx((absent[19] + 10) / 2)
-    assert result.false_positive_rate == pytest.approx(1 - 0.025 ** (1 / 20))  # the bound for no error in 20
+    absent = np.linspace(0, 1, 40)  # the evaluation half is larger than the half that chooses the threshold
+    report = audited_epsilon(absent + 10, absent, DELTA)
+    assert report.threshold == pytest.approx((absent[19] + 10) / 2)
+    assert report.false_positive_rate == pytest.approx(1 - 0.025 ** (1 / 20))  # the bound for no error in 20

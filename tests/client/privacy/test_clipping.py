@@ -18,7 +18,7 @@ def test_one_norm_is_taken_over_all_tensors():
     assert clipped.tensors["b"] == pytest.approx(np.array([[0.8]]))
 
 
-def test_what_is_within_the_clip_norm_is_left_as_it_is(generator):
+def test_small_update_is_unchanged(generator):
     update = {"a": generator.standard_normal((3, 4)), "b": generator.standard_normal(5)}
     clipped = clip_l2(update, 100.0)
     assert clipped.norm == pytest.approx(joint_norm(update))
@@ -33,7 +33,7 @@ def test_the_norm_is_at_most_the_clip_norm_to_the_last_bit(generator):
         assert np.linalg.norm(clipped) == pytest.approx(min(1.7, np.linalg.norm(update)), rel=1e-11)
 
 
-def test_nothing_stays_nothing():
+def test_zero_and_empty_updates_are_unchanged():
     clipped = clip_l2({"a": np.zeros(3), "b": np.zeros((0, 2))}, 1.0)
     assert (clipped.norm, clipped.finite) == (0.0, True)
     assert (clipped.tensors["a"] == 0).all()
@@ -41,7 +41,7 @@ def test_nothing_stays_nothing():
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
-def test_an_update_that_is_not_finite_becomes_zero_in_every_tensor(bad):
+def test_non_finite_update_becomes_zero(bad):
     clipped = clip_l2({"a": np.array([1.0, bad]), "b": np.array([2.0])}, 1.0)
     assert not clipped.finite
     assert clipped.norm == 0.0

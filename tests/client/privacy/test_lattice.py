@@ -9,11 +9,11 @@ from fedbucket.client.privacy.clipping import clip_l2
 from fedbucket.client.privacy.lattice import lattice_step, padded_sensitivity, release, release_tensors, rounding_slack
 
 
-def silence(count):
+def zero_noise(count):
     return np.zeros(count)
 
 
-def repeated(seed):
+def seeded_noise(seed):
     return np.random.default_rng(seed).standard_normal
 
 
@@ -23,21 +23,21 @@ def squared_norm(vector):
 
 @pytest.mark.parametrize("dimension", [1, 7, 1000])
 @pytest.mark.parametrize("noise_sd", [1e-3, 0.77, 40.0])
-def test_what_is_clipped_never_exceeds_the_clip_norm_on_the_lattice(generator, dimension, noise_sd):
+def test_rounding_preserves_the_clip_norm(generator, dimension, noise_sd):
     for _ in range(20):
         u = generator.standard_normal(dimension) * 10 ** generator.uniform(-2, 3)
         clipped = clip_l2({"u": u}, 0.3).tensors["u"]
-        assert squared_norm(release(clipped, noise_sd, silence)) <= Fraction(0.3) ** 2
+        assert squared_norm(release(clipped, noise_sd, zero_noise)) <= Fraction(0.3) ** 2
 
 
 def test_rounding_is_towards_zero_and_exact(generator):
     u = generator.standard_normal(1000)
     step = lattice_step(0.5)
-    for value, rounded in zip(u, release(u, 0.5, silence), strict=True):
+    for value, rounded in zip(u, release(u, 0.5, zero_noise), strict=True):
         assert Fraction(float(rounded)) == math.trunc(Fraction(float(value)) / Fraction(step)) * Fraction(step)
 
 
-def test_every_release_lies_on_the_lattice_whatever_was_released(generator, normals):
+def test_every_release_lies_on_the_lattice(generator, normals):
     step = lattice_step(0.3)
     for u in (np.zeros(1000), np.ones(1000), generator.standard_normal(1000)):
         steps = release(u, 0.3, normals) / step
@@ -45,10 +45,10 @@ def test_every_release_lies_on_the_lattice_whatever_was_released(generator, norm
         assert len(np.unique(steps % 4)) == 4
 
 
-def test_the_noise_does_not_depend_on_what_it_is_put_on(generator):
+def test_noise_is_independent_of_the_value(generator):
     u = generator.standard_normal(100_000)
-    noise = release(np.zeros_like(u), 0.7, repeated(1))
-    assert (release(u, 0.7, repeated(1)) == noise + release(u, 0.7, silence)).all()
+    noise = release(np.zeros_like(u), 0.7, seeded_noise(1))
+    assert (release(u, 0.7, seeded_noise(1)) == noise + release(u, 0.7, zero_noise)).all()
 
 
 @pytest.mark.parametrize("u", [0.0, 2.5])
@@ -81,14 +81,16 @@ def test_the_step_is_a_power_of_two_just_below_the_noise(noise_sd):
     assert noise_sd * 2.0**-31 < step <= noise_sd * 2.0**-30
 
 
-def test_the_slack_covers_what_rounding_adds_to_the_distance_of_neighbours(generator):
-    dimension, noise_sd, sensitivity = 1000, 1e6, 1e-3  # a step that is coarse for these neighbours
+def test_slack_covers_the_rounding_of_neighbours(generator):
+    dimension = 1000
+    noise_sd = 1e6  # makes the lattice coarse relative to the sensitivity
+    sensitivity = 1e-3
     slack = rounding_slack(dimension, noise_sd)
     for _ in range(50):
         u = generator.standard_normal(dimension) * 1e-3
         step = generator.standard_normal(dimension)
         neighbour = u + sensitivity * step / np.linalg.norm(step)
-        distance = np.linalg.norm(release(u, noise_sd, silence) - release(neighbour, noise_sd, silence))
+        distance = np.linalg.norm(release(u, noise_sd, zero_noise) - release(neighbour, noise_sd, zero_noise))
         assert distance > sensitivity
         assert distance <= sensitivity + slack
 
@@ -117,25 +119,25 @@ def test_tensors_keep_their_names_and_shapes(normals):
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf, 1e300, 2.0**40])
 def test_a_value_that_does_not_fit_the_lattice_is_refused(value):
     with pytest.raises(ValueError, match="difference: expected finite values below"):
-        release(np.array([0.0, value]), 1.0, silence)
+        release(np.array([0.0, value]), 1.0, zero_noise)
 
 
 def test_the_largest_values_that_fit_are_released():
-    assert release(np.array([2.0**31, -(2.0**31)]), 1.0, silence).tolist() == [2.0**31, -(2.0**31)]
+    assert release(np.array([2.0**31, -(2.0**31)]), 1.0, zero_noise).tolist() == [2.0**31, -(2.0**31)]
 
 
 @pytest.mark.parametrize("difference", [np.zeros(3, np.float32), np.zeros((3, 1)), np.zeros(3, np.int64)])
 def test_another_shape_or_type_is_refused(difference):
     with pytest.raises(ValueError, match=r"difference: expected shape \(d,\) in float64"):
-        release(difference, 1.0, silence)
+        release(difference, 1.0, zero_noise)
 
 
 @pytest.mark.parametrize("noise_sd", [0, -1.0, math.nan, math.inf, 1e-300, 1e300])
 def test_a_bad_noise_sd_is_refused(noise_sd):
     with pytest.raises(ValueError, match="noise_sd"):
-        release(np.zeros(3), noise_sd, silence)
+        release(np.zeros(3), noise_sd, zero_noise)
 
 
-def test_more_noise_than_the_lattice_can_pay_for_is_refused():
+def test_excessive_noise_multiplier_is_refused():
     with pytest.raises(ValueError, match="noise_multiplier and dimension"):
         padded_sensitivity(1.0, 1e9, 10**6)

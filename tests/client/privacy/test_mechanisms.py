@@ -1,5 +1,4 @@
-"""From what was agreed to what a round does: the whole federation costs what was agreed, and neighbours are no further
-apart than the noise is made for."""
+"""Calibration: a federation spends the agreed ε, and neighbouring data sets stay within the sensitivity."""
 
 import math
 from typing import Any
@@ -40,13 +39,13 @@ def settings(privacy: dict[str, Any], **sections: Any) -> FederationSettings:
     return federation_settings(("birch",), quorum=1, privacy=privacy, **sections)
 
 
-def mechanism_of_(privacy: dict[str, Any], **sections: Any) -> Mechanism:
-    found = mechanism_of(settings(privacy, **sections), "birch")
-    assert found is not None
-    return found
+def make_mechanism(privacy: dict[str, Any], **sections: Any) -> Mechanism:
+    mechanism = mechanism_of(settings(privacy, **sections), "birch")
+    assert mechanism is not None
+    return mechanism
 
 
-# What the whole federation costs.
+# The total privacy cost.
 
 
 @pytest.mark.parametrize("rounds", [1, 30, 1000])
@@ -62,68 +61,71 @@ def mechanism_of_(privacy: dict[str, Any], **sections: Any) -> Mechanism:
     ],
     ids=["client", "example", "replaced", "several steps", "another process", "with a metric"],
 )
-def test_the_whole_federation_spends_what_was_agreed_and_not_a_trifle_less(
-    privacy: dict[str, Any], sections: dict[str, Any], rounds: int
-):
-    found = mechanism_of_(privacy, rounds=rounds, **sections)
-    multipliers = [event.noise_multiplier for event in found.events] * rounds
-    assert all(isinstance(event, GaussianRelease) for event in found.events)
-    assert len(found.events) == 1 + ("metrics" in sections)
+def test_federation_spends_exactly_the_agreed_epsilon(privacy: dict[str, Any], sections: dict[str, Any], rounds: int):
+    mechanism = make_mechanism(privacy, rounds=rounds, **sections)
+    multipliers = [event.noise_multiplier for event in mechanism.events] * rounds
+    assert all(isinstance(event, GaussianRelease) for event in mechanism.events)
+    assert len(mechanism.events) == (2 if "metrics" in sections else 1)
     assert EPSILON * (1 - 1e-6) < gaussian_epsilon(multipliers) <= EPSILON
 
 
-def test_the_worked_example_of_the_design_comes_out():
+def test_calibration_matches_the_worked_example():
     """ε = 8, δ = 1e-5, 30 rounds, C = 1, Δ = 2C, θ = 1, t = 0.25."""
-    _, statement = mechanism_of_(PRIVATE, rounds=30).release({"w": np.zeros(4)}, np.zeros)
+    _, statement = make_mechanism(PRIVATE, rounds=30).release({"w": np.zeros(4)}, np.zeros)
     assert statement["noise_multiplier"] == pytest.approx(3.2876, abs=1e-4)
     assert statement["sigma"] == pytest.approx(11.545, abs=1e-3)
     assert statement["contraction"] == pytest.approx(0.7788, abs=1e-4)
 
 
-def test_a_loud_metric_leaves_more_of_the_budget_to_the_weights():
-    alone = mechanism_of_(EXAMPLE).event.noise_multiplier
+def test_noisier_metric_leaves_more_budget_for_weights():
+    without_metric = make_mechanism(EXAMPLE).event.noise_multiplier
     multipliers = [
-        mechanism_of_(
+        make_mechanism(
             EXAMPLE, metrics={"share": "noised", "noise_multiplier": multiplier}, client=VALIDATED
         ).event.noise_multiplier
         for multiplier in (2.0, 20.0, 1e6)
     ]
-    assert multipliers[0] > multipliers[1] > multipliers[2] == pytest.approx(alone, rel=1e-9)
+    assert multipliers[0] > multipliers[1] > multipliers[2] == pytest.approx(without_metric, rel=1e-9)
 
 
-def test_a_metric_that_would_cost_all_of_the_budget_is_refused_by_name():
-    alone = mechanism_of_(EXAMPLE).event.noise_multiplier
-    for multiplier in (alone, 0.9 * alone):
+def test_metric_that_uses_the_whole_budget_is_refused():
+    without_metric = make_mechanism(EXAMPLE).event.noise_multiplier
+    for multiplier in (without_metric, 0.9 * without_metric):
         metrics = {"share": "noised", "noise_multiplier": multiplier}
         with pytest.raises(PrivacyError, match=r"settings of orchard .*metrics.noise_multiplier: 3 metrics at"):
-            mechanism_of_(EXAMPLE, metrics=metrics, client=VALIDATED)
+            make_mechanism(EXAMPLE, metrics=metrics, client=VALIDATED)
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("epochs", "steps"), [(1, 2), (3, 6)])
 def test_dp_sgd_spends_nearly_what_was_agreed(epochs: int, steps: int):
-    found = mechanism_of_(DP_SGD, rounds=6 // steps, train={"local_epochs": epochs})
-    assert found.events == (SampledSteps(0.5, found.event.noise_multiplier, steps),)
-    assert 0.97 * EPSILON < oracle_epsilon([], [(0.5, found.event.noise_multiplier, 6)]) <= EPSILON
-    assert found.sensitivity == 0.5
+    mechanism = make_mechanism(DP_SGD, rounds=6 // steps, train={"local_epochs": epochs})
+    assert mechanism.events == (SampledSteps(0.5, mechanism.event.noise_multiplier, steps),)
+    assert 0.97 * EPSILON < oracle_epsilon([], [(0.5, mechanism.event.noise_multiplier, 6)]) <= EPSILON
+    assert mechanism.sensitivity == 0.5
 
 
-def test_dp_sgd_without_sampling_is_a_sequence_of_gaussian_releases():
-    found = mechanism_of_(DP_SGD | {"sampling_probability": 1.0}, rounds=5, train={"local_epochs": 4})
-    assert isinstance(found, DpSgdMechanism)
-    assert found.event.steps == 4
-    assert EPSILON * (1 - 1e-6) < gaussian_epsilon([found.event.noise_multiplier] * 20) <= EPSILON
+def test_dp_sgd_without_sampling_is_gaussian():
+    mechanism = make_mechanism(DP_SGD | {"sampling_probability": 1.0}, rounds=5, train={"local_epochs": 4})
+    assert isinstance(mechanism, DpSgdMechanism)
+    assert mechanism.event.steps == 4
+    assert EPSILON * (1 - 1e-6) < gaussian_epsilon([mechanism.event.noise_multiplier] * 20) <= EPSILON
 
 
 @pytest.mark.parametrize(("rate", "epochs", "steps"), [(0.4, 1, 2), (0.3, 1, 3), (1.0, 1, 1), (0.1, 5, 50)])
-def test_a_round_of_dp_sgd_takes_about_its_epochs_of_steps(
+def test_dp_sgd_steps_follow_from_epochs_and_rate(
     monkeypatch: pytest.MonkeyPatch, rate: float, epochs: int, steps: int
 ):
-    priced = []
-    monkeypatch.setattr(dp_sgd, "_calibrate_sampled", lambda *numbers: priced.append(numbers) or 1.0)
-    found = mechanism_of_(DP_SGD | {"sampling_probability": rate}, rounds=7, train={"local_epochs": epochs})
-    assert found.events == (SampledSteps(rate, 1.0, steps),)
-    assert priced == [(EPSILON, DELTA, rate, 7 * steps)]
+    calibrations = []
+
+    def calibrate(*arguments):
+        calibrations.append(arguments)
+        return 1.0
+
+    monkeypatch.setattr(dp_sgd, "_calibrate_sampled", calibrate)
+    mechanism = make_mechanism(DP_SGD | {"sampling_probability": rate}, rounds=7, train={"local_epochs": epochs})
+    assert mechanism.events == (SampledSteps(rate, 1.0, steps),)
+    assert calibrations == [(EPSILON, DELTA, rate, 7 * steps)]
 
 
 @pytest.mark.parametrize(
@@ -131,17 +133,17 @@ def test_a_round_of_dp_sgd_takes_about_its_epochs_of_steps(
     [(PRIVATE, {}), (EXAMPLE, {"metrics": NOISED, "client": VALIDATED}), (DP_SGD, {})],
     ids=["client", "example with a metric", "dp-sgd"],
 )
-def test_a_budget_of_the_very_epsilon_that_was_agreed_pays_for_every_round(
-    privacy: dict[str, Any], sections: dict[str, Any]
-):
+def test_budget_equal_to_epsilon_pays_for_every_round(privacy: dict[str, Any], sections: dict[str, Any]):
     agreed = settings(privacy, **sections)
-    own = client_settings("birch", agreed)
-    found = mechanism_of(agreed, "birch")
+    site_settings = client_settings("birch", agreed)
+    mechanism = mechanism_of(agreed, "birch")
     state = Bucket(Clock())
-    own = own.model_copy(update={"budget": own.budget.model_copy(update={"epsilon": EPSILON})})
+    site_settings = site_settings.model_copy(
+        update={"budget": site_settings.budget.model_copy(update={"epsilon": EPSILON})}
+    )
     Ledger(state, "data").open(agreed.privacy.unit, agreed.privacy.adjacency, bytes(32))
     for round_ in range(3):
-        account = RoundAccount(own, state, agreed, round_, found)
+        account = RoundAccount(site_settings, state, agreed, round_, mechanism)
         account.check(Bucket(Clock()))
         account.charge(f"{round_:064x}")
     assert 0.97 * EPSILON < account.spent()["epsilon_federation"] <= EPSILON
@@ -152,12 +154,12 @@ def test_without_privacy_there_is_no_mechanism():
 
 
 @pytest.mark.parametrize("privacy", [PRIVATE, EXAMPLE])
-def test_for_a_client_that_is_not_on_the_roster_there_is_no_mechanism(privacy: dict[str, Any]):
+def test_unknown_client_is_refused(privacy: dict[str, Any]):
     with pytest.raises(SettingsError, match="client: expected one of birch, got 'nobody'"):
         mechanism_of(settings(privacy), "nobody")
 
 
-# How far neighbours are apart.
+# Sensitivity.
 
 
 @pytest.mark.parametrize(
@@ -176,38 +178,37 @@ def test_for_a_client_that_is_not_on_the_roster_there_is_no_mechanism(privacy: d
     ],
     ids=["client", "client, long training", "example", "replaced", "several steps", "several steps, replaced"],
 )
-def test_the_sensitivity_is_that_of_the_design(privacy: dict[str, Any], train: dict[str, Any], sensitivity: float):
-    found = mechanism_of_(privacy, train=train)
-    assert isinstance(found, OrnsteinUhlenbeckMechanism)
-    assert found.sensitivity == pytest.approx(sensitivity, rel=1e-12)
-    _, statement = found.release({"w": np.zeros(1000)}, np.zeros)
-    assert sensitivity < statement["sensitivity"] < sensitivity * (1 + 1e-6)  # and what rounding adds
+def test_sensitivity_matches_its_formula(privacy: dict[str, Any], train: dict[str, Any], sensitivity: float):
+    mechanism = make_mechanism(privacy, train=train)
+    assert isinstance(mechanism, OrnsteinUhlenbeckMechanism)
+    assert mechanism.sensitivity == pytest.approx(sensitivity, rel=1e-12)
+    _, statement = mechanism.release({"w": np.zeros(1000)}, np.zeros)
+    assert sensitivity < statement["sensitivity"] < sensitivity * (1 + 1e-6)  # padded for rounding
 
 
-def test_the_declared_number_of_each_client_counts():
+def test_sensitivity_uses_each_declared_row_count():
     agreed = federation_settings(privacy=EXAMPLE)  # alder has 100, birch 50, cedar 7
     sensitivities = [mechanism_of(agreed, client).sensitivity for client in agreed.roster]
     assert sensitivities == pytest.approx([0.1 / 100, 0.1 / 50, 0.1 / 7])
 
 
 @pytest.mark.parametrize("learning_rate", [2.0001, 40.0])
-def test_steps_too_long_for_the_convex_bound_are_refused_by_name(learning_rate: float):
-    mechanism_of_(EXAMPLE, train={"local_epochs": 2, "learning_rate": 2.0})
+def test_learning_rate_above_the_convex_bound_is_refused(learning_rate: float):
+    make_mechanism(EXAMPLE, train={"local_epochs": 2, "learning_rate": 2.0})
     with pytest.raises(PrivacyError, match=r"settings of orchard .*learning_rate: expected at most .* = 2, got"):
-        mechanism_of_(EXAMPLE, train={"local_epochs": 2, "learning_rate": learning_rate})
-    mechanism_of_(
-        EXAMPLE, train={"local_epochs": 1, "learning_rate": learning_rate}
-    )  # one step is clipped example by example
+        make_mechanism(EXAMPLE, train={"local_epochs": 2, "learning_rate": learning_rate})
+    # A single step clips each example's gradient, so it needs no such bound.
+    make_mechanism(EXAMPLE, train={"local_epochs": 1, "learning_rate": learning_rate})
 
 
-# Several full-batch steps: where the loss is known to be convex, and nowhere else.
+# Several full-batch steps are allowed only if the loss is known to be convex.
 
 
-class Shaped(nn.Linear):
-    """A layer of somebody else, which may compute anything."""
+class CustomLinear(nn.Linear):
+    """A subclass, which could compute anything."""
 
 
-@pytest.mark.filterwarnings("ignore::FutureWarning")  # the old weight_norm says that it is old
+@pytest.mark.filterwarnings("ignore::FutureWarning")  # the old weight_norm is deprecated
 @pytest.mark.parametrize(
     "model",
     [
@@ -215,21 +216,21 @@ class Shaped(nn.Linear):
         lambda: nn.Sequential(nn.Linear(2, 4), nn.ReLU(), nn.Linear(4, 3)),
         lambda: nn.Conv1d(2, 3, 1),
         lambda: nn.Bilinear(2, 2, 3),
-        lambda: Shaped(2, 3),
+        lambda: CustomLinear(2, 3),
         lambda: parametrizations.weight_norm(nn.Linear(2, 3)),
         lambda: nn.utils.weight_norm(nn.Linear(2, 3)),
         lambda: nn.utils.spectral_norm(nn.Linear(2, 3)),
     ],
     ids=["sequential", "hidden", "conv", "bilinear", "subclass", "weight_norm", "old weight_norm", "spectral_norm"],
 )
-def test_anything_that_is_not_known_to_be_convex_is_refused(model: Any):
+def test_possibly_non_convex_model_is_refused(model: Any):
     with pytest.raises(
         UnsupportedModel, match=r'supported only for one torch.nn.Linear .* local_epochs = 1, or .*"dp-sgd"'
     ):
         refuse_unknown_convexity(model(), own_loss=False)
 
 
-def test_a_linear_layer_is_known_to_be_convex_under_the_default_loss_only():
+def test_convexity_requires_the_default_loss():
     refuse_unknown_convexity(nn.Linear(2, 3), own_loss=False)
     refuse_unknown_convexity(nn.Linear(2, 3, bias=False), own_loss=False)
     with pytest.raises(UnsupportedModel, match="with cross entropy"):
@@ -237,10 +238,12 @@ def test_a_linear_layer_is_known_to_be_convex_under_the_default_loss_only():
 
 
 Rows = tuple[torch.Tensor, torch.Tensor]
-DECLARED, RATE, STEPS = 6, 2.0, 12  # the longest step that is allowed
+DECLARED = 6  # examples
+RATE = 2.0  # the largest learning rate that is allowed
+STEPS = 12
 
 
-def start(seed: int = 0, bias: bool = True, scale: float = 1.0) -> nn.Linear:
+def linear_model(seed: int = 0, bias: bool = True, scale: float = 1.0) -> nn.Linear:
     torch.manual_seed(seed)
     model = nn.Linear(4, 3, bias)
     with torch.no_grad():
@@ -249,8 +252,8 @@ def start(seed: int = 0, bias: bool = True, scale: float = 1.0) -> nn.Linear:
     return model
 
 
-def moved(rows: Rows, model: nn.Linear | None = None, steps: int = STEPS) -> np.ndarray[Any, Any]:
-    difference = full_batch_steps(model or start(), *rows, learning_rate=RATE, steps=steps, declared=DECLARED)
+def flat_update(rows: Rows, model: nn.Linear | None = None, steps: int = STEPS) -> np.ndarray[Any, Any]:
+    difference = full_batch_steps(model or linear_model(), *rows, learning_rate=RATE, steps=steps, declared=DECLARED)
     return np.concatenate([tensor.ravel() for tensor in difference.values()])
 
 
@@ -260,17 +263,20 @@ def some_rows(generator: np.random.Generator, count: int = DECLARED) -> Rows:
     return inputs, torch.tensor(generator.integers(3, size=count))
 
 
-def removed(rows: Rows) -> Rows:
-    return rows[0][1:], rows[1][1:]
+def without_first_row(rows: Rows) -> Rows:
+    inputs, classes = rows
+    return inputs[1:], classes[1:]
 
 
-def replaced(rows: Rows, by: Rows) -> Rows:
-    return torch.cat([by[0][:1], rows[0][1:]]), torch.cat([by[1][:1], rows[1][1:]])
+def replace_first_row(rows: Rows, other: Rows) -> Rows:
+    inputs, classes = rows
+    other_inputs, other_classes = other
+    return torch.cat([other_inputs[:1], inputs[1:]]), torch.cat([other_classes[:1], classes[1:]])
 
 
 def test_neighbours_end_no_further_apart_than_the_sensitivity(generator: np.random.Generator):
     bounds = {
-        adjacency: mechanism_of_(
+        adjacency: make_mechanism(
             EXAMPLE | {"adjacency": adjacency},
             train={"learning_rate": RATE, "local_epochs": STEPS},
             client=[{"id": "birch", "examples": DECLARED}],
@@ -278,47 +284,49 @@ def test_neighbours_end_no_further_apart_than_the_sensitivity(generator: np.rand
         for adjacency in ("add-or-remove", "replace-one")
     }
     for seed in range(40):
-        model = {"seed": seed, "bias": seed % 4 > 0, "scale": (1.0, 20.0)[seed % 2]}
+        model = {"seed": seed, "bias": seed % 4 > 0, "scale": 20.0 if seed % 2 else 1.0}
         rows = some_rows(generator)
         other = some_rows(generator)
-        here = moved(rows, start(**model))
-        assert np.linalg.norm(here - moved(removed(rows), start(**model))) <= bounds["add-or-remove"]
-        assert np.linalg.norm(here - moved(replaced(rows, other), start(**model))) <= bounds["replace-one"]
+        update = flat_update(rows, linear_model(**model))
+        after_removal = flat_update(without_first_row(rows), linear_model(**model))
+        assert np.linalg.norm(update - after_removal) <= bounds["add-or-remove"]
+        after_replacement = flat_update(replace_first_row(rows, other), linear_model(**model))
+        assert np.linalg.norm(update - after_replacement) <= bounds["replace-one"]
 
 
 def test_the_bound_of_one_step_is_reached():
-    """A row of length 1 that the model is sure about, wrongly: ‖p − y‖ = √2 and ‖(x, 1)‖ = √2."""
-    model = start(scale=0.0)
+    """A row of norm 1 with a confident, wrong prediction: ‖p − y‖ = √2 and ‖(x, 1)‖ = √2."""
+    model = linear_model(scale=0.0)
     with torch.no_grad():
         model.weight[0, 0] = 100.0
     rows = torch.tensor([[1.0, 0.0, 0.0, 0.0]]), torch.tensor([1])
-    assert np.linalg.norm(moved(rows, model, steps=1)) == pytest.approx(RATE * 2.0 / DECLARED, rel=1e-12)
+    assert np.linalg.norm(flat_update(rows, model, steps=1)) == pytest.approx(RATE * 2.0 / DECLARED, rel=1e-12)
 
 
-def test_what_large_weights_round_off_is_less_than_what_one_example_moves():
+def test_sensitivity_holds_with_large_weights():
     inputs = torch.ones(6, 64)
     classes = torch.arange(6)
     torch.manual_seed(0)
     model = nn.Linear(64, 10)
     with torch.no_grad():
         model.weight *= 1000.0
-    here, there = (
+    update, neighbour = (
         full_batch_steps(model, inputs[first:], classes[first:], learning_rate=RATE, steps=STEPS, declared=10**5)
         for first in (0, 1)
     )
-    distance = math.sqrt(sum(float(np.sum((here[name] - there[name]) ** 2)) for name in here))
+    distance = math.sqrt(sum(float(np.sum((update[name] - neighbour[name]) ** 2)) for name in update))
     assert 0.5 < distance / (STEPS * RATE * 2.0 / 10**5) <= 1 + 1e-9
 
 
 def test_a_frozen_bias_is_not_released_and_so_gets_no_noise(generator: np.random.Generator):
-    model = start()
-    model.bias.requires_grad_(False)
+    model = linear_model()
+    model.bias.requires_grad = False
     rows = some_rows(generator)
     assert full_batch_steps(model, *rows, learning_rate=RATE, steps=STEPS, declared=DECLARED).keys() == {"weight"}
 
 
 @pytest.mark.parametrize("row", [[1.0, 0.0], [0.7, 0.7]], ids=["finite", "beyond float64"])
-def test_weights_with_which_one_row_could_make_the_difference_infinite_are_refused_whatever_the_rows(row: list[float]):
+def test_overflowing_weights_are_refused_for_any_rows(row: list[float]):
     model = nn.Linear(2, 3, dtype=torch.float64)
     with torch.no_grad():
         model.weight[0] = 1.7e308
@@ -328,18 +336,16 @@ def test_weights_with_which_one_row_could_make_the_difference_infinite_are_refus
 
 
 @pytest.mark.parametrize(("declared", "width"), [(6, 1), (1000, 1), (1000, 256), (50, 2048)])
-def test_weights_beside_which_a_row_is_rounded_off_are_refused_and_below_them_it_moves_what_it_may(
-    declared: int, width: int, generator: np.random.Generator
-):
-    """Near 2⁵² float64 knows whole numbers only; on wide rows, outputs that cancel out are what was rounded off."""
+def test_weights_are_refused_before_rounding_breaks_dp(declared: int, width: int, generator: np.random.Generator):
+    """Near 2⁵², float64 holds only integers. With wide rows, cancellation leaves only rounding error in the outputs."""
     inputs = torch.ones(declared, 1, dtype=torch.float64)
     classes = torch.ones(declared, dtype=torch.long)
     direction = torch.ones(1, dtype=torch.float64)
     if width > 1:
         inputs = torch.nn.functional.normalize(torch.tensor(generator.standard_normal((declared, width))))
-        known = torch.linalg.qr(inputs[: width - 1].T).Q
+        basis = torch.linalg.qr(inputs[: width - 1].T).Q
         direction = torch.tensor(generator.standard_normal(width))
-        direction -= known @ (known.T @ direction)
+        direction -= basis @ (basis.T @ direction)
     bound = 2 * 1.0 * 2.0 / declared * (1 + 2**-10)
     moves = []
     refused = []
@@ -348,11 +354,11 @@ def test_weights_beside_which_a_row_is_rounded_off_are_refused_and_below_them_it
         with torch.no_grad():
             model.weight.copy_(1.5 * 2.0**exponent * torch.stack([direction, -direction if width > 1 else direction]))
         try:
-            here, there = (
+            update, neighbour = (
                 full_batch_steps(model, inputs[n:], classes[n:], learning_rate=1.0, steps=2, declared=declared)
                 for n in (0, 1)
             )
-            moves.append(np.linalg.norm(here["weight"] - there["weight"]))
+            moves.append(np.linalg.norm(update["weight"] - neighbour["weight"]))
         except InvalidTensorFile:
             refused.append(exponent)
     assert max(moves) <= bound
@@ -360,20 +366,20 @@ def test_weights_beside_which_a_row_is_rounded_off_are_refused_and_below_them_it
     assert 15 < len(moves) < 45
 
 
-def test_rows_longer_than_one_are_scaled_and_shorter_ones_are_left_alone(generator: np.random.Generator):
+def test_rows_are_clipped_to_unit_norm(generator: np.random.Generator):
     inputs, classes = some_rows(generator)
     lengths = inputs.norm(dim=1, keepdim=True)
     assert (lengths > 1).any()
     assert (lengths < 1).any()
     scaled = torch.where(lengths > 1, inputs / lengths, inputs)
-    assert moved((inputs, classes)) == pytest.approx(moved((scaled, classes)), abs=1e-6)
-    assert moved((inputs, classes)) != pytest.approx(moved((inputs / lengths, classes)), abs=1e-3)
+    assert flat_update((inputs, classes)) == pytest.approx(flat_update((scaled, classes)), abs=1e-6)
+    assert flat_update((inputs, classes)) != pytest.approx(flat_update((inputs / lengths, classes)), abs=1e-3)
 
 
-def test_steps_are_plain_gradient_descent_over_the_declared_number(generator: np.random.Generator):
+def test_steps_match_plain_gradient_descent(generator: np.random.Generator):
     inputs, classes = some_rows(generator, 4)
     inputs /= inputs.norm(dim=1, keepdim=True)
-    weights = np.concatenate([parameter.detach().double().numpy().ravel() for parameter in start().parameters()])
+    weights = np.concatenate([parameter.detach().double().numpy().ravel() for parameter in linear_model().parameters()])
     weight = weights[:12].reshape(3, 4)
     bias = weights[12:]
     first = weights.copy()
@@ -384,30 +390,30 @@ def test_steps_are_plain_gradient_descent_over_the_declared_number(generator: np
         share = np.exp(scores) / np.exp(scores).sum(axis=1, keepdims=True) - y
         weight = weight - RATE / DECLARED * share.T @ x
         bias = bias - RATE / DECLARED * share.sum(axis=0)
-    assert moved((inputs, classes)) == pytest.approx(np.concatenate([weight.ravel(), bias]) - first, abs=1e-5)
+    assert flat_update((inputs, classes)) == pytest.approx(np.concatenate([weight.ravel(), bias]) - first, abs=1e-5)
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
 def test_a_row_that_is_not_finite_counts_as_zeros(generator: np.random.Generator, value: float):
     inputs, classes = some_rows(generator)
     inputs[0] = 0.0
-    without = moved((inputs, classes))
+    without = flat_update((inputs, classes))
     inputs[0, 2] = value
-    assert (moved((inputs, classes)) == without).all()
+    assert (flat_update((inputs, classes)) == without).all()
 
 
-def test_one_row_cannot_move_the_weight_of_all_others_by_having_a_class():
-    """Cross entropy passes over targets of −100 and, in a mean, divides by the rest: one row could count for all."""
+def test_ignored_targets_do_not_amplify_one_row():
+    """Cross entropy ignores targets of −100 and averages over the rest, so one labelled row could get all weight."""
     inputs = torch.eye(4).repeat(250, 1)
-    nobody = torch.full((1000,), -100)
-    somebody = nobody.clone()
-    somebody[0] = 1
-    one, other = (
-        np.concatenate([tensor.ravel() for tensor in full_batch_steps(start(), inputs, classes, **steps).values()])
-        for classes in (nobody, somebody)
-        for steps in [{"learning_rate": RATE, "steps": STEPS, "declared": 1000}]
-    )
-    assert 0 < np.linalg.norm(one - other) <= STEPS * RATE * 2 / 1000
+    unlabelled = torch.full((1000,), -100)
+    one_label = unlabelled.clone()
+    one_label[0] = 1
+
+    def train(classes):
+        difference = full_batch_steps(linear_model(), inputs, classes, learning_rate=RATE, steps=STEPS, declared=1000)
+        return np.concatenate([tensor.ravel() for tensor in difference.values()])
+
+    assert 0 < np.linalg.norm(train(unlabelled) - train(one_label)) <= STEPS * RATE * 2 / 1000
 
 
 @pytest.mark.parametrize(
@@ -423,7 +429,7 @@ def test_one_row_cannot_move_the_weight_of_all_others_by_having_a_class():
 )
 def test_targets_whose_gradients_have_no_bound_are_refused(inputs: torch.Tensor, targets: torch.Tensor):
     with pytest.raises(UnsupportedModel, match="one row of numbers and one class per example"):
-        moved((inputs, targets))
+        flat_update((inputs, targets))
 
 
 # Settings that contradict each other.
@@ -461,14 +467,12 @@ def test_targets_whose_gradients_have_no_bound_are_refused(inputs: torch.Tensor,
         (EXAMPLE, {"metrics": {"noise_multiplier": 9.0}}, 'is required with share = "noised"'),
     ],
 )
-def test_settings_that_contradict_each_other_are_refused_by_name(
-    privacy: dict[str, Any], sections: dict[str, Any], problem: str
-):
+def test_contradictory_settings_are_refused(privacy: dict[str, Any], sections: dict[str, Any], problem: str):
     with pytest.raises(SettingsError, match=problem):
         settings(privacy, **sections)
 
 
-def test_the_adjacency_is_that_of_the_unit_unless_it_is_written():
+def test_default_adjacency_depends_on_the_unit():
     assert settings(EXAMPLE).privacy.adjacency == "add-or-remove"
     assert settings(EXAMPLE | {"adjacency": "replace-one"}).privacy.adjacency == "replace-one"
     assert settings(PRIVATE).privacy.adjacency == "replace-one"
@@ -484,25 +488,22 @@ def test_the_adjacency_is_that_of_the_unit_unless_it_is_written():
         ({"epsilon": 1e21}, "epsilon: expected a number from 0.001 to 1e"),
     ],
 )
-def test_numbers_for_which_there_is_no_mechanism_are_refused_before_there_is_a_mechanism(
-    changes: dict[str, Any], named: str
-):
+def test_unsatisfiable_parameters_are_refused(changes: dict[str, Any], named: str):
     with pytest.raises(PrivacyError, match=f"settings of orchard cannot be satisfied: {named}"):
-        mechanism_of_(PRIVATE | changes)
+        make_mechanism(PRIVATE | changes)
 
 
-def test_noise_on_a_metric_that_cannot_be_drawn_is_refused_before_there_is_a_mechanism():
+def test_excessive_metric_noise_is_refused():
     with pytest.raises(PrivacyError, match="settings of orchard cannot be satisfied: noise_multiplier"):
-        mechanism_of_(EXAMPLE, metrics={"share": "noised", "noise_multiplier": 1e300}, client=VALIDATED)
+        make_mechanism(EXAMPLE, metrics={"share": "noised", "noise_multiplier": 1e300}, client=VALIDATED)
 
 
 @pytest.mark.parametrize("debias", ["exact", "optimal"])
-def test_the_average_of_a_sample_has_the_noise_of_so_many_clients(debias: str):
+def test_noise_estimate_uses_the_sample_size(debias: str):
     privacy = PRIVATE | {"debias": debias}
     four = federation_settings(tuple("abcd"), quorum=1, privacy=privacy, round={"sample": 1})
-    one, sampled = (
-        estimate_noise_level(found, 1000) for found in (federation_settings(("a",), quorum=1, privacy=privacy), four)
-    )
+    one = estimate_noise_level(federation_settings(("a",), quorum=1, privacy=privacy), 1000)
+    sampled = estimate_noise_level(four, 1000)
     assert one is not None
     assert sampled is not None
     assert sampled.noise == pytest.approx(one.noise)

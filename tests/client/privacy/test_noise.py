@@ -20,10 +20,10 @@ def test_the_systems_normals_are_normal():
     assert kstest(system_normals(200_000), "norm").pvalue > 1e-7
 
 
-def test_the_systems_normals_are_independent_of_their_neighbours():
+def test_consecutive_normals_are_uncorrelated():
     draws = system_normals(200_001)
-    for of in (lambda x: x, np.abs):
-        assert abs(np.corrcoef(of(draws[:-1]), of(draws[1:]))[0, 1]) < 6 / np.sqrt(200_000)
+    for transform in (lambda x: x, np.abs):
+        assert abs(np.corrcoef(transform(draws[:-1]), transform(draws[1:]))[0, 1]) < 6 / np.sqrt(200_000)
 
 
 def test_the_systems_uniforms_are_uniform_below_one():
@@ -50,12 +50,12 @@ def test_both_tails_are_equally_fine(monkeypatch):
     assert low < -8
 
 
-def test_far_out_no_lattice_point_is_out_of_reach(monkeypatch):
+def test_every_lattice_point_in_the_tail_is_reachable(monkeypatch):
     """Draws at one place of the coarse grid, 5.8 sd out, differ by less than the lattice's step of 2⁻³⁰."""
     coarse = np.int64(2**52 - 2**53 * ndtr(-5.8)) << 11
     words = np.random.default_rng(0).integers(-(2**63), 2**63 - 1, 100_000)
-    monkeypatch.setattr(noise, "_words", lambda count: np.full(count, coarse) if first.pop() else words)
-    first = [False, True]
+    batches = iter([np.full(len(words), coarse), words])  # the coarse draws, and then their refinements
+    monkeypatch.setattr(noise, "_words", lambda count: next(batches))
     draws = np.sort(system_normals(len(words)))
     assert -draws[0] == pytest.approx(5.8, abs=1e-3) or draws[0] == pytest.approx(5.8, abs=1e-3)
     assert draws[-1] - draws[0] > 2.0**-30

@@ -29,7 +29,7 @@ def test_a_contracted_release_follows_the_exact_transition(normals):
     assert kstest(released, norm(a * u, s).cdf).pvalue > 0.01
 
 
-def test_a_fine_discretisation_follows_the_transition_and_a_coarse_one_does_not(generator):
+def test_euler_maruyama_converges_to_the_transition(generator):
     process = OrnsteinUhlenbeck(theta=1.0, time=1.0, sigma=1.0)
     start = 1.0
     law = norm(process.contraction * start, process.noise_sd).cdf
@@ -38,7 +38,7 @@ def test_a_fine_discretisation_follows_the_transition_and_a_coarse_one_does_not(
 
 
 @pytest.mark.parametrize("theta", [0.0, 1e-9, 0.3, 2.0])
-def test_two_times_one_after_the_other_are_their_sum(theta):
+def test_consecutive_transitions_compose(theta):
     first = OrnsteinUhlenbeck(theta, 0.4, 1.5)
     second = OrnsteinUhlenbeck(theta, 1.1, 1.5)
     both = OrnsteinUhlenbeck(theta, 1.5, 1.5)
@@ -47,7 +47,7 @@ def test_two_times_one_after_the_other_are_their_sum(theta):
     assert math.sqrt(variance) == pytest.approx(both.noise_sd, rel=1e-14)
 
 
-def test_a_path_that_goes_on_after_the_release_costs_nothing_more():
+def test_noise_multiplier_grows_with_time():
     early = OrnsteinUhlenbeck(1.0, 0.25, 3.0)
     late = OrnsteinUhlenbeck(1.0, 0.5, 3.0)
     assert late.noise_multiplier(2.0) > early.noise_multiplier(2.0)
@@ -58,7 +58,7 @@ def test_after_a_long_time_the_stationary_law_is_reached():
 
 
 @pytest.mark.parametrize("theta", [5e-324, 1e-300, 1e-17, 1e-9, 1e-3, 1.0, 30.0])
-def test_every_rate_is_computed_to_the_last_digits(theta):
+def test_noise_is_accurate_for_any_theta(theta):
     time = 0.25
     sigma = 2.0
     mp.dps = 400
@@ -86,7 +86,7 @@ def test_calibration_gives_the_multiplier_that_was_asked_for(theta, multiplier):
     assert calibrate(multiplier, 0.02, theta, 0.7).noise_multiplier(0.02) == pytest.approx(multiplier, rel=1e-14)
 
 
-def test_the_worked_example_comes_out():
+def test_calibration_matches_the_worked_example():
     multiplier = calibrate_multiplier(8.0, 1e-5, 30)
     process = calibrate(multiplier, 2.0)
     assert math.sqrt(30) / multiplier == pytest.approx(1.6660, abs=1e-4)
@@ -115,7 +115,7 @@ def test_a_mistaken_multiplier_would_claim_something_else(mistake, claim):
     assert epsilon([GaussianRelease(multiplier)] * 30, 1e-5) == pytest.approx(claim, abs=5e-3)
 
 
-def test_the_renyi_divergence_of_the_paper_is_that_of_the_gaussian_mechanism():
+def test_renyi_divergence_matches_the_paper():
     process = OrnsteinUhlenbeck(0.8, 0.6, 4.0)
     sensitivity = 1.5
     orders = [1.5, 2.0, 8.0, 64.0]
@@ -171,7 +171,7 @@ def test_calibration_refuses_a_bad_value_by_its_name(name, value):
         calibrate(**{"noise_multiplier": 1.0, "sensitivity": 1.0, "theta": 1.0, "time": 0.25, name: value})
 
 
-def test_a_time_after_which_nothing_is_left_is_refused():
+def test_vanishing_contraction_is_refused():
     with pytest.raises(ValueError, match="theta and time"):
         OrnsteinUhlenbeck(1.0, 400.0, 1.0)
 

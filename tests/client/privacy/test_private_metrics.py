@@ -1,4 +1,4 @@
-"""Metrics under privacy: with noise, from the same account; openly, if both sides agree; otherwise not at all."""
+"""Under DP, metrics are noised and charged to the ledger, shared openly if both sides agree, or not shared."""
 
 import json
 import math
@@ -38,8 +38,6 @@ from tests.support.stores.watched import Crash, CrashingStore, Killed, tolerated
 
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
-# Metrics.
-
 DECLARED = 40  # validation examples
 METRIC_Z = 20.0
 ROSTER = [
@@ -51,41 +49,41 @@ def with_metrics(rounds: int = 2) -> FederationSettings:
     return agreed("example", rounds=rounds, metrics={"share": "noised", "noise_multiplier": METRIC_Z}, client=ROSTER)
 
 
-def counting(federation: Private, correct: int) -> Private:
+def with_correct_count(federation: Private, correct: int) -> Private:
     federation.learning(Learned({"layer.bias": np.zeros(3)}, correct=correct))
     return federation
 
 
-def test_a_noised_metric_is_paid_for_in_the_entry_of_its_round():
-    federation = counting(Private(with_metrics()), 31).run()
+def test_noised_metric_is_charged_with_its_round():
+    federation = with_correct_count(Private(with_metrics()), 31).run()
     for client in PAIR:
         _, charges, _ = Ledger(federation.states[client], "data").read()
         assert [charge.round for charge in charges] == [0, 1]
         for round_, charge in enumerate(charges):
             z = federation.statement(client, round_)["noise_multiplier"]
             assert [event.noise_multiplier for event in charge.events] == [z, METRIC_Z]
-            said = federation.statement(client, round_)
-            assert said["epsilon_round"] == pytest.approx(gaussian_epsilon([z, METRIC_Z]), rel=1e-9)
+            statement = federation.statement(client, round_)
+            assert statement["epsilon_round"] == pytest.approx(gaussian_epsilon([z, METRIC_Z]), rel=1e-9)
         assert gaussian_epsilon([z, METRIC_Z] * 2) == pytest.approx(EPSILON, rel=1e-6)
         assert gaussian_epsilon([z, METRIC_Z] * 2) <= EPSILON
 
 
-def test_a_noised_metric_is_the_number_of_correct_answers_and_the_noise_that_was_paid_for():
-    federation = counting(Private(with_metrics()).opened(), 31)
+def test_noised_metric_has_the_charged_noise():
+    federation = with_correct_count(Private(with_metrics()).opened(), 31)
     learned = federation.client("alder").learn
     federation.change = lambda client: replace(client, learn=learned, normals=np.ones)
     federation.train()
     metrics = json.loads(federation.update()[1]["metrics"])
     assert metrics == {"accuracy": pytest.approx((31 + METRIC_Z) / DECLARED, rel=1e-9)}
-    plan = mechanism_of(with_metrics(), "alder")
+    mechanism = mechanism_of(with_metrics(), "alder")
     normals = np.random.default_rng(3).standard_normal
-    noise = np.array([plan.release_accuracy(31, normals) for _ in range(4000)]) * DECLARED - 31
+    noise = np.array([mechanism.release_accuracy(31, normals) for _ in range(4000)]) * DECLARED - 31
     assert abs(np.sum(noise**2) / METRIC_Z**2 - 4000) < 5 * math.sqrt(2 * 4000)
     assert abs(noise.mean()) < 5 * METRIC_Z / math.sqrt(4000)
 
 
 def test_noised_metrics_reach_the_summary_of_their_round():
-    federation = counting(Private(with_metrics()), 31).run()
+    federation = with_correct_count(Private(with_metrics()), 31).run()
     for round_ in range(2):
         shared = [json.loads(federation.update(client, round_)[1]["metrics"])["accuracy"] for client in PAIR]
         assert shared[0] != shared[1]
@@ -93,8 +91,8 @@ def test_noised_metrics_reach_the_summary_of_their_round():
 
 
 @pytest.mark.parametrize("moment", [f"create {LEDGER}000001.json", f"create {RELEASE}", f"create {UPDATE}"])
-def test_a_noised_metric_is_released_once_wherever_the_client_dies(moment: str):
-    federation = counting(Private(with_metrics()).opened(), 31)
+def test_noised_metric_is_released_once_despite_crashes(moment: str):
+    federation = with_correct_count(Private(with_metrics()).opened(), 31)
     plan = Crash(moment, "after", Killed)
     federation.watch = lambda store: CrashingStore(store, plan)
     with tolerated():
@@ -106,10 +104,10 @@ def test_a_noised_metric_is_released_once_wherever_the_client_dies(moment: str):
     federation.assert_sound()
 
 
-def test_the_accuracy_that_is_noised_is_that_of_the_global_model_over_the_declared_number(tmp_path: Path):
+def test_accuracy_divides_by_the_declared_count(tmp_path: Path):
     federation = real(tmp_path, with_metrics())  # has five validation examples
-    changed = federation.change
-    federation.change = lambda client: replace(changed(client), normals=np.zeros)
+    use_real_task = federation.change
+    federation.change = lambda client: replace(use_real_task(client), normals=np.zeros)
     federation.train()
     model = layout.load(federation.models[0])
     with np.load(tmp_path / "own.npz") as arrays:
@@ -119,17 +117,17 @@ def test_the_accuracy_that_is_noised_is_that_of_the_global_model_over_the_declar
     assert json.loads(federation.update()[1]["metrics"]) == {"accuracy": pytest.approx(correct / DECLARED)}
 
 
-def test_whether_there_is_a_validation_row_at_all_shows_no_more_than_any_row(tmp_path: Path):
+def test_empty_validation_set_counts_as_zero(tmp_path: Path):
     federation = real(tmp_path, with_metrics())
     write_data(tmp_path / "own.npz", validation=0)
-    changed = federation.change
-    federation.change = lambda client: replace(changed(client), normals=np.zeros)
+    use_real_task = federation.change
+    federation.change = lambda client: replace(use_real_task(client), normals=np.zeros)
     federation.train()
     assert json.loads(federation.update()[1]["metrics"]) == {"accuracy": 0.0}
 
 
-def test_one_validation_row_moves_the_number_of_right_answers_by_one_whatever_the_model_does(tmp_path: Path):
-    """A model that normalises by the batch, under no name that is refused: one row could turn all answers."""
+def test_one_row_changes_the_count_by_at_most_one(tmp_path: Path):
+    """A custom layer that normalises by the batch escapes validation, and would let one row flip all predictions."""
     centred = """
     class Centred(torch.nn.Module):
         def __init__(self):
@@ -143,11 +141,11 @@ def test_one_validation_row_moves_the_number_of_right_answers_by_one_whatever_th
     """
     loaded = task(tmp_path, centred)
     rows = torch.tensor([[0.0, 1.0]] * 9 + [[0.0, -999.0]])
-    counted = [
+    counts = [
         count_correct(loaded, loaded.model(0), TensorDataset(rows[:n], torch.zeros(n).long()), "cpu", in_order(n))
         for n in (9, 10)
     ]
-    assert abs(counted[1] - counted[0]) <= 1
+    assert abs(counts[1] - counts[0]) <= 1
 
 
 RECURRENT = """
@@ -216,9 +214,7 @@ NO_CLASSES = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 1), tor
     ],
     ids=["a column of targets", "two answers an example", "one number an example"],
 )
-def test_answers_of_which_one_example_could_move_more_than_one_are_refused_before_anything_is_charged(
-    tmp_path: Path, more: str, shapes: str
-):
+def test_unsupported_outputs_are_refused_before_a_charge(tmp_path: Path, more: str, shapes: str):
     federation = real(tmp_path, with_metrics(), more)
     with pytest.raises(UnsupportedModel, match=rf"task\.py: .* one class: expected .*, got {shapes}"):
         federation.train()
@@ -227,7 +223,7 @@ def test_answers_of_which_one_example_could_move_more_than_one_are_refused_befor
 
 
 @every_mechanism
-def test_metrics_that_are_not_shared_are_not_computed_and_not_sent(tmp_path: Path, mechanism: str):
+def test_unshared_metrics_are_not_computed(tmp_path: Path, mechanism: str):
     secret = """
     train_data = data
     def data(source, split):
@@ -241,7 +237,7 @@ def test_metrics_that_are_not_shared_are_not_computed_and_not_sent(tmp_path: Pat
     assert federation.update()[1].keys() == {"federation", "round", "client", "ledger", "privacy"}
 
 
-def test_open_metrics_are_sent_as_they_are_if_both_sides_agree():
+def test_open_metrics_are_sent_if_both_sides_agree():
     federation = Private(agreed("example", metrics={"share": "open"})).opened()
     federation.learning(Learned({"layer.bias": np.zeros(3)}, metrics={"accuracy": 0.775}))
     federation.train()
@@ -250,18 +246,18 @@ def test_open_metrics_are_sent_as_they_are_if_both_sides_agree():
     assert len(Ledger(federation.states["alder"], "data").read()[1][0].events) == 1
 
 
-def test_open_metrics_that_the_client_did_not_agree_to_are_refused():
+def test_open_metrics_need_the_clients_consent():
     settings = agreed("example", metrics={"share": "open"})
     federation = Private(settings).opened()
-    own = client_settings("alder", settings, share_metrics=False)
-    federation.change = lambda client: replace(client, settings=own)
+    site_settings = client_settings("alder", settings, share_metrics=False)
+    federation.change = lambda client: replace(client, settings=site_settings)
     with pytest.raises(ConsentRefused, match=r"metrics.share is 'open', but the agreement does not set share_metrics"):
         federation.train()
     assert federation.charges() == []
     assert federation.uploads() == {}
 
 
-def test_metrics_that_the_federation_did_not_agree_to_are_rejected():
+def test_parent_rejects_unagreed_metrics():
     federation = Private(agreed("example")).opened()
     federation.learning(Learned({"layer.bias": np.zeros(3)}, metrics={"accuracy": 0.775}))
     federation.train()
@@ -269,6 +265,6 @@ def test_metrics_that_the_federation_did_not_agree_to_are_rejected():
 
 
 @pytest.mark.parametrize("mechanism", ["client", "dp-sgd"])
-def test_noised_metrics_are_refused_where_nothing_would_pay_for_them(mechanism: str):
+def test_noised_metrics_need_a_supporting_mechanism(mechanism: str):
     with pytest.raises(SettingsError, match=r'metrics.share: "noised" works with'):
         agreed(mechanism, metrics={"share": "noised", "noise_multiplier": METRIC_Z}, client=ROSTER)

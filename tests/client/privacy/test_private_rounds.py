@@ -1,5 +1,7 @@
-"""A client's round under privacy: one noised release a round, paid for before it is kept and kept before it leaves,
-wherever the client dies; and nothing where it cannot be paid for."""
+"""A private round makes one noised release, which is charged, stored and uploaded in this order despite crashes.
+
+A client that cannot pay releases nothing.
+"""
 
 import logging
 from collections.abc import Callable
@@ -45,20 +47,20 @@ from tests.support.stores.watched import Crash, CrashingStore, Killed, Unavailab
 
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
-# A client that dies at any call to a store. Its account holds a charge of another federation already.
+# Crashes at every store call. The ledger already holds another federation's charge.
 
 
 @dataclass(frozen=True)
 class Scene:
-    """A federation in which alder is about to be woken."""
+    """A federation in which `act` triggers alder's function."""
 
     federation: Private
     act: Callable[[], object]
-    patience: float = 0.0
+    retry_delay: float = 0.0
 
-    def again(self) -> None:
+    def retry(self) -> None:
         for _ in range(3):
-            self.federation.clock.advance(self.patience)
+            self.federation.clock.advance(self.retry_delay)
             self.act()
 
 
@@ -70,34 +72,32 @@ def by_ticket(mechanism: str) -> Scene:
 
 def by_timer(mechanism: str) -> Scene:
     federation = with_history(Private(agreed(mechanism, inboxes=False))).start()
-    return Scene(federation, lambda: federation.sweep_client("alder"), patience=TIME_LIMIT)
+    return Scene(federation, lambda: federation.sweep_client("alder"), retry_delay=TIME_LIMIT)
 
 
 def crashes(prepare: Callable[[], Scene]) -> list[tuple[Scene, Crash]]:
-    """Return what a crash before or after each call leaves, one scene a crash; every call is crashed at."""
-    counted = Crash()
+    """Return one scene for each possible crash before or after a store call."""
+    call_log = Crash()
     scene = prepare()
-    scene.federation.watch = lambda store: CrashingStore(store, counted)
+    scene.federation.watch = lambda store: CrashingStore(store, call_log)
     scene.act()
-    found = []
-    for when, error, at in product(("before", "after"), (Unavailable, Killed), range(len(counted.calls))):
+    cases = []
+    for when, error, at in product(("before", "after"), (Unavailable, Killed), range(len(call_log.calls))):
         scene = prepare()
         plan = Crash(at, when, error)
         scene.federation.watch = lambda store, plan=plan: CrashingStore(store, plan)
         with tolerated():
             scene.act()
         assert plan.crashed, f"call {at} did not fail"
-        found.append((scene, plan))
-    return found
+        cases.append((scene, plan))
+    return cases
 
 
 @pytest.mark.lengthy
 @every_mechanism
 @pytest.mark.parametrize("prepare", [by_ticket, by_timer])
 @pytest.mark.sampled
-def test_a_client_that_dies_at_any_call_releases_one_file_a_round_and_pays_for_it_once(
-    mechanism: str, prepare: Callable[[str], Scene]
-):
+def test_crashed_client_releases_and_pays_once(mechanism: str, prepare: Callable[[str], Scene]):
     cases = crashes(lambda: prepare(mechanism))
     assert len(cases) > 100
     price = mechanism_of(agreed(mechanism), "alder").event
@@ -105,7 +105,7 @@ def test_a_client_that_dies_at_any_call_releases_one_file_a_round_and_pays_for_i
         federation = scene.federation
         try:
             assert_nothing_unpaid(federation)
-            scene.again()
+            scene.retry()
             assert federation.uploads().keys() == {UPDATE}
             assert len(federation.uploads()[UPDATE]) == 1
             assert federation.parent_bucket.read(UPDATE) == federation.states["alder"].read(RELEASE)
@@ -121,7 +121,7 @@ def test_a_client_that_dies_at_any_call_releases_one_file_a_round_and_pays_for_i
 
 
 def assert_nothing_unpaid(federation: Private) -> None:
-    """Hold what is there right after a crash against the order: charged, then kept, then uploaded."""
+    """Assert that an uploaded release has been stored, and that a stored release has been charged."""
     state = contents(federation.states["alder"])
     assert federation.charges().count(("orchard", 0)) <= 1
     if federation.uploads():
@@ -131,7 +131,7 @@ def assert_nothing_unpaid(federation: Private) -> None:
         assert layout.layout_of(state[RELEASE]).metadata[ENTRY] in hashes[2:]
 
 
-def test_a_client_that_dies_at_any_call_of_a_withdrawal_withdraws_all_the_same():
+def test_withdrawal_survives_a_crash_at_any_call():
     def prepare() -> Scene:
         scene = by_ticket("example")
         scene.federation.granted(0.5)
@@ -139,14 +139,14 @@ def test_a_client_that_dies_at_any_call_of_a_withdrawal_withdraws_all_the_same()
 
     for scene, plan in crashes(prepare):
         federation = scene.federation
-        scene.again()
+        scene.retry()
         assert federation.uploads().keys() == {UPDATE_WITHDRAWN}, f"after a crash {plan.when} {plan.calls[plan.at]}"
         assert federation.parent_bucket.read(UPDATE_WITHDRAWN) == federation.states["alder"].read(WITHDRAWN)
         assert federation.charges() == [("meadow", 0)]
         assert federation.learners["alder"].calls == []
 
 
-def test_the_account_of_a_run_comes_to_what_was_agreed():
+def test_ledger_totals_the_agreed_epsilon():
     federation = Private(agreed("example", rounds=3)).run(duplicates=True)
     for client in PAIR:
         _, charges, _ = Ledger(federation.states[client], "data").read()
@@ -155,7 +155,7 @@ def test_the_account_of_a_run_comes_to_what_was_agreed():
         assert spent == pytest.approx(EPSILON, rel=1e-6)
 
 
-def test_the_account_of_a_data_set_adds_up_what_different_mechanisms_spent():
+def test_ledger_composes_different_mechanisms():
     """One round of dp-sgd after another federation's release; the oracle composes both."""
     scene = by_ticket("dp-sgd")
     z = mechanism_of(scene.federation.settings, "alder").event.noise_multiplier
@@ -169,33 +169,33 @@ def test_the_account_of_a_data_set_adds_up_what_different_mechanisms_spent():
     assert scene.federation.uploads().keys() == {UPDATE}
 
 
-# In which order.
+# The order of operations.
 
 
 @every_mechanism
-def test_it_looks_for_a_newer_model_then_pays_then_keeps_then_reads_back_then_notes_then_uploads(mechanism: str):
+def test_order_of_charging_storing_and_uploading(mechanism: str):
     log = Crash()
     federation = Private(agreed(mechanism)).opened()
     federation.watch = lambda store: CrashingStore(store, log)
 
-    def noting(client: Client) -> Client:
+    def log_training(client: Client) -> Client:
         def learn(*arguments: Any) -> Learned:
             log.calls.append("learn")
             return client.learn(*arguments)
 
         return replace(client, learn=learn)
 
-    federation.change = noting
+    federation.change = log_training
     federation.train()
     calls = log.calls
-    kept = calls.index(f"create {RELEASE}")
+    stored_at = calls.index(f"create {RELEASE}")
     order = [
         calls.index("learn"),
         calls.index("list orchard/public/models/00000", calls.index("learn")),
         calls.index("stat orchard/public/finished.json", calls.index("learn")),
         calls.index(f"create {LEDGER}000001.json"),
-        kept,
-        calls.index(f"read {RELEASE}", kept),
+        stored_at,
+        calls.index(f"read {RELEASE}", stored_at),
         calls.index(f"create {LEDGER}000002.json"),
         calls.index(f"create {UPDATE}"),
     ]
@@ -203,8 +203,8 @@ def test_it_looks_for_a_newer_model_then_pays_then_keeps_then_reads_back_then_no
     assert calls.index(f"read {LEDGER}000000.json") < calls.index("learn"), "the budget is looked at before training"
 
 
-def test_a_round_reads_each_entry_of_a_long_account_once():
-    """Over a network an entry takes as long as a thousand take to be checked."""
+def test_round_reads_each_ledger_entry_once():
+    """Downloading one entry takes as long as verifying a thousand."""
     log = Crash()
     federation = Private(agreed("example")).opened()
     ledger = Ledger(federation.states["alder"], "data")
@@ -235,7 +235,7 @@ def test_no_noise_is_drawn_before_it_is_paid_for(mechanism: str):
 def test_a_round_that_closed_while_it_trained_costs_nothing(mechanism: str, how: str):
     federation = Private(agreed(mechanism)).opened()
 
-    def closing(client: Client) -> Client:
+    def close_during_training(client: Client) -> Client:
         def learn(*arguments: Any) -> Learned:
             if how == "closed":
                 key = keys.Model("orchard", 1)
@@ -246,7 +246,7 @@ def test_a_round_that_closed_while_it_trained_costs_nothing(mechanism: str, how:
 
         return replace(client, learn=learn)
 
-    federation.change = closing
+    federation.change = close_during_training
     before = answers(federation.states["alder"])
     federation.train()
     assert federation.learners["alder"].calls == [0]
@@ -255,8 +255,8 @@ def test_a_round_that_closed_while_it_trained_costs_nothing(mechanism: str, how:
     assert federation.uploads() == {}
 
 
-class Forgetful(WatchedStore):
-    """Private state that gives back other weights than it took."""
+class CorruptingStore(WatchedStore):
+    """Private state that returns different bytes from those that were written."""
 
     def __init__(self, inner: Store) -> None:
         super().__init__(inner, lambda call: 0, lambda number: None)
@@ -271,11 +271,11 @@ class Forgetful(WatchedStore):
 
 
 @pytest.mark.parametrize("epsilon", [9.0, 0.5], ids=["released", "withdrawn"])
-def test_what_is_uploaded_is_what_private_state_gave_back(epsilon: float):
+def test_upload_is_read_back_from_private_state(epsilon: float):
     federation = Private(agreed("example")).opened()
     federation.granted(epsilon)
     client = federation.client("alder")
-    client_rounds.train(replace(client, state=Forgetful(client.state)), "orchard", 0)
+    client_rounds.train(replace(client, state=CorruptingStore(client.state)), "orchard", 0)
     if epsilon > EPSILON:
         assert federation.update()[0].keys() == {"read"}
     else:
@@ -285,7 +285,7 @@ def test_what_is_uploaded_is_what_private_state_gave_back(epsilon: float):
 # Two attempts.
 
 
-def test_a_second_attempt_goes_on_from_the_charge_of_the_first_with_noise_of_its_own():
+def test_retry_reuses_the_charge_with_fresh_noise():
     scene = by_ticket("example")
     federation = scene.federation
     plan = Crash(f"create {RELEASE}", "before", Killed)
@@ -295,8 +295,8 @@ def test_a_second_attempt_goes_on_from_the_charge_of_the_first_with_noise_of_its
     assert plan.crashed
     paid = federation.charges()
     assert paid[-1] == ("orchard", 0)
-    federation.granted(0.1)  # what is paid for is not weighed again
-    scene.again()
+    federation.granted(0.1)  # a paid round is not rechecked against the budget
+    scene.retry()
     assert federation.charges() == paid
     assert federation.learners["alder"].calls == [0, 0]
     first, second = np.split(np.concatenate([noise for _, noise in federation.drawn]), 2)
@@ -307,7 +307,7 @@ def test_a_second_attempt_goes_on_from_the_charge_of_the_first_with_noise_of_its
 
 @every_mechanism
 @pytest.mark.parametrize("moment", [f"create {LEDGER}000001.json", f"create {RELEASE}", f"create {UPDATE}"])
-def test_an_attempt_that_is_overtaken_uploads_what_the_other_released(mechanism: str, moment: str):
+def test_overtaken_attempt_uploads_the_winners_release(mechanism: str, moment: str):
     federation = Private(agreed(mechanism)).opened()
     overtaken = []
 
@@ -324,11 +324,12 @@ def test_an_attempt_that_is_overtaken_uploads_what_the_other_released(mechanism:
     assert federation.charges() == [("orchard", 0)]
     assert federation.parent_bucket.read(UPDATE) == federation.states["alder"].read(RELEASE)
     releases = {digest for key, digest in federation.states["alder"].attempts if key == RELEASE}
-    assert len(releases) == 2 - (moment == f"create {UPDATE}"), "each attempt has noise of its own"
+    expected_releases = 1 if moment == f"create {UPDATE}" else 2
+    assert len(releases) == expected_releases, "each attempt has noise of its own"
     federation.assert_sound()
 
 
-def test_two_federations_on_one_data_set_never_both_get_what_is_left_of_its_budget():
+def test_two_federations_cannot_spend_the_same_budget():
     def prepare() -> tuple[Private, Private]:
         orchard = Private(agreed("example", rounds=1)).opened()
         apiary = Private(agreed("example", rounds=1, name="apiary")).opened()
@@ -351,7 +352,7 @@ def test_two_federations_on_one_data_set_never_both_get_what_is_left_of_its_budg
 # A budget that is spent.
 
 
-def test_a_client_that_cannot_pay_withdraws_by_name_and_the_round_closes_without_it(caplog: pytest.LogCaptureFixture):
+def test_client_that_cannot_pay_withdraws(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.ERROR, "fedbucket.client.release")
     federation = Private(agreed("example", quorum=1))
     federation.granted(2.0)
@@ -373,7 +374,7 @@ def test_a_client_that_cannot_pay_withdraws_by_name_and_the_round_closes_without
     ) in [record.getMessage() for record in caplog.records]
 
 
-def test_a_client_pays_for_as_many_rounds_as_its_budget_takes():
+def test_client_takes_part_until_its_budget_is_spent():
     settings = agreed("example", rounds=3, quorum=1)
     z = mechanism_of(settings, "alder").event.noise_multiplier
     federation = Private(settings)
@@ -384,7 +385,7 @@ def test_a_client_pays_for_as_many_rounds_as_its_budget_takes():
     assert federation.learners["alder"].calls == [0, 1]
 
 
-def test_a_withdrawal_stands_though_the_budget_is_raised():
+def test_raising_the_budget_does_not_undo_a_withdrawal():
     federation = Private(agreed("example")).opened()
     federation.granted(0.5)
     federation.train()
@@ -400,7 +401,7 @@ def test_a_withdrawal_stands_though_the_budget_is_raised():
     assert federation.learners["alder"].calls == []
 
 
-def test_what_one_federation_spent_the_next_one_on_the_same_data_set_cannot_spend():
+def test_spending_carries_over_to_the_next_federation():
     orchard = Private(agreed("example")).run()
     apiary = Private(agreed("example", name="apiary", quorum=1))
     apiary.states["alder"] = orchard.states["alder"]
@@ -409,7 +410,7 @@ def test_what_one_federation_spent_the_next_one_on_the_same_data_set_cannot_spen
     assert apiary.charges() == [("orchard", 0), ("orchard", 1)]
 
 
-def test_another_data_set_of_the_same_client_has_a_budget_of_its_own():
+def test_each_data_set_has_its_own_budget():
     orchard = Private(agreed("example")).run()
     apiary = Private(agreed("example", name="apiary"))
     apiary.states["alder"] = orchard.states["alder"]
@@ -425,11 +426,11 @@ def test_another_data_set_of_the_same_client_has_a_budget_of_its_own():
     assert len(Ledger(apiary.states["alder"], "discharges").read()[1]) == 2
 
 
-# An account that is not as it should be.
+# A damaged or mismatched ledger.
 
 
 @every_mechanism
-def test_a_release_whose_entry_was_lost_is_neither_uploaded_nor_followed_by_another(mechanism: str):
+def test_lost_entry_blocks_all_uploads(mechanism: str):
     federation = Private(agreed(mechanism)).opened()
     plan = Crash(f"create {UPDATE}", "before", Killed)
     federation.watch = lambda store: CrashingStore(store, plan)
@@ -454,29 +455,29 @@ def test_a_release_whose_entry_was_lost_is_neither_uploaded_nor_followed_by_anot
 
 
 @every_mechanism
-def test_private_state_put_back_to_an_earlier_day_releases_nothing(mechanism: str):
-    """RoundAccount and releases agree with each other; the client's own upload tells that both are old."""
+def test_rolled_back_state_releases_nothing(mechanism: str):
+    """The ledger and the releases are consistent. Only the client's own upload reveals the rollback."""
     federation = Private(agreed(mechanism)).opened()
     earlier = contents(federation.states["alder"])
     federation.train()
     today = contents(federation.states["alder"])
     federation.parent_bucket.create(str(keys.Model("orchard", 1)), model_file(federation.settings, 1, FIRST))
 
-    def put_back(objects: dict[str, bytes]) -> None:
+    def restore(objects: dict[str, bytes]) -> None:
         federation.states["alder"] = Bucket(federation.clock)
         for key, data in objects.items():
             federation.states["alder"].create(key, data)
 
-    put_back(earlier)
+    restore(earlier)
     with pytest.raises(LedgerError, match=f"{UPDATE} .* missing from the privacy ledger; restore"):
         federation.train(round_=1)
     assert federation.uploads().keys() == {UPDATE}
-    put_back(today)
+    restore(today)
     federation.train(round_=1)
     assert federation.uploads().keys() == {UPDATE, str(keys.Answer("orchard", "alder", 1))}
 
 
-def test_an_account_for_another_unit_releases_nothing():
+def test_ledger_for_another_unit_releases_nothing():
     federation = Private(agreed("example")).opened()
     federation.states["alder"] = Bucket(federation.clock)
     Ledger(federation.states["alder"], "data").open("client", "replace-one", bytes(32))
@@ -487,12 +488,12 @@ def test_an_account_for_another_unit_releases_nothing():
     assert federation.learners["alder"].calls == []
 
 
-# What was never agreed to.
+# Settings outside the agreement.
 
 
 @pytest.mark.parametrize("mechanism", ["example", "dp-sgd"])
 @pytest.mark.parametrize(
-    ("agreement", "own", "message"),
+    ("agreement", "budget_changes", "message"),
     [
         (
             {"mechanisms": ("none",)},
@@ -511,15 +512,15 @@ def test_an_account_for_another_unit_releases_nothing():
     ],
     ids=["mechanism", "ε above", "no ε", "no budget", "other unit", "other adjacency"],
 )
-def test_a_privacy_that_was_not_agreed_to_is_refused_by_name_and_nothing_is_created(
-    mechanism: str, agreement: dict[str, Any], own: dict[str, Any], message: str
+def test_unagreed_privacy_settings_are_refused(
+    mechanism: str, agreement: dict[str, Any], budget_changes: dict[str, Any], message: str
 ):
     settings = agreed(mechanism)
     federation = Private(settings).opened()
-    asked = client_settings("alder", settings, **agreement)
-    budget = None if "budget" in own else asked.budget.model_copy(update=own)
-    asked = asked.model_copy(update={"budget": budget})
-    federation.change = lambda client: replace(client, settings=asked)
+    site_settings = client_settings("alder", settings, **agreement)
+    budget = None if "budget" in budget_changes else site_settings.budget.model_copy(update=budget_changes)
+    site_settings = site_settings.model_copy(update={"budget": budget})
+    federation.change = lambda client: replace(client, settings=site_settings)
     buckets = [federation.parent_bucket, *federation.inboxes.values(), *federation.states.values()]
     before = [contents(bucket) for bucket in buckets]
     with pytest.raises(ConsentRefused, match=message):

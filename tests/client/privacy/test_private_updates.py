@@ -1,10 +1,11 @@
-"""An update under privacy: it carries the noise that was paid for, and what it says of that is true."""
+"""A private update has the noise that was charged, and its privacy statement is correct."""
 
 import json
 import logging
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -56,15 +57,19 @@ BOUNDS = {"client": 1.0, "example": 0.1}  # the public bound on a difference: th
 SENSITIVITIES = {"client": 2.0, "example": 0.1 / 100}
 
 
-def pulled_back(unit: str) -> float:
+def optimal_scale(unit: str) -> float:
     """Return a* = 1/(1 + d z²Δ²/(K R²)) for two clients."""
     return 1 / (1 + DIMENSION * (Z * SENSITIVITIES[unit]) ** 2 / (2 * BOUNDS[unit] ** 2))
 
 
-SCALES: dict[str, Callable[[str], float]] = {"exact": lambda unit: 1.0, "none": lambda unit: A, "optimal": pulled_back}
+SCALES: dict[str, Callable[[str], float]] = {
+    "exact": lambda unit: 1.0,
+    "none": lambda unit: A,
+    "optimal": optimal_scale,
+}
 
 
-def wide(unit: str, learned: Mapping[str, Any], **privacy: Any) -> Private:
+def wide_federation(unit: str, learned: Mapping[str, Any], **privacy: Any) -> Private:
     """Return a federation over 40,000 weights, all 0, of which every client learns `learned`."""
     settings = federation_settings(PAIR, rounds=30, quorum=2, privacy=MECHANISMS[unit] | privacy)
     federation = Private(settings)
@@ -73,16 +78,16 @@ def wide(unit: str, learned: Mapping[str, Any], **privacy: Any) -> Private:
     return federation
 
 
-def something(norm_: float) -> NDArray[np.float64]:
+def update_with_norm(norm_: float) -> NDArray[np.float64]:
     direction = np.random.default_rng(8).standard_normal((SIDE, SIDE))
     return norm_ * direction / np.linalg.norm(direction)
 
 
 @pytest.mark.parametrize("debias", SCALES)
 @pytest.mark.parametrize("unit", BOUNDS)
-def test_the_noise_on_an_update_is_gaussian_and_as_loud_as_was_paid_for(unit: str, debias: str):
-    u = something(0.9 * BOUNDS[unit])
-    federation = wide(unit, {"weight": u}, debias=debias)
+def test_noise_is_gaussian_with_the_charged_scale(unit: str, debias: str):
+    u = update_with_norm(0.9 * BOUNDS[unit])
+    federation = wide_federation(unit, {"weight": u}, debias=debias)
     federation.train()
     noise = (federation.update()[0]["weight"].astype(np.float64) - SCALES[debias](unit) * u).ravel()
     sd = SCALES[debias](unit) * Z * SENSITIVITIES[unit]
@@ -95,11 +100,9 @@ def test_the_noise_on_an_update_is_gaussian_and_as_loud_as_was_paid_for(unit: st
 @pytest.mark.lengthy
 @pytest.mark.parametrize("debias", SCALES)
 @pytest.mark.parametrize("unit", BOUNDS)
-def test_without_its_noise_an_update_would_be_what_was_learned_scaled_and_clipped_where_a_client_is_protected(
-    unit: str, debias: str
-):
-    u = something(40.0)
-    federation = wide(unit, {"weight": u}, debias=debias)
+def test_noiseless_update_is_clipped_and_scaled(unit: str, debias: str):
+    u = update_with_norm(40.0)
+    federation = wide_federation(unit, {"weight": u}, debias=debias)
     federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": u}))
     federation.train()
     clipped = u / 40.0 if unit == "client" else u  # an example's gradient was clipped before
@@ -130,7 +133,7 @@ IMPOSSIBLE: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("case", IMPOSSIBLE)
-def test_settings_under_which_nothing_can_be_released_are_refused_before_training_and_cost_nothing(case: str):
+def test_impossible_settings_are_refused_before_training(case: str):
     privacy, sections = IMPOSSIBLE[case]
     settings = federation_settings(PAIR, quorum=2, privacy=MECHANISMS["client"] | privacy, **sections)
     federation = Private(settings)
@@ -144,18 +147,18 @@ def test_settings_under_which_nothing_can_be_released_are_refused_before_trainin
     assert federation.uploads() == {}
 
 
-def test_steps_with_more_noise_than_the_lattice_pays_for_are_refused_before_training():
+def test_excessive_dp_sgd_noise_is_refused():
     plan = mechanism_of(federation_settings(PAIR, privacy=MECHANISMS["dp-sgd"]), "alder")
-    loud = replace(plan, event=replace(plan.event, noise_multiplier=1e6))
-    loud.refuse_impossible_release({"weight": np.zeros(280_000, np.float32)})
+    very_noisy = replace(plan, event=replace(plan.event, noise_multiplier=1e6))
+    very_noisy.refuse_impossible_release({"weight": np.zeros(280_000, np.float32)})
     with pytest.raises(PrivacyError, match="noise_multiplier and dimension"):
-        loud.refuse_impossible_release({"weight": np.zeros(290_000, np.float32)})
+        very_noisy.refuse_impossible_release({"weight": np.zeros(290_000, np.float32)})
 
 
-def test_replacing_an_example_takes_noise_twice_as_loud():
+def test_replace_one_adjacency_doubles_the_noise():
     spread = {}
     for adjacency in ("add-or-remove", "replace-one"):
-        federation = wide("example", {"weight": np.zeros((SIDE, SIDE))}, adjacency=adjacency)
+        federation = wide_federation("example", {"weight": np.zeros((SIDE, SIDE))}, adjacency=adjacency)
         federation.states["alder"] = Bucket(federation.clock)
         Ledger(federation.states["alder"], "data").open("example", adjacency, bytes(32))
         federation.train()
@@ -163,13 +166,13 @@ def test_replacing_an_example_takes_noise_twice_as_loud():
     assert spread["replace-one"] / spread["add-or-remove"] == pytest.approx(2.0, rel=0.03)
 
 
-def test_a_difference_that_is_not_finite_counts_as_nothing_and_only_the_clients_log_says_so(
+def test_non_finite_update_is_zeroed_and_only_logged(
     caplog: pytest.LogCaptureFixture,
 ):
     caplog.set_level(logging.WARNING, "fedbucket.client.privacy")
-    u = something(1.0)
+    u = update_with_norm(1.0)
     u[3, 4] = math.nan
-    federation = wide("client", {"weight": u})
+    federation = wide_federation("client", {"weight": u})
     federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": u}))
     federation.train()
     assert not federation.update()[0]["weight"].any()
@@ -178,7 +181,7 @@ def test_a_difference_that_is_not_finite_counts_as_nothing_and_only_the_clients_
 
 
 def test_no_two_clients_and_no_two_rounds_share_any_noise():
-    federation = wide("example", {"weight": np.zeros((SIDE, SIDE))}).run_rounds(2)
+    federation = wide_federation("example", {"weight": np.zeros((SIDE, SIDE))}).run_rounds(2)
     before = layout.load(federation.models[1])["weight"]
     noises = [federation.update(client, 0)[0]["weight"].ravel() for client in PAIR]
     noises += [(federation.update(client, 1)[0]["weight"] - before).ravel() for client in PAIR]
@@ -188,13 +191,13 @@ def test_no_two_clients_and_no_two_rounds_share_any_noise():
     assert len(np.unique(np.concatenate(noises))) > 3.9 * DIMENSION
 
 
-def test_the_noise_of_a_round_is_drawn_once_for_each_weight_that_travels():
+def test_noise_is_drawn_once_per_uploaded_weight():
     federation = Private(agreed("client")).opened()
     federation.train()
     assert sum(noise.size for _, noise in federation.drawn) == 9  # of FIRST, without its integer
 
 
-def test_dp_sgd_puts_no_second_noise_on_what_is_private_already():
+def test_dp_sgd_update_is_not_noised_again():
     federation = Private(agreed("dp-sgd")).opened()
     federation.learning(Learned({"layer.bias": np.array([1.0, 2.0, 3.0])}))
     federation.train()
@@ -203,14 +206,14 @@ def test_dp_sgd_puts_no_second_noise_on_what_is_private_already():
 
 
 @every_mechanism
-def test_integer_tensors_stay_and_tensors_that_were_not_learned_are_uploaded_as_they_were(mechanism: str):
+def test_only_trained_floating_tensors_change(mechanism: str):
     federation = Private(agreed(mechanism)).opened()
     federation.learning(Learned({"layer.bias": np.array([0.1, 0.2, 0.3])}))
     federation.train()
-    found = federation.update()[0]
-    assert found.keys() == {"layer.bias", "layer.weight"}
-    assert found["layer.weight"].tobytes() == FIRST["layer.weight"].tobytes()
-    assert (found["layer.bias"] != FIRST["layer.bias"]).all()
+    weights = federation.update()[0]
+    assert weights.keys() == {"layer.bias", "layer.weight"}
+    assert weights["layer.weight"].tobytes() == FIRST["layer.weight"].tobytes()
+    assert (weights["layer.bias"] != FIRST["layer.bias"]).all()
 
 
 FROZEN = """
@@ -222,13 +225,13 @@ def model():
 
 
 @pytest.mark.parametrize("mechanism", ["example", "dp-sgd", "client"])
-def test_a_frozen_tensor_is_left_alone_by_training_and_by_the_noise(tmp_path: Path, mechanism: str):
+def test_frozen_tensor_is_neither_trained_nor_noised(tmp_path: Path, mechanism: str):
     federation = real(tmp_path, agreed(mechanism), FROZEN)
     federation.train()
     model = layout.load(federation.models[0])
-    found = federation.update()[0]
-    assert (found["weight"] != model["weight"]).all()
-    assert found["bias"].tobytes() == model["bias"].tobytes()
+    weights = federation.update()[0]
+    assert (weights["weight"] != model["weight"]).all()
+    assert weights["bias"].tobytes() == model["bias"].tobytes()
 
 
 TIED = """
@@ -249,16 +252,16 @@ def model():
 
 
 @pytest.mark.parametrize("mechanism", ["example", "dp-sgd"])
-def test_a_tied_weight_is_noised_once_and_moves_under_all_of_its_names(tmp_path: Path, mechanism: str):
+def test_tied_weight_is_noised_once(tmp_path: Path, mechanism: str):
     federation = real(tmp_path, agreed(mechanism), TIED)
     federation.train()
-    found = federation.update()[0]
+    weights = federation.update()[0]
     before = layout.load(federation.models[0])
-    assert (found["first.weight"] != before["first.weight"]).all()
-    assert np.array_equal(found["second.weight"], found["first.weight"])
+    assert (weights["first.weight"] != before["first.weight"]).all()
+    assert np.array_equal(weights["second.weight"], weights["first.weight"])
 
 
-def test_a_model_that_keeps_statistics_of_its_examples_is_refused_before_anything_is_charged(tmp_path: Path):
+def test_batch_norm_is_refused_before_a_charge(tmp_path: Path):
     statistics = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.BatchNorm1d(3))"
     for mechanism in MECHANISMS:
         (tmp_path / mechanism).mkdir()
@@ -270,7 +273,7 @@ def test_a_model_that_keeps_statistics_of_its_examples_is_refused_before_anythin
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-def test_examples_of_another_form_are_the_tasks_own_failure_before_anything_is_charged(tmp_path: Path, mechanism: str):
+def test_malformed_examples_are_refused_before_a_charge(tmp_path: Path, mechanism: str):
     pairs = """
     train_data = data
     def data(source, split):
@@ -282,7 +285,7 @@ def test_examples_of_another_form_are_the_tasks_own_failure_before_anything_is_c
     assert federation.charges() == []
 
 
-def test_several_steps_of_a_model_that_may_not_be_convex_are_refused_before_anything_is_charged(tmp_path: Path):
+def test_non_convex_steps_are_refused_before_a_charge(tmp_path: Path):
     deep = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 4), torch.nn.ReLU(), torch.nn.Linear(4, 3))"
     federation = real(tmp_path, agreed("example", train={"local_epochs": 3}), deep)
     with pytest.raises(TaskError, match=r"supported only for one torch.nn.Linear with cross entropy"):
@@ -302,9 +305,9 @@ def test_a_real_task_is_answered_under_every_mechanism(tmp_path: Path, epochs: i
         assert federation.receipt("alder", 0).outcome == "accepted"
 
 
-# What an update says of itself.
+# The privacy statement.
 
-MANIFEST = {
+STATEMENT_FIELDS = {
     "mechanism",
     "unit",
     "adjacency",
@@ -323,37 +326,37 @@ MANIFEST = {
 
 @pytest.mark.parametrize("unit", BOUNDS)
 @pytest.mark.parametrize(("theta", "time"), [(1.0, 0.25), (0.5, 2.0), (0.0, 3.0)])
-def test_an_update_states_its_privacy_and_that_is_true(unit: str, theta: float, time: float):
+def test_privacy_statement_is_correct(unit: str, theta: float, time: float):
     settings = federation_settings(
         PAIR, rounds=3, quorum=2, privacy=MECHANISMS[unit] | {"theta": theta, "time": time, "clip_norm": 0.5}
     )
     federation = Private(settings).run()
-    for client, round_ in [(client, round_) for client in PAIR for round_ in range(3)]:
-        said = federation.statement(client, round_)
-        assert said.keys() == MANIFEST | {"debias"}
-        assert said["mechanism"] == "ornstein-uhlenbeck"
-        assert said["unit"] == unit
-        assert said["adjacency"] == {"client": "replace-one", "example": "add-or-remove"}[unit]
-        assert said["clip_norm"] == 0.5
-        assert said["delta"] == DELTA
-        assert said["debias"] == "exact"
+    for client, round_ in product(PAIR, range(3)):
+        statement = federation.statement(client, round_)
+        assert statement.keys() == STATEMENT_FIELDS | {"debias"}
+        assert statement["mechanism"] == "ornstein-uhlenbeck"
+        assert statement["unit"] == unit
+        assert statement["adjacency"] == {"client": "replace-one", "example": "add-or-remove"}[unit]
+        assert statement["clip_norm"] == 0.5
+        assert statement["delta"] == DELTA
+        assert statement["debias"] == "exact"
         if unit == "client":
             sensitivity = 2 * 0.5
         else:
             sensitivity = 0.1 * 0.5 / {"alder": 100, "birch": 50}[client]
-        assert said["sensitivity"] == pytest.approx(sensitivity, rel=1e-6)
-        assert said["theta"] == theta
-        assert said["time"] == time
-        assert said["contraction"] == pytest.approx(math.exp(-theta * time), rel=1e-12)
-        z = said["noise_multiplier"]
+        assert statement["sensitivity"] == pytest.approx(sensitivity, rel=1e-6)
+        assert statement["theta"] == theta
+        assert statement["time"] == time
+        assert statement["contraction"] == pytest.approx(math.exp(-theta * time), rel=1e-12)
+        z = statement["noise_multiplier"]
         growth = math.expm1(2 * theta * time) / (2 * theta) if theta else time
-        assert said["sigma"] == pytest.approx(z * said["sensitivity"] / math.sqrt(growth), rel=1e-12)
-        assert said["epsilon_round"] == pytest.approx(gaussian_epsilon([z]), rel=1e-9)
-        assert said["epsilon_federation"] == pytest.approx(gaussian_epsilon([z] * (round_ + 1)), rel=1e-9)
-    assert said["epsilon_federation"] == pytest.approx(EPSILON, rel=1e-6)
+        assert statement["sigma"] == pytest.approx(z * statement["sensitivity"] / math.sqrt(growth), rel=1e-12)
+        assert statement["epsilon_round"] == pytest.approx(gaussian_epsilon([z]), rel=1e-9)
+        assert statement["epsilon_federation"] == pytest.approx(gaussian_epsilon([z] * (round_ + 1)), rel=1e-9)
+    assert statement["epsilon_federation"] == pytest.approx(EPSILON, rel=1e-6)
 
 
-def test_an_example_protected_on_a_device_that_was_not_tried_is_warned_of_by_name_wherever_it_is_claimed(
+def test_unverified_device_is_reported_everywhere(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ):
     assert [unshown(device) for device in ("cpu", "cuda", "cuda:1")] == [None, "cuda", "cuda"]
@@ -370,25 +373,28 @@ def test_an_example_protected_on_a_device_that_was_not_tried_is_warned_of_by_nam
 
 
 @pytest.mark.lengthy
-def test_an_update_of_dp_sgd_states_its_steps_and_that_is_true():
+def test_dp_sgd_statement_is_correct():
     federation = Private(agreed("dp-sgd")).run()
     for round_ in range(2):
-        said = federation.statement("birch", round_)
-        assert said.keys() == MANIFEST - {"theta", "time", "sigma", "contraction"} | {"sampling_probability", "steps"}
-        assert said["mechanism"] == "dp-sgd"
-        assert said["unit"] == "example"
-        assert said["adjacency"] == "add-or-remove"
-        assert said["sensitivity"] == 1.0
-        assert said["clip_norm"] == 1.0
-        assert said["delta"] == DELTA
-        steps = (said["sampling_probability"], said["noise_multiplier"], said["steps"])
+        statement = federation.statement("birch", round_)
+        assert statement.keys() == STATEMENT_FIELDS - {"theta", "time", "sigma", "contraction"} | {
+            "sampling_probability",
+            "steps",
+        }
+        assert statement["mechanism"] == "dp-sgd"
+        assert statement["unit"] == "example"
+        assert statement["adjacency"] == "add-or-remove"
+        assert statement["sensitivity"] == 1.0
+        assert statement["clip_norm"] == 1.0
+        assert statement["delta"] == DELTA
+        steps = (statement["sampling_probability"], statement["noise_multiplier"], statement["steps"])
         assert steps[::2] == (0.5, 2)
-        assert said["epsilon_round"] == pytest.approx(oracle_epsilon([], [steps]), rel=1e-6)
-        assert said["epsilon_federation"] == pytest.approx(oracle_epsilon([], [steps] * (round_ + 1)), rel=1e-3)
-    assert 0.97 * EPSILON < said["epsilon_federation"] <= EPSILON
+        assert statement["epsilon_round"] == pytest.approx(oracle_epsilon([], [steps]), rel=1e-6)
+        assert statement["epsilon_federation"] == pytest.approx(oracle_epsilon([], [steps] * (round_ + 1)), rel=1e-3)
+    assert 0.97 * EPSILON < statement["epsilon_federation"] <= EPSILON
 
 
-def test_what_an_update_says_is_of_its_federation_and_not_of_the_account():
+def test_statement_omits_other_federations():
     federation = with_history(Private(agreed("example"))).opened()
     federation.train()
     z = federation.statement()["noise_multiplier"]
@@ -396,25 +402,37 @@ def test_what_an_update_says_is_of_its_federation_and_not_of_the_account():
 
 
 @every_mechanism
-def test_an_update_whose_statement_is_not_what_was_agreed_is_rejected(mechanism: str):
-    """The statement of a real update is accepted; changed in what was agreed on, or spoilt, it is not."""
+def test_wrong_statement_is_rejected(mechanism: str):
+    """A real update is accepted, and is rejected once its statement is changed or malformed."""
     federation = Private(agreed(mechanism)).opened()
     federation.train()
-    found, metadata = federation.update()
-    sound = federation.statement()
+    weights, metadata = federation.update()
+    statement = federation.statement()
     assert outcome(federation, "alder") == (None, "accepted")
-    other = {
+    wrong_values = {
         "mechanism": "none",
-        "unit": {"client": "example"}.get(mechanism, "client"),
-        "adjacency": {"client": "add-or-remove"}.get(mechanism, "replace-one"),
+        "unit": "example" if mechanism == "client" else "client",
+        "adjacency": "add-or-remove" if mechanism == "client" else "replace-one",
         "clip_norm": 1.5,
     }
-    texts = [json.dumps(sound | {name: value}) for name, value in other.items()]
-    texts += [json.dumps({field: value for field, value in sound.items() if field != name}) for name in other]
-    texts += ["", "{}", "[]", "null", '"noised"', json.dumps(sound)[:-1], json.dumps(sound | {"sigma": math.nan})]
+    texts = [json.dumps(statement | {name: value}) for name, value in wrong_values.items()]
+    texts += [
+        json.dumps({field: value for field, value in statement.items() if field != name}) for name in wrong_values
+    ]
+    texts += [
+        "",
+        "{}",
+        "[]",
+        "null",
+        '"noised"',
+        json.dumps(statement)[:-1],
+        json.dumps(statement | {"sigma": math.nan}),
+    ]
     for text in [None, *texts]:
-        again = Private(agreed(mechanism)).opened()
-        own = {name: value for name, value in metadata.items() if name != "privacy"}
-        own |= {"client": "birch"} | ({} if text is None else {"privacy": text})
-        again.upload("birch", 0, file_of(found, own))
-        assert outcome(again, "birch") == ("privacy", "rejected"), text
+        fresh_run = Private(agreed(mechanism)).opened()
+        forged_metadata = {name: value for name, value in metadata.items() if name != "privacy"}
+        forged_metadata["client"] = "birch"
+        if text is not None:
+            forged_metadata["privacy"] = text
+        fresh_run.upload("birch", 0, file_of(weights, forged_metadata))
+        assert outcome(fresh_run, "birch") == ("privacy", "rejected"), text

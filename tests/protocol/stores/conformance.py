@@ -1,7 +1,7 @@
-"""Holds the contract against a real bucket: `make conformance STORE=gs://bucket/prefix`.
+"""Test a real bucket against the store contract: `make conformance STORE=gs://bucket/prefix`.
 
-It works under a prefix of its own below the one given, which it removes afterwards, with the credentials and the
-endpoint that the store's SDK finds by itself. It needs the right to create, read, list, overwrite and delete there.
+The tests use a new prefix below the given one, and remove it afterwards. The store's SDK finds the credentials and the
+endpoint. They need permission to create, read, list, overwrite and delete objects there.
 """
 
 from __future__ import annotations
@@ -21,38 +21,40 @@ CONTRACT = Path(__file__).with_name("test_contract.py")
 
 
 class Findings:
-    """Gathers what pytest found: sentence → whether it holds."""
+    """A pytest plugin that records whether each test passed, by its name in words."""
 
     def __init__(self) -> None:
-        self.kept: dict[str, bool] = {}
+        self.passed: dict[str, bool] = {}
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if "NOTSET" in report.nodeid:  # for stores whose clock a test can move
             return
         sentence = report.nodeid.rpartition("::")[2].removeprefix("test_").replace("_", " ")
         sentence = sentence.replace("[real]", "").replace("[real-", " [")
-        self.kept[sentence] = self.kept.get(sentence, True) and report.passed
+        self.passed[sentence] = self.passed.get(sentence, True) and report.passed
 
 
 def main(url: str, options: Sequence[str] = ()) -> int:
-    """Test the bucket; return 0 if it keeps every promise and nothing of ours is left in it."""
-    ours = os.environ["FEDBUCKET_CONFORMANCE"] = f"{url.rstrip('/')}/conformance-{uuid.uuid4().hex[:12]}"
+    """Test the bucket. Return 0 if all tests pass and their objects have been removed."""
+    scratch_url = f"{url.rstrip('/')}/conformance-{uuid.uuid4().hex[:12]}"
+    os.environ["FEDBUCKET_CONFORMANCE"] = scratch_url
     findings = Findings()
     quiet = ("-q", "--no-header", "-p", "no:cacheprovider", "-p", "no:xdist", "--tb=short", "-W", "default")
     pytest.main([str(CONTRACT), *quiet, *options], plugins=[findings])
-    for sentence, kept in findings.kept.items():
-        print("kept  " if kept else "BROKEN", sentence)
-    print(f"{sum(findings.kept.values())} of {len(findings.kept)} promises kept by {url}")
-    if findings.kept and all(findings.kept.values()):
-        print(price(ours))
-    clean = remove(ours)
-    if clean and findings.kept and all(findings.kept.values()):
-        return 0
-    return 1
+
+    for sentence, passed in findings.passed.items():
+        print("kept  " if passed else "BROKEN", sentence)
+    print(f"{sum(findings.passed.values())} of {len(findings.passed)} promises kept by {url}")
+    conforms = bool(findings.passed) and all(findings.passed.values())
+    if conforms:
+        print(describe_read_cost(scratch_url))
+
+    is_clean = remove(scratch_url)
+    return 0 if conforms and is_clean else 1
 
 
-def price(url: str) -> str:
-    """Say what it costs a parent to average what clients upload here."""
+def describe_read_cost(url: str) -> str:
+    """Describe how often a parent must read each update in this bucket."""
     store = open_store(url)
     store.create("version", b"")
     if not store.stat("version").forgeable:
@@ -62,7 +64,7 @@ def price(url: str) -> str:
 
 
 def remove(url: str) -> bool:
-    """Remove everything below `url`; say whether it is gone."""
+    """Remove everything below `url`, and return whether that succeeded."""
     from tests.support.stores.behind import behind  # not before main() has set the variable that the tests read
 
     try:

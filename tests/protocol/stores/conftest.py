@@ -1,4 +1,4 @@
-"""Each test of the contract runs once a backend."""
+"""Fixtures that run each test of the store contract once per backend."""
 
 from collections.abc import Iterator
 from pathlib import Path

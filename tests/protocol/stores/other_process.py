@@ -1,6 +1,6 @@
-"""What another process does to a bucket: `python -m tests.protocol.stores.other_process race|die URL …`.
+"""Write to a bucket from another process: `python -m tests.protocol.stores.other_process race|die URL …`.
 
-It says on standard output that it is ready, and goes on when its standard input ends.
+The process prints "ready", and continues when its standard input closes.
 """
 
 import json
@@ -13,7 +13,7 @@ STREAMED = 2**20  # bytes of every second object of a race
 
 
 def content(racer: str, index: int) -> bytes:
-    """What a racer writes under the index-th key: small objects are created, large ones streamed."""
+    """Return a racer's content for a key. Odd indices get large objects, which are streamed."""
     unit = f"{racer:>4}".encode()
     if index % 2:
         return unit * (STREAMED // len(unit))

@@ -1,4 +1,4 @@
-"""`az://`: what is Azure's alone. A stream of more than 5,000 MiB goes up as blocks; here, every stream does."""
+"""Behaviour specific to `az://`. Streams above 5,000 MiB are uploaded as blocks, and in these tests all streams are."""
 
 import os
 from collections.abc import Iterator
@@ -24,14 +24,14 @@ def bucket(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyP
         yield opened
 
 
-def half_way(bucket: Bucket, name: str) -> None:
-    """Leave blocks behind, as a writer that died has."""
+def abandon_upload(bucket: Bucket, name: str) -> None:
+    """Leave uncommitted blocks behind, as a crashed writer would."""
     store = bucket.store
     assert isinstance(store, AzureStore)
     store._upload(bucket.key(name), 2, "mark").send(b"x")
 
 
-def test_blocks_keep_the_promises_of_a_stream(bucket: Bucket) -> None:
+def test_racing_block_uploads_do_not_mix(bucket: Bucket) -> None:
     contract.check_of_two_large_streams_one_wins_and_its_bytes_are_whole(bucket)
 
 
@@ -44,9 +44,9 @@ def test_of_many_streams_in_blocks_one_wins(bucket: Bucket) -> None:
         assert bucket.store.read(key) == data[winners[0]]
 
 
-def test_blocks_left_behind_hold_no_name(bucket: Bucket) -> None:
+def test_abandoned_blocks_do_not_occupy_the_key(bucket: Bucket) -> None:
     for name in ("created", "streamed"):
-        half_way(bucket, name)
+        abandon_upload(bucket, name)
     assert bucket.listed() == []
     bucket.store.create(bucket.key("created"), b"data")
     contract.stream(bucket.store, bucket.key("streamed"), bytes(600_000))
@@ -54,15 +54,15 @@ def test_blocks_left_behind_hold_no_name(bucket: Bucket) -> None:
     assert bucket.store.read(bucket.key("streamed")) == bytes(600_000)
 
 
-def test_of_fifty_threads_one_creates_what_a_dead_writer_began(bucket: Bucket) -> None:
-    half_way(bucket, "a")
+def test_one_thread_wins_the_key_of_an_abandoned_upload(bucket: Bucket) -> None:
+    abandon_upload(bucket, "a")
     key = bucket.key("a")
     winners = contract.race(50, lambda racer: bucket.store.create(key, contract.contents[racer]))
     assert len(winners) == 1
     assert bucket.store.read(key) == contract.contents[winners[0]]
 
 
-def test_a_writer_whose_blocks_were_thrown_away_has_lost(bucket: Bucket) -> None:
+def test_overtaken_block_upload_raises_already_exists(bucket: Bucket) -> None:
     data = bytes(600_000)
     with pytest.raises(AlreadyExists), bucket.store.writer(bucket.key("a"), len(data)) as out:
         write_and_lose(bucket, out, data)
@@ -86,19 +86,24 @@ def test_a_connection_string_is_used_for_its_own_account_only(monkeypatch: pytes
 
 
 def test_a_signature_in_the_connection_string_opens_a_bucket(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
-    known = dict(part.partition("=")[::2] for part in os.environ["AZURE_STORAGE_CONNECTION_STRING"].split(";"))
-    everything = AccountSasPermissions(read=True, write=True, create=True, add=True, list=True)
+    parsed = {}
+    for part in os.environ["AZURE_STORAGE_CONNECTION_STRING"].split(";"):
+        name, _, value = part.partition("=")
+        parsed[name] = value
+    permissions = AccountSasPermissions(read=True, write=True, create=True, add=True, list=True)
     kinds = ResourceTypes(container=True, object=True)
     until = datetime.now(UTC) + timedelta(days=1)
-    signature = generate_account_sas(known["AccountName"], known["AccountKey"], kinds, everything, until)
-    text = f"AccountName={known['AccountName']};BlobEndpoint={known['BlobEndpoint']};SharedAccessSignature={signature}"
+    signature = generate_account_sas(parsed["AccountName"], parsed["AccountKey"], kinds, permissions, until)
+    text = (
+        f"AccountName={parsed['AccountName']};BlobEndpoint={parsed['BlobEndpoint']};SharedAccessSignature={signature}"
+    )
     monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", text)
     signed = open_store(bucket.store.url)
     signed.create(bucket.key("a"), b"data")
     assert signed.read(bucket.key("a")) == b"data"
 
 
-def test_an_identity_is_used_instead_of_a_connection_strings_key_but_at_its_endpoint(
+def test_identity_replaces_the_key_but_not_the_endpoint(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     endpoint = "BlobEndpoint=https://mine.blob.core.chinacloudapi.cn"

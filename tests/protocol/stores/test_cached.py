@@ -61,7 +61,7 @@ def test_absence_listings_and_the_clock_are_not_cached(store):
     assert view.stat("a").now > before
 
 
-def test_a_forgeable_version_does_not_stand_for_its_content():
+def test_content_with_a_forgeable_version_is_not_cached():
     class Forgeable(MemoryStore):
         def stat(self, key):
             return replace(super().stat(key), version="same", forgeable=True)
