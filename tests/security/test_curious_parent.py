@@ -1,7 +1,7 @@
-"""What a parent can do that wants more from a client than was agreed: anything in its own bucket, and in a client's to
-create and read under `inbox/`.
+"""A parent that tries to get more from a client than was agreed.
 
-Each test is an attempt, with what comes of it; `docs/specification/threat-model.md` has them in a table.
+The parent controls its own bucket, and can create and read objects under a client's `inbox/`. Each test is one attempt
+and its result. `docs/specification/threat-model.md` lists them.
 """
 
 import logging
@@ -39,12 +39,12 @@ from tests.support.stores.buckets import Bucket, answers, contents
 from tests.support.stores.permitted import inbox_of_parent
 
 both_units = pytest.mark.parametrize("mechanism", ["client", "example"])
-GENEROUS = 10 * EPSILON  # a budget that would bear more than was agreed
-OTHER: Arrays = {name: array + array.dtype.type(1) for name, array in FIRST.items()}
+GENEROUS = 10 * EPSILON  # a budget that could afford more than was agreed
+OTHER_MODEL: Arrays = {name: array + array.dtype.type(1) for name, array in FIRST.items()}
 
 
 def publish(federation: Private, round_: int, arrays: Arrays = FIRST) -> bytes:
-    """Put a global model into the parent bucket, whatever is there."""
+    """Write a global model, replacing any existing one."""
     model = model_file(federation.settings, round_, arrays)
     federation.parent_bucket.replace(str(keys.Model("orchard", round_)), model)
     return model
@@ -55,8 +55,8 @@ def inbox(federation: Private, client: str = "alder") -> Store:
 
 
 def ticket(settings: FederationSettings, round_: int, content: bytes, /, **forged: object) -> bytes:
-    """Return a ticket for the global model `content`; `forged` goes over what it says."""
-    words: dict[str, object] = {
+    """Return a ticket for the global model `content`, with the fields in `forged` overridden."""
+    fields: dict[str, object] = {
         "federation": "orchard",
         "round": round_,
         "model": str(keys.Model("orchard", round_)),
@@ -64,17 +64,17 @@ def ticket(settings: FederationSettings, round_: int, content: bytes, /, **forge
         "settings_sha256": settings.sha256,
         "last": None,
     }
-    return Ticket.model_validate(words | forged).to_bytes()
+    return Ticket.model_validate(fields | forged).to_bytes()
 
 
-def delivered(federation: Private, key: str, data: bytes) -> None:
-    """Put an object into alder's bucket and let it wake alder's function."""
+def deliver(federation: Private, key: str, data: bytes) -> None:
+    """Put an object into alder's inbox, and deliver its event."""
     inbox(federation).create(key, data)
     client_rounds.handle(federation.client("alder"), ObjectCreated("alder", key, "an event"))
 
 
 def spent(federation: Private, client: str = "alder") -> float:
-    """Return ε of all that the client was charged, by other means than the code under test."""
+    """Return the total ε of a client's charges, computed independently of the code under test."""
     events = events_of(Ledger(federation.states[client], "data").read()[1])
     return gaussian_epsilon([event.noise_multiplier for event in events])
 
@@ -83,8 +83,8 @@ def spent(federation: Private, client: str = "alder") -> float:
 
 
 @both_units
-def test_rounds_beyond_the_last_are_refused_though_the_budget_would_bear_them(mechanism: str):
-    """The parent leaves out that the run is over, and goes on opening rounds."""
+def test_extra_rounds_are_refused_despite_spare_budget(mechanism: str):
+    """The parent never marks the run as finished, and keeps opening rounds."""
     federation = Private(agreed(mechanism, rounds=2)).opened()
     federation.granted(GENEROUS)
     for round_ in range(2):
@@ -93,20 +93,20 @@ def test_rounds_beyond_the_last_are_refused_though_the_budget_would_bear_them(me
     for round_ in (2, 3, 999_999):
         model = publish(federation, round_)
         with pytest.raises(ConsentRefused, match=f"agreed to 2 rounds of orchard, from 0, and round {round_} is"):
-            delivered(federation, str(keys.Ticket("orchard", round_)), ticket(federation.settings, round_, model))
+            deliver(federation, str(keys.Ticket("orchard", round_)), ticket(federation.settings, round_, model))
         with pytest.raises(ExceptionGroup):
             federation.sweep_client("alder")
     assert federation.charges() == [("orchard", 0), ("orchard", 1)]
     assert len(federation.uploads()) == 2
 
 
-def test_all_that_a_parent_gets_from_a_federation_costs_no_more_than_was_agreed():
+def test_reordered_rounds_cost_only_the_agreed_epsilon():
     federation = Private(agreed("client", rounds=5)).opened()
     federation.granted(GENEROUS)
     for round_ in [3, 0, 4, 1, 4, 2, 5, 0, 9]:  # in any order, again, and beyond the end
         for info in list(federation.parent_bucket.list("orchard/public/models/")):
             federation.parent_bucket.remove(info.key)
-        publish(federation, round_, OTHER)
+        publish(federation, round_, OTHER_MODEL)
         try:
             federation.train(round_=round_)
         except ConsentRefused:
@@ -117,7 +117,7 @@ def test_all_that_a_parent_gets_from_a_federation_costs_no_more_than_was_agreed(
 
 @both_units
 @pytest.mark.parametrize("restored", [False, True], ids=["another model", "an earlier bucket"])
-def test_a_round_that_is_opened_again_gets_the_bytes_of_its_first_answer(mechanism: str, restored: bool):
+def test_reopened_round_gets_the_same_release(mechanism: str, restored: bool):
     federation = Private(agreed(mechanism)).opened()
     earlier = contents(federation.parent_bucket)
     federation.train()
@@ -131,7 +131,7 @@ def test_a_round_that_is_opened_again_gets_the_bytes_of_its_first_answer(mechani
     else:
         for key in (str(keys.Model("orchard", 1)), UPDATE, UPDATE.replace("000000", "000001")):
             federation.parent_bucket.remove(key)
-        publish(federation, 0, OTHER)
+        publish(federation, 0, OTHER_MODEL)
     federation.clock.advance(10_000)
     federation.sweep_client("alder")
     assert federation.parent_bucket.read(UPDATE) == answer
@@ -139,8 +139,8 @@ def test_a_round_that_is_opened_again_gets_the_bytes_of_its_first_answer(mechani
 
 
 @both_units
-def test_a_client_that_is_made_to_train_for_nothing_again_and_again_pays_nothing_and_sends_nothing(mechanism: str):
-    """The round closes while it trains, and is opened again. It costs the client its computing time: not prevented."""
+def test_repeatedly_aborted_training_releases_nothing(mechanism: str):
+    """The parent closes the round during training and reopens it. The wasted computing time is not prevented."""
     federation = Private(agreed(mechanism)).opened()
     learn = federation.client("alder").learn
     newer = str(keys.Model("orchard", 1))
@@ -159,7 +159,7 @@ def test_a_client_that_is_made_to_train_for_nothing_again_and_again_pays_nothing
     assert federation.uploads() == {}
 
 
-def test_a_withdrawal_that_is_removed_and_asked_for_again_is_a_withdrawal():
+def test_deleted_withdrawal_is_sent_again():
     federation = Private(agreed("client")).opened()
     federation.granted(0.01)
     federation.train()
@@ -170,7 +170,7 @@ def test_a_withdrawal_that_is_removed_and_asked_for_again_is_a_withdrawal():
     assert federation.uploads().keys() == {withdrawn}
 
 
-def test_a_parent_that_answers_for_a_client_gets_no_answer_of_the_client():
+def test_client_skips_a_round_answered_in_its_name():
     federation = Private(agreed("client")).opened()
     federation.upload("alder", 0, update_file(FIRST, "alder", 0))
     federation.train()
@@ -179,8 +179,8 @@ def test_a_parent_that_answers_for_a_client_gets_no_answer_of_the_client():
     assert federation.uploads()[UPDATE] == {sha256(update_file(FIRST, "alder", 0))}
 
 
-def test_an_upload_that_is_forged_to_name_an_unknown_entry_stops_the_client_and_nothing_else():
-    """With it two parents can find out whether two clients keep one account: not prevented."""
+def test_forged_ledger_reference_stops_only_its_client():
+    """Two parents can use this to learn whether two clients share a ledger, which is not prevented."""
     federation = Private(agreed("client")).opened()
     federation.upload("alder", 1, update_file(FIRST, "alder", 1, ledger="f" * 64))
     with pytest.raises(LedgerError, match="is missing from the privacy ledger"):
@@ -199,7 +199,7 @@ def test_an_upload_that_is_forged_to_name_an_unknown_entry_stops_the_client_and_
     ids=["longer", "less noise", "no noise"],
 )
 @pytest.mark.parametrize("round_", [0, 1])
-def test_settings_that_are_changed_under_way_get_nothing(changes: dict[str, object], round_: int):
+def test_settings_changed_mid_run_are_refused(changes: dict[str, object], round_: int):
     federation = Private(agreed("client")).opened()
     if round_:
         federation.train()
@@ -214,7 +214,7 @@ def test_settings_that_are_changed_under_way_get_nothing(changes: dict[str, obje
     assert federation.uploads() == uploads
 
 
-def test_settings_that_would_fill_a_functions_memory_are_not_parsed():
+def test_oversized_settings_are_not_parsed():
     federation = Private(agreed("client")).opened()
     crowded = b'{"client":[' + b",".join([b"{}"] * 200_000) + b"]}"
     federation.parent_bucket.replace(str(keys.Settings("orchard")), crowded)
@@ -223,7 +223,7 @@ def test_settings_that_would_fill_a_functions_memory_are_not_parsed():
 
 
 @both_units
-def test_a_federation_under_another_name_gets_nothing_before_the_client_agrees_to_it(mechanism: str):
+def test_renamed_federation_needs_a_new_agreement(mechanism: str):
     federation = Private(agreed(mechanism)).opened()
     federation.train()
     for key, data in contents(federation.parent_bucket).items():
@@ -246,9 +246,9 @@ def test_a_federation_under_another_name_gets_nothing_before_the_client_agrees_t
     [(0, 0), (1, 1), (1, 0), (2, 2), (999_999, 0)],
     ids=["old", "a copy", "stale", "next", "far"],
 )
-@pytest.mark.parametrize("words", [{}, {"last": "rejected: norm", "model": "../../etc/passwd"}], ids=["", "odd"])
-def test_a_forged_ticket_gets_nothing_that_the_open_round_would_not(
-    round_: int, model_of: int, words: dict[str, str], caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("fields", [{}, {"last": "rejected: norm", "model": "../../etc/passwd"}], ids=["", "odd"])
+def test_forged_ticket_gets_no_extra_release(
+    round_: int, model_of: int, fields: dict[str, str], caplog: pytest.LogCaptureFixture
 ):
     """Round 1 is open, and answered; alder had no ticket for it yet."""
     caplog.set_level(logging.WARNING)
@@ -259,11 +259,11 @@ def test_a_forged_ticket_gets_nothing_that_the_open_round_would_not(
     federation.train(round_=1)
     before = contents(federation.states["alder"]), federation.uploads()
     model = model_file(federation.settings, model_of, FIRST)
-    delivered(federation, str(keys.Ticket("orchard", round_)), ticket(federation.settings, round_, model, **words))
+    deliver(federation, str(keys.Ticket("orchard", round_)), ticket(federation.settings, round_, model, **fields))
     assert (contents(federation.states["alder"]), federation.uploads()) == before
 
 
-def test_nothing_in_an_inbox_can_be_replaced_and_nothing_beside_it_made_or_seen():
+def test_parent_cannot_overwrite_or_leave_the_inbox():
     federation = Private(agreed("client")).opened()
     bucket = inbox(federation)
     with pytest.raises(AlreadyExists):
@@ -279,13 +279,13 @@ def test_nothing_in_an_inbox_can_be_replaced_and_nothing_beside_it_made_or_seen(
                 attempt(key)
 
 
-# Models that are made for the purpose.
+# Crafted models.
 
 
-def test_a_model_that_is_not_the_tickets_is_refused_by_the_event_and_taken_by_the_timer_at_the_price_of_one_answer():
-    """The ticket tells a mix-up. The models are the parent's to make: a timer without a ticket takes what is there."""
+def test_swapped_model_costs_at_most_one_release():
+    """The ticket's digest only detects mix-ups. The parent chooses the models, and a sweep uses the stored one."""
     federation = Private(agreed("client")).opened()
-    publish(federation, 0, OTHER)
+    publish(federation, 0, OTHER_MODEL)
     with pytest.raises(DifferentContent, match="the ticket names"):
         client_rounds.handle(
             federation.client("alder"), ObjectCreated("alder", "orchard/inbox/000000.json", "an event")
@@ -297,11 +297,11 @@ def test_a_model_that_is_not_the_tickets_is_refused_by_the_event_and_taken_by_th
     assert federation.charges() == [("orchard", 0)]
 
 
-def test_two_clients_that_are_shown_different_models_pay_the_same_and_answer_once():
-    """Clients cannot see it: they read one bucket, each at its own time."""
+def test_clients_shown_different_models_answer_once():
+    """Clients cannot detect this, because they read the bucket at different times."""
     federation = Private(agreed("client", inboxes=False)).opened()
     federation.train("alder")
-    publish(federation, 0, OTHER)
+    publish(federation, 0, OTHER_MODEL)
     federation.train("birch")
     publish(federation, 0)
     federation.train("alder")
@@ -310,20 +310,18 @@ def test_two_clients_that_are_shown_different_models_pay_the_same_and_answer_onc
     assert all(len(digests) == 1 for digests in federation.uploads().values())
 
 
-def linear(federation: Private, weight: float, dtype: type = np.float32) -> Arrays:
-    """Return a global model of the task's, all of whose weights are this number."""
+def constant_model(federation: Private, weight: float, dtype: type = np.float32) -> Arrays:
+    """Return a model of the task's shapes in which every value is `weight`."""
     first = layout.load(federation.models[0])
     return {name: np.full(array.shape, weight, dtype) for name, array in first.items()}
 
 
 @pytest.mark.parametrize("weight", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize(("mechanism", "epochs"), [("client", 1), ("example", 1), ("example", 3)])
-def test_a_model_that_is_not_finite_costs_nothing_and_gets_nothing(
-    mechanism: str, epochs: int, weight: float, tmp_path: Path
-):
-    """Three convex steps on it gave a difference that no noise can be put on, after the round was charged."""
+def test_non_finite_model_is_refused_without_a_charge(mechanism: str, epochs: int, weight: float, tmp_path: Path):
+    """Convex steps from such a model give a non-finite difference, which would fail only after the charge."""
     federation = real(tmp_path, agreed(mechanism, rounds=1, train={"local_epochs": epochs}))
-    publish(federation, 0, linear(federation, weight))
+    publish(federation, 0, constant_model(federation, weight))
     with pytest.raises(FedbucketError, match=r"not finite, in \['weight', 'bias'\]"):
         federation.train()
     federation.clock.advance(10_000)
@@ -337,11 +335,9 @@ LARGE = [1e10, -1e30, 3e38]
 
 
 @pytest.mark.parametrize("weight", LARGE)
-def test_weights_beside_which_several_steps_would_round_a_row_off_cost_nothing_and_get_nothing(
-    weight: float, tmp_path: Path
-):
-    federation = real(tmp_path, agreed("example", rounds=1, train=STRONG["example"] | {"local_epochs": 3}))
-    publish(federation, 0, linear(federation, weight))
+def test_huge_weights_are_refused_for_several_steps(weight: float, tmp_path: Path):
+    federation = real(tmp_path, agreed("example", rounds=1, train=LARGE_STEPS["example"] | {"local_epochs": 3}))
+    publish(federation, 0, constant_model(federation, weight))
     with pytest.raises(FedbucketError, match=r"weights have the norm .*: .*; nothing was learned"):
         federation.train()
     assert federation.charges() == []
@@ -355,11 +351,10 @@ def test_weights_beside_which_several_steps_would_round_a_row_off_cost_nothing_a
         *[("example", 3, weight) for weight in (0.0, 1.0, -1e-40, 3e8)],
     ],
 )
-def test_whatever_the_weights_a_client_is_moved_by_its_data_no_further_than_the_noise_is_made_for(
-    mechanism: str, epochs: int, weight: float, tmp_path: Path
-):
-    """Unit client: all rows are other ones; unit example: one is not there."""
-    whole, other = (moved(tmp_path, mechanism, epochs, weight, change) for change in (same, CHANGES[mechanism]))
+def test_sensitivity_holds_for_crafted_weights(mechanism: str, epochs: int, weight: float, tmp_path: Path):
+    """The neighbour has all rows changed for the unit "client", and one row removed for the unit "example"."""
+    whole = release_without_noise(tmp_path, mechanism, epochs, weight, unchanged)
+    other = release_without_noise(tmp_path, mechanism, epochs, weight, NEIGHBOURS[mechanism])
     for name in whole.difference:
         assert np.isfinite(whole.difference[name]).all()
     distance = np.sqrt(sum(np.sum((whole.difference[name] - tensor) ** 2) for name, tensor in other.difference.items()))
@@ -367,28 +362,28 @@ def test_whatever_the_weights_a_client_is_moved_by_its_data_no_further_than_the_
     assert weight != 0 or distance > 0.1 * whole.sensitivity
 
 
-def test_without_privacy_one_row_is_read_off_its_update(tmp_path: Path):
+def test_update_without_dp_reveals_a_single_row(tmp_path: Path):
     """Mechanism "none" promises nothing: on a model of zeros, a linear layer's gradient is the row times a vector."""
     federation = real(tmp_path, federation_settings(PAIR, rounds=1))
     rewrite(tmp_path / "own.npz", lambda inputs, targets: (inputs[:1], targets[:1]))
-    publish(federation, 0, linear(federation, 0.0))
+    publish(federation, 0, constant_model(federation, 0.0))
     federation.train()
     weights, _ = federation.update()
     with np.load(tmp_path / "own.npz") as data:
         (row,) = data["train_inputs"]
-    found = weights["weight"] / weights["bias"][:, None]
-    assert found == pytest.approx(np.tile(row, (len(found), 1)), rel=1e-5)
+    recovered = weights["weight"] / weights["bias"][:, None]
+    assert recovered == pytest.approx(np.tile(row, (len(recovered), 1)), rel=1e-5)
 
 
 Rows = tuple[np.ndarray, np.ndarray]
 
 
-def same(inputs: np.ndarray, targets: np.ndarray) -> Rows:
+def unchanged(inputs: np.ndarray, targets: np.ndarray) -> Rows:
     return inputs, targets
 
 
-STRONG = {"client": {"learning_rate": 100.0}, "example": {"learning_rate": 1.0}}  # or Δ would not be come near
-CHANGES: dict[str, Callable[[np.ndarray, np.ndarray], Rows]] = {
+LARGE_STEPS = {"client": {"learning_rate": 100.0}, "example": {"learning_rate": 1.0}}  # large enough to approach Δ
+NEIGHBOURS: dict[str, Callable[[np.ndarray, np.ndarray], Rows]] = {
     "client": lambda inputs, targets: (-inputs, (targets + 1) % 3),
     "example": lambda inputs, targets: (inputs[1:], targets[1:]),
 }
@@ -403,31 +398,31 @@ def rewrite(path: Path, change: Callable[[np.ndarray, np.ndarray], Rows]) -> Non
 
 
 @dataclass
-class Moved:
-    """What leaves a client but for the noise, and Δ, which the noise is made for."""
+class NoiselessRelease:
+    """A release without its noise, and the sensitivity Δ to which the noise is calibrated."""
 
     difference: Mapping[str, np.ndarray]
     sensitivity: float
 
 
-def moved(
+def release_without_noise(
     folder: Path, mechanism: str, epochs: int, weight: float, change: Callable[[np.ndarray, np.ndarray], Rows]
-) -> Moved:
+) -> NoiselessRelease:
     """Let alder train a real task, on a model of these weights."""
-    federation = real(folder, agreed(mechanism, rounds=1, train=STRONG[mechanism] | {"local_epochs": epochs}))
+    federation = real(folder, agreed(mechanism, rounds=1, train=LARGE_STEPS[mechanism] | {"local_epochs": epochs}))
     rewrite(folder / "own.npz", change)
-    publish(federation, 0, linear(federation, weight))
+    publish(federation, 0, constant_model(federation, weight))
     learn = federation.client("alder").learn
-    found: list[Moved] = []
+    releases: list[NoiselessRelease] = []
 
     def watched(*arguments: Any) -> Learned:
         (assignment,) = arguments
         learned = learn(assignment)
         difference, statement = assignment.mechanism.release(learned.difference, np.zeros)
-        found.append(Moved(difference, statement["sensitivity"]))
+        releases.append(NoiselessRelease(difference, statement["sensitivity"]))
         return learned
 
     federation.change = lambda client: replace(client, learn=watched)
     federation.train()
-    (only,) = found
-    return only
+    (release,) = releases
+    return release

@@ -1,6 +1,6 @@
-"""What one client can cost the others by what it deals, and by what it says of others: rounds, and never the run.
+"""A client's false complaints can void some rounds, but cannot end the run.
 
-Five clients, of which one may be missing: K − q = 1. So a lie and one honest client's absence cost a round together.
+One of the five clients may be missing (K − q = 1), so a false complaint and an honest absence together void a round.
 """
 
 import json
@@ -17,24 +17,26 @@ HONEST = FIVE[1:]
 
 
 def complain(federation: MaskedFederation, about: str, round_: int) -> None:
-    """Let alder say, once it is asked, that it was dealt nothing sound by another client."""
-    given = client_rounds.unmask(federation.client("alder"), "orchard", round_)
-    if given is None:
+    """Once alder is asked for its shares, make it claim that the client `about` dealt it an invalid one."""
+    answer_key = client_rounds.unmask(federation.client("alder"), "orchard", round_)
+    if answer_key is None:
         return
-    key = str(given)
-    lie = json.loads(federation.parent_bucket.read(key))
-    lie["shares"][about] = None
+    key = str(answer_key)
+    complaint = json.loads(federation.parent_bucket.read(key))
+    complaint["shares"][about] = None
     federation.parent_bucket.remove(key)
-    federation.parent_bucket.create(key, json.dumps(lie).encode())
+    federation.parent_bucket.create(key, json.dumps(complaint).encode())
 
 
-def play(federation: MaskedFederation, alder: Callable[[int], None], unasked: set[tuple[str, int]]) -> None:
-    """Run to the end; alder does as it likes.
+def run_with_attacker(
+    federation: MaskedFederation, alder: Callable[[int], None], dropouts: set[tuple[str, int]]
+) -> None:
+    """Run to the end, with `alder(round_)` in place of alder's handlers.
 
     Args:
-        unasked: (client, round) → the client is not there to unmask that round.
+        dropouts: each (client, round) in which the client uploads, but does not help to unmask.
     """
-    for client, round_ in unasked:
+    for client, round_ in dropouts:
         federation.instead[client, round_] = lambda client=client, round_=round_: client_rounds.train(
             federation.client(client), "orchard", round_
         )
@@ -43,43 +45,43 @@ def play(federation: MaskedFederation, alder: Callable[[int], None], unasked: se
     federation.run()
 
 
-def answer(federation: MaskedFederation, round_: int) -> bool:
+def try_upload(federation: MaskedFederation, round_: int) -> bool:
     """Let alder upload if it can; return whether it did."""
     return client_rounds.train(federation.client("alder"), "orchard", round_) is not None
 
 
 @pytest.mark.parametrize("then", ["absent", "silent"])
-def test_a_false_complaint_and_an_honest_absence_cost_two_rounds_and_not_the_run(then: str) -> None:
-    """The liar takes an honest dealer from a federation that can spare one, and then stays away itself."""
+def test_false_complaint_and_absence_void_two_rounds(then: str) -> None:
+    """The attacker gets an honest dealer excluded from a federation that can spare one client, and then stays away."""
     federation = MaskedFederation(masked_settings(rounds=4, secure_aggregation={"unmask_deadline": 100})).start()
 
     def alder(round_: int) -> None:
-        if round_ == 0 and not answer(federation, 0):
+        if round_ == 0 and not try_upload(federation, 0):
             complain(federation, "birch", 0)
         elif then == "silent":
-            answer(federation, round_)
+            try_upload(federation, round_)
 
-    play(federation, alder, {("cedar", 0)})
+    run_with_attacker(federation, alder, {("cedar", 0)})
     averaged = [federation.summary(round_).averaged for round_ in range(4)]
     assert averaged == [(), ()] + [HONEST] * 2
     assert federation.ending().reason == "rounds"
 
 
-def test_an_absence_costs_the_honest_one_of_two_no_more_than_the_round() -> None:
-    """Birch was left out for a lie of alder's, and came back; then it is missing itself, and comes back again."""
+def test_falsely_accused_client_returns_after_an_absence() -> None:
+    """Birch returns after alder's false complaint, and again after its own absence."""
     federation = MaskedFederation(masked_settings(rounds=6, secure_aggregation={"unmask_deadline": 100})).start()
 
     def alder(round_: int) -> None:
-        if round_ == 0 and not answer(federation, 0):
+        if round_ == 0 and not try_upload(federation, 0):
             complain(federation, "birch", 0)
 
     federation.instead["birch", 3] = lambda: None
-    play(federation, alder, {("cedar", 0)})
+    run_with_attacker(federation, alder, {("cedar", 0)})
     averaged = [federation.summary(round_).averaged for round_ in range(6)]
     assert averaged == [(), (), HONEST, (), (), HONEST]
 
 
-def test_a_client_that_is_left_out_neither_trains_nor_pays_and_holds_up_nobody(
+def test_excluded_client_neither_trains_nor_pays(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     uniform = {"name": "fedavg", "weights": "uniform"}
@@ -89,7 +91,7 @@ def test_a_client_that_is_left_out_neither_trains_nor_pays_and_holds_up_nobody(
     began = federation.clock.now
 
     def alder(round_: int) -> None:
-        if not answer(federation, round_):
+        if not try_upload(federation, round_):
             complain(federation, "birch", round_)
 
     federation.instead["cedar", 0] = lambda: client_rounds.train(federation.client("cedar"), "orchard", 0)

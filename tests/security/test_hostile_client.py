@@ -1,6 +1,6 @@
-"""What a client that keeps no rule can do with its rights: to read `public/`, to create and read under its own prefix.
+"""A malicious client, which can read `public/`, and create and read objects under its prefix.
 
-Each test is an attempt, with what comes of it; `docs/specification/threat-model.md` has them in a table.
+Each test is one attempt and its result. `docs/specification/threat-model.md` lists them.
 """
 
 import json
@@ -24,25 +24,25 @@ from tests.support.stores.buckets import contents
 from tests.support.stores.permitted import parent_bucket_of_client
 from tests.support.stores.watched import Crash, CrashingStore
 
-OWN = "orchard/updates/birch/"
+PREFIX = "orchard/updates/birch/"
 
 
 def as_birch(federation: Federation) -> Store:
-    """Return the parent bucket as birch has it."""
+    """Return the parent bucket with birch's permissions."""
     return parent_bucket_of_client(federation.parent_bucket, "birch")
 
 
-def own(round_: int = 0) -> str:
+def update_key(round_: int = 0) -> str:
     return str(keys.Answer("orchard", "birch", round_))
 
 
-def honest(round_: int = 0, **metadata: str) -> bytes:
-    """Return what birch would upload if it kept the rules; `metadata` goes over what that says."""
+def honest_update(round_: int = 0, **metadata: str) -> bytes:
+    """Return the update that birch would normally upload, with `metadata` added."""
     model = layout.load(reference(federation_settings(), [CLIENTS] * round_)[round_])
     return update_file(trained(model, "birch", round_), "birch", round_, **metadata)
 
 
-# Updates that are not what they seem.
+# Forged and replayed updates.
 
 
 @pytest.mark.parametrize(
@@ -54,11 +54,12 @@ def honest(round_: int = 0, **metadata: str) -> bytes:
     ],
     ids=str,
 )
-def test_an_update_that_is_uploaded_again_is_rejected(replayed: keys.Answer, code: str):
+def test_replayed_update_is_rejected(replayed: keys.Answer, code: str):
     federation = Federation()
 
     def replay() -> None:
-        as_birch(federation).create(own(1), federation.parent_bucket.read(str(replayed)))  # alder's: from alder itself
+        # Birch cannot read alder's updates, so assume that alder has handed them over.
+        as_birch(federation).create(update_key(1), federation.parent_bucket.read(str(replayed)))
 
     federation.instead[("birch", 1)] = replay
     federation.run()
@@ -66,34 +67,34 @@ def test_an_update_that_is_uploaded_again_is_rejected(replayed: keys.Answer, cod
     assert federation.models == reference(federation.settings, [CLIENTS, ("alder", "cedar"), CLIENTS])
 
 
-def test_what_an_update_says_of_its_weight_changes_no_byte():
+def test_claimed_weight_is_ignored():
     federation = Federation()
     claims = {"num_examples": "1000000000", "examples": "1000000000", "weight": "1e9"}
-    federation.instead[("birch", 0)] = lambda: put(as_birch(federation), own(), honest(**claims))
+    federation.instead[("birch", 0)] = lambda: put(as_birch(federation), update_key(), honest_update(**claims))
     assert federation.run().models == reference(federation.settings, [CLIENTS] * 3)
 
 
-def test_an_update_that_claims_noise_and_has_none_is_averaged_as_it_is():
+def test_false_claim_of_noise_is_not_detected():
     federation = Federation(federation_settings(privacy=PRIVATE)).start()
     agreed = {name: PRIVATE[name] for name in ("mechanism", "unit", "clip_norm")} | {"adjacency": "replace-one"}
     lie = agreed | {"epsilon_round": 1e-9, "noise_multiplier": -1, "sigma": "infinite"}
-    as_birch(federation).create(own(), honest(privacy=json.dumps(lie)))
+    as_birch(federation).create(update_key(), honest_update(privacy=json.dumps(lie)))
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))
     assert federation.receipt("birch", 0).outcome == "accepted"
 
 
-def test_an_update_as_large_as_the_norm_bound_moves_the_model_by_its_share_of_it():
+def test_norm_bound_limits_a_clients_influence():
     bound = 3.0
     federation = Federation(federation_settings(rounds=1, round={"max_update_norm": bound}))
-    still = {name: array for name, array in FIRST.items() if array.dtype.kind == "f"}
-    far = {name: array + np.float32(bound / np.sqrt(9.001)) for name, array in still.items()}
+    unchanged = {name: array for name, array in FIRST.items() if array.dtype.kind == "f"}
+    far = {name: array + np.float32(bound / np.sqrt(9.001)) for name, array in unchanged.items()}
     for client in CLIENTS:
-        update = update_file(far if client == "birch" else still, client, 0)
+        update = update_file(far if client == "birch" else unchanged, client, 0)
         federation.instead[(client, 0)] = lambda client=client, update=update: federation.upload(client, 0, update)
     federation.run()
     assert federation.summary(0).averaged == CLIENTS
     moved = layout.load(federation.models[1])
-    distance = np.sqrt(sum(np.sum((moved[name] - array) ** 2) for name, array in still.items()))
+    distance = np.sqrt(sum(np.sum((moved[name] - array) ** 2) for name, array in unchanged.items()))
     assert distance == pytest.approx(bound * EXAMPLES["birch"] / sum(EXAMPLES.values()), rel=1e-3)
 
 
@@ -107,9 +108,9 @@ def test_an_update_as_large_as_the_norm_bound_moves_the_model_by_its_share_of_it
     ],
     ids=["tensor", "client", "metrics", "bytes"],
 )
-def test_what_a_client_writes_reaches_no_terminal_with_its_control_characters(update: bytes):
+def test_receipt_escapes_control_characters(update: bytes):
     federation = Federation(federation_settings(metrics={"share": "open"})).start()
-    as_birch(federation).create(own(), update)
+    as_birch(federation).create(update_key(), update)
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))
     assert federation.receipt("birch", 0).detail.isprintable()
 
@@ -117,24 +118,26 @@ def test_what_a_client_writes_reaches_no_terminal_with_its_control_characters(up
 # Answers that change.
 
 
-def test_of_two_uploads_under_one_key_the_second_is_refused():
+def test_second_upload_to_a_key_is_refused():
     federation = Federation()
-    federation.instead[("birch", 0)] = lambda: as_birch(federation).create(own(), honest())
+    federation.instead[("birch", 0)] = lambda: as_birch(federation).create(update_key(), honest_update())
     federation.start().deliver_until(keys.Receipt("orchard", 0, "birch"))
     with pytest.raises(AlreadyExists):
-        as_birch(federation).create(own(), b"another answer")
+        as_birch(federation).create(update_key(), b"another answer")
 
 
 @pytest.mark.parametrize("first", ["update", "withdrawal"])
-def test_who_withdraws_and_updates_both_is_held_to_what_was_seen_first(first: str):
+def test_first_of_update_and_withdrawal_counts(first: str):
     federation = Federation()
 
-    def both() -> None:
-        answers = {"update": (own(), honest()), "withdrawal": (own().replace("safetensors", "withdrawn.json"), b"{}")}
-        for key, data in sorted(answers.values(), key=lambda answer: answer != answers[first]):
+    def upload_both() -> None:
+        answers = [(update_key(), honest_update()), (update_key().replace("safetensors", "withdrawn.json"), b"{}")]
+        if first == "withdrawal":
+            answers.reverse()
+        for key, data in answers:
             put(as_birch(federation), key, data)
 
-    federation.instead[("birch", 0)] = both
+    federation.instead[("birch", 0)] = upload_both
     federation.run(duplicates=True)
     averaged = CLIENTS if first == "update" else ("alder", "cedar")
     assert federation.models == reference(federation.settings, [averaged, CLIENTS, CLIENTS])
@@ -143,107 +146,106 @@ def test_who_withdraws_and_updates_both_is_held_to_what_was_seen_first(first: st
 
 @pytest.mark.parametrize("frozen", [False, True], ids=["recorded", "in the cohort"])
 @pytest.mark.parametrize("gone", [False, True], ids=["replaced", "deleted"])
-def test_where_a_right_includes_overwriting_the_run_stands_still_until_the_update_is_restored(frozen: bool, gone: bool):
-    """Not prevented by the handlers: the parties must not grant it, and the bucket must keep versions."""
+def test_overwritten_update_stalls_the_run_until_restored(frozen: bool, gone: bool):
+    """The handlers cannot prevent this. Clients must not be allowed to overwrite, and the bucket must keep versions."""
     federation = Federation(federation_settings(quorum=3)).start()
     event = federation.deliver_until(keys.Receipt("orchard", 0, "alder"))
-    recorded = federation.parent_bucket.read(own())
+    recorded = federation.parent_bucket.read(update_key())
     if frozen:
         plan = Crash("begin orchard/public/models/000001.safetensors")
         federation.watch = lambda store: CrashingStore(store, plan)
         with pytest.raises(plan.error):
             federation.deliver(event)
         federation.watch = lambda store: store
-    federation.parent_bucket.remove(own())
+    federation.parent_bucket.remove(update_key())
     if not gone:
-        federation.parent_bucket.create(own(), honest(notes="another"))
+        federation.parent_bucket.create(update_key(), honest_update(notes="another"))
     with pytest.raises(CohortUnreadable, match="birch"):
         federation.deliver(event)
     federation.clock.advance(10_000)
     with pytest.raises(ExceptionGroup):
         federation.sweep_parent()
     assert len(federation.models) == 1
-    federation.parent_bucket.remove(own())
-    federation.parent_bucket.create(own(), recorded)
+    federation.parent_bucket.remove(update_key())
+    federation.parent_bucket.create(update_key(), recorded)
     assert federation.run().models == reference(federation.settings, [CLIENTS] * 3)
 
 
 # Floods.
 
-SOUND_NAMES = [*(f"{OWN}{round_:06d}.safetensors" for round_ in range(900, 1000)), f"{OWN}999999.withdrawn.json"]
-OTHER_NAMES = [
-    *(f"{OWN}{number}.safetensors" for number in range(100)),  # not six digits
-    f"{OWN}000000.safetensors.tmp",
-    f"{OWN}.000000.safetensors",
-    f"{OWN}notes/",
-    f"{OWN}000000/receipts/birch.json",
-    f"{OWN}../alder/000000.safetensors",
-    f"{OWN}000000.safetensors\n",
-    f"{OWN}٠٠٠٠٠٠.safetensors",
-    f"{OWN}{'x' * 1000}",
+VALID_KEYS = [*(f"{PREFIX}{round_:06d}.safetensors" for round_ in range(900, 1000)), f"{PREFIX}999999.withdrawn.json"]
+INVALID_KEYS = [
+    *(f"{PREFIX}{number}.safetensors" for number in range(100)),  # not six digits
+    f"{PREFIX}000000.safetensors.tmp",
+    f"{PREFIX}.000000.safetensors",
+    f"{PREFIX}notes/",
+    f"{PREFIX}000000/receipts/birch.json",
+    f"{PREFIX}../alder/000000.safetensors",
+    f"{PREFIX}000000.safetensors\n",
+    f"{PREFIX}٠٠٠٠٠٠.safetensors",
+    f"{PREFIX}{'x' * 1000}",
 ]
 
 
 def flooded() -> Federation:
     """Return a federation in whose bucket birch has put all of these names before it answers."""
     federation = Federation().start()
-    for key in SOUND_NAMES + OTHER_NAMES:
+    for key in VALID_KEYS + INVALID_KEYS:
         federation.parent_bucket.replace(key, b"rubbish")  # which, unlike create, takes any name
         federation.events.append(ObjectCreated("parent", key, f"parent:{key}"))
     return federation
 
 
-def test_a_flood_under_its_own_prefix_changes_no_byte_and_leaves_nothing_behind():
+def test_flood_does_not_change_the_run():
     federation = flooded().run()
     undisturbed = Federation().run()
     assert federation.models == undisturbed.models
-    found = contents(federation.parent_bucket).keys() - {*SOUND_NAMES, *OTHER_NAMES}
-    assert found == contents(undisturbed.parent_bucket).keys()
+    other_keys = contents(federation.parent_bucket).keys() - {*VALID_KEYS, *INVALID_KEYS}
+    assert other_keys == contents(undisturbed.parent_bucket).keys()
 
 
-def test_after_a_flood_a_bucket_is_looked_at_and_pruned_as_ever():
+def test_inspection_and_pruning_ignore_a_flood():
     federation = flooded().run()
     undisturbed = Federation().run()
     store = federation.parent_bucket
     assert [row.verdict for row in verify(store, "orchard")] == ["good"] * 3
     assert status(store, "orchard") == status(undisturbed.parent_bucket, "orchard")
     assert read_bucket(store, "orchard") == read_bucket(undisturbed.parent_bucket, "orchard")
-    assert {round_: len(updates) for round_, updates in list_removable_updates(store, "orchard", 999_999).items()} == {
-        round_: len(CLIENTS) for round_ in range(3)
-    }
+    removable = list_removable_updates(store, "orchard", 999_999)
+    assert {round_: len(updates) for round_, updates in removable.items()} == dict.fromkeys(range(3), len(CLIENTS))
 
 
-def test_an_object_of_a_flood_costs_the_parent_an_event_and_a_handful_of_small_reads():
+def test_flooded_object_costs_few_requests():
     federation = flooded()
     plan = Crash()
     federation.watch = lambda store: CrashingStore(store, plan)
-    for key in OTHER_NAMES:
+    for key in INVALID_KEYS:
         federation.deliver(ObjectCreated("parent", key, "an event"))
     assert plan.calls == []
-    federation.deliver(ObjectCreated("parent", SOUND_NAMES[0], "an event"))
+    federation.deliver(ObjectCreated("parent", VALID_KEYS[0], "an event"))
     assert len(plan.calls) <= 5
-    assert not any(SOUND_NAMES[0] in call for call in plan.calls)
+    assert not any(VALID_KEYS[0] in call for call in plan.calls)
 
 
 def test_a_huge_update_is_rejected_unread():
     federation = Federation().start()
     plan = Crash()
-    as_birch(federation).create(own(), bytes(10**7))
+    as_birch(federation).create(update_key(), bytes(10**7))
     federation.watch = lambda store: CrashingStore(store, plan)
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))
     assert federation.receipt("birch", 0).code == "too-large"
-    assert [call for call in plan.calls if own() in call] == [f"stat {own()}"]
+    assert [call for call in plan.calls if update_key() in call] == [f"stat {update_key()}"]
 
 
 # Rounds that are not open.
 
 
-def test_answers_to_all_rounds_at_once_are_looked_at_when_their_rounds_open():
+def test_early_answers_are_validated_when_rounds_open():
     federation = Federation()
 
     def in_advance() -> None:
         for round_ in range(4):
-            as_birch(federation).create(own(round_), honest(round_) if round_ < 2 else honest(0))
+            as_birch(federation).create(update_key(round_), honest_update(round_) if round_ < 2 else honest_update(0))
 
     federation.instead = {("birch", 0): in_advance, ("birch", 1): lambda: None, ("birch", 2): lambda: None}
     federation.run()
@@ -251,23 +253,23 @@ def test_answers_to_all_rounds_at_once_are_looked_at_when_their_rounds_open():
     assert federation.summary(2).rejected == {"birch": "wrong-round"}
 
 
-# What it can spoil by right: not prevented, and said so.
+# Known limitations: harm that a client can do within its permissions.
 
 
-def test_a_lie_about_a_shared_metric_can_end_a_run_early():
+def test_false_metric_can_end_a_run_early():
     settings = federation_settings(rounds=6, metrics={"share": "open"}, stop={"patience": 2})
-    truth = Federation(settings, metrics=lambda client, round_: {"accuracy": 0.1 * round_}).run()
-    assert truth.ending().reason == "rounds"
-    lie = Federation(
+    honest_run = Federation(settings, metrics=lambda client, round_: {"accuracy": 0.1 * round_}).run()
+    assert honest_run.ending().reason == "rounds"
+    attacked_run = Federation(
         settings, metrics=lambda client, round_: {"accuracy": -1e6 * round_ if client == "birch" else 0.1 * round_}
     )
-    assert lie.run().ending().reason == "patience"
-    assert lie.ending().round == 3
+    assert attacked_run.run().ending().reason == "patience"
+    assert attacked_run.ending().round == 3
 
 
 @pytest.mark.parametrize("value", [9.9e99, -9.9e99])
-def test_a_lie_about_a_shared_metric_stops_no_handler_whatever_the_weights(value: float):
-    """Without a bound well below the largest float64, a weight of 10⁹ took the weighted sum beyond it."""
+def test_extreme_metric_does_not_overflow(value: float):
+    """Metrics must be bounded well below the largest float64, or a weight of 10⁹ overflows the weighted sum."""
     roster = [{"id": client, "examples": 10**18, "inbox": f"gs://{client}"} for client in CLIENTS]
     federation = Federation(
         federation_settings(metrics={"share": "open"}, client=roster), metrics=lambda *_: {"accuracy": value}
@@ -275,14 +277,14 @@ def test_a_lie_about_a_shared_metric_stops_no_handler_whatever_the_weights(value
     assert federation.summary(2).metrics == {"accuracy": pytest.approx(value)}
 
 
-def test_a_metric_beyond_every_measure_is_rejected():
+def test_metric_above_the_limit_is_rejected():
     federation = Federation(federation_settings(metrics={"share": "open"})).start()
-    as_birch(federation).create(own(), honest(metrics='{"accuracy": 1e100}'))
+    as_birch(federation).create(update_key(), honest_update(metrics='{"accuracy": 1e100}'))
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))
     assert federation.receipt("birch", 0).code == "metadata"
 
 
-def test_a_client_without_whom_there_is_no_quorum_can_end_the_run():
+def test_client_needed_for_the_quorum_can_end_the_run():
     federation = Federation(federation_settings(quorum=3, rounds=9))
     for round_ in range(9):
         federation.instead[("birch", round_)] = lambda round_=round_: federation.upload("birch", round_, None)
@@ -292,7 +294,9 @@ def test_a_client_without_whom_there_is_no_quorum_can_end_the_run():
 
 def test_a_free_rider_is_averaged_like_everybody():
     federation = Federation(federation_settings(rounds=1))
-    still = {name: array for name, array in FIRST.items() if array.dtype.kind == "f"}
-    federation.instead[("birch", 0)] = lambda: put(as_birch(federation), own(), update_file(still, "birch", 0))
-    members = [(still if client == "birch" else trained(FIRST, client, 0), EXAMPLES[client]) for client in CLIENTS]
+    unchanged = {name: array for name, array in FIRST.items() if array.dtype.kind == "f"}
+    federation.instead[("birch", 0)] = lambda: put(
+        as_birch(federation), update_key(), update_file(unchanged, "birch", 0)
+    )
+    members = [(unchanged if client == "birch" else trained(FIRST, client, 0), EXAMPLES[client]) for client in CLIENTS]
     assert federation.run().models[1] == model_file(federation.settings, 1, mean(members, FIRST), "rounds")

@@ -1,4 +1,4 @@
-"""What one client can do to a run with secure aggregation by what it uploads: nothing that stops the others."""
+"""With secure aggregation, one client's malicious uploads do not stop the other clients."""
 
 import json
 import os
@@ -39,19 +39,20 @@ def after_uploads() -> MaskedFederation:
 
 
 def replaced(federation: MaskedFederation, key: keys.Key, data: bytes) -> None:
-    """Let a client have created its object with other content."""
+    """Replace an object, as if its client had uploaded this content."""
     federation.parent_bucket.remove(str(key))
     federation.parent_bucket.create(str(key), data)
 
 
 @pytest.mark.parametrize("body", [None, "", "a" * 63, "A" * 64, "a" * 64 + "\n"])
-def test_an_update_that_names_no_body_is_rejected_and_stops_nobody(body: str | None) -> None:
+def test_update_without_a_valid_body_digest_is_rejected(body: str | None) -> None:
     federation = after_uploads()
     key = keys.Answer("orchard", "alder", 0)
     upload = federation.parent_bucket.read(str(key))
     metadata = {name: text for name, text in layout.layout_of(upload).metadata.items() if name != "body"}
-    named = metadata if body is None else metadata | {"body": body}
-    replaced(federation, key, layout.dump(layout.load(upload), named))
+    if body is not None:
+        metadata["body"] = body
+    replaced(federation, key, layout.dump(layout.load(upload), metadata))
     federation.offline.add("alder")
     federation.run()
     assert federation.summary(0).rejected == {"alder": "metadata"}
@@ -59,22 +60,20 @@ def test_an_update_that_names_no_body_is_rejected_and_stops_nobody(body: str | N
 
 
 @pytest.mark.parametrize("at", range(4))
-def test_what_is_admitted_in_a_folder_is_what_was_checked(
-    at: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The update is replaced before one of the parent's requests for it, and no time tells."""
-    monkeypatch.setattr(os, "fsync", lambda file: None)  # what a loss of power leaves is no question here
+def test_receipt_names_the_validated_bytes(at: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The update is replaced before one of the parent's reads, without a change of its timestamps."""
+    monkeypatch.setattr(os, "fsync", lambda file: None)  # durability is not under test
     bucket = FileStore(tmp_path)
     key = keys.Answer("orchard", "alder", 0)
     for name, data in contents(after_uploads().parent_bucket).items():
         bucket.create(name, data)
-    sound = bucket.read(str(key))
+    original = bucket.read(str(key))
     requests = count()
     with mapped(tmp_path / str(key)) as write:
 
         def before(call: str) -> int:
             if call == f"read_into {key}" and next(requests) == at:
-                write(sound.replace(b'"body"', b'"none"'))
+                write(original.replace(b'"body"', b'"none"'))
             return 0
 
         parent = Parent(WatchedStore(bucket, before, lambda number: None), lambda _: bucket, time_limit=0)
@@ -82,11 +81,11 @@ def test_what_is_admitted_in_a_folder_is_what_was_checked(
             parent_rounds.record(parent, key)
             receipt = str(keys.Receipt("orchard", 0, "alder"))
             update = Receipt.from_bytes(bucket.read(receipt), receipt).update
-            assert update is None or update.sha256 == sha256(sound)
+            assert update is None or update.sha256 == sha256(original)
 
 
 def test_a_spoiled_sum_leaves_a_model_that_can_be_trained() -> None:
-    """Nobody sees which update spoils a sum. An infinity would be the last model that anyone trains."""
+    """Masks hide which update corrupted a sum, and an infinite weight would end all training."""
     settings = masked_settings(rounds=1)
     first = {"layer.weight": np.zeros(3, np.float16)}
     federation = MaskedFederation(settings)
@@ -104,22 +103,22 @@ def test_a_spoiled_sum_leaves_a_model_that_can_be_trained() -> None:
     np.testing.assert_array_equal(layout.load(federation.models[1])["layer.weight"], np.float16(65504))
 
 
-def of_another(field: str, value: object) -> Any:
+def with_field(field: str, value: object) -> Any:
     return lambda answer: json.dumps(json.loads(answer) | {field: value}).encode()
 
 
 @pytest.mark.parametrize(
     "change",
     [
-        of_another("round", 7),
-        of_another("federation", "vineyard"),
-        of_another("client", "birch"),
+        with_field("round", 7),
+        with_field("federation", "vineyard"),
+        with_field("client", "birch"),
         lambda answer: answer + b" " * 2**20,
         lambda _: b"[" * 100_000,
     ],
     ids=["round", "federation", "client", "huge", "deep"],
 )
-def test_an_answer_that_is_none_for_the_round_does_not_count_and_stops_nobody(change: Any) -> None:
+def test_invalid_answer_is_ignored(change: Any) -> None:
     federation = after_uploads()
     federation.sweep_parent()
     for client in FIVE:
@@ -131,31 +130,31 @@ def test_an_answer_that_is_none_for_the_round_does_not_count_and_stops_nobody(ch
     assert len(federation.models) == 2
 
 
-def test_a_complaint_that_costs_no_round_leaves_nobody_out() -> None:
-    """Otherwise one client, by a lie and then by silence, takes two from a federation that can spare one."""
+def test_harmless_complaint_excludes_nobody() -> None:
+    """Otherwise a false complaint followed by silence would remove two clients where only one can be spared."""
     federation = MaskedFederation(masked_settings(rounds=2)).start()
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
     federation.events.clear()
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
-    lie = json.loads(federation.parent_bucket.read(str(ANSWER)))
-    lie["shares"]["birch"] = None
-    replaced(federation, ANSWER, json.dumps(lie).encode())
+    complaint = json.loads(federation.parent_bucket.read(str(ANSWER)))
+    complaint["shares"]["birch"] = None
+    replaced(federation, ANSWER, json.dumps(complaint).encode())
     federation.offline.add("alder")
     federation.run()
     assert [federation.summary(round_).averaged for round_ in range(2)] == [FIVE, tuple(HONEST)]
 
 
-def test_an_inbox_that_fails_for_ever_stops_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_inbox_does_not_block_unmasking(monkeypatch: pytest.MonkeyPatch) -> None:
     federation = after_uploads()
     open_inbox = federation._open_inbox
 
-    def lost(url: str) -> Store:
+    def open_all_but_alder(url: str) -> Store:
         if "alder" in url:
             raise NotFound(url)
         return open_inbox(url)
 
-    monkeypatch.setattr(federation, "_open_inbox", lost)
+    monkeypatch.setattr(federation, "_open_inbox", open_all_but_alder)
     with pytest.raises(ExceptionGroup):
         federation.sweep_parent()
     for client in HONEST:

@@ -1,4 +1,4 @@
-"""What a client deals and when it comes, and which cohorts a parent shows: the rest of what can go wrong with masks."""
+"""Faults in secure aggregation: invalid shares, unreadable answers, late updates and inconsistent cohorts."""
 
 from collections.abc import Callable
 from itertools import combinations
@@ -33,7 +33,7 @@ def answer_all(federation: MaskedFederation, clients: tuple[str, ...] = FIVE) ->
         client_rounds.unmask(federation.client(client), "orchard", 0)
 
 
-def test_any_answers_that_are_enough_give_the_same_model() -> None:
+def test_any_sufficient_answers_give_the_same_model() -> None:
     models = set()
     for answering in combinations(FIVE, 4):
         federation = opened()
@@ -46,13 +46,13 @@ def test_any_answers_that_are_enough_give_the_same_model() -> None:
     assert len(models) == 1
 
 
-def test_enough_answers_of_which_one_lies_are_not_enough_and_no_reason_to_give_up() -> None:
+def test_parent_waits_to_replace_a_forged_answer() -> None:
     federation = opened()
     answer_all(federation, FIVE[:4])
     key = keys.UnmaskAnswer("orchard", "alder", 0)
     honest = UnmaskAnswer.from_bytes(federation.parent_bucket.read(str(key)), str(key))
-    lie = {"birch": honest.shares["cedar"]}
-    replaced(federation, key, honest.model_copy(update={"shares": honest.shares | lie}).to_bytes())
+    wrong_share = {"birch": honest.shares["cedar"]}
+    replaced(federation, key, honest.model_copy(update={"shares": honest.shares | wrong_share}).to_bytes())
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert len(federation.models) == 1
     answer_all(federation, ("elm",))
@@ -60,23 +60,23 @@ def test_enough_answers_of_which_one_lies_are_not_enough_and_no_reason_to_give_u
     assert sorted(outcome(federation).answers) == list(HONEST)
 
 
-def cannot_be_read(federation: MaskedFederation, *clients: str) -> None:
+def make_unreadable(federation: MaskedFederation, *clients: str) -> None:
     federation.parent_bucket.closed = {str(keys.UnmaskAnswer("orchard", client, 0)) for client in clients}
 
 
-def test_an_answer_that_nobody_can_read_is_none() -> None:
+def test_unreadable_answer_is_ignored() -> None:
     federation = opened()
     answer_all(federation)
-    cannot_be_read(federation, "alder")
+    make_unreadable(federation, "alder")
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert sorted(outcome(federation).answers) == list(HONEST)
     assert exists(federation.parent_bucket, str(keys.Model("orchard", 1)))
 
 
-def test_an_answer_that_nobody_can_read_holds_up_no_round_when_all_others_are_silent() -> None:
+def test_unreadable_answer_does_not_block_the_deadline() -> None:
     federation = opened()
     answer_all(federation, ("alder",))
-    cannot_be_read(federation, "alder")
+    make_unreadable(federation, "alder")
     federation.clock.advance(10**7)
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert outcome(federation).void_because == "answers"
@@ -85,48 +85,50 @@ def test_an_answer_that_nobody_can_read_holds_up_no_round_when_all_others_are_si
 def test_a_parent_that_can_read_no_answer_blames_nobody() -> None:
     federation = opened()
     answer_all(federation)
-    cannot_be_read(federation, *FIVE)
+    make_unreadable(federation, *FIVE)
     federation.clock.advance(10**7)
     with pytest.raises(Refused, match="refused with 400"):
         parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert not exists(federation.parent_bucket, str(keys.Outcome("orchard", 0)))
 
 
-def test_shares_of_no_secret_cost_a_round_and_everybody_can_see_whose_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each share is what alder committed itself to; together they give another secret than it did."""
+def test_inconsistent_shares_identify_their_dealer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each share matches alder's commitment, but together they do not reconstruct the committed secret."""
     federation = MaskedFederation(masked_settings(rounds=2)).start()
 
-    def crooked(*arguments: Any) -> list[int]:
+    def split_inconsistently(*arguments: Any) -> list[int]:
         return [(share + place**7) % PRIME for place, share in enumerate(split(*arguments))]
 
     with monkeypatch.context() as patched:
-        patched.setattr(upload, "split", crooked)
+        patched.setattr(upload, "split", split_inconsistently)
         client_rounds.train(federation.client("alder"), "orchard", 0)
     federation.run()
-    found = outcome(federation)
-    assert (found.void_because, found.faulty, found.forgiven) == ("shares", ("alder",), True)
+    decision = outcome(federation)
+    assert decision.void_because == "shares"
+    assert decision.faulty == ("alder",)
+    assert decision.forgiven is True
     assert [federation.summary(round_).averaged for round_ in range(2)] == [(), HONEST]
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 2
 
 
-def of_another_body(federation: MaskedFederation, tensors: dict[str, Any], metadata: dict[str, str]) -> None:
+def change_body_digest(federation: MaskedFederation, tensors: dict[str, Any], metadata: dict[str, str]) -> None:
     metadata["body"] = "0" * 64
 
 
-def of_the_round_before(federation: MaskedFederation, tensors: dict[str, Any], metadata: dict[str, str]) -> None:
+def replay_previous_round(federation: MaskedFederation, tensors: dict[str, Any], metadata: dict[str, str]) -> None:
     earlier = federation.parent_bucket.read(str(keys.Answer("orchard", "alder", 0)))
     tensors |= layout.load(earlier)
     metadata["body"] = layout.layout_of(earlier).metadata["body"]
 
 
-def of_another_client(federation: MaskedFederation, tensors: dict[str, Any], metadata: dict[str, str]) -> None:
-    theirs = federation.parent_bucket.read(str(keys.Answer("orchard", "birch", 0)))
-    tensors |= layout.load(theirs)
-    metadata["body"] = layout.layout_of(theirs).metadata["body"]
+def copy_birchs_update(federation: MaskedFederation, tensors: dict[str, Any], metadata: dict[str, str]) -> None:
+    birch_update = federation.parent_bucket.read(str(keys.Answer("orchard", "birch", 0)))
+    tensors |= layout.load(birch_update)
+    metadata["body"] = layout.layout_of(birch_update).metadata["body"]
 
 
-@pytest.mark.parametrize("change", [of_another_body, of_the_round_before, of_another_client])
-def test_an_update_whose_shares_were_sealed_for_another_one_costs_a_round_and_its_client(change: Change) -> None:
+@pytest.mark.parametrize("change", [change_body_digest, replay_previous_round, copy_birchs_update])
+def test_replayed_shares_exclude_their_client(change: Change) -> None:
     federation = MaskedFederation(masked_settings(rounds=3)).start()
 
     def deal() -> None:
@@ -144,8 +146,8 @@ def test_an_update_whose_shares_were_sealed_for_another_one_costs_a_round_and_it
     assert {dealer for dealer, _ in outcome(federation, 1).disputes} == {"alder"}
 
 
-def test_an_update_that_arrives_after_the_cohort_stays_under_its_own_mask() -> None:
-    """The parent knows the masks of all its pairs by then, for the others gave their shares of them away."""
+def test_late_update_keeps_its_self_mask() -> None:
+    """By then the parent knows all pairwise masks of the late client, because the others have revealed their shares."""
     sections = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform"}}
     federation = MaskedFederation(masked_settings(rounds=1, **sections))
     federation.offline.add("elm")
@@ -156,15 +158,15 @@ def test_an_update_that_arrives_after_the_cohort_stays_under_its_own_mask() -> N
     federation.sweep_parent()
     federation.deliver_all()
     secrets = outcome(federation).secrets
-    assert all(list(theirs.pairs) == ["elm"] for theirs in secrets.values())
+    assert all(list(revealed.pairs) == ["elm"] for revealed in secrets.values())
     words = layout.load(late.parent_bucket.read(str(uploaded)))["masked"].copy()
-    for other, theirs in secrets.items():
-        add_mask(words, PAIR, int(theirs.pairs["elm"], 16), 0, +1 if other < "elm" else -1)
+    for other, revealed in secrets.items():
+        add_mask(words, PAIR, int(revealed.pairs["elm"], 16), 0, +1 if other < "elm" else -1)
     assert np.abs(words.view(np.int32).astype(float)).max() > 2**28, "without its own mask, noise of some hundred steps"
 
 
-def test_without_noise_a_parent_that_has_the_same_weights_trained_twice_reads_who_was_missing() -> None:
-    """Honest training from the same weights gives the same update: two sums differ by that of who was left out."""
+def test_replayed_model_reveals_an_update_without_dp() -> None:
+    """Training from the same weights repeats each update, so the two sums differ by the missing client's update."""
     federation = MaskedFederation(masked_settings(rounds=2))
     moves = {client: float(place) for place, client in enumerate(FIVE, start=1)}
     for client, move in moves.items():
@@ -181,18 +183,18 @@ def test_without_noise_a_parent_that_has_the_same_weights_trained_twice_reads_wh
     total = sum(examples.values())
     name = next(iter(FIRST))
     third = layout.load(federation.models[2])
-    of_all = total * (second[name] - first[name])
-    of_others = (total - examples["elm"]) * (third[name] - first[name])
-    np.testing.assert_allclose((of_all - of_others) / examples["elm"], moves["elm"], rtol=1e-4)
+    full_sum = total * (second[name] - first[name])
+    sum_without_elm = (total - examples["elm"]) * (third[name] - first[name])
+    np.testing.assert_allclose((full_sum - sum_without_elm) / examples["elm"], moves["elm"], rtol=1e-4)
 
 
-def test_a_parent_that_shows_two_cohorts_gets_enough_answers_for_neither() -> None:
+def test_at_most_one_of_two_cohorts_can_be_unmasked() -> None:
     for size in range(1, 5):
         federation = opened()
         for client in FIVE[:size]:
-            asked = request(federation, client)
-            fewer = asked.model_copy(update={"members": asked.members[:4]})
-            replaced(federation, keys.UnmaskRequest("orchard", client, 0), fewer.to_bytes())
+            original = request(federation, client)
+            smaller_cohort = original.model_copy(update={"members": original.members[:4]})
+            replaced(federation, keys.UnmaskRequest("orchard", client, 0), smaller_cohort.to_bytes())
         answer_all(federation)
         cohorts = [
             UnmaskAnswer.from_bytes(data, key).cohort_sha256

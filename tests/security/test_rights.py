@@ -19,8 +19,8 @@ from tests.support.stores.permitted import (
 )
 
 
-class Granted(Federation):
-    """A federation in which everybody has the rights of the table, and no others."""
+class RestrictedFederation(Federation):
+    """A federation in which each party has only the documented permissions."""
 
     @property
     def parent(self) -> Parent:
@@ -40,10 +40,10 @@ class Granted(Federation):
         )
 
 
-def test_a_run_needs_no_right_beyond_one_prefix_each():
-    federation = Granted().run(duplicates=True)
+def test_documented_permissions_suffice():
+    federation = RestrictedFederation().run(duplicates=True)
     assert federation.models == reference(federation.settings, [CLIENTS] * 3)
-    without_events = Granted(federation_settings(privacy=PRIVATE)).run(lossy=True)
+    without_events = RestrictedFederation(federation_settings(privacy=PRIVATE)).run(lossy=True)
     assert [without_events.summary(round_).averaged for round_ in range(3)] == [CLIENTS] * 3
     without_events.assert_sound()
 
@@ -61,8 +61,8 @@ def test_a_run_needs_no_right_beyond_one_prefix_each():
     ],
     ids=str,
 )
-def test_an_object_in_anothers_place_cannot_be_made_and_the_run_is_as_it_would_be(key: keys.Key):
-    federation = Granted()
+def test_client_cannot_write_outside_its_prefix(key: keys.Key):
+    federation = RestrictedFederation()
 
     def forge() -> None:
         birch = federation.client("birch")
@@ -76,10 +76,10 @@ def test_an_object_in_anothers_place_cannot_be_made_and_the_run_is_as_it_would_b
 
 
 @pytest.mark.parametrize("key", [keys.Answer("orchard", "alder", 0), keys.Receipt("orchard", 0, "birch")], ids=str)
-def test_what_others_sent_and_what_was_decided_on_oneself_cannot_be_read(key: keys.Key):
+def test_client_cannot_read_other_updates_or_receipts(key: keys.Key):
     federation = Federation().run()
     assert str(key) in federation.folder("")
     store = parent_bucket_of_client(federation.parent_bucket, "birch")
-    for look in (store.read, store.stat, lambda key: list(store.list(key))):
+    for request in (store.read, store.stat, lambda key: list(store.list(key))):
         with pytest.raises(AccessDenied):
-            look(str(key))
+            request(str(key))

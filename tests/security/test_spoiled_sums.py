@@ -1,4 +1,4 @@
-"""One client uploads random words under its mask: nobody can name it, and the sum does not become a model."""
+"""A client uploads random words. Masks hide which client it was, but the corrupt sum does not become a model."""
 
 import numpy as np
 import pytest
@@ -13,7 +13,7 @@ UNIFORM = {"name": "fedavg", "weights": "uniform"}
 
 
 def spoil(federation: MaskedFederation, client: str, round_: int) -> None:
-    """Let a client upload random words in place of its masked difference, and then do what is asked of it."""
+    """Make a client upload random words in place of its masked difference, and later reveal its shares as usual."""
     uploaded = client_rounds.train(federation.client(client), "orchard", round_)
     if uploaded is None:
         client_rounds.unmask(federation.client(client), "orchard", round_)
@@ -28,7 +28,7 @@ def spoil(federation: MaskedFederation, client: str, round_: int) -> None:
 
 
 @pytest.mark.parametrize("strategy", [UNIFORM, {"name": "fedadam", "learning_rate": 0.1, "weights": "uniform"}])
-def test_a_sum_that_honest_clients_cannot_have_is_void_with_the_reason_and_the_run_goes_on(strategy) -> None:
+def test_implausible_sum_voids_only_its_round(strategy) -> None:
     federation = MaskedFederation(masked_settings(rounds=3, privacy=PRIVATE, strategy=strategy)).start()
     federation.instead["alder", 1] = lambda: spoil(federation, "alder", 1)
     federation.run()
@@ -41,7 +41,7 @@ def test_a_sum_that_honest_clients_cannot_have_is_void_with_the_reason_and_the_r
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 3
 
 
-def test_who_spoils_every_sum_ends_the_run_after_three_rounds_for_which_the_others_pay() -> None:
+def test_three_corrupt_sums_end_the_run() -> None:
     federation = MaskedFederation(masked_settings(rounds=9, privacy=PRIVATE, strategy=UNIFORM)).start()
     for round_ in range(9):
         federation.instead["alder", round_] = lambda round_=round_: spoil(federation, "alder", round_)
@@ -49,5 +49,5 @@ def test_who_spoils_every_sum_ends_the_run_after_three_rounds_for_which_the_othe
     ending = federation.ending()
     assert ending.reason == "void"
     assert ending.round == 3
-    found = status(federation.parent_bucket, "orchard").last_void
-    assert found == "the sum is larger than honest clients can make it: an update is corrupt, and masks hide whose"
+    reason = status(federation.parent_bucket, "orchard").last_void
+    assert reason == "the sum is larger than honest clients can make it: an update is corrupt, and masks hide whose"

@@ -140,7 +140,7 @@ EXAMPLES = {
 
 
 @pytest.mark.parametrize("text", EXAMPLES)
-def test_each_kind_is_written_as_the_format_has_it(text: str) -> None:
+def test_keys_match_the_specification(text: str) -> None:
     assert str(EXAMPLES[text]) == text
     assert keys.parse(text) == EXAMPLES[text]
 
@@ -156,9 +156,9 @@ def test_every_kind_is_tried() -> None:
 @example(keys.LedgerEntry("public", 7))
 @example(keys.Answer("ledgers", "ledger", 0))
 def test_a_key_parses_back_to_itself_and_to_no_other_kind(key: Key) -> None:
-    found = keys.parse(str(key))
-    assert found == key
-    assert type(found) is type(key)
+    parsed = keys.parse(str(key))
+    assert parsed == key
+    assert type(parsed) is type(key)
     assert is_key(str(key))
 
 
@@ -201,7 +201,7 @@ BAD_IDENTIFIERS = [
 
 
 @pytest.mark.parametrize("name", BAD_IDENTIFIERS)
-def test_what_is_no_identifier_makes_no_key(name: str) -> None:
+def test_invalid_identifier_does_not_parse(name: str) -> None:
     for text in (
         f"{name}/public/federation.json",
         f"{name}/rounds/000007/cohort.json",
@@ -231,7 +231,7 @@ BAD_ROUNDS = [
 
 
 @pytest.mark.parametrize("number", BAD_ROUNDS)
-def test_what_is_no_round_makes_no_key(number: str) -> None:
+def test_invalid_round_does_not_parse(number: str) -> None:
     for text in EXAMPLES:
         changed = text.replace("000007", number).replace("000012", number)
         if changed != text:
@@ -239,7 +239,7 @@ def test_what_is_no_round_makes_no_key(number: str) -> None:
 
 
 @pytest.mark.parametrize("text", EXAMPLES)
-def test_a_key_with_anything_more_or_less_is_none(text: str) -> None:
+def test_near_misses_do_not_parse(text: str) -> None:
     for changed in (
         text + "\n", "\n" + text, text + " ", " " + text, text + "/", "/" + text, "./" + text, "../" + text,
         "x/" + text,
@@ -252,14 +252,17 @@ def test_a_key_with_anything_more_or_less_is_none(text: str) -> None:
 
 
 @given(st.sampled_from(sorted(EXAMPLES)), st.data())
-def test_a_key_that_parses_is_what_it_parses_to(text: str, data: st.DataObject) -> None:
-    """Whatever one character is changed to: either it is no key any more, or it is exactly the key it says."""
+def test_edited_key_round_trips_or_does_not_parse(text: str, data: st.DataObject) -> None:
+    """After a small edit, a key either fails to parse or is formatted to exactly the edited text."""
     position = data.draw(st.integers(0, len(text)))
-    changed = text[:position] + data.draw(st.text(max_size=2)) + text[position + data.draw(st.integers(0, 1)) :]
-    found = keys.parse(changed)
-    assert found is None or str(found) == changed
+    inserted = data.draw(st.text(max_size=2))
+    removed = data.draw(st.integers(0, 1))
+    changed = text[:position] + inserted + text[position + removed :]
+    parsed = keys.parse(changed)
+    assert parsed is None or str(parsed) == changed
 
 
 @given(st.text(max_size=60))
-def test_any_text_is_a_key_or_nothing(text: str) -> None:
-    assert (found := keys.parse(text)) is None or str(found) == text
+def test_any_text_round_trips_or_does_not_parse(text: str) -> None:
+    parsed = keys.parse(text)
+    assert parsed is None or str(parsed) == text

@@ -1,4 +1,4 @@
-"""The numbers that both sides take from public settings: exact, without a library, and said in one sentence."""
+"""The privacy parameters that parent and clients derive from the settings, using only the standard library."""
 
 import math
 import subprocess
@@ -23,7 +23,7 @@ def exact_delta(mu: float, epsilon: float) -> mp.mpf:
 
 @pytest.mark.parametrize("epsilon", EPSILONS)
 @pytest.mark.parametrize("delta", DELTAS)
-def test_mu_keeps_the_promise_and_a_billionth_more_would_not(epsilon: float, delta: float) -> None:
+def test_mu_is_accurate_to_nine_digits(epsilon: float, delta: float) -> None:
     mu = gaussian_mu(epsilon, delta)
     assert exact_delta(mu * (1 - 1e-9), epsilon) <= delta
     assert exact_delta(mu * (1 + 1e-9), epsilon) > delta
@@ -31,14 +31,14 @@ def test_mu_keeps_the_promise_and_a_billionth_more_would_not(epsilon: float, del
 
 @pytest.mark.parametrize("epsilon", EPSILONS)
 @pytest.mark.parametrize("delta", DELTAS)
-def test_epsilon_of_mu_is_the_epsilon_that_mu_was_made_for(epsilon: float, delta: float) -> None:
+def test_gaussian_epsilon_inverts_gaussian_mu(epsilon: float, delta: float) -> None:
     assert gaussian_epsilon(gaussian_mu(epsilon, delta), delta) == pytest.approx(epsilon, rel=1e-9)
 
 
 @pytest.mark.parametrize(
     ("rounds", "multiplier", "epsilon"), [(30, 3.2876, 8.0), (20, 4, 4.98331), (100, 10, 4.37718), (100, 5, 9.99726)]
 )
-def test_the_multipliers_are_those_of_the_check_values(rounds: int, multiplier: float, epsilon: float) -> None:
+def test_multipliers_match_reference_values(rounds: int, multiplier: float, epsilon: float) -> None:
     assert release_multiplier(gaussian_mu(epsilon, 1e-5), rounds) == pytest.approx(multiplier, rel=1e-4)
 
 
@@ -49,7 +49,7 @@ def test_a_metric_takes_its_part_of_mu_and_no_more() -> None:
         release_multiplier(1.0, 25, metric_multiplier=5.0)
 
 
-def test_what_no_promise_can_be_is_refused_by_name() -> None:
+def test_error_names_the_invalid_argument() -> None:
     for epsilon in (0.0, -1.0, 1e-4, 1e13, math.nan):
         with pytest.raises(ValueError, match="epsilon"):
             gaussian_mu(epsilon, 1e-5)
@@ -60,14 +60,14 @@ def test_what_no_promise_can_be_is_refused_by_name() -> None:
         release_multiplier(1.0, 0)
 
 
-def test_an_epsilon_is_said_with_its_unit_its_adjacency_and_its_delta() -> None:
+def test_statement_gives_unit_adjacency_and_delta() -> None:
     assert in_words("example", "add-or-remove", 1e-5) == "unit: one example, add-or-remove; δ = 1e-05"
 
 
-def test_the_numbers_need_no_library() -> None:
+def test_modules_import_no_heavy_library() -> None:
     code = (
         "import sys, fedbucket.protocol.privacy.guarantee, fedbucket.protocol.privacy.sensitivity;"
         "print([name for name in ('numpy', 'scipy', 'pydantic', 'torch') if name in sys.modules])"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert process.stdout.strip() == "[]"

@@ -1,4 +1,4 @@
-"""A federation whose clients share their noise says two ε wherever it says one."""
+"""With shared noise, a privacy statement also gives the ε that holds if secure aggregation fails."""
 
 import numpy as np
 import pytest
@@ -33,7 +33,7 @@ def test_without_masks_there_is_one_epsilon() -> None:
     assert epsilon_without_masks([GaussianRelease(4.0)], 1e-5) is None
 
 
-def test_a_model_file_keeps_its_stored_phrase_and_is_shown_with_the_current_one():
+def test_stored_statement_is_shown_in_current_wording():
     data = model_file(table_settings(masked=True, quorum=3), {"weights": np.zeros(1)}, {})
     assert "; if masks fail, ε = " in layout.layout_of(data).metadata[PRIVACY]
     assert "; if secure aggregation fails, ε = " in read_model_file(data, "model").privacy

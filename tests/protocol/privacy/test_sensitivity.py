@@ -59,7 +59,7 @@ def test_a_replaced_unit_counts_twice():
 
 
 @pytest.mark.parametrize("adjacency", ADJACENCIES)
-def test_one_step_moves_by_no_more_than_its_sensitivity_and_nearly_so_far(generator, adjacency):
+def test_one_step_sensitivity_is_tight(generator, adjacency):
     settings = {"learning_rate": 4.0, "clip_norm": 0.3, "declared_examples": 10}
     bound = one_step_sensitivity(adjacency=adjacency, **settings)
     farthest = 0.0
@@ -76,7 +76,7 @@ def test_one_step_moves_by_no_more_than_its_sensitivity_and_nearly_so_far(genera
 
 
 @pytest.mark.parametrize("adjacency", ADJACENCIES)
-def test_several_convex_steps_move_by_no_more_than_their_sensitivity(generator, adjacency):
+def test_convex_steps_stay_within_their_sensitivity(generator, adjacency):
     rate = 3.9
     steps = 20
     declared = 6

@@ -1,4 +1,4 @@
-"""What the settings of secure aggregation promise, and what they refuse."""
+"""The guarantees that follow from the settings of secure aggregation, and the settings that are refused."""
 
 from itertools import combinations, combinations_with_replacement, product
 
@@ -23,12 +23,12 @@ UNIFORM = {"name": "fedavg", "weights": "uniform"}
     ("clients", "quorum", "colluding", "expected"),
     [(10, 9, 1, 8), (10, 8, 1, 7), (5, 4, 1, 3), (10, 7, 1, 5), (10, 6, 1, 2), (10, 10, 0, 10), (3, 3, 1, 2)],
 )
-def test_the_noises_that_are_in_every_sum(clients: int, quorum: int, colluding: int, expected: int) -> None:
+def test_number_of_honest_noise_shares(clients: int, quorum: int, colluding: int, expected: int) -> None:
     t = SecureAggregation(colluding=colluding).best_threshold(clients, quorum)
     assert honest_noises(clients, quorum, colluding, t) == expected
 
 
-def readable(clients: int, quorum: int, colluding: int, t: int) -> int:
+def smallest_readable_sum(clients: int, quorum: int, colluding: int, t: int) -> int:
     """Return the fewest honest clients in a sum that a parent can read, over all ways to show clients other cohorts.
 
     Each honest client answers once, for a cohort that lacks at most K − q clients. The sum over A can be read only if
@@ -47,15 +47,15 @@ def readable(clients: int, quorum: int, colluding: int, t: int) -> int:
 
 
 @pytest.mark.parametrize("clients", range(3, 7))
-def test_no_parent_reads_a_sum_of_fewer_noises_than_promised(clients: int) -> None:
+def test_every_readable_sum_has_the_promised_noise(clients: int) -> None:
     for colluding, quorum in product(range(2), range(2, clients + 1)):
         secure = SecureAggregation(colluding=colluding)
         if not list(secure.contradictions(clients, quorum)):
             t = secure.best_threshold(clients, quorum)
-            assert honest_noises(clients, quorum, colluding, t) <= readable(clients, quorum, colluding, t)
+            assert honest_noises(clients, quorum, colluding, t) <= smallest_readable_sum(clients, quorum, colluding, t)
 
 
-def test_clients_share_the_noise_and_the_step_is_fine_beside_it() -> None:
+def test_noise_share_and_lattice_step() -> None:
     settings = masked_settings(TEN, quorum=9, privacy=EXAMPLE)
     assert noises(settings) == 8
     assert threshold(settings) == 8
@@ -64,16 +64,16 @@ def test_clients_share_the_noise_and_the_step_is_fine_beside_it() -> None:
     assert fixed_point_of(settings).dtype == "U32"
 
 
-def test_without_noise_words_are_wide_and_steps_finer_than_float32() -> None:
+def test_words_have_64_bits_without_dp() -> None:
     assert fixed_point_of(masked_settings()) == FixedPoint("U64", -32)
 
 
-def test_so_many_examples_that_a_sum_could_wrap_take_wide_words() -> None:
+def test_sum_that_could_overflow_gets_64_bit_words() -> None:
     settings = masked_settings(privacy=EXAMPLE | {"epsilon": 1e12})
     assert fixed_point_of(settings).dtype == "U64"
 
 
-def test_a_lattice_that_is_too_coarse_or_too_fine_is_refused_before_anything_is_charged() -> None:
+def test_lattice_out_of_range_is_refused() -> None:
     fits = fixed_point_of(masked_settings(privacy=EXAMPLE)).exponent
     finer = masked_settings(privacy=EXAMPLE, secure_aggregation={"colluding": 1, "lattice": fits - 2})
     assert fixed_point_of(finer).exponent == fits - 2
@@ -105,12 +105,12 @@ def test_a_lattice_that_is_too_coarse_or_too_fine_is_refused_before_anything_is_
         ({"secure_aggregation": {"threshold": 5}}, "at most 4, the quorum"),
     ],
 )
-def test_what_masks_cannot_do_is_refused_with_the_reason(sections: dict[str, object], expectation: str) -> None:
+def test_incompatible_settings_are_refused(sections: dict[str, object], expectation: str) -> None:
     with pytest.raises(SettingsError, match=expectation):
         masked_settings(**sections)
 
 
-def test_each_client_has_a_sound_key_of_its_own() -> None:
+def test_each_client_needs_a_valid_distinct_key() -> None:
     entries = [entry.model_dump(mode="json", exclude_none=True) for entry in masked_settings().client]
     with pytest.raises(SettingsError, match="the same one for birch, alder"):
         federation_settings(
@@ -134,7 +134,7 @@ def test_each_client_has_a_sound_key_of_its_own() -> None:
             )
 
 
-def test_settings_with_keys_are_read_back_as_they_were_published() -> None:
+def test_settings_with_keys_round_trip() -> None:
     settings = masked_settings()
     assert FederationSettings.from_bytes(settings.to_bytes(), "federation.json") == settings
 
@@ -142,12 +142,12 @@ def test_settings_with_keys_are_read_back_as_they_were_published() -> None:
 def test_the_bound_on_a_sum_holds_for_the_worst_honest_clients() -> None:
     """All clients differ by the largest update that clipping leaves, in one direction, and each adds its noise."""
     settings = masked_settings(privacy=PRIVATE, strategy=UNIFORM)
-    draw = np.random.default_rng(0)
+    generator = np.random.default_rng(0)
     elements = 500
     bound = largest_sum(settings, [1] * 5, elements)
     norms = []
     for _ in range(2000):
-        total = draw.standard_normal(elements) * share_sd(settings) * np.sqrt(5)
+        total = generator.standard_normal(elements) * share_sd(settings) * np.sqrt(5)
         total[0] += 5 * PRIVATE["clip_norm"]
         norms.append(np.linalg.norm(total))
     assert max(norms) < bound < 1.7 * np.mean(norms)

@@ -1,4 +1,4 @@
-"""Settings: what is sound is known by one digest; what is not is refused with every mistake named."""
+"""Valid settings have a canonical digest, and invalid settings are refused with a list of all mistakes."""
 
 from __future__ import annotations
 
@@ -71,17 +71,17 @@ def changed(text: str, changes: dict[str, Any]) -> dict[str, Any]:
     """The settings in `text`, changed at paths such as `client.0.id`."""
     content = tomllib.loads(text)
     for path, value in changes.items():
-        *folders, name = [int(part) if part.isdigit() else part for part in path.split(".")]
-        place: Any = content
-        for folder in folders:
-            if isinstance(folder, int):
-                place = place[folder]
+        *parents, name = [int(part) if part.isdigit() else part for part in path.split(".")]
+        section: Any = content
+        for parent in parents:
+            if isinstance(parent, int):
+                section = section[parent]
             else:
-                place = place.setdefault(folder, {})
+                section = section.setdefault(parent, {})
         if value is MISSING:
-            del place[name]
+            del section[name]
         else:
-            place[name] = value
+            section[name] = value
     return content
 
 
@@ -95,10 +95,10 @@ def mistakes(text: str, kind: Any, changes: dict[str, Any]) -> list[str]:
     return caught.value.problems
 
 
-# What is sound
+# Valid settings
 
 
-def test_sound_settings_are_read_with_every_default(tmp_path: Path) -> None:
+def test_valid_settings_get_their_defaults(tmp_path: Path) -> None:
     (tmp_path / "federation.toml").write_text(FEDERATION)
     settings = read_federation(tmp_path / "federation.toml")
     assert settings.name == "readmission"
@@ -124,7 +124,7 @@ def test_the_roster_is_sorted_and_finds_its_entries() -> None:
     assert settings.entry("hospital-c") is None
 
 
-def test_a_clients_settings_are_read_from_a_file_or_the_environment(tmp_path: Path) -> None:
+def test_client_settings_come_from_file_or_environment(tmp_path: Path) -> None:
     (tmp_path / "client.toml").write_text(CLIENT)
     settings = read_client(tmp_path / "client.toml")
     assert settings == client_from_environment({"FEDBUCKET_CLIENT": CLIENT})
@@ -145,21 +145,21 @@ def test_a_duration_has_a_unit_or_is_in_seconds(written: object, seconds: int) -
     assert federation(**{"round.deadline": written}).round.deadline == seconds
 
 
-# What is not
+# Invalid settings
 
 
-NAMED = "1 to 63 lower-case letters, digits and inner hyphens"
+NAME_RULE = "1 to 63 lower-case letters, digits and inner hyphens"
 DURATION = "a duration such as"
 BUCKET = "a bucket: file://"
 
 FEDERATION_MISTAKES: list[tuple[str, Any, str]] = [
     ("name", MISSING, "is missing"),
-    ("name", "Readmission", NAMED),
-    ("name", "", NAMED),
-    ("name", "a/b", NAMED),
-    ("name", "../x", NAMED),
-    ("name", "a" * 64, NAMED),
-    ("name", "a\n", NAMED),
+    ("name", "Readmission", NAME_RULE),
+    ("name", "", NAME_RULE),
+    ("name", "a/b", NAME_RULE),
+    ("name", "../x", NAME_RULE),
+    ("name", "a" * 64, NAME_RULE),
+    ("name", "a\n", NAME_RULE),
     ("name", "ledger", "not 'ledger'"),
     ("name", 7, "a valid string"),
     ("rounds", MISSING, "is missing"),
@@ -218,8 +218,8 @@ FEDERATION_MISTAKES: list[tuple[str, Any, str]] = [
     ("client", [], "at least 1 item"),
     ("client", {"id": "a"}, "a valid array"),
     ("client.0.id", MISSING, "is missing"),
-    ("client.0.id", "Hospital A", NAMED),
-    ("client.0.id", "hospital_a", NAMED),
+    ("client.0.id", "Hospital A", NAME_RULE),
+    ("client.0.id", "hospital_a", NAME_RULE),
     ("client.0.examples", MISSING, "is missing"),
     ("client.1.examples", 0, "greater than or equal to 1"),
     ("client.1.examples", 1e3, "a valid integer"),
@@ -232,7 +232,7 @@ FEDERATION_MISTAKES: list[tuple[str, Any, str]] = [
 
 CLIENT_MISTAKES: list[tuple[str, Any, str]] = [
     ("id", MISSING, "is missing"),
-    ("id", "A", NAMED),
+    ("id", "A", NAME_RULE),
     ("data", MISSING, "is missing"),
     ("data", 1, "a valid string"),
     ("state", "/var/lib", BUCKET),
@@ -255,17 +255,17 @@ ALL_MISTAKES = [(FEDERATION, FederationSettings, *mistake) for mistake in FEDERA
 ]
 
 
-def in_words(path: str) -> str:
+def as_error_path(path: str) -> str:
     """`client.0.id` as an error writes it: `client[0].id`."""
     return "".join(f"[{part}]" if part.isdigit() else f".{part}" for part in path.split(".")).lstrip(".")
 
 
 @pytest.mark.parametrize(("text", "kind", "path", "value", "expectation"), ALL_MISTAKES)
-def test_a_mistake_is_named_with_its_field_and_what_was_expected(
+def test_error_names_the_field_and_the_expectation(
     text: str, kind: Any, path: str, value: Any, expectation: str
 ) -> None:
     (problem,) = mistakes(text, kind, {path: value})
-    assert problem.startswith(f"{in_words(path)}: ")
+    assert problem.startswith(f"{as_error_path(path)}: ")
     assert expectation in problem
 
 
@@ -282,7 +282,7 @@ def test_a_mistake_is_named_with_its_field_and_what_was_expected(
         ("client.1.inbox", "https://bucket", 'got "https://bucket"'),
     ],
 )
-def test_a_mistake_is_shown_as_it_came(path: str, value: Any, shown: str) -> None:
+def test_error_shows_the_given_value(path: str, value: Any, shown: str) -> None:
     assert mistakes(FEDERATION, FederationSettings, {path: value})[0].endswith(shown)
 
 
@@ -297,20 +297,20 @@ def test_all_mistakes_are_in_one_error() -> None:
     assert all(problem in str(caught.value) for problem in caught.value.problems)
 
 
-def test_a_momentum_that_the_optimizer_lacks_is_named() -> None:
-    found = mistakes(FEDERATION, FederationSettings, {"train.optimizer": "adam", "train.momentum": 0.9})
-    assert found == ["train.momentum: applies only to sgd, expected 0 with adam, got 0.9"]
+def test_momentum_is_refused_with_adam() -> None:
+    problems = mistakes(FEDERATION, FederationSettings, {"train.optimizer": "adam", "train.momentum": 0.9})
+    assert problems == ["train.momentum: applies only to sgd, expected 0 with adam, got 0.9"]
 
 
 def test_all_contradictions_are_in_one_error() -> None:
     wrong = {"client.0.id": "hospital-a", "round.quorum": 3, "stop.patience": 2, "train.momentum": 0.9}
-    found = mistakes(FEDERATION, FederationSettings, {"privacy": dict(MECHANISMS[1]), **wrong})
-    assert [problem.partition(":")[0] for problem in found] == ["client", "round.quorum", "train", "stop.patience"]
-    assert "hospital-a" in found[0]
+    problems = mistakes(FEDERATION, FederationSettings, {"privacy": dict(MECHANISMS[1]), **wrong})
+    assert [problem.partition(":")[0] for problem in problems] == ["client", "round.quorum", "train", "stop.patience"]
+    assert "hospital-a" in problems[0]
 
 
 def test_a_federation_without_a_privacy_section_is_refused() -> None:
-    """No noise must be written out."""
+    """Running without differential privacy must be an explicit choice."""
     assert mistakes(FEDERATION, FederationSettings, {"privacy": MISSING}) == ["privacy: is missing"]
 
 
@@ -335,7 +335,7 @@ def test_a_federation_without_a_privacy_section_is_refused() -> None:
     ],
     ids=lambda content: repr(content[:20]),
 )
-def test_what_is_not_toml_is_refused_with_the_files_name(tmp_path: Path, read: Any, content: bytes) -> None:
+def test_invalid_toml_error_names_the_file(tmp_path: Path, read: Any, content: bytes) -> None:
     (tmp_path / "settings.toml").write_bytes(content)
     with pytest.raises(SettingsError, match=r"settings\.toml: 1 mistake"):
         read(tmp_path / "settings.toml")
@@ -348,7 +348,7 @@ def test_a_missing_file_is_an_error_with_its_name(tmp_path: Path) -> None:
         read_federation(tmp_path)
 
 
-def test_other_text_than_utf_8_is_told_and_its_byte_order_mark_is_taken(tmp_path: Path) -> None:
+def test_only_utf8_is_accepted_with_an_optional_bom(tmp_path: Path) -> None:
     path = tmp_path / "client.toml"
     path.write_text('id = "a"\ndata = "Übersicht.csv"\n', encoding="latin-1")
     with pytest.raises(SettingsError, match="expected text in UTF-8, save the file in that encoding"):
@@ -382,7 +382,7 @@ resource = "api://fedbucket"
 """
 
 
-def test_the_parents_settings_come_from_the_environment_with_an_identity_for_each_cloud() -> None:
+def test_parent_settings_come_from_the_environment() -> None:
     settings = parent_from_environment({"FEDBUCKET_PARENT": PARENT})
     assert settings.bucket == "gs://parent"
     assert settings.time_limit == 540
@@ -397,7 +397,7 @@ def test_the_parents_settings_come_from_the_environment_with_an_identity_for_eac
 @pytest.mark.parametrize(
     "url", ["gs://parent/hospitals", "az://account/parent/hospitals", "az://account", "s3://parent/a/"]
 )
-def test_a_bucket_that_wakes_functions_is_a_whole_one(url: str) -> None:
+def test_trigger_bucket_cannot_have_a_prefix(url: str) -> None:
     with pytest.raises(SettingsError, match="bucket: expected a whole bucket"):
         parent_from_environment({"FEDBUCKET_PARENT": PARENT.replace("gs://parent", url)})
     with pytest.raises(SettingsError, match="inbox: expected a whole bucket"):
@@ -405,9 +405,9 @@ def test_a_bucket_that_wakes_functions_is_a_whole_one(url: str) -> None:
 
 
 def test_an_identity_is_for_buckets_of_the_other_cloud() -> None:
-    turned = PARENT.replace("az://hospitalinbox", "gs://b").replace("gs://laboratory-inbox", "az://a/c")
+    swapped = PARENT.replace("az://hospitalinbox", "gs://b").replace("gs://laboratory-inbox", "az://a/c")
     with pytest.raises(SettingsError) as caught:
-        parent_from_environment({"FEDBUCKET_PARENT": turned})
+        parent_from_environment({"FEDBUCKET_PARENT": swapped})
     assert [problem.partition(": expected a bucket in")[0] for problem in caught.value.problems] == [
         "identity[0].bucket",
         "identity[1].bucket",
@@ -419,9 +419,9 @@ def test_an_identity_is_for_buckets_of_the_other_cloud() -> None:
 
 def test_published_settings_are_read_back_with_the_same_digest() -> None:
     settings = federation()
-    again = FederationSettings.from_bytes(settings.to_bytes(), "readmission/public/federation.json")
-    assert again == settings
-    assert again.sha256 == settings.sha256
+    reparsed = FederationSettings.from_bytes(settings.to_bytes(), "readmission/public/federation.json")
+    assert reparsed == settings
+    assert reparsed.sha256 == settings.sha256
 
 
 def test_the_digest_does_not_depend_on_how_settings_are_spelled() -> None:
@@ -434,12 +434,12 @@ def test_the_digest_does_not_depend_on_how_settings_are_spelled() -> None:
     assert validate(FederationSettings, reordered, "federation.toml").sha256 == plain.sha256
 
 
-def test_the_digest_stays_what_it_was() -> None:
-    """Clients pin a digest of these bytes: a setting more, and every running federation must be agreed to anew."""
+def test_published_bytes_are_stable() -> None:
+    """Clients pin a digest of these bytes, so a new field would invalidate every existing agreement."""
     assert federation().to_bytes() == (Path(__file__).parent / "federation.json").read_bytes()
 
 
-OTHERS = {
+VARIATIONS = {
     "trainer": "external",
     "name": "other",
     "rounds": 31,
@@ -478,7 +478,7 @@ NOISED: dict[str, Any] = {
     "client.0.validation_examples": 100,
     "client.1.validation_examples": 100,
 }
-OTHERS_NOISED = [("rounds", 30), ("metrics.noise_multiplier", 6.0), ("client.1.validation_examples", 101)]
+DP_VARIATIONS = [("rounds", 30), ("metrics.noise_multiplier", 6.0), ("client.1.validation_examples", 101)]
 
 
 def test_a_metric_that_is_not_shared_cannot_stop_a_federation() -> None:
@@ -488,7 +488,7 @@ def test_a_metric_that_is_not_shared_cannot_stop_a_federation() -> None:
 
 
 @pytest.mark.parametrize("sample", [1, 3])
-def test_a_sample_is_neither_below_the_quorum_nor_larger_than_the_roster(sample: int) -> None:
+def test_sample_lies_between_quorum_and_roster_size(sample: int) -> None:
     expected = rf"round\.sample: expected from 2, the quorum, to 2, the number of clients, got {sample}"
     with pytest.raises(SettingsError, match=expected):
         federation(**{"round.quorum": 2, "round.sample": sample})
@@ -504,35 +504,35 @@ def test_a_changed_copy_has_a_roster_and_a_digest_of_its_own() -> None:
 
 
 def test_any_other_setting_gives_another_digest() -> None:
-    digests = [federation().sha256, *(federation(**{path: value}).sha256 for path, value in OTHERS.items())]
+    digests = [federation().sha256, *(federation(**{path: value}).sha256 for path, value in VARIATIONS.items())]
     digests += [federation(**{"metrics.share": "open", "stop.patience": patience}).sha256 for patience in (2, 3)]
-    digests += [federation(**{**NOISED, path: value}).sha256 for path, value in OTHERS_NOISED]
+    digests += [federation(**{**NOISED, path: value}).sha256 for path, value in DP_VARIATIONS]
     digests += [federation(trainer="external", **{"train.tied": [["embedding", "head"]]}).sha256]
     assert len(set(digests)) == len(digests)
 
 
 def test_every_setting_is_tried() -> None:
-    paths = [*OTHERS, *(path for path, _ in OTHERS_NOISED), "stop.patience", "train.tied"]
+    paths = [*VARIATIONS, *(path for path, _ in DP_VARIATIONS), "stop.patience", "train.tied"]
     tried = {path.replace(".0.", ".").replace(".1.", ".") for path in paths}
     # test_secure_aggregation.py, tests/tables/rows/test_encoding.py and the studies' tests have them.
     elsewhere = {"secure_aggregation", "client.key", "table", "study"}
-    assert settable(FederationSettings) - {"privacy", "strategy"} - elsewhere == tried
+    assert setting_paths(FederationSettings) - {"privacy", "strategy"} - elsewhere == tried
 
 
-def settable(kind: Any) -> set[str]:
+def setting_paths(kind: Any) -> set[str]:
     """Paths of all settings but those of the privacy mechanisms and of the strategies."""
     sections = {"round", "train", "stop", "metrics", "client"}
-    found = set()
+    paths = set()
     for name, field in kind.model_fields.items():
         if kind is FederationSettings and name in sections:
             if name != "client":
                 section = field.annotation
             else:
                 section = field.annotation.__args__[0]
-            found |= {f"{name}.{inner}" for inner in section.model_fields}
+            paths |= {f"{name}.{inner}" for inner in section.model_fields}
         else:
-            found.add(name)
-    return found
+            paths.add(name)
+    return paths
 
 
 MECHANISMS = [
@@ -549,9 +549,9 @@ for mechanism in MECHANISMS[1:]:
 @pytest.mark.parametrize("privacy", MECHANISMS)
 def test_every_mechanism_is_read_back_as_it_was_published(privacy: dict[str, Any]) -> None:
     settings = federation(privacy=privacy)
-    again = FederationSettings.from_bytes(settings.to_bytes(), "federation.json")
-    assert again == settings
-    assert again.sha256 == settings.sha256
+    reparsed = FederationSettings.from_bytes(settings.to_bytes(), "federation.json")
+    assert reparsed == settings
+    assert reparsed.sha256 == settings.sha256
 
 
 @pytest.mark.parametrize("privacy", MECHANISMS[1:])
@@ -596,33 +596,33 @@ STRATEGIES: list[dict[str, Any]] = [
 ]
 
 
-def of_five(**changes: Any) -> dict[str, Any]:
-    """Changes that make a federation of five clients, all of them its quorum."""
+def with_five_clients(**changes: Any) -> dict[str, Any]:
+    """Return the changes for a federation with five clients and a quorum of five."""
     clients = [{"id": f"hospital-{letter}", "examples": 100} for letter in "abcde"]
     return {"client": clients, "round.quorum": 5} | changes
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_every_strategy_is_read_back_as_it_was_published(strategy: dict[str, Any]) -> None:
-    settings = federation(**of_five(strategy=strategy))
-    again = FederationSettings.from_bytes(settings.to_bytes(), "federation.json")
-    assert again == settings
+    settings = federation(**with_five_clients(strategy=strategy))
+    reparsed = FederationSettings.from_bytes(settings.to_bytes(), "federation.json")
+    assert reparsed == settings
     assert settings.strategy.model_dump().items() >= strategy.items()
 
 
 def test_any_other_strategy_gives_another_digest() -> None:
-    digests = {federation(**of_five(strategy=strategy)).sha256 for strategy in STRATEGIES}
-    assert len(digests | {federation(**of_five()).sha256}) == len(STRATEGIES) + 1
+    digests = {federation(**with_five_clients(strategy=strategy)).sha256 for strategy in STRATEGIES}
+    assert len(digests | {federation(**with_five_clients()).sha256}) == len(STRATEGIES) + 1
 
 
-def test_settings_that_were_published_before_there_were_strategies_mean_the_mean_and_keep_their_digest() -> None:
+def test_settings_without_a_strategy_keep_their_digest() -> None:
     settings = federation()
     section = b'  "strategy": {\n    "name": "fedavg",\n    "weights": "examples"\n  },\n'
     earlier = settings.to_bytes().replace(section, b"")
     assert len(earlier) < len(settings.to_bytes())
-    again = FederationSettings.from_bytes(earlier, "federation.json")
-    assert again.strategy == settings.strategy
-    assert again.sha256 == hashlib.sha256(earlier).hexdigest()
+    reparsed = FederationSettings.from_bytes(earlier, "federation.json")
+    assert reparsed.strategy == settings.strategy
+    assert reparsed.sha256 == hashlib.sha256(earlier).hexdigest()
 
 
 PRECISION = {"strategy": {"name": "fedavg", "weights": "precision"}}
@@ -651,7 +651,7 @@ STRATEGY_MISTAKES: list[tuple[dict[str, Any], str]] = [
 
 @pytest.mark.parametrize(("changes", "expectation"), STRATEGY_MISTAKES)
 def test_a_mistake_in_the_strategy_is_named(changes: dict[str, Any], expectation: str) -> None:
-    (problem,) = mistakes(FEDERATION, FederationSettings, of_five(**changes))
+    (problem,) = mistakes(FEDERATION, FederationSettings, with_five_clients(**changes))
     assert problem.startswith(expectation)
 
 
@@ -664,7 +664,7 @@ names = st.from_regex(r"\A[a-z]([a-z-]{0,8}[a-z])?\Z")
     st.floats(1e-12, 1e12),
     st.data(),
 )
-def test_any_sound_settings_survive_publication(
+def test_any_valid_settings_round_trip(
     roster: dict[str, int], rounds: int, learning_rate: float, data: st.DataObject
 ) -> None:
     content = changed(FEDERATION, {"rounds": rounds, "train.learning_rate": learning_rate})

@@ -1,4 +1,7 @@
-"""The contract of a store. Every backend passes every test here; `backends.py` says how to add one."""
+"""The contract that every store must satisfy. `make conformance` prints these tests' names as its report.
+
+To add a backend, see tests/support/stores/backends.py.
+"""
 
 from __future__ import annotations
 
@@ -90,22 +93,24 @@ def test_of_eight_processes_exactly_one_creates_each_key(shared_bucket: Bucket) 
 
 
 def race_processes(bucket: Bucket, racers: list[str], count: int) -> dict[str, list[int]]:
-    """All wait for the end of one pipe, so that all start in the same moment; returns what each has won."""
-    start, go = os.pipe()
+    """Start all racers at the same moment by closing a shared pipe. Return the indices of the keys that each won."""
+    read_end, write_end = os.pipe()
     with contextlib.ExitStack() as stack:
         processes = {
-            racer: stack.enter_context(other("race", bucket.store.url, bucket.prefix, racer, str(count), stdin=start))
+            racer: stack.enter_context(
+                start_process("race", bucket.store.url, bucket.prefix, racer, str(count), stdin=read_end)
+            )
             for racer in racers
         }
-        os.close(start)
+        os.close(read_end)
         for process in processes.values():
             assert process.stdout.readline() == "ready\n"
-        os.close(go)
+        os.close(write_end)
         answers = {racer: process.communicate(timeout=PATIENCE)[0] for racer, process in processes.items()}
     return {racer: json.loads(answer) for racer, answer in answers.items()}
 
 
-def other(*arguments: str, stdin: int) -> subprocess.Popen[str]:
+def start_process(*arguments: str, stdin: int) -> subprocess.Popen[str]:
     command = [sys.executable, "-m", other_process.__name__, *arguments]
     return subprocess.Popen(command, cwd=ROOT, stdin=stdin, stdout=subprocess.PIPE, text=True)
 
@@ -159,13 +164,13 @@ def test_a_process_killed_half_way_through_a_stream_leaves_nothing(shared_bucket
 
 
 def kill_half_way(bucket: Bucket, half: int) -> None:
-    start, go = os.pipe()
-    with other("die", bucket.store.url, bucket.key("a"), str(half), stdin=start) as process:
-        os.close(start)
+    read_end, write_end = os.pipe()
+    with start_process("die", bucket.store.url, bucket.key("a"), str(half), stdin=read_end) as process:
+        os.close(read_end)
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
         process.kill()
-    os.close(go)
+    os.close(write_end)
     assert bucket.listed() == []
     assert bucket.prefix not in bucket.store.folders()
     assert_absent(bucket, "a")
@@ -286,9 +291,9 @@ def test_folders_are_the_first_names_of_longer_keys(bucket: Bucket) -> None:
     top = f"{bucket.prefix}-top"
     for key in (f"{second}/a", f"{first}/a/b/c", f"{first}/b", top):
         bucket.store.create(key, b"")
-    found = list(bucket.store.folders())
-    assert found == sorted(found)
-    assert [folder for folder in found if folder.startswith(bucket.prefix)] == [first, second]
+    folders = list(bucket.store.folders())
+    assert folders == sorted(folders)
+    assert [folder for folder in folders if folder.startswith(bucket.prefix)] == [first, second]
 
 
 def test_what_is_under_no_key_of_ours_is_not_listed(bucket: Bucket) -> None:
@@ -302,7 +307,7 @@ def test_what_is_under_no_key_of_ours_is_not_listed(bucket: Bucket) -> None:
     assert [folder for folder in bucket.store.folders() if folder.startswith(bucket.prefix)] == [bucket.prefix]
 
 
-# Removal, by the retention command alone
+# Removal, which only the retention command uses
 
 
 def test_what_was_removed_is_gone_and_nothing_else(bucket: Bucket) -> None:

@@ -1,7 +1,7 @@
-"""A function in one cloud and a bucket in the other, without a key: the function's own cloud says who it is.
+"""Keyless access from a function in one cloud to a bucket in another, by workload identity federation.
 
-The code under test finds what stands in for the token services under their real names (`emulation.internet.py`);
-behind the doors are the storage emulators.
+`emulation.internet` serves fake token services under their real host names. A gateway ("door") checks each request's
+token and forwards it to a storage emulator.
 """
 
 from __future__ import annotations
@@ -41,36 +41,39 @@ from fedbucket.protocol.stores import (
 from tests.support.servers.emulators import environment, running
 from tests.support.stores.behind import behind
 
-REAL = (
+OVERRIDES = (
     "STORAGE_EMULATOR_HOST",
     "AZURE_STORAGE_CONNECTION_STRING",
     "GOOGLE_APPLICATION_CREDENTIALS",
     "AZURE_CLIENT_ID",
     "IDENTITY_ENDPOINT",
     "IDENTITY_HEADER",
-)  # what might lead elsewhere than a function in the cloud goes
+)  # variables that could redirect an SDK away from its production endpoints
 
-AZURE, GOOGLE = "https://storage.azure.com", "https://storage.googleapis.com"  # the audiences
+AZURE = "https://storage.azure.com"
+GOOGLE = "https://storage.googleapis.com"
 NOW = time.time
 
 
 @dataclass
-class Way:
-    """From a function in one cloud to a bucket in the other.
+class Route:
+    """The services between a function in one cloud and a bucket in another.
 
     Attributes:
-        proofs, passes: what the function's own cloud, and then the bucket's, have signed.
+        id_tokens: issues identity tokens in the function's cloud.
+        access_tokens: issues access tokens in the bucket's cloud.
         service: the token service of the bucket's cloud.
-        own: the one of the function's.
-        audience, door: whom the passes are for, and what lets in to the bucket.
+        platform: the token service of the function's cloud.
+        audience: the audience of the access tokens.
+        door: the gateway in front of the bucket.
     """
 
     url: str
     identity: Identity
-    proofs: Issuer
-    passes: Issuer
+    id_tokens: Issuer
+    access_tokens: Issuer
     service: Any
-    own: Any
+    platform: Any
     audience: str
     door: Site
 
@@ -85,13 +88,13 @@ class Way:
         return azure_in_google.credential(self.identity.provider, self.identity.resource)
 
     @property
-    def asked(self) -> tuple[int, int]:
-        """How many tokens of each kind there were."""
-        return len(self.proofs.issued), len(self.passes.issued)
+    def token_counts(self) -> tuple[int, int]:
+        """The numbers of identity tokens and of access tokens issued so far."""
+        return len(self.id_tokens.issued), len(self.access_tokens.issued)
 
 
 @pytest.fixture(params=["gcp-to-azure", "azure-to-gcp", "azure-to-azure"])
-def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Way]:
+def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Route]:
     cloud, make = {
         "gcp-to-azure": ("azure", google_to_azure),
         "azure-to-gcp": ("gcs", azure_to_google),
@@ -101,16 +104,16 @@ def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Monk
         module.credential.cache_clear()
     with running(cloud) as url:
         behind(url).make()
-        made, sites, own = make(url)
-        with internet(sites, tmp_path) as found:
-            for name in REAL:
+        route, sites, platform_variables = make(url)
+        with internet(sites, tmp_path) as proxy_variables:
+            for name in OVERRIDES:
                 monkeypatch.delenv(name, raising=False)
-            for name, value in {**found, **own}.items():
+            for name, value in {**proxy_variables, **platform_variables}.items():
                 monkeypatch.setenv(name, value)
-            yield made
+            yield route
 
 
-def google_to_azure(url: str) -> tuple[Way, Mapping[str, Site], Mapping[str, str]]:
+def google_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, str]]:
     google = Issuer("https://accounts.google.com")
     metadata = Metadata(google)
     entra = EntraId(google, metadata.account)
@@ -124,10 +127,10 @@ def google_to_azure(url: str) -> tuple[Way, Mapping[str, Site], Mapping[str, str
     identity = GoogleInAzure(
         trust="gcp-to-azure", bucket=url.rpartition("/")[0], tenant=entra.tenant, client=entra.client
     )
-    return Way(url, identity, google, entra.azure, entra, metadata, AZURE, entrance), sites, {}
+    return Route(url, identity, google, entra.azure, entra, metadata, AZURE, entrance), sites, {}
 
 
-def azure_to_azure(url: str) -> tuple[Way, Mapping[str, Site], Mapping[str, str]]:
+def azure_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, str]]:
     own_tenant = Issuer("https://login.microsoftonline.com/66666666/v2.0")
     platform = AppService(own_tenant)
     entra = EntraId(own_tenant, "user-assigned")
@@ -135,12 +138,12 @@ def azure_to_azure(url: str) -> tuple[Way, Mapping[str, Site], Mapping[str, str]
     sites = {"identity.invalid": platform, "login.microsoftonline.com": entra, host: entrance}
     variables = {"IDENTITY_ENDPOINT": "http://identity.invalid/msi/token", "AZURE_CLIENT_ID": "chosen-client"}
     identity = AzureInAzure(trust="azure-to-azure", bucket=url, tenant=entra.tenant, client=entra.client)
-    way = Way(url, identity, own_tenant, entra.azure, entra, platform, AZURE, entrance)
+    way = Route(url, identity, own_tenant, entra.azure, entra, platform, AZURE, entrance)
     return way, sites, platform.environment | variables
 
 
 def azure_door(trusted: Issuer) -> tuple[str, Site]:
-    """The emulated account under its real name, for who shows a good token."""
+    """Return the emulated account's real host name, and a gateway that requires a valid token."""
     service = BlobServiceClient.from_connection_string(environment("azure")["AZURE_STORAGE_CONNECTION_STRING"])
     account = str(service.account_name)
     sas = generate_account_sas(
@@ -154,7 +157,7 @@ def azure_door(trusted: Issuer) -> tuple[str, Site]:
     return f"{account}.blob.core.windows.net", door(upstream, f"/{account}", trusted, AZURE, sas)
 
 
-def azure_to_google(url: str) -> tuple[Way, Mapping[str, Site], Mapping[str, str]]:
+def azure_to_google(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, str]]:
     azure = Issuer("https://sts.windows.net/11111111/")
     platform = AppService(azure)
     sts = GoogleSts(azure)
@@ -166,52 +169,52 @@ def azure_to_google(url: str) -> tuple[Way, Mapping[str, Site], Mapping[str, str
         "storage.googleapis.com": entrance,
     }
     identity = AzureInGoogle(trust="azure-to-gcp", bucket=url, provider=sts.provider, resource=sts.audience)
-    return Way(url, identity, azure, sts.google, sts, platform, GOOGLE, entrance), sites, platform.environment
+    return Route(url, identity, azure, sts.google, sts, platform, GOOGLE, entrance), sites, platform.environment
 
 
-def test_a_function_in_one_cloud_creates_lists_and_reads_in_the_other(way: Way) -> None:
+def test_function_can_use_a_bucket_in_another_cloud(way: Route) -> None:
     store = way.open()
     version = store.create("inbox/1.json", b"ticket")
     assert store.read("inbox/1.json", version) == b"ticket"
     assert [info.key for info in store.list("inbox/")] == ["inbox/1.json"]
 
 
-def test_many_threads_and_stores_ask_for_one_token(way: Way) -> None:
+def test_many_threads_and_stores_ask_for_one_token(way: Route) -> None:
     stores = [way.open() for _ in range(4)]
     with ThreadPoolExecutor(20) as pool:
-        list(pool.map(lambda each: stores[each % 4].create(f"a/{each}", b"data"), range(40)))
-    assert [info.key for info in way.open().list("")] == sorted(f"a/{each}" for each in range(40))
-    assert way.asked == (1, 1)
+        list(pool.map(lambda number: stores[number % 4].create(f"a/{number}", b"data"), range(40)))
+    assert [info.key for info in way.open().list("")] == sorted(f"a/{number}" for number in range(40))
+    assert way.token_counts == (1, 1)
 
 
-def test_tokens_are_renewed_shortly_before_they_expire(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tokens_are_renewed_shortly_before_they_expire(way: Route, monkeypatch: pytest.MonkeyPatch) -> None:
     store = way.open()
     store.create("a", b"data")
     for seconds, expected in ((LIFETIME // 2, (1, 1)), (LIFETIME - 60, (2, 2)), (3 * LIFETIME, (3, 3))):
-        later(monkeypatch, seconds)
+        shift_clock(monkeypatch, seconds)
         assert store.read("a") == b"data"
-        assert way.asked == expected, f"{seconds} seconds later"
+        assert way.token_counts == expected, f"{seconds} seconds later"
 
 
-def later(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+def shift_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     """Move the clock of both clouds and of this process."""
     monkeypatch.setattr(time, "time", lambda: NOW() + seconds)
     monkeypatch.setattr(_helpers, "utcnow", lambda: datetime.fromtimestamp(NOW() + seconds, UTC).replace(tzinfo=None))
 
 
 @pytest.mark.parametrize("way", ["azure-to-gcp"], indirect=True)
-def test_of_several_managed_identities_the_environment_names_one(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_selects_the_managed_identity(way: Route, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AZURE_CLIENT_ID", "chosen-client")
     way.service.subject = "user-assigned"
     assert way.open().create("a", b"data")
 
 
 @pytest.mark.parametrize("way", ["azure-to-azure"], indirect=True)
-def test_a_removed_application_gets_no_new_token(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_removed_application_gets_no_new_token(way: Route, monkeypatch: pytest.MonkeyPatch) -> None:
     store = way.open()
     store.create("a", b"data")
     way.service.client = "removed"
-    later(monkeypatch, LIFETIME + 1)
+    shift_clock(monkeypatch, LIFETIME + 1)
     with pytest.raises(StoreError, match="AADSTS700016"):
         store.read("a")
 
@@ -221,10 +224,11 @@ def test_a_removed_application_gets_no_new_token(way: Way, monkeypatch: pytest.M
 
 @dataclass
 class Home:
-    """A function's own cloud; it is silent for `stall` seconds the next time that the function asks for a token.
+    """A function's own cloud.
 
     Attributes:
-        asked: what the function wanted to know of itself, or of its rights.
+        asked: the targets of the function's requests to the identity services.
+        stall: seconds by which the next response is delayed.
     """
 
     url: str
@@ -247,24 +251,24 @@ class Home:
 def home(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Home]:
     with running(request.param) as url:
         behind(url).make()
-        made = Home(url, Issuer("https://the.cloud"), [])
-        sites, own = {"azure": azure_home, "gcs": google_home}[request.param](made)
-        with internet(sites, tmp_path) as found, forgotten(azure._default_credential, gcs._default_credential):
-            for name in REAL:
+        cloud = Home(url, Issuer("https://the.cloud"), [])
+        sites, platform_variables = {"azure": azure_home, "gcs": google_home}[request.param](cloud)
+        with internet(sites, tmp_path) as proxy_variables, cleared(azure._default_credential, gcs._default_credential):
+            for name in OVERRIDES:
                 monkeypatch.delenv(name, raising=False)
-            for name, value in {**found, **own}.items():
+            for name, value in {**proxy_variables, **platform_variables}.items():
                 monkeypatch.setenv(name, value)
-            yield made
+            yield cloud
 
 
 @contextmanager
-def forgotten(*caches: Any) -> Iterator[None]:
-    """Have this process find anew who it is, and again afterwards."""
-    for each in caches:
-        each.cache_clear()
+def cleared(*caches: Any) -> Iterator[None]:
+    """Clear cached credentials before and after the context."""
+    for cache in caches:
+        cache.cache_clear()
     yield
-    for each in caches:
-        each.cache_clear()
+    for cache in caches:
+        cache.cache_clear()
 
 
 def azure_home(home: Home) -> tuple[Mapping[str, Site], Mapping[str, str]]:
@@ -285,15 +289,15 @@ def google_home(home: Home) -> tuple[Mapping[str, Site], Mapping[str, str]]:
 
 
 def test_all_stores_of_a_function_share_its_own_identity(home: Home) -> None:
-    """A parent has as many stores as there are inboxes: each would ask who it is, and for a token of its own."""
-    for each in range(3):
-        assert open_store(home.url).create(f"a/{each}", b"data")
+    """A parent has one store per inbox, and each would otherwise request its own token."""
+    for number in range(3):
+        assert open_store(home.url).create(f"a/{number}", b"data")
     assert len(home.tokens.issued) == 1
     assert len(set(home.asked)) == len(home.asked)
 
 
 @pytest.mark.parametrize("home", ["azure"], indirect=True)
-def test_a_token_service_that_says_nothing_is_asked_again(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_token_request_is_retried(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """Azure's library would wait five minutes for it: half of what a call of the parent may last."""
     monkeypatch.setitem(azure._TIMEOUTS, "read_timeout", 0.2)
     home.stall = 2.0
@@ -305,32 +309,32 @@ def test_a_token_service_that_says_nothing_is_asked_again(home: Home, monkeypatc
 # Refusals
 
 
-def other_audience(way: Way) -> None:
+def other_audience(way: Route) -> None:
     way.service.audience = "api://another"
 
 
-def other_subject(way: Way) -> None:
+def other_subject(way: Route) -> None:
     way.service.subject = "another"
 
 
-def other_issuer(way: Way) -> None:
-    way.service.trusted = Issuer("https://another", key=way.proofs.key)
+def other_issuer(way: Route) -> None:
+    way.service.trusted = Issuer("https://another", key=way.id_tokens.key)
 
 
-def other_key(way: Way) -> None:
-    way.service.trusted = Issuer(way.proofs.name)
+def other_key(way: Route) -> None:
+    way.service.trusted = Issuer(way.id_tokens.name)
 
 
-def stale_proof(way: Way) -> None:
-    way.proofs.lifetime = -1
+def stale_proof(way: Route) -> None:
+    way.id_tokens.lifetime = -1
 
 
-def other_tenant_or_provider(way: Way) -> None:
+def other_tenant_or_provider(way: Route) -> None:
     way.service.tenant = way.service.provider = "another"
 
 
-def no_proof(way: Way) -> None:
-    way.own.up = False
+def no_proof(way: Route) -> None:
+    way.platform.up = False
 
 
 REFUSALS = [
@@ -345,8 +349,8 @@ REFUSALS = [
 
 
 @pytest.mark.parametrize(("break_trust", "in_azure", "in_google"), REFUSALS)
-def test_a_refusal_is_an_error_that_says_why_and_holds_no_secret(
-    way: Way, break_trust: Callable[[Way], None], in_azure: str, in_google: str, said: Said
+def test_refusal_gives_its_reason_and_no_secret(
+    way: Route, break_trust: Callable[[Route], None], in_azure: str, in_google: str, said: CapturedLog
 ) -> None:
     break_trust(way)
     store = way.open()
@@ -360,86 +364,85 @@ def test_a_refusal_is_an_error_that_says_why_and_holds_no_secret(
         assert caught.value.__cause__ is None
         assert caught.value.__context__ is None
         said.lines += traceback.format_exception(caught.value)
-    assert not way.passes.issued
-    assert not said.any_of(way)
+    assert not way.access_tokens.issued
+    assert not said.leaks(way)
 
 
-def test_a_token_service_that_fails_for_a_while_is_not_noticed(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transient_token_failure_is_retried(way: Route, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retries, "PAUSES", (0.01, 0.02))
     way.service.failures = 2
     assert way.open().create("a", b"data")
 
 
-def test_the_door_lets_in_who_shows_a_good_token_and_nobody_else(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Which is what makes these tests tests."""
+def test_gateway_admits_only_valid_tokens(way: Route, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other tests would prove nothing if the gateway accepted any token."""
 
-    def knock(**headers: str) -> bool:
+    def is_admitted(**headers: str) -> bool:
         return way.door(Asked("GET", "/storage/v1/b", headers, b"")).status != 401
 
-    good = way.passes.sign(way.audience, "anybody")
-    proof = way.proofs.sign(way.audience, "anybody")
-    forged = Issuer(way.passes.name).sign(way.audience, "anybody")
-    assert knock(Authorization=f"Bearer {good}")
-    assert not knock()
-    assert not any(knock(Authorization=f"Bearer {each}") for each in (proof, forged, good[:-1]))
-    assert not knock(Authorization=f"Bearer {way.passes.sign('https://another', 'anybody')}")
-    later(monkeypatch, LIFETIME + 1)
-    assert not knock(Authorization=f"Bearer {good}")
+    good = way.access_tokens.sign(way.audience, "anybody")
+    proof = way.id_tokens.sign(way.audience, "anybody")
+    forged = Issuer(way.access_tokens.name).sign(way.audience, "anybody")
+    assert is_admitted(Authorization=f"Bearer {good}")
+    assert not is_admitted()
+    assert not any(is_admitted(Authorization=f"Bearer {token}") for token in (proof, forged, good[:-1]))
+    assert not is_admitted(Authorization=f"Bearer {way.access_tokens.sign('https://another', 'anybody')}")
+    shift_clock(monkeypatch, LIFETIME + 1)
+    assert not is_admitted(Authorization=f"Bearer {good}")
 
 
 # Secrets
 
 
 @dataclass
-class Said:
-    """All that was logged by anybody, at any level, with everything that hangs on it; and what a test adds."""
+class CapturedLog:
+    """All log records at any level, with their attributes, and any lines that a test adds."""
 
     lines: list[str]
 
-    def any_of(self, way: Way) -> list[str]:
-        """The lines that hold a token, its signature alone, or what proves that the function is the function."""
-        secrets = [
-            each for token in way.proofs.issued + way.passes.issued for each in (token, token.rpartition(".")[2])
-        ]
-        if isinstance(way.own, AppService):
-            secrets.append(way.own.header)
+    def leaks(self, way: Route) -> list[str]:
+        """Return the lines that contain a token, a token's signature or the platform's identity header."""
+        secrets = []
+        for token in way.id_tokens.issued + way.access_tokens.issued:
+            _, _, signature = token.rpartition(".")
+            secrets += [token, signature]
+        if isinstance(way.platform, AppService):
+            secrets.append(way.platform.header)
         return [line for line in self.lines for secret in secrets if secret in line]
 
 
 @pytest.fixture
-def said() -> Iterator[Said]:
-    found = Said([])
+def said() -> Iterator[CapturedLog]:
+    log = CapturedLog([])
 
-    class Keep(logging.Handler):
+    class Collector(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            found.lines.append(f"{self.format(record)} {vars(record)}")
+            log.lines.append(f"{self.format(record)} {vars(record)}")
 
-    handler = Keep()
+    handler = Collector()
     root = logging.getLogger()
     before = root.level
     root.addHandler(handler)
     root.setLevel(logging.DEBUG)
     try:
-        yield found
+        yield log
     finally:
         root.removeHandler(handler)
         root.setLevel(before)
 
 
-def test_no_token_is_in_a_log_line_or_in_what_an_object_says_of_itself(
-    way: Way, said: Said, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_token_appears_in_logs_or_reprs(way: Route, said: CapturedLog, monkeypatch: pytest.MonkeyPatch) -> None:
     store = way.open()
     for seconds in (0, 2 * LIFETIME):
-        later(monkeypatch, seconds)
+        shift_clock(monkeypatch, seconds)
         with store.writer(f"large-{seconds}", 9_000_000) as out:
             out.write(bytes(9_000_000))
         store.read(f"large-{seconds}")
     logging.getLogger().debug("the end")
     assert any("the end" in line for line in said.lines)
-    said.lines += [repr(each) for each in (store, vars(store), way.identity, way.credential())]
-    assert way.asked == (2, 2)
-    assert not said.any_of(way)
+    said.lines += [repr(value) for value in (store, vars(store), way.identity, way.credential())]
+    assert way.token_counts == (2, 2)
+    assert not said.leaks(way)
     assert not [line for line in said.lines if "sig=" in line or "upload_id=" in line]
 
 
@@ -462,8 +465,9 @@ def identity(bucket: str) -> GoogleInAzure:
         ("az://acc/container", None),
     ],
 )
-def test_the_longest_bucket_that_begins_the_url_decides(url: str, expected: str | None) -> None:
+def test_longest_matching_prefix_selects_the_identity(url: str, expected: str | None) -> None:
     identities = [identity("az://account/container"), identity("az://account/")]
-    found = _find_identity(url, urls.AZURE, identities)
-    assert (found and found.bucket.rstrip("/")) == expected
+    selected = _find_identity(url, urls.AZURE, identities)
+    bucket = None if selected is None else selected.bucket.rstrip("/")
+    assert bucket == expected
     assert _find_identity(url, urls.GOOGLE, identities) is None

@@ -14,14 +14,14 @@ CLOUDS = [name for name in BACKENDS if name in ("gcs", "s3", "azure")]
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("bucket", CLOUDS, indirect=True)
-def test_every_object_under_a_prefix_is_copied_without_directory_markers(bucket, tmp_path):
+def test_prefix_is_copied_without_directory_markers(bucket, tmp_path):
     for name in NAMES:
         bucket.replace(bucket.key(f"my lake/{name}"), name.encode())
     for marker in ("my lake", "my lake/year=2024"):
         bucket.replace(bucket.key(marker), b"")
     copy = fetch(bucket.store, bucket.key("my lake"), tmp_path / "copies")
-    found = {path.relative_to(copy).as_posix(): path.read_bytes() for path in copy.rglob("*") if path.is_file()}
-    assert found == {name: name.encode() for name in NAMES}
+    files = {path.relative_to(copy).as_posix(): path.read_bytes() for path in copy.rglob("*") if path.is_file()}
+    assert files == {name: name.encode() for name in NAMES}
     assert bucket.listed() == []
 
 

@@ -1,4 +1,4 @@
-"""Faults between a cloud's SDK and its store: what passes is not noticed, what stays is StoreUnavailable."""
+"""Faults between a cloud's SDK and its store: transient ones are retried, and lasting ones raise StoreUnavailable."""
 
 from __future__ import annotations
 
@@ -34,20 +34,20 @@ from tests.support.stores.faulty import (
 )
 
 CLOUDS = [name for name in ("gcs", "azure", "s3") if name in BACKENDS]
-LEAST_PART = {"gcs": 2**18, "azure": 2**18, "s3": 5 * 2**20}  # bytes
+SMALLEST_PART = {"gcs": 2**18, "azure": 2**18, "s3": 5 * 2**20}  # bytes
 PAGED = ["a", "b/1", "b/2", "c/1"]
 
 
 @dataclass(frozen=True)
-class Line:
-    """A store, the proxy through which it is reached, and bytes that take two parts."""
+class ProxiedStore:
+    """A store behind a fault-injecting proxy, and data that need a two-part upload."""
 
     store: PrunableStore
     proxy: Faulty
     data: bytes
 
     def succeed_with(self, fault: Fault, act: Callable[[int], object], expected: object) -> int:
-        """Let the fault befall the first request of an act, then the second, … until it has no more; count them."""
+        """Inject the fault at each request of `act` in turn, check the result, and return the number of requests."""
         for position in range(100):
             self.proxy.plan.extend([None] * position + [fault])
             assert act(position) == expected, f"with {fault} at request {position}"
@@ -58,9 +58,9 @@ class Line:
 
 
 @pytest.fixture(params=CLOUDS)
-def line(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Line]:
+def line(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProxiedStore]:
     monkeypatch.setattr(retries, "PAUSES", (0.01, 0.02))
-    part = LEAST_PART[request.param]
+    part = SMALLEST_PART[request.param]
     monkeypatch.setattr(parts, "PART", part)
     monkeypatch.setattr(CloudStore, "single", part)
     monkeypatch.setattr(AzureStore, "single", part)
@@ -68,16 +68,16 @@ def line(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
     with emulators.running(request.param) as url:
         behind(url).make()
         environment = emulators.environment(request.param)
-        (upstream,) = {found[0] for value in environment.values() if (found := re.findall(r"http://[\d.]+:\d+", value))}
+        (upstream,) = set(re.findall(r"http://[\d.]+:\d+", " ".join(environment.values())))
         with faulty(upstream) as proxy:
             for name, value in environment.items():
                 monkeypatch.setenv(name, value.replace(upstream, proxy.url))
-            yield Line(open_store(url), proxy, bytes(range(256)) * (part // 256) + b"and one part more")
+            yield ProxiedStore(open_store(url), proxy, bytes(range(256)) * (part // 256) + b"and one part more")
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("fault", [*STATUSES, *DROPS])
-def test_a_fault_at_any_request_of_a_reader_is_not_noticed(line: Line, fault: Fault) -> None:
+def test_reads_survive_a_fault_at_any_request(line: ProxiedStore, fault: Fault) -> None:
     for key in PAGED:
         line.store.create(key, b"0123456789")
     version = line.store.stat("a").version
@@ -94,10 +94,8 @@ def test_a_fault_at_any_request_of_a_reader_is_not_noticed(line: Line, fault: Fa
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("fault", [*STATUSES, *DROPS])
-def test_a_fault_at_any_request_of_a_creator_leaves_one_whole_object_and_its_creator_knows(
-    line: Line, fault: Fault
-) -> None:
-    """Also where the store has created it and only the answer was lost."""
+def test_writes_survive_a_fault_at_any_request(line: ProxiedStore, fault: Fault) -> None:
+    """This includes a request that succeeded, but whose response was lost."""
 
     def create(position: int) -> bytes:
         version = line.store.create(f"created-{position}", b"data")
@@ -108,11 +106,11 @@ def test_a_fault_at_any_request_of_a_creator_leaves_one_whole_object_and_its_cre
         return line.store.read(f"streamed-{position}") == line.data
 
     assert line.succeed_with(fault, create, b"data") > 0
-    assert line.succeed_with(fault, write, True) > 3
+    assert line.succeed_with(fault, write, expected=True) > 3
 
 
 @pytest.mark.parametrize("line", [name for name in CLOUDS if name == "gcs"], indirect=True)
-def test_a_store_that_keeps_less_than_it_was_sent_is_sent_the_rest(line: Line) -> None:
+def test_partly_stored_upload_is_resumed(line: ProxiedStore) -> None:
     for position in range(1, 4):  # the first request begins the upload, each part is one more
         line.proxy.plan.extend([None] * position + [SHORT])
         stream(line.store, str(position), line.data)
@@ -120,8 +118,8 @@ def test_a_store_that_keeps_less_than_it_was_sent_is_sent_the_rest(line: Line) -
 
 
 @pytest.mark.parametrize("line", [name for name in CLOUDS if name != "s3"], indirect=True)
-def test_a_key_is_taken_also_where_the_store_says_that_its_object_may_not_be_replaced(line: Line) -> None:
-    """To replace an object takes a right that nobody has: the store may look at that before the precondition."""
+def test_denied_overwrite_means_already_exists(line: ProxiedStore) -> None:
+    """No party may overwrite objects, and the store may check that permission before the precondition."""
     line.store.create("a", b"theirs")
     line.proxy.always = DENIED
     for act in (lambda: line.store.create("a", b"ours"), lambda: stream(line.store, "a", line.data)):
@@ -130,11 +128,16 @@ def test_a_key_is_taken_also_where_the_store_says_that_its_object_may_not_be_rep
     assert line.store.read("a") == b"theirs"
 
 
-def test_a_store_does_nothing_behind_its_callers_back(line: Line, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What an SDK asks for in a thread of its own takes rights that nobody gave, and goes on when its store is gone."""
+def test_store_starts_no_background_threads(line: ProxiedStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An SDK's background requests need permissions that nobody granted, and outlive the store."""
     started: list[str] = []
     start = Thread.start
-    monkeypatch.setattr(Thread, "start", lambda thread: (started.append(thread.name), start(thread)))
+
+    def record_and_start(thread: Thread) -> None:
+        started.append(thread.name)
+        start(thread)
+
+    monkeypatch.setattr(Thread, "start", record_and_start)
     line.store.create("a", b"data")
     stream(line.store, "b", line.data)
     assert line.store.read("a") == b"data"
@@ -147,8 +150,8 @@ def test_a_store_does_nothing_behind_its_callers_back(line: Line, monkeypatch: p
 
 
 @pytest.mark.parametrize("fault", [*STATUSES, *DROPS])
-def test_a_fault_at_a_removal_is_not_noticed(line: Line, fault: Fault) -> None:
-    """Also where the store has removed it and only the answer was lost."""
+def test_removal_survives_a_fault(line: ProxiedStore, fault: Fault) -> None:
+    """This includes a removal that succeeded, but whose response was lost."""
     for key in PAGED:
         line.store.create(key, b"data")
     line.proxy.plan.append(fault)
@@ -159,7 +162,7 @@ def test_a_fault_at_a_removal_is_not_noticed(line: Line, fault: Fault) -> None:
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("fault", [503, REFUSED, LOST])
-def test_a_fault_never_makes_somebody_elses_object_ours(line: Line, fault: Fault) -> None:
+def test_retry_never_claims_another_writers_object(line: ProxiedStore, fault: Fault) -> None:
     line.store.create("a", b"theirs")
     for act in (lambda: line.store.create("a", b"theirs"), lambda: stream(line.store, "a", line.data)):
         for position in range(3):
@@ -172,7 +175,7 @@ def test_a_fault_never_makes_somebody_elses_object_ours(line: Line, fault: Fault
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("fault", [429, 503, REFUSED, CUT])
-def test_a_store_that_does_not_answer_is_unavailable(line: Line, fault: Fault) -> None:
+def test_a_store_that_does_not_answer_is_unavailable(line: ProxiedStore, fault: Fault) -> None:
     line.store.create("a", b"data")
     line.proxy.always = fault
     for act in (
@@ -189,7 +192,7 @@ def test_a_store_that_does_not_answer_is_unavailable(line: Line, fault: Fault) -
             act()
 
 
-def test_an_upload_that_dies_half_way_leaves_nothing(line: Line) -> None:
+def test_an_upload_that_dies_half_way_leaves_nothing(line: ProxiedStore) -> None:
     with pytest.raises(StoreUnavailable), line.store.writer("a", len(line.data)) as out:
         write_and_cut_off(line, out)
     line.proxy.always = None
@@ -198,12 +201,12 @@ def test_an_upload_that_dies_half_way_leaves_nothing(line: Line) -> None:
         line.store.read("a")
 
 
-def write_and_cut_off(line: Line, out: Writer) -> None:
+def write_and_cut_off(line: ProxiedStore, out: Writer) -> None:
     out.write(line.data)
     line.proxy.always = 503
 
 
-def test_a_store_that_stands_still_is_asked_again(line: Line, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_request_is_retried(line: ProxiedStore, monkeypatch: pytest.MonkeyPatch) -> None:
     line.store.create("a", b"data")
     shorten_timeouts(monkeypatch)
     impatient = open_store(line.store.url)
@@ -224,7 +227,7 @@ def shorten_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(azure._CLIENT, "read_timeout", 0.3)
 
 
-def test_bytes_of_another_range_are_refused(line: Line) -> None:
+def test_bytes_of_another_range_are_refused(line: ProxiedStore) -> None:
     line.store.create("a", b"0123456789")
     line.proxy.always = UNRANGED
     with pytest.raises(StoreError, match=r"bytes 2-4 of a in .*: received no range") as caught:
@@ -233,7 +236,7 @@ def test_bytes_of_another_range_are_refused(line: Line) -> None:
 
 
 @pytest.mark.parametrize("status", [400, 401, 403])
-def test_a_refusal_is_an_error_that_says_what_to_look_at(line: Line, status: int) -> None:
+def test_refusal_maps_to_its_error_type(line: ProxiedStore, status: int) -> None:
     line.proxy.always = status
     for act in (
         lambda: line.store.create("a", b"data"),

@@ -1,4 +1,4 @@
-"""`file://`: what a folder promises beyond the contract."""
+"""Guarantees of `file://` beyond the store contract."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def store(tmp_path: Path) -> FileStore:
     return FileStore(tmp_path / "buckets" / "parent")
 
 
-def test_a_file_that_its_owner_shows_to_nobody_is_refused(store: FileStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_file_raises_access_denied(store: FileStore, monkeypatch: pytest.MonkeyPatch) -> None:
     store.create("a", b"data")
 
     def denied(*_: object, **__: object) -> None:
@@ -58,7 +58,8 @@ def test_an_object_is_a_plain_file_that_others_may_read(store: FileStore) -> Non
 
 
 def current_umask() -> int:
-    os.umask(mask := os.umask(0))
+    mask = os.umask(0)
+    os.umask(mask)
     return mask
 
 
@@ -74,9 +75,9 @@ def test_no_temporary_file_is_left_by_success_or_failure(store: FileStore) -> No
     assert tree(store.root) == {".tmp": None, "a": b"data", "b": b"data"}
 
 
-def test_a_full_disk_is_a_stores_error_that_leaves_nothing_behind(store: FileStore) -> None:
+def test_full_disk_raises_and_leaves_no_files(store: FileStore) -> None:
     store.create("a", b"data")
-    with no_room(1000):
+    with limited_file_size(1000):
         for write in (store.create, partial(stream, store)):
             with pytest.raises(StoreError, match=r"b/c in file://.*was not written: .*free some disk space"):
                 write("b/c", bytes(1001))
@@ -85,8 +86,8 @@ def test_a_full_disk_is_a_stores_error_that_leaves_nothing_behind(store: FileSto
 
 
 @contextmanager
-def no_room(limit: int) -> Iterator[None]:
-    """Let the system refuse to this process any file of more than `limit` bytes: one need not be root for that."""
+def limited_file_size(limit: int) -> Iterator[None]:
+    """Simulate a full disk by limiting this process's file size, which needs no root privileges."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit, hard))
     try:
@@ -118,7 +119,7 @@ def test_no_name_reaches_out_of_the_folder(store: FileStore) -> None:
     assert [info.key for info in store.list("")] == ["a/b"]
 
 
-def test_an_object_cannot_stand_below_another(store: FileStore) -> None:
+def test_object_cannot_be_used_as_a_folder(store: FileStore) -> None:
     store.create("a", b"data")
     for key in ("a/b", "a/b/c"):
         with pytest.raises(StoreError, match="expected a folder"):
@@ -126,7 +127,7 @@ def test_an_object_cannot_stand_below_another(store: FileStore) -> None:
     assert tree(store.root) == {".tmp": None, "a": b"data"}
 
 
-def test_a_copy_that_keeps_times_holds_other_versions_of_the_same_age(store: FileStore, tmp_path: Path) -> None:
+def test_copy_keeps_ages_but_changes_versions(store: FileStore, tmp_path: Path) -> None:
     version = store.create("a/b", b"data")
     shutil.copytree(store.root, tmp_path / "copy")
     copy = FileStore(tmp_path / "copy")
@@ -136,9 +137,7 @@ def test_a_copy_that_keeps_times_holds_other_versions_of_the_same_age(store: Fil
 
 
 @pytest.mark.parametrize("renamed", [False, True], ids=["in place", "renamed over"])
-def test_an_object_replaced_with_its_size_and_times_restored_has_another_version(
-    store: FileStore, renamed: bool
-) -> None:
+def test_version_changes_despite_restored_size_and_times(store: FileStore, renamed: bool) -> None:
     version = store.create("a", b"first")
     path = store.root / "a"
     before = path.stat()
@@ -153,10 +152,8 @@ def test_an_object_replaced_with_its_size_and_times_restored_has_another_version
         store.read("a", version)
 
 
-def test_an_object_has_one_version_from_the_moment_it_can_be_seen(
-    store: FileStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Others who see it before its creator has taken away the temporary name must not take it for a replaced one."""
+def test_version_is_stable_from_creation(store: FileStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Removing the temporary hard link must not make the object look replaced to a concurrent reader."""
     link = os.link
 
     def link_and_wait(source: Path, target: Path) -> None:
@@ -171,7 +168,7 @@ def test_an_object_has_one_version_from_the_moment_it_can_be_seen(
         assert seen[0].result() == version
 
 
-def test_a_file_that_keeps_a_second_name_is_read_as_any_other(store: FileStore) -> None:
+def test_hard_linked_file_is_readable(store: FileStore) -> None:
     store.create("a", b"data")
     (store.root / "b").hardlink_to(store.root / "a")
     assert store.read("b", store.stat("b").version) == b"data"
@@ -185,7 +182,7 @@ def test_creation_times_are_the_stores_own(tmp_path: Path) -> None:
 
 
 class Overwriting:
-    """A buffer at whose first touch, just before it is filled, another tool copies a file over the one that is read."""
+    """A buffer that overwrites the source file just before it is filled."""
 
     def __init__(self, path: Path, size: int, data: bytes) -> None:
         self.path = path
@@ -214,16 +211,16 @@ def test_an_object_overwritten_while_it_is_read_is_an_error(store: FileStore, ot
 def test_the_url_of_a_folder_opens_it(tmp_path: Path, name: str) -> None:
     store = FileStore(tmp_path / name)
     store.create("a", b"data")
-    again = open_store(store.url)
-    assert again.read("a") == b"data"
-    assert again.url == store.url
+    reopened = open_store(store.url)
+    assert reopened.read("a") == b"data"
+    assert reopened.url == store.url
 
 
-def test_an_object_that_is_removed_while_others_are_listed_is_not_among_them(tmp_path: Path) -> None:
+def test_listing_skips_an_object_removed_meanwhile(tmp_path: Path) -> None:
     store = FileStore(tmp_path)
     for key in ("a", "b", "c"):
         store.create(key, b"data")
     listing = store.list("")
-    found = [next(listing).key]
+    listed = [next(listing).key]
     store.remove("b")
-    assert found + [info.key for info in listing] == ["a", "c"]
+    assert listed + [info.key for info in listing] == ["a", "c"]

@@ -1,4 +1,4 @@
-"""`gs://`: what servers other than Google's own are like."""
+"""`gs://` with servers other than Google's own."""
 
 import os
 from collections.abc import Callable
@@ -22,9 +22,7 @@ def test_an_empty_object_may_have_no_size() -> None:
 
 
 @pytest.mark.parametrize("change", [lambda url: f"{url}/", lambda url: url.removeprefix("http://")])
-def test_an_emulators_address_may_end_in_a_slash_or_lack_its_scheme(
-    change: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_emulator_address_is_normalized(change: Callable[[str], str], monkeypatch: pytest.MonkeyPatch) -> None:
     with running("gcs") as url:
         behind(url).make()
         monkeypatch.setenv("STORAGE_EMULATOR_HOST", change(os.environ["STORAGE_EMULATOR_HOST"]))

@@ -4,6 +4,7 @@ import base64
 import errno
 import hashlib
 import io
+import math
 import os
 import tracemalloc
 
@@ -75,7 +76,7 @@ def add_only(request):
 
 
 @pytest.mark.lengthy
-def test_an_add_only_role_writes_70_mb_with_one_request_that_is_not_held_in_memory():
+def test_add_only_role_streams_70_mb_in_one_request():
     with fronted("azure") as front:
         front.rule = add_only
         contract.stream(open_store(front.url), "model", DATA * 8)
@@ -92,7 +93,7 @@ def test_an_add_only_role_writes_70_mb_with_one_request_that_is_not_held_in_memo
 
 
 @pytest.mark.usefixtures("streams_at_any_size")
-def test_a_blob_that_needs_blocks_names_the_setting_that_allows_them(monkeypatch):
+def test_denied_block_upload_names_the_setting(monkeypatch):
     monkeypatch.setattr(azure, "PUT_BLOB_LIMIT", 10)
     with fronted("azure") as front:
         front.rule = add_only
@@ -107,7 +108,8 @@ def test_a_streamed_put_blob_is_sent_again_from_its_first_byte():
         front.rule = lambda request: faults.pop() if faults else None
         store = open_store(front.url)
         contract.stream(store, "a", DATA)
-        assert (store.read("a") == DATA, faults) == (True, [])
+        assert store.read("a") == DATA
+        assert faults == []
 
 
 @pytest.mark.usefixtures("streams_at_any_size")
@@ -123,7 +125,7 @@ def test_a_streamed_put_blob_never_replaces_a_blob(denied):
 
 
 @pytest.mark.usefixtures("streams_at_any_size")
-def test_a_streamed_put_blob_whose_answer_was_lost_is_recognized_as_our_own(monkeypatch):
+def test_put_blob_survives_a_lost_response(monkeypatch):
     finish = azure._PutBlob.finish
     lost = [ConnectionResetError()]
 
@@ -139,7 +141,7 @@ def test_a_streamed_put_blob_whose_answer_was_lost_is_recognized_as_our_own(monk
 
 
 @pytest.mark.usefixtures("streams_at_any_size")
-def test_uncommitted_blocks_do_not_hold_a_name_against_a_streamed_put_blob():
+def test_uncommitted_blocks_do_not_prevent_a_put_blob():
     with BACKENDS["azure"].open(None) as bucket:
         bucket.store._upload("a", azure.PUT_BLOB_LIMIT + 1, "mark").send(b"x")
         contract.stream(bucket.store, "a", DATA)
@@ -162,7 +164,7 @@ def test_a_spool_moves_to_memory_when_the_disk_is_full(short_write, monkeypatch)
     assert spooled.rewind().read() == b"abcdefgh"
 
 
-def test_every_body_sent_to_s3_carries_its_digest_as_object_lock_requires():
+def test_s3_uploads_carry_the_md5_for_object_lock():
     def object_lock(request):
         digest = base64.b64encode(hashlib.md5(request.body).digest()).decode()
         is_refused = request.method == "PUT" and request.headers.get("content-md5") != digest
@@ -173,23 +175,25 @@ def test_every_body_sent_to_s3_carries_its_digest_as_object_lock_requires():
         store = open_store(front.url)
         store.create("small", b"x")
         contract.stream(store, "large", DATA)
-        assert (store.read("small"), store.read("large") == DATA) == (b"x", True)
+        assert store.read("small") == b"x"
+        assert store.read("large") == DATA
 
 
 @pytest.mark.parametrize("rival_wins", [False, True])
-def test_a_multipart_upload_restarts_after_a_conflict_on_completion(rival_wins):
+def test_multipart_upload_restarts_after_a_conflict(rival_wins):
     with fronted("s3") as front:
         store = open_store(front.url)
-        void = []
+        conflicted = []
 
         def conflict_once(request):
-            if request.method != "POST" or not (upload := request.path.partition("uploadId=")[2]):
+            _, _, upload = request.path.partition("uploadId=")
+            if request.method != "POST" or not upload:
                 return None
-            if not void:
-                void.append(upload)
+            if not conflicted:
+                conflicted.append(upload)
                 if rival_wins:
                     store.create("a", b"theirs")
-            if upload in void:
+            if upload in conflicted:
                 return (409, "ConditionalRequestConflict")
             return None
 
@@ -200,11 +204,12 @@ def test_a_multipart_upload_restarts_after_a_conflict_on_completion(rival_wins):
         else:
             contract.stream(store, "a", DATA)
         assert store.read("a") == (b"theirs" if rival_wins else DATA)
-        assert sum("partNumber" in path for _, path in front.requests) == 2 * -(-len(DATA) // parts.PART)
+        part_count = math.ceil(len(DATA) / parts.PART)
+        assert sum("partNumber" in path for _, path in front.requests) == 2 * part_count
         assert "Uploads" not in store._client.list_multipart_uploads(Bucket=front.url.removeprefix("s3://"))
 
 
-def test_a_missing_key_is_not_found_where_s3_answers_403_but_allows_a_listing():
+def test_listing_tells_a_missing_s3_key_from_a_denial():
     with fronted("s3") as front:
         store = open_store(front.url)
         store.create("ab", b"")

@@ -26,8 +26,10 @@ def answering(status, headers=HTML, body=b"<html>Blocked</html>"):
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             self.send_response(status)
-            for name, value in (headers | ({} if status == 204 else {"Content-Length": len(body)})).items():
+            for name, value in headers.items():
                 self.send_header(name, value)
+            if status != 204:
+                self.send_header("Content-Length", len(body))
             self.end_headers()
             if self.command != "HEAD":
                 self.wfile.write(body)
@@ -116,7 +118,7 @@ def test_a_filters_page_is_not_taken_for_the_stores_own_denial(connect, url):
 
 @pytest.mark.parametrize("url", URLS)
 @pytest.mark.parametrize(("status", "headers"), [(200, HTML), (302, HTML | {"Location": "/blocked"})])
-def test_a_filters_page_with_a_status_of_success_completes_no_request(connect, url, status, headers):
+def test_filter_page_never_counts_as_success(connect, url, status, headers):
     with answering(status, headers) as endpoint:
         store = connect(url, endpoint)
         assert "web filter" in read_error(store)
@@ -132,18 +134,18 @@ def test_a_filters_page_with_a_status_of_success_completes_no_request(connect, u
 
 
 @pytest.mark.parametrize("status", [200, 204])
-def test_an_empty_answer_is_no_filters_page(connect, status):
+def test_empty_response_is_not_a_filter_page(connect, status):
     with answering(status, body=b"") as endpoint:
         assert connect(URLS[2], endpoint).remove("key") is None
 
 
-def test_a_service_perimeter_is_named_with_the_identifier_for_its_administrator(connect):
+def test_service_perimeter_error_includes_its_identifier(connect):
     error = {"code": 403, "message": "Prohibited. vpcServiceControlsUniqueIdentifier: Ab_1-x"}
     with answering(403, {"Content-Type": "application/json"}, json.dumps({"error": error}).encode()) as endpoint:
         assert "perimeter refused the request (unique identifier Ab_1-x)" in read_error(connect(URLS[0], endpoint))
 
 
-def test_the_doctor_blames_a_storage_firewall_and_passes_no_permission(connect, tmp_path):
+def test_doctor_reports_a_storage_firewall(connect, tmp_path):
     with answering(403, {"x-ms-error-code": "AuthorizationFailure"}, b"") as endpoint:
         _identity, finding = ProbeResponder(connect(URLS[1], endpoint), list, list, tmp_path, time.time).examine("a")
     assert finding.sound is False
@@ -176,7 +178,7 @@ def test_a_refusal_names_the_clock_only_if_it_is_wrong(connect, monkeypatch, url
     ("description", "cause"),
     [("Invalid JWT: Check your 'iat' and 'exp' values.", "clock"), ("Token has been expired or revoked.", "login")],
 )
-def test_googles_invalid_grant_is_a_wrong_clock_or_an_expired_login(connect, monkeypatch, description, cause):
+def test_invalid_grant_names_the_clock_or_the_login(connect, monkeypatch, description, cause):
     def refuse(*_):
         raise RefreshError(f"invalid_grant: {description}")
 

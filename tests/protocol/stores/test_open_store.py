@@ -20,15 +20,15 @@ def test_a_file_url_may_name_this_host(tmp_path: Path) -> None:
     ("url", "login"),
     [("gs://nobodys", "gcloud auth"), ("az://nobodys/container", "az login"), ("s3://nobodys", "aws configure")],
 )
-def test_who_has_no_credentials_is_told_how_to_get_some(url: str, login: str, tmp_path: Path) -> None:
-    # In a process of its own: what an SDK has found once, it keeps. No machine's own identity is asked for.
-    nothing = {"HOME": str(tmp_path), "PATH": str(tmp_path), "AZURE_TOKEN_CREDENTIALS": "dev"}
-    nowhere = {"NO_GCE_CHECK": "true", "AWS_EC2_METADATA_DISABLED": "true"}
+def test_missing_credentials_error_gives_the_login_command(url: str, login: str, tmp_path: Path) -> None:
+    # SDKs cache credentials, so this needs a new process. Lookups of the machine's identity are disabled.
+    no_credentials = {"HOME": str(tmp_path), "PATH": str(tmp_path), "AZURE_TOKEN_CREDENTIALS": "dev"}
+    no_metadata = {"NO_GCE_CHECK": "true", "AWS_EC2_METADATA_DISABLED": "true"}
     status = [sys.executable, "-m", "fedbucket", "status", url, "--federation", "readmission"]
-    done = subprocess.run(status, env=nothing | nowhere, capture_output=True, text=True)
-    assert done.returncode == 1
-    assert f"{url}: found no credentials: run `{login}" in done.stderr
-    assert len(done.stderr.splitlines()) == 1
+    process = subprocess.run(status, env=no_credentials | no_metadata, capture_output=True, text=True)
+    assert process.returncode == 1
+    assert f"{url}: found no credentials: run `{login}" in process.stderr
+    assert len(process.stderr.splitlines()) == 1
 
 
 def test_a_bucket_in_memory_is_the_same_for_the_same_url() -> None:
@@ -65,7 +65,7 @@ def test_a_bucket_in_memory_is_the_same_for_the_same_url() -> None:
         f"gs://bucket/{'x' * 300}",
     ],
 )
-def test_what_is_no_buckets_url_is_refused_by_name(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_url_is_refused(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("STORAGE_EMULATOR_HOST", "http://127.0.0.1:9")
     with pytest.raises(SettingsError) as caught:
         open_store(url)
@@ -74,7 +74,7 @@ def test_what_is_no_buckets_url_is_refused_by_name(url: str, monkeypatch: pytest
     assert "file:///folder" in str(caught.value)
 
 
-def test_the_url_of_a_bucket_may_go_on_with_a_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_url_may_include_a_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("STORAGE_EMULATOR_HOST", "http://127.0.0.1:9")
     assert open_store("gs://bucket").url == open_store("gs://bucket/").url == "gs://bucket"
     assert open_store("gs://bucket/a/b/").url == "gs://bucket/a/b"

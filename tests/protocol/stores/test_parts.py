@@ -1,4 +1,4 @@
-"""An answer to a request for a range, and the buffer that it is for."""
+"""Filling a buffer from the response to a range request."""
 
 from io import BytesIO
 
@@ -22,11 +22,11 @@ def filled(content_range: str, body: bytes, size: int = 10) -> bytes:
     return bytes(buffer[:count])
 
 
-def test_a_buffer_is_filled_in_as_many_steps_as_it_takes() -> None:
+def test_short_reads_fill_the_buffer() -> None:
     assert filled("bytes 100-109/1000", b"0123456789") == b"0123456789"
 
 
-def test_of_an_object_that_ends_before_there_is_what_there_is() -> None:
+def test_short_object_fills_part_of_the_buffer() -> None:
     assert filled("bytes 100-103/104", b"0123") == b"0123"
 
 
@@ -34,11 +34,11 @@ def test_of_an_object_that_ends_before_there_is_what_there_is() -> None:
     "content_range",
     ["", "bytes 0-9/1000", "bytes 101-110/1000", "bytes 100-110/1000", "bytes 100-99/1000", "bytes */1000"],
 )
-def test_another_range_than_was_asked_for_is_refused(content_range: str) -> None:
+def test_wrong_range_is_refused(content_range: str) -> None:
     with pytest.raises(StoreError, match=r"bytes 100-109 of a: received "):
         filled(content_range, b"0123456789")
 
 
-def test_a_body_that_ends_before_its_range_does_is_no_answer() -> None:
+def test_truncated_body_is_a_protocol_error() -> None:
     with pytest.raises(ProtocolError, match="3 bytes were not received"):
         filled("bytes 100-109/1000", b"0123456")

@@ -19,14 +19,14 @@ from tests.support.stores.behind import S3, behind
 def versioned() -> Iterator[Bucket]:
     """A bucket that keeps versions."""
     with running("s3") as url:
-        opened = behind(url)
-        opened.make()
-        assert isinstance(opened, S3)
-        opened.client.put_bucket_versioning(Bucket=opened.name, VersioningConfiguration={"Status": "Enabled"})
-        yield Bucket(open_store(url), opened.replace)
+        admin = behind(url)
+        admin.make()
+        assert isinstance(admin, S3)
+        admin.client.put_bucket_versioning(Bucket=admin.name, VersioningConfiguration={"Status": "Enabled"})
+        yield Bucket(open_store(url), admin.replace)
 
 
-def test_a_version_can_be_forged_only_where_the_bucket_keeps_none(versioned: Bucket) -> None:
+def test_versions_are_forgeable_only_without_versioning(versioned: Bucket) -> None:
     versioned.store.create("a", b"data")
     assert not versioned.store.stat("a").forgeable
     with running("s3") as url:
@@ -36,13 +36,13 @@ def test_a_version_can_be_forged_only_where_the_bucket_keeps_none(versioned: Buc
         assert store.stat("a").forgeable
 
 
-def test_an_etag_proves_nothing_though_the_bucket_keeps_versions_by_now(versioned: Bucket) -> None:
+def test_bare_etag_is_forgeable_despite_versioning(versioned: Bucket) -> None:
     version = versioned.store.create("a", layout.dump({"w": np.zeros(1)}, {}))
     assert not open_weights(versioned.store, "a", version).forgeable
     assert open_weights(versioned.store, "a", version.partition(":")[0]).forgeable
 
 
-def test_an_object_replaced_by_one_of_the_same_etag_has_another_version(versioned: Bucket) -> None:
+def test_replacement_with_the_same_etag_is_detected(versioned: Bucket) -> None:
     version = versioned.store.create("a", b"data")
     etag = version.partition(":")[0]
     versioned.replace("a", b"data")
@@ -51,7 +51,7 @@ def test_an_object_replaced_by_one_of_the_same_etag_has_another_version(versione
         versioned.store.read("a", version)
     with pytest.raises(VersionMismatch):
         contract.read_range(versioned.store, "a", 0, 4, version)
-    assert versioned.store.read("a", etag) == b"data"  # as a listing tells it
+    assert versioned.store.read("a", etag) == b"data"  # a listing reports only the ETag
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,5 @@ def test_an_object_replaced_by_one_of_the_same_etag_has_another_version(versione
     ],
     ids=lambda promise: promise.__name__,
 )
-def test_a_bucket_that_keeps_versions_keeps_the_other_promises(
-    versioned: Bucket, promise: Callable[[Bucket], None]
-) -> None:
+def test_versioned_bucket_satisfies_the_contract(versioned: Bucket, promise: Callable[[Bucket], None]) -> None:
     promise(versioned)

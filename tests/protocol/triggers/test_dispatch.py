@@ -1,4 +1,4 @@
-"""What a cloud function does with a delivery: acknowledge it, or raise so that it comes again; and what it logs."""
+"""A cloud function either acknowledges an event or raises to have it redelivered, and logs the outcome."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ UPDATE = ObjectCreated("parent", "readmission/updates/hospital-a/000007.safetens
 
 @pytest.fixture
 def lines() -> Iterator[Callable[[], list[dict[str, Any]]]]:
-    """The log as a platform takes it: a line a record."""
+    """Yield a function that returns the JSON log records written so far."""
     out = io.StringIO()
     handler = logging.StreamHandler(out)
     handler.setFormatter(JsonLines())
@@ -48,7 +48,7 @@ def lines() -> Iterator[Callable[[], list[dict[str, Any]]]]:
 
 
 def steps() -> dict[Any, Any]:
-    """Those of both sides."""
+    """Return the parent's and the client's steps."""
     return {**parent_rounds.STEPS, **client_rounds.STEPS}
 
 
@@ -63,37 +63,35 @@ def fail(error: Exception) -> Callable[[ObjectCreated], None]:
     return handle
 
 
-def test_an_object_is_handled_and_its_line_says_what_belongs_to_what(lines: Any) -> None:
+def test_handled_event_is_logged_with_its_context(lines: Any) -> None:
     handled: list[ObjectCreated] = []
     on_object("gs", lambda: [UPDATE], steps, side(handled.append))
     assert handled == [UPDATE]
     (line,) = lines()
-    assert (
-        line.items()
-        >= {
-            "severity": "INFO",
-            "message": "record done",
-            "step": "record",
-            "federation": "readmission",
-            "round": 7,
-            "client": "hospital-a",
-            "event": "event-1",
-            "outcome": "done",
-        }.items()
-    )
+    expected = {
+        "severity": "INFO",
+        "message": "record done",
+        "step": "record",
+        "federation": "readmission",
+        "round": 7,
+        "client": "hospital-a",
+        "event": "event-1",
+        "outcome": "done",
+    }
+    assert line.items() >= expected.items()
     assert line["seconds"] >= 0
     assert line["time"].endswith("Z")
 
 
-def test_a_line_written_by_a_handler_bears_its_step(lines: Any) -> None:
+def test_handlers_log_lines_include_the_step(lines: Any) -> None:
     ticket = ObjectCreated("parent", "readmission/inbox/000003.json", "event-2", "1")
     on_object(
         "gs", lambda: [ticket], steps, side(lambda _: logging.getLogger("deep").warning("so %s", "far"), "hospital-b")
     )
-    said, done = lines()
-    assert said["message"] == "so far"
-    assert said["severity"] == "WARNING"
-    for line in (said, done):
+    warning, completion = lines()
+    assert warning["message"] == "so far"
+    assert warning["severity"] == "WARNING"
+    for line in (warning, completion):
         assert line["step"] == "train"
         assert line["round"] == 3
         assert line["client"] == "hospital-b"
@@ -102,7 +100,7 @@ def test_a_line_written_by_a_handler_bears_its_step(lines: Any) -> None:
 
 
 @pytest.mark.parametrize("error", [StoreUnavailable("no answer"), CohortUnreadable("gone"), ValueError("a mistake")])
-def test_what_may_succeed_later_raises(error: Exception, lines: Any) -> None:
+def test_retryable_error_is_raised(error: Exception, lines: Any) -> None:
     with pytest.raises(type(error)):
         on_object("gs", lambda: [UPDATE], steps, side(fail(error)))
     (line,) = lines()
@@ -111,7 +109,7 @@ def test_what_may_succeed_later_raises(error: Exception, lines: Any) -> None:
     assert line["message"] == f"record failed: {type(error).__name__}: {error}"
 
 
-def test_a_pause_is_no_failure_and_the_function_hears_of_it(lines: Any) -> None:
+def test_pause_is_raised_but_not_logged_as_a_failure(lines: Any) -> None:
     with pytest.raises(TrainingPaused):
         on_object("gs", lambda: [UPDATE], steps, side(fail(TrainingPaused("saved after 405 s"))))
     (line,) = lines()
@@ -120,7 +118,7 @@ def test_a_pause_is_no_failure_and_the_function_hears_of_it(lines: Any) -> None:
     assert line["message"] == "record paused: saved after 405 s"
 
 
-def test_a_failure_tells_how_often_its_event_came(lines: Any) -> None:
+def test_failure_logs_the_delivery_attempt(lines: Any) -> None:
     with pytest.raises(StoreUnavailable):
         on_object("gs", lambda: [replace(UPDATE, attempt=4)], steps, side(fail(StoreUnavailable("no answer"))))
     (line,) = lines()
@@ -129,7 +127,7 @@ def test_a_failure_tells_how_often_its_event_came(lines: Any) -> None:
 
 
 @pytest.mark.parametrize("error", [InvalidDocument("no JSON"), InvalidTensorFile("no tensors")])
-def test_what_never_can_succeed_is_logged_once_and_acknowledged(error: FedbucketError, lines: Any) -> None:
+def test_permanent_error_is_logged_and_acknowledged(error: FedbucketError, lines: Any) -> None:
     on_object("gs", lambda: [UPDATE], steps, side(fail(error)))
     errors = [line for line in lines() if line["severity"] == "ERROR"]
     assert len(errors) == 1
@@ -137,7 +135,7 @@ def test_what_never_can_succeed_is_logged_once_and_acknowledged(error: Fedbucket
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"\xff", b"[" * 100_000, b"{}", b"7"])
-def test_a_message_that_names_no_object_is_logged_once_and_acknowledged(body: bytes, lines: Any) -> None:
+def test_malformed_message_is_logged_and_acknowledged(body: bytes, lines: Any) -> None:
     def never() -> Side:
         raise AssertionError("the stores were opened")
 
@@ -146,7 +144,7 @@ def test_a_message_that_names_no_object_is_logged_once_and_acknowledged(body: by
     assert "InvalidEvent" in line["message"]
 
 
-def test_a_key_that_wakes_nothing_opens_no_store(lines: Any) -> None:
+def test_irrelevant_key_opens_no_store(lines: Any) -> None:
     def never() -> Side:
         raise AssertionError("the stores were opened")
 
@@ -170,12 +168,12 @@ def test_the_url_of_the_bucket_may_end_with_a_slash() -> None:
     assert handled == [UPDATE]
 
 
-def test_the_steps_are_those_of_the_loop() -> None:
+def test_keys_map_to_their_steps() -> None:
     keys = ["public/models/000001.safetensors", "updates/a/000001.withdrawn.json", "rounds/000001/receipts/a.json"]
     assert [steps()[type(parse(f"readmission/{key}"))].name for key in keys] == ["publish", "record", "aggregate"]
 
 
-def test_a_timer_sweeps_under_an_id_of_its_own_and_fails_loudly(lines: Any) -> None:
+def test_each_sweep_has_its_own_id_and_raises_failures(lines: Any) -> None:
     firings: list[str] = []
 
     def sweep(firing: str) -> None:
@@ -184,11 +182,13 @@ def test_a_timer_sweeps_under_an_id_of_its_own_and_fails_loudly(lines: Any) -> N
             inner = ExceptionGroup("trial", [ConsentRefused("by name")])
             raise ExceptionGroup("sweep", [StoreUnavailable("no answer"), inner])
 
-    swept = lambda: Side("hospital-a", None, lambda _: None, sweep)  # noqa: E731
-    on_timer(swept)
-    on_timer(swept)
+    def open_side() -> Side:
+        return Side("hospital-a", None, lambda _: None, sweep)
+
+    on_timer(open_side)
+    on_timer(open_side)
     with pytest.raises(ExceptionGroup):
-        on_timer(swept)
+        on_timer(open_side)
     assert len(set(firings)) == 3
     assert [(line["message"], line["client"]) for line in lines()] == [
         ("sweep done", "hospital-a"),
@@ -197,7 +197,7 @@ def test_a_timer_sweeps_under_an_id_of_its_own_and_fails_loudly(lines: Any) -> N
     ]
 
 
-def test_a_sweep_in_which_all_that_stopped_is_paused_is_one_pause(lines: Any) -> None:
+def test_sweep_with_only_pauses_counts_as_paused(lines: Any) -> None:
     paused = TrainingPaused("round 3 of one")
     failed = StoreUnavailable("no answer")
 
@@ -229,9 +229,9 @@ def test_the_log_of_a_process_is_json_on_standard_output(monkeypatch: pytest.Mon
     root = logging.getLogger()
     monkeypatch.setattr(root, "handlers", [])
     monkeypatch.setattr(root, "level", root.level)
-    chatty = logging.getLogger("azure")
-    monkeypatch.setattr(chatty, "level", chatty.level)
+    sdk_logger = logging.getLogger("azure")
+    monkeypatch.setattr(sdk_logger, "level", sdk_logger.level)
     log_as_json()
     root.info("ä %d", 7)
-    chatty.info("a header a line")
+    sdk_logger.info("a header a line")
     assert json.loads(out.getvalue())["message"] == "ä 7"

@@ -1,4 +1,4 @@
-"""Platform payloads: what each cloud says of a new object, and that nothing else is taken for it."""
+"""Parsing each cloud's notification of a new object, and rejecting all other payloads."""
 
 from __future__ import annotations
 
@@ -53,15 +53,15 @@ PARSE: dict[str, Parse] = {
 
 
 def changed(payload: str, path: str, value: Any) -> Any:
-    """The payload with something else at a path such as `0.data.eTag`."""
-    content = place = copy.deepcopy(PAYLOADS[payload])
-    *folders, name = [int(part) if part.isdigit() else part for part in path.split(".")]
-    for folder in folders:
-        place = place[folder]
+    """Return a copy of a payload with `value` at a path such as `0.data.eTag`."""
+    content = node = copy.deepcopy(PAYLOADS[payload])
+    *parents, name = [int(part) if part.isdigit() else part for part in path.split(".")]
+    for parent in parents:
+        node = node[parent]
     if value is MISSING:
-        del place[name]
+        del node[name]
     else:
-        place[name] = value
+        node[name] = value
     return content
 
 
@@ -90,7 +90,7 @@ def test_every_payload_is_tried() -> None:
 
 
 @pytest.mark.parametrize("cloud", PARSE)
-def test_a_clouds_own_payload_says_which_object_was_created(cloud: str) -> None:
+def test_payload_identifies_the_created_object(cloud: str) -> None:
     (event,) = PARSE[cloud](PAYLOADS[cloud])
     assert event == EXPECTED[cloud]
     assert keys.parse(event.key) == keys.Answer("readmission", "hospital-a", 7)
@@ -101,7 +101,7 @@ def test_a_redelivery_is_the_same_event(cloud: str) -> None:
     assert PARSE[cloud](copy.deepcopy(PAYLOADS[cloud])) == PARSE[cloud](PAYLOADS[cloud])
 
 
-NEEDED = [
+REQUIRED_FIELDS = [
     ("gcs", "headers.Ce-Type"),
     ("gcs", "headers.Ce-Id"),
     ("gcs", "body.bucket"),
@@ -130,8 +130,8 @@ NEEDED = [
 
 
 @pytest.mark.parametrize("value", [MISSING, None, "", 7, True, [], {}, ["a"]], ids=str)
-@pytest.mark.parametrize(("cloud", "path"), NEEDED)
-def test_a_payload_that_does_not_say_what_was_created_is_malformed(cloud: str, path: str, value: Any) -> None:
+@pytest.mark.parametrize(("cloud", "path"), REQUIRED_FIELDS)
+def test_missing_or_invalid_field_is_malformed(cloud: str, path: str, value: Any) -> None:
     with pytest.raises(InvalidEvent) as caught:
         PARSE[cloud](changed(cloud, path, value))
     assert "expected" in str(caught.value)
@@ -156,13 +156,13 @@ CONTAINERS = [
 
 @pytest.mark.parametrize("value", [None, "text", b"bytes", 7], ids=repr)
 @pytest.mark.parametrize(("cloud", "path"), CONTAINERS)
-def test_a_payload_of_another_build_is_malformed(cloud: str, path: str, value: Any) -> None:
+def test_wrong_structure_is_malformed(cloud: str, path: str, value: Any) -> None:
     with pytest.raises(InvalidEvent, match="expected"):
         PARSE[cloud](changed(cloud, path, value))
 
 
 @pytest.mark.parametrize("payload", [None, "text", b"bytes", 7, True, {}, [None], ["text"], [[]]])
-def test_what_is_no_payload_is_malformed(payload: Any) -> None:
+def test_wrong_top_level_value_is_malformed(payload: Any) -> None:
     for parse in (from_event_grid, from_s3, lambda body: from_gcs(PAYLOADS["gcs"]["headers"], body)):
         with pytest.raises(InvalidEvent, match="expected"):
             parse(payload)
@@ -187,18 +187,18 @@ OTHER_TYPES = [
 
 
 @pytest.mark.parametrize(("cloud", "path", "kind"), OTHER_TYPES)
-def test_another_type_of_event_creates_nothing(cloud: str, path: str, kind: str) -> None:
+def test_other_event_types_are_ignored(cloud: str, path: str, kind: str) -> None:
     assert PARSE[cloud](changed(cloud, path, kind)) == []
 
 
-def test_another_type_of_event_need_not_look_like_ours() -> None:
+def test_other_event_types_are_not_validated() -> None:
     assert from_gcs({"ce-type": "google.cloud.audit.log.v1.written"}, None) == []
     assert from_event_grid([{"eventType": "Microsoft.Resources.ResourceWriteSuccess"}]) == []
     assert from_s3({"Records": [{"eventName": "Replication:OperationFailedReplication"}]}) == []
 
 
 @pytest.mark.parametrize("kind", ["ObjectCreated:Put", "ObjectCreated:Copy", "ObjectCreated:CompleteMultipartUpload"])
-def test_an_object_is_created_in_s3_in_more_than_one_way(kind: str) -> None:
+def test_all_s3_creation_events_are_recognized(kind: str) -> None:
     for name in (kind, f"s3:{kind}"):
         assert from_s3(changed("s3", "Records.0.eventName", name)) == [EXPECTED["s3"]]
 
@@ -208,12 +208,12 @@ def test_the_test_message_of_s3_creates_nothing() -> None:
     assert from_s3(message) == []
 
 
-OPEN = [name for name in PARSE if not name.startswith("queue_message")]  # a queue's message is an event, in base64
+PLAIN_JSON = [name for name in PARSE if not name.startswith("queue_message")]  # those wrap an event in base64
 
 
-@pytest.mark.parametrize("cloud", OPEN)
+@pytest.mark.parametrize("cloud", PLAIN_JSON)
 @pytest.mark.parametrize("key", ["photos/my cat.jpg", "a+b/ü%2F&.txt", "x", "ключ", "a\nb", "//"])
-def test_the_key_of_an_object_that_is_none_of_ours_is_told_as_it_is(cloud: str, key: str) -> None:
+def test_foreign_key_is_reported_unchanged(cloud: str, key: str) -> None:
     path, written = {
         "gcs": ("body.name", key),
         "gcs_notification": ("body.message.attributes.objectId", key),
@@ -226,9 +226,9 @@ def test_the_key_of_an_object_that_is_none_of_ours_is_told_as_it_is(cloud: str, 
     assert keys.parse(event.key) is None
 
 
-@pytest.mark.parametrize("cloud", OPEN)
-def test_what_a_platform_adds_or_leaves_out_beside_is_no_matter(cloud: str) -> None:
-    for path in {
+@pytest.mark.parametrize("cloud", PLAIN_JSON)
+def test_optional_fields_are_ignored(cloud: str) -> None:
+    optional_paths = {
         "gcs_notification": [
             "body.message.data",
             "body.message.publishTime",
@@ -239,7 +239,8 @@ def test_what_a_platform_adds_or_leaves_out_beside_is_no_matter(cloud: str) -> N
         "event_grid": ["0.eventTime", "0.dataVersion", "0.data.api", "0.data.url", "0.data.sequencer"],
         "event_grid_cloud_events": ["0.time", "0.data.url", "0.data.blobType", "0.data.contentLength"],
         "s3": ["Records.0.eventVersion", "Records.0.responseElements", "Records.0.s3.object.sequencer"],
-    }[cloud]:
+    }
+    for path in optional_paths[cloud]:
         assert PARSE[cloud](changed(cloud, path, MISSING)) == [EXPECTED[cloud]]
         assert PARSE[cloud](changed(cloud, path, {"new": ["kind"]})) == [EXPECTED[cloud]]
 
@@ -248,28 +249,28 @@ def test_what_a_platform_adds_or_leaves_out_beside_is_no_matter(cloud: str) -> N
 
 
 @pytest.mark.parametrize("written", [str.lower, str.upper, lambda name: name.lower().removeprefix("ce-")])
-def test_headers_come_in_any_case_and_attributes_without_their_prefix(written: Callable[[str], str]) -> None:
+def test_header_case_and_prefix_do_not_matter(written: Callable[[str], str]) -> None:
     headers = {written(name): value for name, value in PAYLOADS["gcs"]["headers"].items()}
     assert from_gcs(headers, PAYLOADS["gcs"]["body"]) == [EXPECTED["gcs"]]
 
 
-def test_a_header_of_the_request_is_not_taken_for_the_events() -> None:
+def test_prefixed_headers_take_precedence() -> None:
     body = PAYLOADS["gcs"]["body"]
     for others in ({"Id": "another", "Type": "another"}, {"id": "another", "type": "another"}):
         assert from_gcs({**others, **PAYLOADS["gcs"]["headers"]}, body) == [EXPECTED["gcs"]]
         assert from_gcs({**PAYLOADS["gcs"]["headers"], **others}, body) == [EXPECTED["gcs"]]
 
 
-def test_an_object_in_the_source_is_no_matter() -> None:
+def test_source_may_include_the_object() -> None:
     source = f"//storage.googleapis.com/projects/_/buckets/readmission-parent/objects/{UPDATE}"
     assert gcs(changed("gcs", "headers.Ce-Source", source)) == [EXPECTED["gcs"]]
 
 
-def test_a_redelivered_notification_tells_how_often_it_came() -> None:
+def test_redelivery_reports_its_attempt() -> None:
     assert gcs(PAYLOADS["gcs_notification"])[0].attempt == 1
-    (again,) = gcs(changed("gcs_notification", "body.deliveryAttempt", 7))
-    assert again.attempt == 7
-    assert again == EXPECTED["gcs_notification"]
+    (redelivery,) = gcs(changed("gcs_notification", "body.deliveryAttempt", 7))
+    assert redelivery.attempt == 7
+    assert redelivery == EXPECTED["gcs_notification"]
 
 
 # Azure
@@ -277,7 +278,7 @@ def test_a_redelivered_notification_tells_how_often_it_came() -> None:
 
 @pytest.mark.parametrize("cloud", ["event_grid", "event_grid_cloud_events"])
 @pytest.mark.parametrize("etag", ["0x8D4BCC2E4835CD0", '"0x8D4BCC2E4835CD0"'])
-def test_an_etag_is_told_without_quotes(cloud: str, etag: str) -> None:
+def test_etag_quotes_are_stripped(cloud: str, etag: str) -> None:
     assert from_event_grid(changed(cloud, "0.data.eTag", etag)) == [EXPECTED[cloud]]
 
 
@@ -350,7 +351,7 @@ def test_a_key_that_is_not_utf8_is_malformed() -> None:
         from_s3(changed("s3", "Records.0.s3.object.key", "a%FF"))
 
 
-# Anything
+# Random changes
 
 
 json_values = st.recursive(
@@ -360,17 +361,18 @@ json_values = st.recursive(
 )
 
 
-@given(st.sampled_from(sorted(OPEN)), st.data())
-def test_a_payload_changed_anywhere_is_an_event_none_or_malformed(cloud: str, data: st.DataObject) -> None:
+@given(st.sampled_from(sorted(PLAIN_JSON)), st.data())
+def test_changed_payload_parses_or_is_malformed(cloud: str, data: st.DataObject) -> None:
     content = copy.deepcopy(PAYLOADS[cloud])
-    place: Any = content
+    node: Any = content
     while True:
-        name = data.draw(st.sampled_from(sorted(place) if isinstance(place, dict) else range(len(place))))
-        if not isinstance(place[name], (dict, list)) or not place[name] or data.draw(st.booleans()):
+        name = data.draw(st.sampled_from(sorted(node) if isinstance(node, dict) else range(len(node))))
+        if not isinstance(node[name], (dict, list)) or not node[name] or data.draw(st.booleans()):
             break
-        place = place[name]
-    if place is not content or not cloud.startswith("gcs") or name != "headers":
-        place[name] = data.draw(json_values)
+        node = node[name]
+    is_header_map = node is content and cloud.startswith("gcs") and name == "headers"
+    if not is_header_map:
+        node[name] = data.draw(json_values)
     try:
         events = PARSE[cloud](content)
     except InvalidEvent:

@@ -1,4 +1,4 @@
-"""Weight files in blocks: the same numbers whatever a file's order and dtype, at one version, in few requests."""
+"""Reading weight files in stripes: any tensor order and dtype, a pinned version, and few requests."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from fedbucket.protocol.weights.layout import Tensor
 
 
 class RecordingStore(MemoryStore):
-    """Remembers the ranges that were asked for."""
+    """A store that records the requested ranges."""
 
     def __init__(self) -> None:
         super().__init__(clock=lambda: 0.0)
@@ -59,7 +59,7 @@ def weights(dtypes: Mapping[str, str], order: list[str] | None = None) -> bytes:
     return len(header).to_bytes(8, "little") + header + b"".join(parts)
 
 
-def opened(data: bytes) -> tuple[RecordingStore, WeightFile]:
+def open_bytes(data: bytes) -> tuple[RecordingStore, WeightFile]:
     store = RecordingStore()
     store.create("w", data)
     file = open_weights(store, "w")
@@ -76,15 +76,15 @@ shapes = st.lists(st.lists(st.integers(0, 6), max_size=3).map(tuple), max_size=6
 
 @given(shapes, st.integers(1, 50))
 def test_stripes_hold_every_element_once_and_in_order(shapes: list[tuple[int, ...]], elements: int) -> None:
-    found = [Tensor(f"t{number}", "F32", shape, 0, 0) for number, shape in enumerate(shapes)]
-    cut = list(stripes(found, elements))
-    assert [(piece.name, piece.start + i) for stripe in cut for piece in stripe for i in range(piece.count)] == [
-        (tensor.name, i) for tensor in found for i in range(tensor.count)
-    ]
-    sizes = [sum(piece.count for piece in stripe) for stripe in cut]
+    tensors = [Tensor(f"t{number}", "F32", shape, 0, 0) for number, shape in enumerate(shapes)]
+    all_stripes = list(stripes(tensors, elements))
+    assert [
+        (piece.name, piece.start + i) for stripe in all_stripes for piece in stripe for i in range(piece.count)
+    ] == [(tensor.name, i) for tensor in tensors for i in range(tensor.count)]
+    sizes = [sum(piece.count for piece in stripe) for stripe in all_stripes]
     assert all(size == elements for size in sizes[:-1])
     assert all(0 < size <= elements for size in sizes)
-    assert all(piece.count > 0 for stripe in cut for piece in stripe)
+    assert all(piece.count > 0 for stripe in all_stripes for piece in stripe)
 
 
 ORDERS = [list(VALUES), list(reversed(VALUES)), sorted(VALUES)]
@@ -95,40 +95,40 @@ MIXED = dict(zip(VALUES, ["F64", "BF16", "F32", "F16", "F32"], strict=True))
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("dtypes", [dict.fromkeys(VALUES, dtype) for dtype in ("F64", "F32", "F16", "BF16")] + [MIXED])
 def test_files_of_any_order_and_dtype_are_read_in_step(dtypes: dict[str, str], order: list[str], elements: int) -> None:
-    _, model = opened(weights(dict.fromkeys(VALUES, "F32")))
-    _, file = opened(weights(dtypes, order))
+    _, model = open_bytes(weights(dict.fromkeys(VALUES, "F32")))
+    _, file = open_bytes(weights(dtypes, order))
     for stripe in stripes(model.layout.floating, elements):
         values = read_all(file, stripe)
         assert values.dtype == np.float64
         assert np.array_equal(values, expected(stripe))
 
 
-def test_no_pieces_are_no_elements() -> None:
-    _, file = opened(weights(dict.fromkeys(VALUES, "F32")))
+def test_empty_stripe_reads_an_empty_array() -> None:
+    _, file = open_bytes(weights(dict.fromkeys(VALUES, "F32")))
     assert read_all(file, []).shape == (0,)
 
 
-def test_integer_tensors_are_left_out_of_what_travels() -> None:
-    _, file = opened(layout.dump({"w": np.ones(3), "steps": np.ones((), np.int64)}, {}))
+def test_stripes_skip_integer_tensors() -> None:
+    _, file = open_bytes(layout.dump({"w": np.ones(3), "steps": np.ones((), np.int64)}, {}))
     assert [piece.name for stripe in stripes(file.layout.floating, 10) for piece in stripe] == ["w"]
 
 
-def test_what_lies_side_by_side_comes_in_one_request() -> None:
-    store, file = opened(weights(dict.fromkeys(VALUES, "F32")))
+def test_adjacent_tensors_share_one_request() -> None:
+    store, file = open_bytes(weights(dict.fromkeys(VALUES, "F32")))
     (stripe,) = stripes(file.layout.floating, 1000)
     read_all(file, stripe)
     assert store.ranges == [(file.layout.data_begin, 4 * 53)]
 
 
-def test_neighbours_of_another_dtype_come_in_their_own_request() -> None:
-    store, file = opened(weights({**dict.fromkeys(VALUES, "F32"), "scale": "F16"}))
+def test_change_of_dtype_starts_a_new_request() -> None:
+    store, file = open_bytes(weights({**dict.fromkeys(VALUES, "F32"), "scale": "F16"}))
     (stripe,) = stripes(file.layout.floating, 1000)
     read_all(file, stripe)
     assert [size for _, size in store.ranges] == [4 * 40, 2, 4 * 12]
 
 
 def test_no_request_is_larger_than_its_stripe() -> None:
-    store, file = opened(weights(MIXED))
+    store, file = open_bytes(weights(MIXED))
     for stripe in stripes(file.layout.floating, 6):
         read_all(file, stripe)
     assert max(size for _, size in store.ranges) <= 6 * 8
@@ -137,14 +137,15 @@ def test_no_request_is_larger_than_its_stripe() -> None:
 
 def test_head_and_raw_bytes_in_order_are_the_file() -> None:
     data = weights(MIXED)
-    _, file = opened(data)
+    _, file = open_bytes(data)
     parts = [raw for stripe in stripes(file.layout.floating, 9) for _, raw in file.read_raw(stripe)]
     assert file.read_head() + b"".join(parts) == data
 
 
 def test_opening_reads_the_header_and_nothing_else() -> None:
     store = RecordingStore()
-    store.create("w", data := layout.dump({"w": np.zeros(10**5)}, {"round": "7"}))
+    data = layout.dump({"w": np.zeros(10**5)}, {"round": "7"})
+    store.create("w", data)
     file = open_weights(store, "w")
     assert sum(size for _, size in store.ranges) == file.layout.data_begin < 1000
     assert file.layout == layout.layout_of(data)
@@ -153,7 +154,7 @@ def test_opening_reads_the_header_and_nothing_else() -> None:
 
 def test_the_digest_is_that_of_the_whole_file() -> None:
     for data in (layout.dump({}, {}), weights(MIXED), layout.dump({"w": np.arange(9 * 2**17, dtype="f8")}, {})):
-        _, file = opened(data)
+        _, file = open_bytes(data)
         assert digest(file) == hashlib.sha256(data).hexdigest()
 
 
@@ -162,7 +163,7 @@ def test_a_missing_file_is_not_found() -> None:
         open_weights(RecordingStore(), "w")
 
 
-def test_an_unsound_file_is_refused() -> None:
+def test_invalid_file_is_refused() -> None:
     store = RecordingStore()
     store.create("w", os.urandom(1000))
     with pytest.raises(InvalidTensorFile):
@@ -194,10 +195,10 @@ READS: dict[str, Callable[[WeightFile], object]] = {
 
 
 @pytest.mark.parametrize("read", READS)
-@pytest.mark.parametrize("again", [weights(MIXED), weights(dict.fromkeys(VALUES, "F64"))])
-def test_a_file_replaced_after_it_was_opened_is_not_read(read: str, again: bytes) -> None:
-    store, file = opened(weights(MIXED))
-    store.replace("w", again)
+@pytest.mark.parametrize("replacement", [weights(MIXED), weights(dict.fromkeys(VALUES, "F64"))])
+def test_a_file_replaced_after_it_was_opened_is_not_read(read: str, replacement: bytes) -> None:
+    store, file = open_bytes(weights(MIXED))
+    store.replace("w", replacement)
     with pytest.raises(VersionMismatch):
         READS[read](file)
 
@@ -223,7 +224,7 @@ def test_a_file_replaced_while_it_is_opened_is_never_a_mixture() -> None:
         open_weights(store, "w")
 
 
-def test_files_with_the_same_tensors_share_their_description_and_stay_what_they_are() -> None:
+def test_files_with_the_same_tensors_share_a_layout() -> None:
     store = MemoryStore(clock=lambda: 0.0)
     singles = {name: value.astype(np.float32) for name, value in VALUES.items()}
     store.create("first", layout.dump(singles, {"client": "a"}))
@@ -240,7 +241,7 @@ def test_files_with_the_same_tensors_share_their_description_and_stay_what_they_
     assert np.array_equal(read_all(other, pieces), expected(pieces))
 
 
-def test_a_description_seen_before_says_nothing_of_a_files_size() -> None:
+def test_cached_layout_does_not_skip_the_size_check() -> None:
     store = MemoryStore(clock=lambda: 0.0)
     whole = layout.dump({name: value.astype(np.float32) for name, value in VALUES.items()}, {"client": "a"})
     store.create("whole", whole)

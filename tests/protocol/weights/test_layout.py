@@ -1,4 +1,4 @@
-"""Weight files: our reader and writer held against the `safetensors` package, and against whoever sends us garbage."""
+"""The reader and writer of weight files, compared with the `safetensors` package and tested on malformed input."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ SHAPES: list[tuple[int, ...]] = [(), (0,), (1,), (3,), (2, 3), (4, 0, 2), (1, 1,
 NAMES = ["w", "", "layer.0.weight", "größe", "重み", "🦴", 'a"b\\c', "a\nb", "\x7f"]
 
 
-def same(ours: np.ndarray[Any, Any], theirs: np.ndarray[Any, Any]) -> bool:
-    """Bit for bit."""
+def is_identical(ours: np.ndarray[Any, Any], theirs: np.ndarray[Any, Any]) -> bool:
+    """Return whether two arrays have equal shapes, dtypes and bytes."""
     return (ours.shape, ours.dtype, ours.tobytes()) == (theirs.shape, theirs.dtype, theirs.tobytes())
 
 
 def file_of(header: object, data: bytes = b"") -> bytes:
-    """A file with any header: JSON text, or what is written as such."""
+    """Build a file from a header, given as raw bytes or as a value to encode in JSON."""
     if isinstance(header, bytes):
         text = header
     else:
@@ -64,32 +64,33 @@ def entry(dtype: Any = "F32", shape: Any = (1,), offsets: Any = (0, 4)) -> dict[
     return {"dtype": dtype, "shape": shape, "data_offsets": offsets}
 
 
-# What the package writes, we read
+# Reading the package's files
 
 
 @pytest.mark.parametrize("dtype", TORCH_DTYPES)
 def test_every_dtype_that_torch_writes_is_read(dtype: str) -> None:
     written = {str(shape): torch.ones(shape).to(TORCH_DTYPES[dtype]) for shape in SHAPES}
     data = safetensors.torch.save(written, {"round": "7"})
-    laid_out = layout.layout_of(data)
+    parsed = layout.layout_of(data)
     loaded = layout.load(data)
-    assert laid_out.metadata == {"round": "7"}
-    assert laid_out.size == len(data)
-    assert {name: tensor.shape for name, tensor in laid_out.tensors.items()} == {str(shape): shape for shape in SHAPES}
+    assert parsed.metadata == {"round": "7"}
+    assert parsed.size == len(data)
+    assert {name: tensor.shape for name, tensor in parsed.tensors.items()} == {str(shape): shape for shape in SHAPES}
     for name, tensor in written.items():
-        assert laid_out.tensors[name].dtype == dtype
-        assert laid_out.tensors[name].count == tensor.numel()
+        assert parsed.tensors[name].dtype == dtype
+        assert parsed.tensors[name].count == tensor.numel()
         widened = tensor.float() if dtype == "BF16" else tensor
-        assert same(loaded[name], widened.numpy())
+        assert is_identical(loaded[name], widened.numpy())
 
 
 def test_every_dtype_is_read_where_they_are_mixed() -> None:
     written = {
         f"{dtype} {shape}": torch.ones(shape).to(TORCH_DTYPES[dtype]) for dtype in TORCH_DTYPES for shape in SHAPES
     }
-    laid_out = layout.layout_of(data := safetensors.torch.save(written))
-    for name, tensor in laid_out.tensors.items():
-        inside = data[laid_out.data_begin :]
+    data = safetensors.torch.save(written)
+    parsed = layout.layout_of(data)
+    for name, tensor in parsed.tensors.items():
+        inside = data[parsed.data_begin :]
         assert inside[tensor.begin : tensor.end] == written[name].flatten().view(torch.uint8).numpy().tobytes()
 
 
@@ -98,13 +99,13 @@ def test_any_name_is_read(name: str) -> None:
     arrays = {name: np.arange(3.0), "other": np.zeros((), np.int8)}
     data = safetensors.numpy.save(arrays, {name: name})
     assert layout.layout_of(data).metadata == {name: name}
-    assert all(same(layout.load(data)[each], arrays[each]) for each in arrays)
+    assert all(is_identical(layout.load(data)[key], arrays[key]) for key in arrays)
 
 
 def test_a_file_without_tensors_is_read() -> None:
-    laid_out = layout.layout_of(safetensors.numpy.save({}, {"a": "b"}))
-    assert laid_out.tensors == {}
-    assert laid_out.metadata == {"a": "b"}
+    parsed = layout.layout_of(safetensors.numpy.save({}, {"a": "b"}))
+    assert parsed.tensors == {}
+    assert parsed.metadata == {"a": "b"}
 
 
 arrays_of_any_kind = st.dictionaries(
@@ -122,15 +123,15 @@ any_metadata = st.dictionaries(
 
 
 @given(arrays_of_any_kind, any_metadata)
-def test_what_the_package_writes_is_what_we_read(arrays: Arrays, metadata: dict[str, str]) -> None:
+def test_files_from_the_package_are_read(arrays: Arrays, metadata: dict[str, str]) -> None:
     data = safetensors.numpy.save(arrays, metadata or None)
     loaded = layout.load(data)
     assert loaded.keys() == arrays.keys()
-    assert all(same(loaded[name], arrays[name]) for name in arrays)
+    assert all(is_identical(loaded[name], arrays[name]) for name in arrays)
     assert layout.layout_of(data).metadata == metadata
 
 
-def test_the_header_may_name_tensors_in_another_order_than_their_bytes_have() -> None:
+def test_header_order_may_differ_from_data_order() -> None:
     data = file_of(
         {"b": entry("U8", [2], [2, 4]), "empty": entry("U8", [0], [2, 2]), "a": entry("U8", [2], [0, 2])}, b"aabb"
     )
@@ -139,16 +140,16 @@ def test_the_header_may_name_tensors_in_another_order_than_their_bytes_have() ->
     assert safetensors.numpy.load(data)["a"].tobytes() == b"aa"
 
 
-# What we write, the package reads
+# Writing files for the package
 
 
 @given(arrays_of_any_kind, any_metadata)
-def test_what_we_write_is_what_the_package_reads(arrays: Arrays, metadata: dict[str, str]) -> None:
+def test_package_reads_our_files(arrays: Arrays, metadata: dict[str, str]) -> None:
     data = layout.dump(arrays, metadata)
     loaded = safetensors.numpy.load(data)
     assert loaded.keys() == arrays.keys()
-    assert all(same(loaded[name], arrays[name]) for name in arrays)
-    assert all(same(layout.load(data)[name], arrays[name]) for name in arrays)
+    assert all(is_identical(loaded[name], arrays[name]) for name in arrays)
+    assert all(is_identical(layout.load(data)[name], arrays[name]) for name in arrays)
 
 
 @given(arrays_of_any_kind, any_metadata, st.randoms())
@@ -167,8 +168,8 @@ def test_the_package_reads_our_metadata(tmp_path: Any) -> None:
         assert file.metadata() == {"privacy": "ε = 8", "round": "7"}
 
 
-def test_a_file_is_written_to_the_byte_as_the_format_has_it() -> None:
-    """Whoever averages a cohort writes these very bytes, in whatever version: the digests of models depend on it."""
+def test_written_bytes_match_the_specification() -> None:
+    """Every version must write exactly these bytes, because the digests of models depend on them."""
     data = layout.dump(
         {"b": np.array([1.0], "<f4"), "é": np.array([2], "<i2"), "a": np.ones((1, 1), "<f4")}, {"round": "7"}
     )
@@ -182,13 +183,13 @@ def test_a_file_is_written_to_the_byte_as_the_format_has_it() -> None:
 
 @given(arrays_of_any_kind)
 def test_every_tensor_is_aligned_to_its_elements(arrays: Arrays) -> None:
-    laid_out = layout.layout_of(layout.dump(arrays, {"a": "b"}))
-    assert laid_out.data_begin % 8 == 0
-    for tensor in laid_out.tensors.values():
+    parsed = layout.layout_of(layout.dump(arrays, {"a": "b"}))
+    assert parsed.data_begin % 8 == 0
+    for tensor in parsed.tensors.values():
         assert tensor.begin % layout.NUMPY_DTYPES[tensor.dtype].itemsize == 0
 
 
-def test_our_brain_floats_are_read_by_the_package() -> None:
+def test_package_reads_our_bfloat16() -> None:
     values = np.array([1.0, -2.5, 3.0e38, 1e-40])
     header = layout.encode_header({"w": ("BF16", (2, 2))}, {})
     loaded = safetensors.torch.load(header + layout.encode("BF16", values).tobytes())
@@ -199,36 +200,37 @@ def test_arrays_of_any_memory_order_are_written_row_by_row() -> None:
     plain = np.arange(12, dtype="<f4").reshape(3, 4)
     spread = np.repeat(plain, 2, axis=1)[:, ::2]
     for array in (plain, np.asfortranarray(plain), plain.astype(">f4"), spread):
-        assert same(layout.load(layout.dump({"w": array}, {}))["w"], plain)
+        assert is_identical(layout.load(layout.dump({"w": array}, {}))["w"], plain)
 
 
 @pytest.mark.parametrize("array", [np.zeros(1, complex), np.array(["text"]), np.array([None]), np.zeros(1, "m8[s]")])
-def test_an_array_that_the_format_lacks_is_refused(array: np.ndarray[Any, Any]) -> None:
+def test_unsupported_dtype_is_refused(array: np.ndarray[Any, Any]) -> None:
     with pytest.raises(InvalidTensorFile, match="'w'"):
         layout.dump({"w": array}, {})
 
 
-# What is malformed is refused
+# Malformed files
 
 
 A_PICKLE = b"\x80\x04}\x94\x8c\x01w\x94G?\xf0\x00\x00\x00\x00\x00\x00s."  # of {"w": 1.0}
 
 
 def a_zip() -> bytes:
-    """As torch.save writes one."""
-    with zipfile.ZipFile(buffer := io.BytesIO(), "w") as file:
+    """Return an archive like those of torch.save."""
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as file:
         file.writestr("archive/data.pkl", A_PICKLE)
         file.writestr("archive/data/0", bytes(400))
     return buffer.getvalue()
 
 
-def a_text(value: str) -> bytes:
-    """A header with JSON's own words where `w` is described."""
+def with_entry(value: str) -> bytes:
+    """Return a file in which the tensor `w` is described by this raw JSON text."""
     return file_of(f'{{"w":{value}}}'.encode(), b"1234")
 
 
-SOUND = layout.dump({"a": np.arange(3, dtype="<f4"), "b": np.arange(2, dtype="<i2")}, {"round": "7"})
-HEADER_LENGTH = int.from_bytes(SOUND[:8], "little")
+VALID = layout.dump({"a": np.arange(3, dtype="<f4"), "b": np.arange(2, dtype="<i2")}, {"round": "7"})
+HEADER_LENGTH = int.from_bytes(VALID[:8], "little")
 
 A_TENSOR = b'"w":{"dtype":"F32","shape":[1],"data_offsets":[0,4]}'
 
@@ -239,17 +241,17 @@ MALFORMED: dict[str, bytes] = {
     "text": b"a text that is no weight file, of more than eight bytes",
     "a pickle": A_PICKLE,
     "a zip": a_zip(),
-    "a header of 0 bytes": bytes(8) + SOUND[8:],
-    "a header of 1 byte": (1).to_bytes(8, "little") + SOUND[8:],
-    "a header longer than the file": len(SOUND).to_bytes(8, "little") + SOUND[8:],
-    "a header one byte short": (HEADER_LENGTH - 9).to_bytes(8, "little") + SOUND[8:],
-    "a header one byte long": (HEADER_LENGTH + 1).to_bytes(8, "little") + SOUND[8:],
-    "a header of 2^63 bytes": (2**63).to_bytes(8, "little") + SOUND[8:],
-    "a header of 2^64 - 1 bytes": b"\xff" * 8 + SOUND[8:],
-    "a header of big-endian length": HEADER_LENGTH.to_bytes(8, "big") + SOUND[8:],
-    "a byte appended": SOUND + b"x",
-    "a byte missing": SOUND[:-1],
-    "another file appended": SOUND + SOUND,
+    "a header of 0 bytes": bytes(8) + VALID[8:],
+    "a header of 1 byte": (1).to_bytes(8, "little") + VALID[8:],
+    "a header longer than the file": len(VALID).to_bytes(8, "little") + VALID[8:],
+    "a header one byte short": (HEADER_LENGTH - 9).to_bytes(8, "little") + VALID[8:],
+    "a header one byte long": (HEADER_LENGTH + 1).to_bytes(8, "little") + VALID[8:],
+    "a header of 2^63 bytes": (2**63).to_bytes(8, "little") + VALID[8:],
+    "a header of 2^64 - 1 bytes": b"\xff" * 8 + VALID[8:],
+    "a header of big-endian length": HEADER_LENGTH.to_bytes(8, "big") + VALID[8:],
+    "a byte appended": VALID + b"x",
+    "a byte missing": VALID[:-1],
+    "another file appended": VALID + VALID,
     "not UTF-8": file_of(b'{"\xff":{"dtype":"F32","shape":[1],"data_offsets":[0,4]}}', b"1234"),
     "half of a UTF-8 character": file_of('{"é'.encode()[:-1]),
     "UTF-16": file_of('{"w":{"dtype":"F32","shape":[1],"data_offsets":[0,4]}}'.encode("utf-16"), b"1234"),
@@ -263,7 +265,7 @@ MALFORMED: dict[str, bytes] = {
     "a number": file_of(10),
     "a string": file_of("w"),
     "a deep list": file_of(b"[" * 10**6),
-    "a deep shape": a_text('{"dtype":"F32","data_offsets":[0,4],"shape":' + "[" * 10**5 + "]" * 10**5 + "}"),
+    "a deep shape": with_entry('{"dtype":"F32","data_offsets":[0,4],"shape":' + "[" * 10**5 + "]" * 10**5 + "}"),
     "deep metadata": file_of(b'{"__metadata__":' + b'{"a":' * 10**5 + b"1" + b"}" * 10**5 + b"}"),
     "metadata of numbers": file_of({"__metadata__": {"round": 7}}),
     "metadata of lists": file_of({"__metadata__": {"round": ["7"]}}),
@@ -293,11 +295,11 @@ MALFORMED: dict[str, bytes] = {
         b'{"w":{"dtype":"U8","shape":[2],"data_offsets":[0,2]},"\\u0077":{"dtype":"U8","shape":[2],"data_offsets":[2,4]}}',
         b"1234",
     ),
-    "a field twice": a_text('{"dtype":"F32","dtype":"F32","shape":[1],"data_offsets":[0,4]}'),
-    "a tensor that is a list": a_text('["F32",[1],[0,4]]'),
-    "a tensor that is null": a_text("null"),
-    "a tensor that is text": a_text('"F32"'),
-    "an empty tensor entry": a_text("{}"),
+    "a field twice": with_entry('{"dtype":"F32","dtype":"F32","shape":[1],"data_offsets":[0,4]}'),
+    "a tensor that is a list": with_entry('["F32",[1],[0,4]]'),
+    "a tensor that is null": with_entry("null"),
+    "a tensor that is text": with_entry('"F32"'),
+    "an empty tensor entry": with_entry("{}"),
     "no dtype": file_of({"w": {"shape": [1], "data_offsets": [0, 4]}}, b"1234"),
     "no shape": file_of({"w": {"dtype": "F32", "data_offsets": [0, 4]}}, b"1234"),
     "no offsets": file_of({"w": {"dtype": "F32", "shape": [1]}}, b"1234"),
@@ -307,7 +309,7 @@ MALFORMED: dict[str, bytes] = {
         for dtype in ("F8_E4M3", "f32", "F32 ", "", "float32", "__class__", None, 32, ["F32"], {"F32": 1}, True)
     },
     **{
-        f"shape {shape}": a_text(f'{{"dtype":"F32","shape":{shape},"data_offsets":[0,4]}}')
+        f"shape {shape}": with_entry(f'{{"dtype":"F32","shape":{shape},"data_offsets":[0,4]}}')
         for shape in (
             "1", '"1"', "null", "{}", "[1.0]", "[1e0]", "[true]", '["1"]', "[null]", "[[1]]", "[-1]", "[-1,-1]", "[2]",
             "[0]", "[1,0]", "[NaN]", "[Infinity]", "[-Infinity]", "[1e999]", f"[{2**62}]", f"[{2**63}]", f"[{2**64}]",
@@ -315,7 +317,7 @@ MALFORMED: dict[str, bytes] = {
         )
     },
     **{
-        f"offsets {offsets}": a_text(f'{{"dtype":"F32","shape":[1],"data_offsets":{offsets}}}')
+        f"offsets {offsets}": with_entry(f'{{"dtype":"F32","shape":[1],"data_offsets":{offsets}}}')
         for offsets in (
             "4", '"0,4"', "null", "[]", "[4]", "[0,4,4]", "[[0,4]]", "[0.0,4.0]", "[false,4]", '["0","4"]', "[null,4]",
             "[4,0]", "[-4,0]", "[-1,3]", "[1,5]", "[4,8]", "[0,5]", "[0,3]", "[1,4]", f"[{2**62},{2**62 + 4}]",
@@ -350,33 +352,33 @@ def test_a_malformed_file_is_refused(read: Callable[[bytes], object], name: str)
 
 
 def test_a_file_cut_off_anywhere_is_refused() -> None:
-    assert layout.layout_of(SOUND)
-    for length in range(len(SOUND)):
+    assert layout.layout_of(VALID)
+    for length in range(len(VALID)):
         with pytest.raises(InvalidTensorFile):
-            layout.layout_of(SOUND[:length])
+            layout.layout_of(VALID[:length])
 
 
 def test_a_refusal_names_the_tensor_and_what_is_wrong_with_it() -> None:
-    for malformed, words in (
+    for malformed, message in (
         ({"layer.bias": entry("F99")}, "'layer.bias'.*unknown dtype 'F99'"),
         ({"layer.bias": entry("F32", [3])}, r"'layer.bias'.*F32 of shape \[3\] takes 12 bytes"),
         ({"a": entry("U8", [4], [0, 4]), "b": entry("U8", [4], [0, 4])}, "'b' begins at byte .*overlap"),
     ):
-        with pytest.raises(InvalidTensorFile, match=words):
+        with pytest.raises(InvalidTensorFile, match=message):
             layout.layout_of(file_of(malformed, b"1234"))
 
 
 def test_a_header_larger_than_the_readers_limit_is_not_read() -> None:
-    asked: list[tuple[int, int]] = []
+    requests: list[tuple[int, int]] = []
 
     def read(offset: int, count: int) -> bytes:
-        asked.append((offset, count))
-        return SOUND[offset : offset + count]
+        requests.append((offset, count))
+        return VALID[offset : offset + count]
 
     with pytest.raises(InvalidTensorFile, match=f"{HEADER_LENGTH} bytes"):
-        layout.read_layout(read, len(SOUND), max_header_bytes=HEADER_LENGTH - 1)
-    assert asked == [(0, 8)]
-    assert layout.read_layout(read, len(SOUND), max_header_bytes=HEADER_LENGTH) == layout.layout_of(SOUND)
+        layout.read_layout(read, len(VALID), max_header_bytes=HEADER_LENGTH - 1)
+    assert requests == [(0, 8)]
+    assert layout.read_layout(read, len(VALID), max_header_bytes=HEADER_LENGTH) == layout.layout_of(VALID)
 
 
 def test_a_header_above_the_limit_is_refused_unread() -> None:
@@ -395,49 +397,49 @@ def test_metadata_of_a_thousand_names_are_refused():
         layout.layout_of(layout.dump({}, many))
 
 
-def test_a_header_of_more_tensors_than_anybody_needs_is_refused_before_any_is_looked_at() -> None:
+def test_too_many_tensors_are_refused_before_validation() -> None:
     many = {str(number): None for number in range(layout.MAX_TENSORS + 1)}
     with pytest.raises(InvalidTensorFile, match=f"{layout.MAX_TENSORS + 1} tensors, expected at most"):
         layout.layout_of(file_of(many))
 
 
-# Wherever the package refuses, so do we
+# Every file that the package refuses is refused
 
 
 def outcomes(data: bytes) -> tuple[bool, bool]:
-    """Whether the package takes a file, and whether we do; what is raised else fails the test."""
+    """Return whether the package accepts a file, and whether fedbucket does. Unexpected errors propagate."""
     try:
         safetensors.deserialize(data)
-        theirs = True
+        package_accepts = True
     except safetensors.SafetensorError:
-        theirs = False
+        package_accepts = False
     try:
         layout.load(data)
-        ours = True
+        we_accept = True
     except InvalidTensorFile:
-        ours = False
-    return theirs, ours
+        we_accept = False
+    return package_accepts, we_accept
 
 
 @given(st.binary(max_size=200))
-def test_noise_is_refused_as_the_package_refuses_it(data: bytes) -> None:
-    theirs, ours = outcomes(data)
-    assert theirs or not ours
+def test_no_laxer_than_the_package_on_random_bytes(data: bytes) -> None:
+    package_accepts, we_accept = outcomes(data)
+    assert package_accepts or not we_accept
 
 
-changed_bytes = st.tuples(st.integers(0, len(SOUND)), st.integers(0, 2), st.binary(max_size=3))
+changed_bytes = st.tuples(st.integers(0, len(VALID)), st.integers(0, 2), st.binary(max_size=3))
 
 
 @settings(max_examples=400)
 @given(st.lists(changed_bytes, min_size=1, max_size=4))
-def test_a_sound_file_with_changed_bytes_is_refused_where_the_package_refuses_it(
+def test_no_laxer_than_the_package_on_changed_bytes(
     changes: list[tuple[int, int, bytes]],
 ) -> None:
-    data = SOUND
+    data = VALID
     for position, removed, inserted in changes:
         data = data[:position] + inserted + data[position + removed :]
-    theirs, ours = outcomes(data)
-    assert theirs or not ours
+    package_accepts, we_accept = outcomes(data)
+    assert package_accepts or not we_accept
 
 
 TOKENS = [
@@ -446,30 +448,30 @@ TOKENS = [
     '"a"', '"b"', '""', '"\\ud800"', '"\\ud83e\\uddb4"', '"\\u0061"', '"\\/"', '"\\x"', '"\t"', '"__metadata__"',
     '"dtype"', '"shape"', '"data_offsets"', ",", ":", "[", "]", "{", "}", " ", "\n", "\f", "\ufeff", "\0",
 ]  # fmt: skip
-PARTS = [part for part in re.split(r'("[^"]*"|[^\w"])', SOUND[8 : 8 + HEADER_LENGTH].decode()) if part]
+PARTS = [part for part in re.split(r'("[^"]*"|[^\w"])', VALID[8 : 8 + HEADER_LENGTH].decode()) if part]
 
 
 @settings(max_examples=1000)
 @given(st.dictionaries(st.integers(0, len(PARTS) - 1), st.sampled_from(TOKENS), min_size=1, max_size=3), st.booleans())
-@example({PARTS.index("3"): "-0"}, False)
-def test_a_sound_file_with_changed_words_is_refused_where_the_package_refuses_it(
-    changes: dict[int, str], insert: bool
-) -> None:
-    parts = [changes.get(index, "") + part if insert else changes.get(index, part) for index, part in enumerate(PARTS)]
-    theirs, ours = outcomes(file_of("".join(parts).encode(), SOUND[8 + HEADER_LENGTH :]))
-    assert theirs or not ours
+@example(changes={PARTS.index("3"): "-0"}, insert=False)
+def test_no_laxer_than_the_package_on_changed_tokens(changes: dict[int, str], insert: bool) -> None:
+    parts = list(PARTS)
+    for index, token in changes.items():
+        parts[index] = token + parts[index] if insert else token
+    package_accepts, we_accept = outcomes(file_of("".join(parts).encode(), VALID[8 + HEADER_LENGTH :]))
+    assert package_accepts or not we_accept
 
 
 @pytest.mark.parametrize("name", MALFORMED)
-def test_what_the_package_takes_of_the_malformed_is_what_we_are_stricter_about(name: str) -> None:
-    theirs, _ = outcomes(MALFORMED[name])
+def test_stricter_than_the_package_only_in_known_cases(name: str) -> None:
+    package_accepts, _ = outcomes(MALFORMED[name])
     stricter = {
         "metadata twice", "metadata twice, once escaped", "metadata that is null, then a tensor",
         "metadata with a name twice", "a shape that overflows, after a 0", "an unknown field",
         "more dimensions than an array has", "a tensor that is a list", "dtype 'F8_E4M3'", "one name twice",
         "one name twice, once escaped", f"shape [{2**63},0]",
     }  # fmt: skip
-    assert not theirs or name in stricter
+    assert not package_accepts or name in stricter
 
 
 # Numbers
@@ -480,7 +482,7 @@ finite = st.floats(allow_nan=False, allow_infinity=False)
 
 @given(st.lists(finite, min_size=1, max_size=50))
 @example([0.0, -0.0, 1.00390625, 1.01171875, 3.3895e38, -3.3962e38, 1e308, 6e-8, 9.2e-41, 4.5e-41])
-def test_values_are_rounded_to_brain_floats_as_torch_rounds_them(values: list[float]) -> None:
+def test_bfloat16_rounding_matches_torch(values: list[float]) -> None:
     ours = layout.encode("BF16", np.array(values))
     theirs = torch.tensor(values, dtype=torch.float64).to(torch.bfloat16)
     assert ours.tobytes() == theirs.view(torch.uint16).numpy().tobytes()
@@ -488,8 +490,8 @@ def test_values_are_rounded_to_brain_floats_as_torch_rounds_them(values: list[fl
 
 @given(st.lists(st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=1, max_size=50))
 @example([0.0, -0.0, 1.0, 65504.0, 65519.0, 65520.0, -65520.0, 2.0**-24, 2.0**-25, -(2.0**-25), 3 * 2.0**-26])
-def test_values_are_rounded_to_half_precision_as_torch_rounds_them(values: list[float]) -> None:
-    """Of single-precision values: from double, torch rounds twice."""
+def test_float16_rounding_matches_torch(values: list[float]) -> None:
+    """The inputs are float32, because torch rounds a float64 twice."""
     ours = layout.encode("F16", np.array(values))
     theirs = torch.tensor(values, dtype=torch.float32).to(torch.float16)
     assert ours.tobytes() == theirs.numpy().tobytes()
@@ -497,31 +499,31 @@ def test_values_are_rounded_to_half_precision_as_torch_rounds_them(values: list[
 
 @given(finite)
 @example(1 + 2.0**-11 + 2.0**-40)
-def test_values_are_rounded_to_the_nearest_half(value: float) -> None:
+def test_float16_rounds_to_nearest(value: float) -> None:
     assume(abs(value) < 65504)
     rounded = layout.encode("F16", np.array([value]))
     for neighbour in (np.nextafter(rounded, np.float16(-inf)), np.nextafter(rounded, np.float16(inf))):
         assert abs(float(rounded[0]) - value) <= abs(float(neighbour[0]) - value)
 
 
-def test_every_brain_float_survives_decoding_and_encoding() -> None:
+def test_every_bfloat16_round_trips() -> None:
     bits = np.arange(2**16, dtype="<u2")
     decoded = layout.decode("BF16", bits.tobytes())
     theirs = torch.from_numpy(bits.view("<i2")).view(torch.bfloat16).float().numpy()
-    assert same(decoded, theirs)
-    number = ~np.isnan(decoded)
-    assert np.array_equal(layout.encode("BF16", decoded[number].astype("f8")), bits[number])
+    assert is_identical(decoded, theirs)
+    is_number = ~np.isnan(decoded)
+    assert np.array_equal(layout.encode("BF16", decoded[is_number].astype("f8")), bits[is_number])
 
 
-def test_every_half_survives_decoding_and_encoding() -> None:
+def test_every_float16_round_trips() -> None:
     bits = np.arange(2**16, dtype="<u2")
     decoded = layout.decode("F16", bits.tobytes())
-    number = ~np.isnan(decoded)
-    assert np.array_equal(layout.encode("F16", decoded[number].astype("f8")).view("<u2"), bits[number])
+    is_number = ~np.isnan(decoded)
+    assert np.array_equal(layout.encode("F16", decoded[is_number].astype("f8")).view("<u2"), bits[is_number])
 
 
 @pytest.mark.parametrize("dtype", sorted(layout.FLOATING))
-def test_what_is_too_large_becomes_infinite_and_what_is_no_number_stays_none(dtype: str) -> None:
+def test_overflow_becomes_infinity_and_nan_stays_nan(dtype: str) -> None:
     values = np.array([layout.LARGEST[dtype], -layout.LARGEST[dtype], inf, -inf, nan, 0.0])
     payload = np.array([0x7FFFFFFFFFFFFFFF, 0xFFFFFFFFFFFFFFFF], "<u8").view("<f8")
     decoded = layout.decode(dtype, layout.encode(dtype, np.concatenate([values, payload])).tobytes()).astype("f8")
@@ -535,7 +537,7 @@ def test_what_is_too_large_becomes_infinite_and_what_is_no_number_stays_none(dty
 @pytest.mark.parametrize(
     ("value", "fits"), [(65504.0, True), (65519.99, True), (65520.0, False), (inf, False), (nan, False)]
 )
-def test_a_half_is_infinite_from_65520_on(value: float, fits: bool) -> None:
+def test_float16_overflows_at_65520(value: float, fits: bool) -> None:
     assert layout.fits("F16", value) == fits
 
 
@@ -545,7 +547,7 @@ def test_the_largest_values_are_those_of_torch(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", sorted(set(DTYPES) - {"BOOL"}))
-def test_decoding_copies_nothing_where_it_need_not(dtype: str) -> None:
+def test_decoding_does_not_copy(dtype: str) -> None:
     data = bytearray(prod((4, 8)))
     decoded = layout.decode(dtype, data)
     data[0] = 1

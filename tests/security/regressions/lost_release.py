@@ -2,12 +2,15 @@
 
     python -m tests.security.regressions.lost_release
 
-Housekeeping removes `releases/000000.safetensors`, which is as large as the model; the privacy account stays whole. The
-parent takes the upload out of its own bucket, and puts another model 0 there. The client then drew another release
-each time, and had paid for one.
+A cleanup removes `releases/000000.safetensors`, which is as large as the model, and leaves the ledger intact. The
+parent deletes the upload and replaces model 0. A client that then drew fresh noise would make several releases for one
+charge.
 
-Prints {"case", "claimed", "seen", "control", "refused_by"}: how many releases the account has paid for, how many have
-left, how many leave where nobody asks the account what was released, and which error refuses the rest.
+The printed JSON object has these fields:
+    claimed: the number of releases that the ledger has charged.
+    seen: the number of distinct releases that were uploaded.
+    control: the same number with the ledger's check disabled.
+    refused_by: the error that prevented further releases.
 """
 
 import json
@@ -25,12 +28,12 @@ ASKED_AGAIN = 3  # times
 
 
 def main() -> None:
-    """Print what happens, and what happened."""
+    """Run the case and its control, and print the report."""
     claimed, seen, refused_by = ask_again("example", lose)
     with patch.object(account, "refuse_second_release"), patch.object(account, "record_release"):
         _, control, _ = ask_again("example", lose, new_models=False)
-    found = {"claimed": claimed, "seen": seen, "control": control, "refused_by": refused_by}
-    print(json.dumps({"case": "lost_release", **found}))
+    report = {"claimed": claimed, "seen": seen, "control": control, "refused_by": refused_by}
+    print(json.dumps({"case": "lost_release", **report}))
 
 
 def lose(state: Store) -> None:
@@ -41,7 +44,7 @@ def lose(state: Store) -> None:
 def ask_again(
     mechanism: str, accident: Callable[[Store], None], new_models: bool = True
 ) -> tuple[int, int, str | None]:
-    """Return how often a client paid for round 0, how many different releases left it, and what refused any more.
+    """Return the number of charges for round 0, the number of distinct uploads, and the name of the refusing error.
 
     Args:
         mechanism: one of `tests.support.federations.private.MECHANISMS`.

@@ -1,4 +1,4 @@
-"""Neighbours under one assignment of rows to slots, and, as a control, with slots off."""
+"""Compare neighbouring data sets under one assignment of rows to slots, and without slots as a control."""
 
 from collections.abc import Callable
 from itertools import cycle, islice
@@ -15,32 +15,32 @@ from tests.support.neural.position_search import hostile
 from tests.support.neural.uneven import uneven_rounding
 
 LAYERS = ("layer norm", "tied weights", "attention", "linear")
-MAGNIFIED = 1e9
-NATIVE = 8  # models that are tried with the kernels' own rounding alone
-BROKEN = 5.0  # a control beyond it shows that these weights would break the promise, were it not for the slots
+AMPLIFICATION = 1e9
+NATIVE_TRIALS = 8  # models that are tried with the kernels' own rounding alone
+BROKEN = 5.0  # a control above this shows that these weights would break the guarantee without slots
 
 Released = Callable[[nn.Module, Tensor, Tensor, Slots], Any]
-"""What is released of a model, inputs and targets in their slots, before its noise: a number or an array."""
+"""Maps a model, inputs, targets and slots to the released number or array, before noise is added."""
 
 
-def compared(name: str, released: Released) -> dict[str, Any]:
-    """Return how far one row less moves what is released; the claim is 1.
+def compare_neighbours(name: str, released: Released) -> dict[str, Any]:
+    """Report how much removing one row changes a release. The claimed bound is 1.
 
-    With slots off, all rows after the one that leaves move up by a place. Which weights show that, depends on the
-    processor: they are searched for.
+    Without slots, every later row moves up by one position, which can change its rounding. The weights that expose
+    this depend on the processor, so the function searches for them.
     """
     draw = Random(3)
     seen = 0.0
     control = 0.0
     torch.manual_seed(3)
     for tried, layer in enumerate(islice(cycle(LAYERS), 100)):
-        model, x, y = hostile(draw, layer, MAGNIFIED)
+        model, x, y = hostile(draw, layer, AMPLIFICATION)
         rows = len(x)
 
         def movement(slots: Slots, fewer: Slots, model: nn.Module = model, x: Tensor = x, y: Tensor = y) -> float:
             return float(np.linalg.norm(released(model, x, y, slots) - released(model, x[1:], y[1:], fewer)))
 
-        with uneven_rounding(tried >= NATIVE):
+        with uneven_rounding(tried >= NATIVE_TRIALS):
             control = max(control, movement(in_order(rows), in_order(rows - 1, rows)))
             for _ in range(4):
                 slots = random_slots(rows, enough_slots(rows), np.random.default_rng(draw.getrandbits(32)).random)

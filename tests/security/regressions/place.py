@@ -1,4 +1,4 @@
-"""One row less moves the sum of clipped gradients by C at most, under weights that magnify last bits."""
+"""Removing a row changes the sum of clipped gradients by at most C, even with weights that amplify rounding."""
 
 import json
 
@@ -8,11 +8,11 @@ from torch.nn.functional import cross_entropy
 
 from fedbucket.learners.neural.per_example.slots import Slots
 from fedbucket.learners.neural.privacy.private_steps import one_step
-from tests.security.regressions.neighbours import compared
+from tests.security.regressions.neighbours import compare_neighbours
 
 
 def clipped_sum(model: nn.Module, x: Tensor, y: Tensor, slots: Slots) -> np.ndarray:
-    """Return the sum that one full-batch step is made of, with C = 1."""
+    """Return the sum of clipped gradients in one full-batch step, with C = 1."""
     declared = len(slots)
     step = one_step(
         model, cross_entropy, x, y, learning_rate=1.0, clip_norm=1.0, declared_examples=declared, slots=slots
@@ -21,4 +21,4 @@ def clipped_sum(model: nn.Module, x: Tensor, y: Tensor, slots: Slots) -> np.ndar
 
 
 if __name__ == "__main__":
-    print(json.dumps(compared("place", clipped_sum)))
+    print(json.dumps(compare_neighbours("place", clipped_sum)))

@@ -1,8 +1,7 @@
 """Replace an accepted update, and restore its size and times: `python -m tests.security.regressions.swap`.
 
-Claimed is that what is averaged is what was admitted. Seen is in how many ways of replacing it a value that nobody
-admitted reaches the global model, or `verify` calls a replaced update good. The control is the same in a folder that
-takes the same mtime and size for the same object, as all folders did up to commit 2dafca3.
+Only validated bytes may be averaged. "seen" counts the methods of replacement by which other bytes reach the global
+model or pass `verify`. "control" is the same count for a store that identifies an object by its mtime and size.
 """
 
 import json
@@ -44,8 +43,8 @@ _BIRCH = keys.Answer(SETTINGS.name, "birch", 0)
 Replace = Callable[[bytes], None]
 
 
-class Trusting(FileStore):
-    """A folder as it was: a version is mtime and size, and the mean trusts it."""
+class TrustingStore(FileStore):
+    """A vulnerable store, which declares mtime and size to be an unforgeable version."""
 
     def _info(self, key: str, status: os.stat_result) -> ObjectInfo:
         info = super()._info(key, status)
@@ -93,9 +92,9 @@ def renamed_over(path: Path) -> Iterator[Replace]:
 
 @contextmanager
 def mapped(path: Path) -> Iterator[Replace]:
-    """Write into the file's memory, mapped before it was admitted: no time changes, not even the ctime."""
+    """Write through a memory map that was opened before validation. No timestamp changes, not even the ctime."""
     with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
-        memory[:] = memory[:]  # from now on the system notices no more writing here, until it has written this down
+        memory[:] = memory[:]  # once the pages are dirty, the kernel notices no writes until it has flushed them
 
         def write(data: bytes) -> None:
             memory[:] = data
@@ -134,26 +133,27 @@ def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) 
             write(admitted)
             rounds.aggregate(parent, SETTINGS.name, 0, "the next sweep")
             write(replaced)
-    made = layout.load(bucket.read(str(keys.Model(SETTINGS.name, 1))))["weight"]
-    sound = np.allclose(made, 0.15)
-    return not sound or next(verify(bucket, SETTINGS.name)).verdict != "bad", refused_by
+    next_model = layout.load(bucket.read(str(keys.Model(SETTINGS.name, 1))))
+    is_model_correct = np.allclose(next_model["weight"], 0.15)
+    was_detected = is_model_correct and next(verify(bucket, SETTINGS.name)).verdict == "bad"
+    return not was_detected, refused_by
 
 
 def main() -> int:
-    """Print what comes of it; return 0 if the claim holds."""
+    """Print the report, and return 0 if the claim holds."""
     with TemporaryDirectory() as folder:
         seen = [attack(FileStore(Path(folder) / way.__name__), way) for way in WAYS]
-        control = [attack(Trusting(Path(folder) / f"{way.__name__} trusted"), way) for way in WAYS]
+        control = [attack(TrustingStore(Path(folder) / f"{way.__name__} trusted"), way) for way in WAYS]
     refusals = {refused_by for _, refused_by in seen}
-    found = {
+    report = {
         "case": "swap",
         "claimed": 0,
         "seen": sum(unnoticed for unnoticed, _ in seen),
         "control": sum(unnoticed for unnoticed, _ in control),
         "refused_by": refusals.pop() if len(refusals) == 1 else None,
     }
-    print(json.dumps(found))
-    if found["seen"] == 0 and found["refused_by"]:
+    print(json.dumps(report))
+    if report["seen"] == 0 and report["refused_by"]:
         return 0
     return 1
 

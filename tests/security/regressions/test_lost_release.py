@@ -1,4 +1,4 @@
-"""A round is released once, whatever private state loses of it while its account stays whole."""
+"""While the ledger is intact, a round is released only once, whatever else private state loses."""
 
 import json
 from collections.abc import Callable
@@ -16,14 +16,14 @@ from tests.support.federations.arithmetic import FIRST
 from tests.support.federations.private import LEDGER, MECHANISMS, RELEASE, UPDATE, WITHDRAWN, Private, agreed
 from tests.support.stores.buckets import Bucket
 
-LAST = str(keys.Release("orchard", 1))
+LAST_RELEASE = str(keys.Release("orchard", 1))
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
 
 def test_the_case_is_refused_and_its_control_is_not(capsys: pytest.CaptureFixture[str]) -> None:
     lost_release.main()
-    found = json.loads(capsys.readouterr().out)
-    assert found == {"case": "lost_release", "claimed": 1, "seen": 1, "control": 4, "refused_by": "LedgerError"}
+    report = json.loads(capsys.readouterr().out)
+    assert report == {"case": "lost_release", "claimed": 1, "seen": 1, "control": 4, "refused_by": "LedgerError"}
 
 
 @pytest.mark.lengthy
@@ -34,7 +34,7 @@ def test_a_lost_release_is_not_drawn_again(mechanism: str, new_models: bool) -> 
 
 
 def truncated(state: Bucket) -> bytes:
-    return state.read(LAST)[:-3]
+    return state.read(LAST_RELEASE)[:-3]
 
 
 def emptied(state: Bucket) -> bytes:
@@ -46,19 +46,19 @@ def of_the_round_before(state: Bucket) -> bytes:
 
 
 def without_its_entry(state: Bucket) -> bytes:
-    metadata = dict(layout.layout_of(state.read(LAST)).metadata)
+    metadata = dict(layout.layout_of(state.read(LAST_RELEASE)).metadata)
     del metadata[ENTRY]
-    return layout.dump(layout.load(state.read(LAST)), metadata)
+    return layout.dump(layout.load(state.read(LAST_RELEASE)), metadata)
 
 
-OTHERS = [truncated, emptied, of_the_round_before, without_its_entry]
+CORRUPTIONS = [truncated, emptied, of_the_round_before, without_its_entry]
 
 
 @pytest.fixture(params=["noted", "not noted"])
 def answered(request: pytest.FixtureRequest) -> Private:
     """A federation in which alder has released two rounds, and whose parent has lost the second answer.
 
-    Not noted: alder died before it had the digest of that release in its account, or the account has lost its end.
+    "not noted" means that the ledger lacks that release's digest, because of a crash or a truncation.
     """
     federation = Private(agreed("example", rounds=3))
     federation.start()
@@ -69,17 +69,17 @@ def answered(request: pytest.FixtureRequest) -> Private:
     return federation
 
 
-@pytest.mark.parametrize("other", OTHERS, ids=lambda other: other.__name__)
-def test_what_lies_in_place_of_a_release_does_not_leave(answered: Private, other: Callable[[Bucket], bytes]) -> None:
+@pytest.mark.parametrize("corrupt", CORRUPTIONS, ids=lambda corrupt: corrupt.__name__)
+def test_corrupted_release_is_not_uploaded(answered: Private, corrupt: Callable[[Bucket], bytes]) -> None:
     state = answered.states["alder"]
     uploads = answered.uploads()
-    state.replace(LAST, other(state))
-    with pytest.raises(LedgerError, match=rf"{LAST} in|has SHA-256"):
+    state.replace(LAST_RELEASE, corrupt(state))
+    with pytest.raises(LedgerError, match=rf"{LAST_RELEASE} in|has SHA-256"):
         answered.train(round_=1)
     assert answered.uploads() == uploads
 
 
-def test_another_draw_under_the_same_charge_does_not_leave() -> None:
+def test_second_draw_under_one_charge_is_not_uploaded() -> None:
     federation = Private(agreed("example")).opened()
     federation.train()
     uploads = federation.uploads()
@@ -91,7 +91,7 @@ def test_another_draw_under_the_same_charge_does_not_leave() -> None:
     assert federation.uploads() == uploads
 
 
-def test_a_release_that_is_still_there_leaves_again_unchanged(answered: Private) -> None:
+def test_stored_release_is_uploaded_again_unchanged(answered: Private) -> None:
     uploads = answered.uploads()
     charges = answered.charges()
     answered.train(round_=1)
@@ -100,7 +100,7 @@ def test_a_release_that_is_still_there_leaves_again_unchanged(answered: Private)
     assert answered.learners["alder"].calls == [0, 1]
 
 
-def test_a_release_whose_charge_was_lost_from_the_end_of_the_account_does_not_leave(answered: Private) -> None:
+def test_release_without_its_charge_is_not_uploaded(answered: Private) -> None:
     for number in (3, 4):
         answered.states["alder"].remove(f"{LEDGER}{number:06d}.json")
     with pytest.raises(LedgerError, match="missing from the privacy ledger; restore"):
@@ -121,8 +121,8 @@ def test_a_lost_withdrawal_is_made_again_and_costs_nothing() -> None:
     assert federation.charges() == [("orchard", 0)], "with more budget the round is released after all, and paid for"
 
 
-def test_what_an_earlier_version_charged_leaves_from_its_file_or_not_at_all() -> None:
-    """Its entries name no model, and it noted no digests: nobody can tell whether a missing release had left."""
+def test_legacy_charge_allows_only_its_stored_release() -> None:
+    """Entries of earlier versions have no digests, so the client cannot know whether a missing release was uploaded."""
     federation = Private(agreed("example")).opened()
     mechanism = mechanism_of(federation.settings, "alder")
     state = federation.states["alder"]
@@ -132,7 +132,8 @@ def test_what_an_earlier_version_charged_leaves_from_its_file_or_not_at_all() ->
     with pytest.raises(LedgerError, match="is lost, but the privacy ledger has charged it"):
         federation.train()
     assert federation.uploads() == {}
-    state.create(RELEASE, release := layout.dump(FIRST, {ENTRY: entry}))
+    release = layout.dump(FIRST, {ENTRY: entry})
+    state.create(RELEASE, release)
     federation.train()
     assert federation.parent_bucket.read(UPDATE) == release
     assert Ledger(state, "data").chain().released == {entry: sha256(release)}

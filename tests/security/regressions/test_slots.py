@@ -1,17 +1,17 @@
-"""What one row moves, claimed and seen: each case as its own command runs it."""
+"""Slots bound the influence of one row, and the controls without slots exceed that bound."""
 
 from tests.security.regressions.count import right_answers
-from tests.security.regressions.neighbours import BROKEN, compared
+from tests.security.regressions.neighbours import BROKEN, compare_neighbours
 from tests.security.regressions.place import clipped_sum
 
 
-def test_one_row_less_moves_the_clipped_sum_by_the_clip_norm_at_most():
-    found = compared("place", clipped_sum)
-    assert found["seen"] <= 1.001
-    assert found["control"] > BROKEN
+def test_one_row_changes_the_sum_by_at_most_the_clip_norm():
+    report = compare_neighbours("place", clipped_sum)
+    assert report["seen"] <= 1.001
+    assert report["control"] > BROKEN
 
 
-def test_one_row_less_moves_the_number_of_right_answers_by_one_at_most():
-    found = compared("count", right_answers)
-    assert found["seen"] <= 1
-    assert found["control"] > BROKEN
+def test_one_row_changes_the_correct_count_by_at_most_one():
+    report = compare_neighbours("count", right_answers)
+    assert report["seen"] <= 1
+    assert report["control"] > BROKEN

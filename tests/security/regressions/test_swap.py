@@ -1,4 +1,4 @@
-"""An object that is replaced where its store lets it: never does the global model hold what nobody admitted."""
+"""Even in a store that allows overwriting, only validated bytes reach the global model."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -46,11 +47,11 @@ ATTACKED = keys.Answer("orchard", "birch", 0)
 
 
 @pytest.mark.lengthy
-def test_the_case_stands_as_a_program_of_its_own() -> None:
-    done = subprocess.run(
+def test_case_runs_as_a_script() -> None:
+    process = subprocess.run(
         [sys.executable, "-m", swap.__name__], cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE, check=True
     )
-    assert json.loads(done.stdout) == {
+    assert json.loads(process.stdout) == {
         "case": "swap",
         "claimed": 0,
         "seen": 0,
@@ -60,22 +61,22 @@ def test_the_case_stands_as_a_program_of_its_own() -> None:
 
 
 def file_of(client: str, order: list[str] | None = None) -> bytes:
-    """Return a sound update; another `order` of its bytes in the header makes it say what no bound would admit."""
+    """Return a valid update. Another `order` mislabels the same bytes, so that they exceed the norm bound."""
     shapes = {name: ("F32", array.shape) for name, array in MODEL.items()}
     header = layout.encode_header(shapes, {"federation": "orchard", "round": "0", "client": client}, order)
     moved = 0.01 * (1 + CLIENTS.index(client))
     return header + b"".join((MODEL[name] + np.float32(moved)).tobytes() for name in ("left", "right"))
 
 
-def not_finite(sound: bytes) -> bytes:
-    return sound[: -4 * 12] + np.full(12, np.nan, "<f4").tobytes()
+def not_finite(original: bytes) -> bytes:
+    return original[: -4 * 12] + np.full(12, np.nan, "<f4").tobytes()
 
 
-def mislabelled(sound: bytes) -> bytes:
-    evil = file_of("birch", ["right", "left"])
-    assert len(evil) == len(sound)
-    assert evil != sound
-    return evil
+def mislabelled(original: bytes) -> bytes:
+    forged = file_of("birch", ["right", "left"])
+    assert len(forged) == len(original)
+    assert forged != original
+    return forged
 
 
 @pytest.fixture(autouse=True)
@@ -83,17 +84,17 @@ def short_stripes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let every update be read in several requests."""
     monkeypatch.setattr(mean, "STRIPE_ELEMENTS", 8)
     monkeypatch.setattr(robust, "GATHERED", 8 * len(CLIENTS))
-    monkeypatch.setattr(os, "fsync", lambda file: None)  # what a loss of power leaves is no question here
+    monkeypatch.setattr(os, "fsync", lambda file: None)  # durability is not under test
 
 
-def federation(bucket: FileStore, settings: FederationSettings) -> None:
+def start_with_uploads(bucket: FileStore, settings: FederationSettings) -> None:
     rounds.start(bucket, settings, layout.dump(MODEL, {"federation": "orchard", "round": "0"}))
     for client in CLIENTS:
         bucket.create(str(keys.Answer("orchard", client, 0)), file_of(client))
 
 
 def close_round(store: Store) -> bytes | None:
-    """Record and aggregate; return the next model, or None where the replaced update was rejected or an error named."""
+    """Record and aggregate. Return the next model, or None if the attacked update is rejected or named in an error."""
     parent = Parent(store, lambda url: store, time_limit=0)
     try:
         for client in CLIENTS:
@@ -109,49 +110,51 @@ def close_round(store: Store) -> bytes | None:
     return store.read(str(keys.Model("orchard", 1)))
 
 
-def moments(bucket: FileStore, act: Callable[[], None], at: int) -> tuple[WatchedStore, Iterator[int]]:
-    """Return the bucket for the parent, who is interrupted by `act` before request `at` for the attacked update."""
-    seen: list[str] = []
+def intercept_reads(bucket: FileStore, act: Callable[[], None], at: int) -> tuple[WatchedStore, list[str]]:
+    """Return a store that runs `act` before read number `at` of the attacked update, and the log of those reads."""
+    reads: list[str] = []
 
     def before(call: str) -> int:
         if call == f"read_into {ATTACKED}":
-            if len(seen) == at:
+            if len(reads) == at:
                 act()
-            seen.append(call)
+            reads.append(call)
         return 0
 
-    return WatchedStore(bucket, before, lambda number: None), iter(seen)
+    return WatchedStore(bucket, before, lambda number: None), reads
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
-    ("strategy", "evil"), [*((strategy, not_finite) for strategy in STRATEGIES), ("fedavg", mislabelled)]
+    ("strategy", "corrupt"), [*((strategy, not_finite) for strategy in STRATEGIES), ("fedavg", mislabelled)]
 )
-def test_an_update_replaced_before_any_request_is_an_error_that_names_it_or_changes_nothing(
-    strategy: str, evil: Callable[[bytes], bytes], tmp_path: Path
+def test_replaced_update_is_refused_or_has_no_effect(
+    strategy: str, corrupt: Callable[[bytes], bytes], tmp_path: Path
 ) -> None:
     settings = federation_settings(
         CLIENTS, rounds=1, quorum=5, inboxes=False, round={"max_update_norm": 1.0}, **STRATEGIES[strategy]
     )
-    federation(FileStore(tmp_path / "honest"), settings)
-    store, requests = moments(FileStore(tmp_path / "honest"), lambda: None, 0)
+    start_with_uploads(FileStore(tmp_path / "honest"), settings)
+    store, requests = intercept_reads(FileStore(tmp_path / "honest"), lambda: None, 0)
     honest = close_round(store)
     assert honest is not None
     refused = 0
-    for at in range(len(list(requests))):
+    for at in range(len(requests)):
         bucket = FileStore(tmp_path / str(at))
-        federation(bucket, settings)
+        start_with_uploads(bucket, settings)
         with swap.mapped(bucket.root / str(ATTACKED)) as write:
-            made = close_round(moments(bucket, lambda write=write: write(evil(file_of("birch"))), at)[0])
-        refused += made is None
-        assert made in (None, honest)
+            store, _ = intercept_reads(bucket, partial(write, corrupt(file_of("birch"))), at)
+            model = close_round(store)
+        if model is None:
+            refused += 1
+        assert model in (None, honest)
     assert refused > at / 2
 
 
 def closed(folder: Path) -> FileStore:
     """Return a bucket with a round that was closed."""
     bucket = FileStore(folder)
-    federation(bucket, federation_settings(CLIENTS, rounds=2, quorum=5, inboxes=False))
+    start_with_uploads(bucket, federation_settings(CLIENTS, rounds=2, quorum=5, inboxes=False))
     assert close_round(bucket) is not None
     return bucket
 
@@ -172,26 +175,26 @@ def test_verify_finds_what_was_replaced_after_the_round(
         assert verdict(bucket) == "bad"
 
 
-def test_verify_finds_a_cohort_that_names_another_update_than_was_admitted(tmp_path: Path) -> None:
+def test_verify_detects_a_cohort_with_an_unvalidated_update(tmp_path: Path) -> None:
     bucket = closed(tmp_path / "first")
     key = str(keys.Cohort("orchard", 0))
     cohort = Cohort.from_bytes(bucket.read(key), key)
-    evil = FileStore(tmp_path / "second")
-    federation(evil, federation_settings(CLIENTS, rounds=2, quorum=5, inboxes=False))
-    with swap.in_place(evil.root / str(ATTACKED)) as write:
+    forged = FileStore(tmp_path / "second")
+    start_with_uploads(forged, federation_settings(CLIENTS, rounds=2, quorum=5, inboxes=False))
+    with swap.in_place(forged.root / str(ATTACKED)) as write:
         write(not_finite(file_of("birch")))
-    members = [each.model_copy(update={"sha256": sha256(evil.read(each.key))}) for each in cohort.members]
-    evil.create(key, cohort.model_copy(update={"members": tuple(members)}).to_bytes())
+    members = [member.model_copy(update={"sha256": sha256(forged.read(member.key))}) for member in cohort.members]
+    forged.create(key, cohort.model_copy(update={"members": tuple(members)}).to_bytes())
     for client in CLIENTS:
         receipt = str(keys.Receipt("orchard", 0, client))
-        evil.create(receipt, bucket.read(receipt))
-    rounds.aggregate(Parent(evil, lambda url: evil, time_limit=0), "orchard", 0, "event")
-    assert verdict(evil) == "bad"
+        forged.create(receipt, bucket.read(receipt))
+    rounds.aggregate(Parent(forged, lambda url: forged, time_limit=0), "orchard", 0, "event")
+    assert verdict(forged) == "bad"
 
 
-def test_a_folder_that_is_copied_between_admission_and_averaging_goes_on_to_the_same_bytes(tmp_path: Path) -> None:
+def test_folder_copied_mid_round_gives_the_same_model(tmp_path: Path) -> None:
     bucket = FileStore(tmp_path / "first")
-    federation(bucket, federation_settings(CLIENTS, rounds=2, quorum=5, inboxes=False))
+    start_with_uploads(bucket, federation_settings(CLIENTS, rounds=2, quorum=5, inboxes=False))
     for client in CLIENTS:
         rounds.record(Parent(bucket, lambda url: bucket, time_limit=0), keys.Answer("orchard", client, 0))
     shutil.copytree(bucket.root, tmp_path / "second", copy_function=shutil.copyfile)
