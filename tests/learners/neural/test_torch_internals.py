@@ -39,7 +39,7 @@ assert clipped_gradient_sum(torch.nn.Linear(2, 2), torch.nn.functional.cross_ent
 @pytest.mark.lengthy
 def test_training_works_without_private_torch_names(tmp_path):
     new_federation(tmp_path)
-    script = f"import sys; sys.path.append({str(ROOT)!r})\n{WITHOUT_PRIVATE_NAMES}"
+    script = f"import sys; sys.path.insert(0, {str(ROOT)!r})\n{WITHOUT_PRIVATE_NAMES}"
     subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=PATIENCE)
     assert (tmp_path / "run/model.safetensors").exists()
 

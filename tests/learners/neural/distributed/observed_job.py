@@ -51,7 +51,7 @@ def observe_update(self, assignment):
 
 def observe_sum(self, sample, slots, saves):
     divided = sum_over_ranks(self, sample, slots, saves)
-    undivided = self._own(sample, slots, NO_CHECKPOINTS)
+    undivided = self._local_sums(sample, slots, NO_CHECKPOINTS)
     first, second = (torch.cat([part.flatten() for part in total.tensors.values()]) for total in (divided, undivided))
     error = float((first - second).norm() / second.norm())
     record("sum", study=studies[-1], error=error, zeros=[divided.non_finite, undivided.non_finite])
