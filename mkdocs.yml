@@ -51,6 +51,10 @@ nav:
   - Home: README.md
   - Manual:
       - docs/README.md
+      - Concepts:
+          - docs/concepts/how-it-works.md
+          - docs/concepts/ways-to-train.md
+          - docs/concepts/noise.md
       - Analyst:
           - docs/tutorial/csv-to-predictions.md
           - docs/how-to/install.md
@@ -72,6 +76,7 @@ nav:
           - docs/how-to/consortium.md
           - docs/how-to/console.md
       - Data protection officer:
+          - docs/concepts/security-review.md
           - docs/concepts/privacy.md
           - docs/how-to/approve.md
       - Operator:
