@@ -291,13 +291,15 @@ def test_resuming_does_not_reload_used_examples(tmp_path: Path):
 def test_batch_order_matches_torch():
     dataset = TensorDataset(torch.arange(11), torch.zeros(11))
     task = make_task(model=lambda: torch.nn.Linear(1, 1), data=lambda *_: dataset)
-    theirs = torch.Generator().manual_seed(7)
-    ours = torch.Generator().manual_seed(7)
-    loader = DataLoader(dataset, 4, shuffle=True, generator=theirs)
+    torch_generator = torch.Generator().manual_seed(7)
+    generator = torch.Generator().manual_seed(7)
+    loader = DataLoader(dataset, 4, shuffle=True, generator=torch_generator)
     for skip, drop_last in ((0, False), (0, False), (2, False), (3, False), (0, True)):
-        expected = [batch[0].tolist() for batch in loader][skip : 2 if drop_last else 3]
+        torch_batches = [inputs.tolist() for inputs, _ in loader]
+        end = 2 if drop_last else 3
+        expected = torch_batches[skip:end]
         batches = load_batches(
-            task, dataset, batch_sampler=_Remaining(dataset, 4, ours, skip, drop_last), generator=ours
+            task, dataset, batch_sampler=_Remaining(dataset, 4, generator, skip, drop_last), generator=generator
         )
         assert [batch.inputs.tolist() for (batch,) in batches] == expected
 

@@ -298,5 +298,6 @@ def test_a_free_rider_is_averaged_like_everybody():
     federation.instead[("birch", 0)] = lambda: put(
         as_birch(federation), update_key(), update_file(unchanged, "birch", 0)
     )
-    members = [(unchanged if client == "birch" else trained(FIRST, client, 0), EXAMPLES[client]) for client in CLIENTS]
+    updates = {client: trained(FIRST, client, 0) for client in CLIENTS} | {"birch": unchanged}
+    members = [(updates[client], EXAMPLES[client]) for client in CLIENTS]
     assert federation.run().models[1] == model_file(federation.settings, 1, mean(members, FIRST), "rounds")

@@ -347,12 +347,13 @@ def test_weights_are_refused_before_rounding_breaks_dp(declared: int, width: int
         direction = torch.tensor(generator.standard_normal(width))
         direction -= basis @ (basis.T @ direction)
     bound = 2 * 1.0 * 2.0 / declared * (1 + 2**-10)
+    weights = torch.stack([direction, -direction if width > 1 else direction])
     moves = []
     refused = []
     for exponent in range(53):
         model = nn.Linear(width, 2, bias=False, dtype=torch.float64)
         with torch.no_grad():
-            model.weight.copy_(1.5 * 2.0**exponent * torch.stack([direction, -direction if width > 1 else direction]))
+            model.weight.copy_(1.5 * 2.0**exponent * weights)
         try:
             update, neighbour = (
                 full_batch_steps(model, inputs[n:], classes[n:], learning_rate=1.0, steps=2, declared=declared)

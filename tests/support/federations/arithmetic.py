@@ -1,5 +1,7 @@
-"""A model of three tensors, local training that is one line of arithmetic, and what must come of a run: computed here
-with NumPy and written byte by byte, without the code under test."""
+"""A three-tensor model, trivial local training, and the expected models of a run.
+
+The expected files are computed with NumPy and encoded by hand, independently of the code under test.
+"""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -27,7 +29,7 @@ _DTYPES = {"float64": "F64", "float32": "F32", "float16": "F16", "int64": "I64"}
 
 
 def drift(client: str, round_: int, shape: tuple[int, ...], times: int = 0) -> NDArray[np.float32]:
-    """Return what a client's data add in a round: numbers that look random and depend on all of the arguments."""
+    """Return a client's contribution in a round: pseudo-random numbers that depend on all arguments."""
     seed = int.from_bytes(sha256(f"{client} {round_} {times}".encode()).digest()[:8], "big")
     return np.random.default_rng(seed).standard_normal(shape).astype(np.float32)
 
@@ -43,16 +45,16 @@ def difference(model: Arrays, client: str, round_: int, times: int = 0) -> dict[
 
 def trained(model: Arrays, client: str, round_: int) -> dict[str, NDArray[Any]]:
     """Return the weights that a client uploads, without noise."""
-    moved = difference(model, client, round_)
-    return {name: (model[name].astype(np.float64) + moved[name]).astype(model[name].dtype) for name in moved}
+    change = difference(model, client, round_)
+    return {name: (model[name].astype(np.float64) + change[name]).astype(model[name].dtype) for name in change}
 
 
 class Learner:
-    """A client's `Learn`.
+    """A client's simulated training function.
 
     Args:
-        noisy: no two calls give the same, as with privacy noise; otherwise a pure function of client, round and model.
-        metrics: round → what is shared of the global model's evaluation.
+        noisy: whether every call gives a different result, as with DP noise.
+        metrics: returns the metrics that the client shares in a round.
 
     Attributes:
         calls: the rounds that it was asked to train for.
@@ -69,8 +71,9 @@ class Learner:
         model = assignment.model
         self.calls.append(round_)
         times = len(self.calls) if self._noisy else 0
-        moved = difference(layout.load(model), self._client, round_, times)
-        return Learned(moved, self._metrics(round_) if self._metrics else {})
+        change = difference(layout.load(model), self._client, round_, times)
+        metrics = self._metrics(round_) if self._metrics else {}
+        return Learned(change, metrics)
 
 
 def mean(members: Sequence[tuple[Arrays, int]], like: Arrays) -> dict[str, NDArray[Any]]:
@@ -79,20 +82,22 @@ def mean(members: Sequence[tuple[Arrays, int]], like: Arrays) -> dict[str, NDArr
     Args:
         members: (weights, n_k), sorted by client.
     """
-    found = dict(like)
+    model = dict(like)
     for name, array in like.items():
         if array.dtype.kind == "f":
             total = np.zeros(array.shape, np.float64)
             for weights, num_examples in members:
                 total = total + weights[name].astype(np.float64) * num_examples
-            found[name] = (total / sum(num_examples for _, num_examples in members)).astype(array.dtype)
-    return found
+            model[name] = (total / sum(num_examples for _, num_examples in members)).astype(array.dtype)
+    return model
 
 
 def file_of(arrays: Arrays, metadata: Mapping[str, str], order: Sequence[str] | None = None) -> bytes:
     """Return a weight file, written by hand: wide elements first, then by name, unless `order` is given."""
     names = order or sorted(arrays, key=lambda name: (-arrays[name].dtype.itemsize, name))
-    header: dict[str, Any] = {"__metadata__": dict(sorted(metadata.items()))} if metadata else {}
+    header: dict[str, Any] = {}
+    if metadata:
+        header["__metadata__"] = dict(sorted(metadata.items()))
     end = 0
     for name in names:
         begin = end
@@ -100,20 +105,22 @@ def file_of(arrays: Arrays, metadata: Mapping[str, str], order: Sequence[str] | 
         dtype = _DTYPES[arrays[name].dtype.name]
         header[name] = {"dtype": dtype, "shape": list(arrays[name].shape), "data_offsets": [begin, end]}
     text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
-    text = text.ljust(-(-len(text) // 8) * 8)
+    text += b" " * (-len(text) % 8)  # pad to a multiple of 8 bytes
     return len(text).to_bytes(8, "little") + text + b"".join(arrays[name].tobytes() for name in names)
 
 
 def model_file(
     settings: FederationSettings, round_: int, arrays: Arrays, final: str | None = None, **metadata: str
 ) -> bytes:
-    """Return the file of a global model; `metadata` goes over the usual."""
-    usual = {"federation": settings.name, "round": str(round_)} | ({"final": final} if final else {})
-    return file_of(arrays, usual | metadata)
+    """Return the file of a global model, with `metadata` overriding the default fields."""
+    defaults = {"federation": settings.name, "round": str(round_)}
+    if final:
+        defaults["final"] = final
+    return file_of(arrays, defaults | metadata)
 
 
 def update_file(arrays: Arrays, client: str, round_: int, **metadata: str) -> bytes:
-    """Return the file of an update to "orchard"; `metadata` goes over the usual."""
+    """Return the file of an update to "orchard", with `metadata` overriding the default fields."""
     return file_of(arrays, {"federation": "orchard", "round": str(round_), "client": client} | metadata)
 
 
@@ -127,8 +134,10 @@ def reference(settings: FederationSettings, cohorts: Sequence[Sequence[str]]) ->
     files = [model_file(settings, 0, model)]
     for round_, clients in enumerate(cohorts):
         members = [(trained(model, client, round_), _examples(settings, client)) for client in sorted(clients)]
-        model = mean(members, model) if members else model
-        files.append(model_file(settings, round_ + 1, model, "rounds" if round_ + 1 == settings.rounds else None))
+        if members:
+            model = mean(members, model)
+        final = "rounds" if round_ + 1 == settings.rounds else None
+        files.append(model_file(settings, round_ + 1, model, final))
     return files
 
 

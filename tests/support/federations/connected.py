@@ -17,8 +17,9 @@ EXAMPLES = {"north": 300, "south": 200, "west": 100}
 INITIAL = {"w": np.zeros((2, 3), np.float32), "scale": np.ones((), np.float32), "steps": np.array(7)}
 
 
-def must(*words):
-    result = run(*words)
+def must(*arguments):
+    """Run a command that must succeed, and return its output with normalized whitespace."""
+    result = run(*arguments)
     assert result.exit_code == 0, result.output
     return " ".join(result.output.split())
 

@@ -1,9 +1,10 @@
-"""A federation in memory: the production handlers, woken by events that are delivered as unkindly as a test asks for.
+"""An in-memory federation that runs the production handlers, with event delivery under a test's control.
 
-Time stands still unless nothing is on its way; then the timers fire and the stores' clock moves on.
+Time stands still while events are pending. When none is left, the timers fire and the stores' clock advances.
 """
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from random import Random
 from typing import TypeVar
 
@@ -29,24 +30,24 @@ from tests.support.stores.buckets import Bucket, Clock, contents, foreign_keys
 from tests.support.stores.watched import tolerated
 
 TIME_LIMIT = 20  # seconds that a function may run
-_STEP = 10  # seconds between two firings of the timers while nothing happens
-_PATIENCE = 60  # firings in a row that achieve nothing: the run is stuck. It covers three void rounds
+_SWEEP_INTERVAL = 10  # seconds between two firings of the timers while nothing happens
+_MAX_IDLE_SWEEPS = 60  # a run is stuck after this many consecutive idle sweeps, which is enough for three void rounds
 _PARENT = "parent"
 _Document = TypeVar("_Document", bound=Document)
 
 
 class Federation:
-    """The buckets of a federation and whoever acts on them.
+    """A federation's buckets, parent and clients.
 
     Args:
         watch: wraps every store that a handler sees.
-        noisy: no two trainings give the same, as with privacy noise.
-        metrics: (client, round) → the metrics that it shares.
+        noisy: whether every training gives a different result, as with DP noise.
+        metrics: returns the metrics that a client shares in a round.
 
     Attributes:
-        events: on their way.
+        events: the pending events.
         offline: clients that do not answer.
-        instead: (client, round) → what that client does in place of training.
+        instead: functions that replace a client's handlers, by (client, round).
     """
 
     def __init__(
@@ -65,28 +66,27 @@ class Federation:
         self.parent_bucket = self._bucket(_PARENT)
         self.inboxes = {entry.id: self._bucket(entry.id) for entry in self.settings.client if entry.inbox}
         self.states = {client: Bucket(self.clock) for client in self.settings.roster}
-        if not isinstance(self.settings.privacy, NoPrivacy):
+        privacy = self.settings.privacy
+        if not isinstance(privacy, NoPrivacy):
             for client, state in self.states.items():
-                self._account(client, state).open(
-                    self.settings.privacy.unit, self.settings.privacy.adjacency, bytes(32)
-                )
-        self.learners = {
-            client: Learner(client, noisy, (lambda round_, client=client: metrics(client, round_)) if metrics else None)
-            for client in self.settings.roster
-        }
+                self._account(client, state).open(privacy.unit, privacy.adjacency, bytes(32))
+        self.learners = {}
+        for client in self.settings.roster:
+            client_metrics = partial(metrics, client) if metrics else None
+            self.learners[client] = Learner(client, noisy, client_metrics)
         self._normals = np.random.default_rng(0).standard_normal
         self._firings = 0
         self._delivered: set[ObjectCreated] = set()
 
-    # Who acts.
+    # The parties.
 
     @property
     def parent(self) -> Parent:
-        """What the parent's functions work with."""
+        """A new instance of the parent, with empty caches."""
         return Parent(self.watch(self.parent_bucket), self._open_inbox, TIME_LIMIT)
 
     def client(self, name: str) -> Client:
-        """Return what the functions of a client work with."""
+        """Return a new instance of a client, with empty caches."""
         inbox = self.inboxes.get(name)
         return Client(
             settings=client_settings(name, self.settings),
@@ -99,7 +99,7 @@ class Federation:
             pace=pace_of_function(self.clock, TIME_LIMIT),
         )
 
-    # What happens.
+    # Running the federation.
 
     def start(self) -> "Federation":
         """Publish the settings and model 0."""
@@ -114,18 +114,18 @@ class Federation:
         retries: bool = True,
         lossy: bool = False,
     ) -> "Federation":
-        """Start if need be, and deliver events until the run is over; then whatever is still on its way.
+        """Start the federation if necessary, and run until it has finished and no event is pending.
 
         Args:
-            order: chooses the next event; None takes them in order.
+            order: chooses the next event. Without it, events are delivered in order.
             duplicates: deliver each event twice.
-            sweeps: fires timers now and then though there are events.
-            retries: deliver again what failed; otherwise only the timers repair it.
+            sweeps: fires the timers at random between events.
+            retries: redeliver events whose handler failed. Otherwise only the timers recover.
             lossy: deliver no event at all.
         """
         if not exists(self.parent_bucket, str(keys.Model(self.settings.name, 0))):
             self.start()
-        quiet = 0
+        idle_sweeps = 0
         while not self.finished or self.events:
             if lossy:
                 self.events.clear()
@@ -134,20 +134,24 @@ class Federation:
                 if sweeps is not None and sweeps.random() < 0.2:
                     self.sweep()
                 continue
-            before = len(self.parent_bucket.attempts)
+            earlier_writes = len(self.parent_bucket.attempts)
             self.sweep()
-            quiet = 0 if len(self.parent_bucket.attempts) > before else quiet + 1
-            assert quiet < _PATIENCE, f"stuck: {sorted(contents(self.parent_bucket))}"
-            self.clock.advance(0 if self.events else _STEP)
+            if len(self.parent_bucket.attempts) > earlier_writes:
+                idle_sweeps = 0
+            else:
+                idle_sweeps += 1
+            assert idle_sweeps < _MAX_IDLE_SWEEPS, f"stuck: {sorted(contents(self.parent_bucket))}"
+            if not self.events:
+                self.clock.advance(_SWEEP_INTERVAL)
         return self
 
     def deliver_all(self) -> None:
-        """Deliver what is on its way, in order, until nothing is."""
+        """Deliver events in order until none is pending."""
         while self.events:
             self.deliver(self.events.pop(0))
 
     def deliver_until(self, key: keys.Key) -> ObjectCreated:
-        """Deliver what is on its way, in order, up to the event of `key`; return that, not delivered."""
+        """Deliver events in order up to the event of `key`, and return that event without delivering it."""
         while self.events:
             event = self.events.pop(0)
             if event.key == str(key):
@@ -182,7 +186,7 @@ class Federation:
             self._answer(client, newest_model(self.parent_bucket, self.settings.name), client_rounds.sweep)
 
     def restore(self, objects: Mapping[str, bytes]) -> None:
-        """Let the parent bucket be another one with these objects: versions and times are new, events are lost."""
+        """Restore the parent bucket from a backup. Versions and times are new, and pending events are lost."""
         restored = self._bucket(_PARENT)
         for key in sorted(objects, reverse=True):  # so that no object has the version it had
             restored.create(key, objects[key])
@@ -191,16 +195,16 @@ class Federation:
         self.events.clear()
 
     def empty_inbox(self, client: str) -> None:
-        """Let a client's bucket be lost, and made again."""
+        """Replace a client's inbox by an empty bucket."""
         self.inboxes[client] = self._bucket(client)
 
     def upload(self, client: str, round_: int, data: bytes | None) -> keys.Answer:
-        """Put an update in the parent bucket as any tool may; None withdraws. Return its key."""
+        """Upload an update directly, or a withdrawal if `data` is None, and return its key."""
         key = keys.Answer(self.settings.name, client, round_, withdrawn=data is None)
         put(self.parent_bucket, str(key), b"{}" if data is None else data)
         return key
 
-    # What came of it.
+    # Inspecting the results.
 
     @property
     def finished(self) -> bool:
@@ -241,15 +245,15 @@ class Federation:
         return [Ticket.from_bytes(data, key) for key, data in contents(self.inboxes[client]).items()]
 
     def uploads(self) -> dict[str, set[str]]:
-        """Return the digests of all that anybody ever tried to upload, by key."""
-        found: dict[str, set[str]] = {}
+        """Return the digests of all attempted uploads, by key."""
+        digests: dict[str, set[str]] = {}
         for key, digest in self.parent_bucket.attempts:
             if isinstance(keys.parse(key), keys.Answer):
-                found.setdefault(key, set()).add(digest)
-        return found
+                digests.setdefault(key, set()).add(digest)
+        return digests
 
     def assert_sound(self) -> None:
-        """Hold the buckets against the invariants that hold at any moment, whatever happened."""
+        """Assert the invariants that hold at every moment: valid keys, and one paid release per client and round."""
         for bucket in [self.parent_bucket, *self.inboxes.values(), *self.states.values()]:
             assert foreign_keys(bucket) == []
         for key, digests in self.uploads().items():
@@ -267,16 +271,16 @@ class Federation:
 
     def _assert_paid(self, client: str, state: Bucket) -> None:
         _, charges, hashes = self._account(client, state).read()
-        own = [
-            (charge.round, hash_)
-            for charge, hash_ in zip(charges, hashes[1:], strict=True)
-            if charge.settings_sha256 == self.settings.sha256
-        ]
-        assert len(own) == len(dict(own)), f"{client} paid twice for a round: {own}"
+        digest_by_round = {}
+        for charge, digest in zip(charges, hashes[1:], strict=True):
+            if charge.settings_sha256 == self.settings.sha256:
+                assert charge.round not in digest_by_round, f"{client} paid twice for round {charge.round}"
+                digest_by_round[charge.round] = digest
+
         for key, data in contents(state).items():
             match keys.parse(key):
                 case keys.Release(federation, round_, False) if federation == self.settings.name:
-                    assert layout.layout_of(data).metadata[ENTRY] == dict(own)[round_]
+                    assert layout.layout_of(data).metadata[ENTRY] == digest_by_round[round_]
 
     def _account(self, client: str, state: Store) -> Ledger:
         return Ledger(state, client_settings(client, self.settings).dataset)
@@ -287,7 +291,8 @@ class Federation:
         return kind.from_bytes(self.parent_bucket.read(str(key)), str(key))
 
     def _deliver_next(self, order: Random | None, duplicates: bool, retries: bool) -> None:
-        event = self.events.pop(order.randrange(len(self.events)) if order else 0)
+        index = order.randrange(len(self.events)) if order else 0
+        event = self.events.pop(index)
         if duplicates and event not in self._delivered:
             self._delivered.add(event)
             self.events.append(event)
@@ -299,14 +304,14 @@ class Federation:
             self.events.append(event)
 
     def _answer(self, client: str, round_: int | None, handler: Callable[..., None], *arguments: ObjectCreated) -> None:
-        instead = self.instead.get((client, round_ if round_ is not None else -1))
+        instead = self.instead.get((client, round_))
         if instead is not None:
             instead()
         else:
             handler(self.client(client), *arguments)
 
     def _bucket(self, name: str) -> Bucket:
-        # A redelivery bears the id of the first delivery; here, that of the only object ever made under the key.
+        # A redelivery has the id of the first delivery. Keys are written once, so the key can serve as that id.
         return Bucket(
             self.clock,
             f"memory://{name}",

@@ -1,58 +1,64 @@
-"""Bad input, as code that generates it: strategies for what somebody may send who means no good, or has bad luck."""
+"""Hypothesis strategies for malicious or corrupted documents and weight files."""
 
 import json
 import struct
 from collections.abc import Mapping
+from math import prod
 from typing import Any
 
 from hypothesis import strategies as st
 
 _DEEP = "[" * 100_000 + "]" * 100_000
-_TOKENS = (
-    *("null", "true", "0", "-0", "-1", "1.5", "1e999", "NaN", "-Infinity", "[]", "{}", '""', '"\\ud800"', '"\\u0000"'),
-    *(str(2**31), str(2**53 + 1), str(2**63), str(-(2**63) - 1), "9" * 5000, "1e-320", _DEEP, '{"a":' * 3000),
-    *(
-        json.dumps(name)
-        for name in ("..", "../../ledger", "/", "a/b", ".", "A", "a" * 64, "a" * 100_000, "é", "\u202e")
-    ),
-    *(
-        json.dumps(name)
-        for name in ("__metadata__", "__class__", "$ref", "orchard", "alder", "inf", "0" * 64, "F8_E4M3")
-    ),
-)
-_MARK = "\x1ahere\x1a"
+_ODD_VALUES = ("null", "true", "0", "-0", "-1", "1.5", "1e999", "NaN", "-Infinity", "[]", "{}")
+_ODD_STRINGS = ('""', '"\\ud800"', '"\\u0000"')
+_EXTREMES = (str(2**31), str(2**53 + 1), str(2**63), str(-(2**63) - 1), "9" * 5000, "1e-320", _DEEP, '{"a":' * 3000)
+_INVALID_NAMES = ("..", "../../ledger", "/", "a/b", ".", "A", "a" * 64, "a" * 100_000, "é", "\u202e")
+_SPECIAL_NAMES = ("__metadata__", "__class__", "$ref", "orchard", "alder", "inf", "0" * 64, "F8_E4M3")
+# Raw JSON text that is substituted for a value.
+_TOKENS = (*_ODD_VALUES, *_ODD_STRINGS, *_EXTREMES, *map(json.dumps, _INVALID_NAMES + _SPECIAL_NAMES))
+_MARK = "\x1ahere\x1a"  # a placeholder for a token, which `json.dumps` could not write itself
 PATHS = (
-    *("..", "../x", "orchard/../ledger/data/000000.json", "orchard//public", "/orchard", "orchard/", "", ".", "\0"),
-    *(
-        "orchard/updates/../public/models/000000.safetensors",
-        "orchard/updates/alder/000000.safetensors/",
-        "é",
-        "a" * 2000,
-    ),
-    *(
-        "orchard\\updates\\alder\\000000.safetensors",
-        "orchard/updates/%2e%2e/000000.safetensors",
-        "ORCHARD/inbox/000000.json",
-    ),
-    *("orchard/updates/alder/0.safetensors", "orchard/updates/alder/00000٣.safetensors", "ledger/inbox/000000.json"),
-    *("orchard/updates/alder/000000.safetensors\n", "orchard/updates/alder/1000000.safetensors", "con/nul/000000.json"),
+    "..",
+    "../x",
+    "orchard/../ledger/data/000000.json",
+    "orchard//public",
+    "/orchard",
+    "orchard/",
+    "",
+    ".",
+    "\0",
+    "orchard/updates/../public/models/000000.safetensors",
+    "orchard/updates/alder/000000.safetensors/",
+    "é",
+    "a" * 2000,
+    "orchard\\updates\\alder\\000000.safetensors",
+    "orchard/updates/%2e%2e/000000.safetensors",
+    "ORCHARD/inbox/000000.json",
+    "orchard/updates/alder/0.safetensors",
+    "orchard/updates/alder/00000٣.safetensors",
+    "ledger/inbox/000000.json",
+    "orchard/updates/alder/000000.safetensors\n",
+    "orchard/updates/alder/1000000.safetensors",
+    "con/nul/000000.json",
 )
 
 
 @st.composite
-def documents(draw: st.DrawFn, sound: bytes) -> bytes:
-    """Return a JSON document that was sound, with something else in one place or two, or with its bytes changed."""
-    content = json.loads(sound)
+def documents(draw: st.DrawFn, original: bytes) -> bytes:
+    """Corrupt up to two values of a valid JSON document, and sometimes its bytes as well."""
+    content = json.loads(original)
     tokens = []
     for number in range(draw(st.integers(0, 2))):
-        place = content
-        while isinstance(place, dict | list) and place:
-            name = draw(st.sampled_from(sorted(place) if isinstance(place, dict) else range(len(place))))
-            if not isinstance(place[name], dict | list) or not place[name] or draw(st.booleans()):
-                _change(draw, place, name, f"{_MARK}{number}")
+        node = content
+        while isinstance(node, dict | list) and node:
+            names = sorted(node) if isinstance(node, dict) else range(len(node))
+            name = draw(st.sampled_from(names))
+            is_leaf = not isinstance(node[name], dict | list) or not node[name]
+            if is_leaf or draw(st.booleans()):
+                _change(draw, node, name, f"{_MARK}{number}")
                 tokens.append((f"{_MARK}{number}", draw(st.sampled_from(_TOKENS))))
                 break
-            place = place[name]
+            node = node[name]
     text = json.dumps(content, ensure_ascii=draw(st.booleans()))
     for mark, token in tokens:
         text = text.replace(json.dumps(mark), token)
@@ -61,15 +67,18 @@ def documents(draw: st.DrawFn, sound: bytes) -> bytes:
     return text.encode(errors="replace")
 
 
-def _change(draw: st.DrawFn, place: Any, name: Any, mark: str) -> None:
-    if isinstance(place, dict):
-        how = draw(st.sampled_from(("replace", "remove", "add")))
+def _change(draw: st.DrawFn, node: Any, name: Any, mark: str) -> None:
+    if isinstance(node, dict):
+        operation = draw(st.sampled_from(("replace", "remove", "add")))
     else:
-        how = "replace"
-    if how == "remove":
-        del place[name]
+        operation = "replace"
+    if operation == "remove":
+        del node[name]
+    elif operation == "add":
+        new_name = draw(st.sampled_from(("extra", "", "__class__")))
+        node[new_name] = mark
     else:
-        place[draw(st.sampled_from(("extra", "", "__class__"))) if how == "add" else name] = mark
+        node[name] = mark
 
 
 @st.composite
@@ -78,13 +87,15 @@ def changed(draw: st.DrawFn, data: bytes) -> bytes:
     for _ in range(draw(st.integers(1, 3))):
         begin = draw(st.integers(0, len(data)))
         end = draw(st.integers(begin, min(len(data), begin + 40)) | st.just(len(data)))
-        data = data[:begin] + draw(st.binary(max_size=8) | st.just(data[begin:end] * 2)) + data[end:]
+        replacement = draw(st.binary(max_size=8) | st.just(data[begin:end] * 2))
+        data = data[:begin] + replacement + data[end:]
     return data
 
 
 _LENGTHS = (0, 1, 2, 7, 8, 2**31, 2**32, 2**63 - 1, 2**63, 2**64 - 8, 2**64 - 1)
 _NUMBERS = st.integers(-2, 40) | st.sampled_from((2**31, 2**32, 2**53, 2**62, 2**63 - 1, 2**63, 2**64, 2**64 + 4))
-_SPECIAL = {  # the bits of NaNs quiet and signalling, infinities, subnormals, -0, the largest and one
+# By dtype: the `struct` format, and the bits of quiet and signalling NaN, ±inf, a subnormal, -0, the maximum and 1.
+_SPECIAL = {
     "F64": (
         "<Q",
         (0x7FF8 << 48, (0x7FF0 << 48) + 1, 0x7FF0 << 48, 0xFFF0 << 48, 1, 1 << 63, (0x7FF0 << 48) - 1, 1023 << 52),
@@ -99,21 +110,19 @@ _SPECIAL = {  # the bits of NaNs quiet and signalling, infinities, subnormals, -
 
 @st.composite
 def weight_files(draw: st.DrawFn, shapes: Mapping[str, tuple[int, ...]], metadata: Mapping[str, str]) -> bytes:
-    """Return something like the weight file of tensors of these shapes: sound, or with its header made up anew."""
+    """Return a weight file with these shapes and extreme values, whose header or bytes may be corrupted."""
     header: dict[str, Any] = {"__metadata__": dict(metadata)}
     body = b""
     for name, shape in shapes.items():
         dtype = draw(st.sampled_from(("F32", *_SPECIAL)))
         code, bits = _SPECIAL[dtype]
-        count = 1
-        for size in shape:
-            count *= size
+        count = prod(shape)
         values = draw(st.lists(st.sampled_from((*bits[-2:], *bits)), min_size=count, max_size=count))
         data = b"".join(struct.pack(code, value) for value in values)
         header[name] = {"dtype": dtype, "shape": list(shape), "data_offsets": [len(body), len(body) + len(data)]}
         body += data
     if draw(st.booleans()):
-        _disturb(draw, header)
+        _corrupt_header(draw, header)
     text = json.dumps(header).encode()
     if draw(st.integers(0, 3)) == 0:
         text = draw(documents(text))
@@ -124,8 +133,8 @@ def weight_files(draw: st.DrawFn, shapes: Mapping[str, tuple[int, ...]], metadat
     return data
 
 
-def _disturb(draw: st.DrawFn, header: dict[str, Any]) -> None:
-    """Let one entry say something else."""
+def _corrupt_header(draw: st.DrawFn, header: dict[str, Any]) -> None:
+    """Corrupt one entry of a header."""
     name = draw(st.sampled_from(sorted(header)))
     match draw(st.sampled_from(("offsets", "shape", "name", "missing", "twin"))):
         case "offsets" if name != "__metadata__":

@@ -17,14 +17,14 @@ FIVE = ("alder", "birch", "cedar", "doug", "elm")
 
 
 def key_of(client: str) -> X25519PrivateKey:
-    """Return the private key of a client: always the same, so that a failure can be looked at again."""
+    """Return a client's private key, which is fixed so that failures can be reproduced."""
     return X25519PrivateKey.from_private_bytes(sha256(client.encode()).digest())
 
 
 def masked_settings(
     clients: Sequence[str] = FIVE, quorum: int = 4, inboxes: bool | Sequence[str] = True, **sections: Any
 ) -> FederationSettings:
-    """Return the settings of a federation with secure aggregation; arguments as `federation_settings` has them."""
+    """Return `federation_settings` with secure aggregation and a public key for each client."""
     plain = federation_settings(clients, quorum=quorum, inboxes=inboxes)
     entries = [
         entry.model_dump(mode="json", exclude_none=True) | {"key": public_line(key_of(entry.id))}
@@ -38,7 +38,7 @@ class MaskedFederation(Federation):
     """A `Federation` whose clients have keys."""
 
     def client(self, name: str) -> Client:
-        """Return what the functions of a client work with."""
+        """Return a new instance of a client, with its masking key."""
         client = super().client(name)
         (agreement,) = client.settings.agreement
         agreed = agreement.model_copy(update={"key": "env:KEY"})

@@ -1,4 +1,4 @@
-"""Federations in memory under privacy, and what privacy costs by other means than the code under test."""
+"""In-memory federations with differential privacy, and independent calculations of ε."""
 
 import json
 import math
@@ -30,7 +30,8 @@ from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 
 PAIR = ("alder", "birch")
-EPSILON, DELTA = 8.0, 1e-5  # of PRIVATE
+EPSILON = 8.0  # as in PRIVATE
+DELTA = 1e-5
 MECHANISMS: dict[str, dict[str, Any]] = {
     "client": PRIVATE,
     "example": PRIVATE | {"unit": "example"},
@@ -50,6 +51,7 @@ UPDATE_WITHDRAWN = str(keys.Answer("orchard", "alder", 0, withdrawn=True))
 
 
 def agreed(mechanism: str, rounds: int = 2, clients: tuple[str, ...] = PAIR, **sections: Any) -> FederationSettings:
+    """Return settings with one of MECHANISMS. By default, the quorum is the whole roster."""
     quorum = sections.pop("quorum", len(clients))
     return federation_settings(clients, rounds=rounds, quorum=quorum, privacy=MECHANISMS[mechanism], **sections)
 
@@ -58,8 +60,8 @@ class Private(Federation):
     """A federation in which the clients' own settings, training and noise can be changed.
 
     Attributes:
-        change: what is done to a client before it acts.
-        drawn: all normals that were drawn, by whom.
+        change: transforms each new instance of a client.
+        drawn: (client, values) for each draw of noise.
     """
 
     def __init__(self, settings: FederationSettings) -> None:
@@ -71,8 +73,9 @@ class Private(Federation):
         client = super().client(name)
 
         def normals(count: int) -> NDArray[np.float64]:
-            self.drawn.append((name, client.normals(count)))
-            return self.drawn[-1][1]
+            noise = client.normals(count)
+            self.drawn.append((name, noise))
+            return noise
 
         return self.change(replace(client, normals=normals))
 
@@ -88,24 +91,25 @@ class Private(Federation):
         client_rounds.train(self.client(client), self.settings.name, round_)
 
     def granted(self, epsilon: float, *clients: str) -> None:
-        """Let some clients, or alder, have another budget."""
+        """Set the budget of these clients, by default of alder."""
 
-        def change(changed: Client) -> Client:
-            if changed.settings.id not in (clients or ("alder",)):
-                return changed
-            assert changed.settings.budget is not None
-            budget = changed.settings.budget.model_copy(update={"epsilon": epsilon})
-            return replace(changed, settings=changed.settings.model_copy(update={"budget": budget}))
+        def change(client: Client) -> Client:
+            if client.settings.id not in (clients or ("alder",)):
+                return client
+            assert client.settings.budget is not None
+            budget = client.settings.budget.model_copy(update={"epsilon": epsilon})
+            return replace(client, settings=client.settings.model_copy(update={"budget": budget}))
 
         self.change = change
 
     def learning(self, learned: Learned) -> None:
-        """Let every client learn this."""
+        """Make every client's training return `learned`."""
         self.change = lambda client: replace(client, learn=lambda *_: learned)
 
     def charges(self, client: str = "alder") -> list[tuple[str, int]]:
         """Return (federation, round) of all charges of a client."""
-        return [(charge.federation, charge.round) for charge in Ledger(self.states[client], "data").read()[1]]
+        _, charges, _ = Ledger(self.states[client], "data").read()
+        return [(charge.federation, charge.round) for charge in charges]
 
     def update(self, client: str = "alder", round_: int = 0) -> tuple[dict[str, NDArray[Any]], dict[str, str]]:
         """Return an update's tensors and metadata."""
@@ -118,13 +122,13 @@ class Private(Federation):
         return self
 
     def statement(self, client: str = "alder", round_: int = 0) -> dict[str, Any]:
-        """Return what an update says of its privacy."""
-        found: dict[str, Any] = json.loads(self.update(client, round_)[1]["privacy"])
-        return found
+        """Return an update's privacy statement."""
+        _, metadata = self.update(client, round_)
+        return json.loads(metadata["privacy"])
 
 
 def with_history(federation: Private) -> Private:
-    """Let alder have paid for a release to another federation, which took little."""
+    """Add a small charge of another federation to alder's ledger."""
     earlier = Spending("meadow", "e" * 64, 0, "test", (GaussianRelease(50.0),))
     budget = federation.client("alder").settings.budget
     Ledger(federation.states["alder"], "data").charge(budget, earlier)
@@ -133,13 +137,17 @@ def with_history(federation: Private) -> Private:
 
 
 def gaussian_epsilon(multipliers: list[float]) -> float:
-    """Return the ε of Gaussian releases by the curve of Gaussian DP: nothing of the code under test."""
+    """Return the ε of Gaussian releases from the Gaussian DP curve, independently of the code under test."""
     mu = math.sqrt(sum(z**-2 for z in multipliers))
-    return brentq(lambda e: norm.cdf(mu / 2 - e / mu) - math.exp(e) * norm.cdf(-mu / 2 - e / mu) - DELTA, 0, 100)
+
+    def excess_delta(epsilon: float) -> float:
+        return norm.cdf(mu / 2 - epsilon / mu) - math.exp(epsilon) * norm.cdf(-mu / 2 - epsilon / mu) - DELTA
+
+    return brentq(excess_delta, 0, 100)
 
 
 def oracle_epsilon(gaussians: list[float], sampled: list[tuple[float, float, int]]) -> float:
-    """Return the ε of a mixture as dp-accounting has it."""
+    """Return dp-accounting's ε for Gaussian noise multipliers and sampled (rate, multiplier, steps) events."""
     accountant = PLDAccountant(dp_accounting.NeighboringRelation.ADD_OR_REMOVE_ONE)
     for z in gaussians:
         accountant.compose(dp_accounting.GaussianDpEvent(z))
@@ -149,22 +157,24 @@ def oracle_epsilon(gaussians: list[float], sampled: list[tuple[float, float, int
     return float(accountant.get_epsilon(DELTA))
 
 
-def real(folder: Path, settings: FederationSettings, *more: str) -> Private:
+def real(folder: Path, settings: FederationSettings, *extra_code: str) -> Private:
     """Return a federation in which alder trains a real task on twelve examples."""
-    write_task(folder, *more)
+    write_task(folder, *extra_code)
     write_data(folder / "own.npz")
     federation = Private(settings)
-    own = client_settings("alder", settings).model_copy(update={"data": "own.npz"})
+    site_settings = client_settings("alder", settings).model_copy(update={"data": "own.npz"})
     generator = np.random.default_rng(5)
-    learn = LocalTraining(own, folder, generator.standard_normal, generator.random)
+    learn = LocalTraining(site_settings, folder, generator.standard_normal, generator.random)
     federation.change = lambda client: replace(client, learn=learn)
-    # By a parent that does not look whether clients will train it.
-    careless = settings.model_copy(update={"privacy": NoPrivacy(mechanism="none")})
-    parent_rounds.start(federation.parent_bucket, settings, initial_model(task(folder, *more), careless))
+    # Build model 0 without the DP checks, so that tests can offer a client an unsupported model.
+    without_dp = settings.model_copy(update={"privacy": NoPrivacy(mechanism="none")})
+    parent_rounds.start(federation.parent_bucket, settings, initial_model(task(folder, *extra_code), without_dp))
     return federation
 
 
 def outcome(federation: Private, client: str) -> tuple[str | None, str]:
+    """Let the parent validate a client's first update, and return the rejection code and the outcome."""
     parent_rounds.record(federation.parent, keys.Answer("orchard", client, 0))
     receipt = federation.receipt(client, 0)
-    return receipt.code and receipt.code.value, receipt.outcome
+    code = receipt.code.value if receipt.code else None
+    return code, receipt.outcome

@@ -18,7 +18,7 @@ def receipt_event(client: str) -> ObjectCreated:
 
 
 def schedules(prepare: Callable[[], Federation], first: Act, second: Act) -> list[Chooser]:
-    """Return choosers for all interruptions of one by the other, and 50 random ones."""
+    """Return every schedule in which one function interrupts the other, and 50 random schedules."""
     calls = []
     for act in (first, second):
         federation = prepare()
@@ -30,7 +30,7 @@ def schedules(prepare: Callable[[], Federation], first: Act, second: Act) -> lis
 
 
 def race(prepare: Callable[[], Federation], first: Act, second: Act, choose: Chooser) -> Federation:
-    """Return the federation after the race; none of the two may raise."""
+    """Run two functions under a schedule, assert that neither raises, and return the federation."""
     federation = prepare()
     turns = Turns()
     federation.watch = turns.watch

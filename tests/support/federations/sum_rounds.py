@@ -7,7 +7,8 @@ NO_PRIVACY = {"mechanism": "none"}
 
 
 def charges_of(federation, client):
-    return Ledger(federation.states[client], federation.client(client).settings.dataset).read()[1]
+    _, charges, _ = Ledger(federation.states[client], federation.client(client).settings.dataset).read()
+    return charges
 
 
 def run_with_absences(federation, absent):

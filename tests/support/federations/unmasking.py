@@ -24,18 +24,18 @@ def outcome(federation: MaskedFederation, round_: int = 0) -> Outcome:
 
 
 def replaced(federation: MaskedFederation, key: keys.Key, data: bytes) -> None:
-    """Let the parent put another object in place of its own."""
+    """Replace an object in the parent bucket."""
     federation.parent_bucket.remove(str(key))
     federation.parent_bucket.create(str(key), data)
 
 
 def garbled(federation: MaskedFederation, dealer: str, recipients: tuple[str, ...]) -> None:
-    """Let `dealer` have sealed nothing of use for `recipients`."""
+    """Overwrite with zeros the shares that `dealer` sealed for `recipients`."""
     for recipient in recipients:
-        asked = request(federation, recipient)
-        rows = [
-            member.model_copy(update={"row": b"\0" * len(member.row)}) if member.client == dealer else member
-            for member in asked.members
-        ]
-        changed = asked.model_copy(update={"members": tuple(rows)})
+        original = request(federation, recipient)
+        members = list(original.members)
+        for index, member in enumerate(members):
+            if member.client == dealer:
+                members[index] = member.model_copy(update={"row": b"\0" * len(member.row)})
+        changed = original.model_copy(update={"members": tuple(members)})
         replaced(federation, keys.UnmaskRequest("orchard", recipient, 0), changed.to_bytes())

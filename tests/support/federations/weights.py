@@ -1,4 +1,4 @@
-"""Weight files in a store, and the models that rules make of them."""
+"""Open weight files in a store, and apply aggregation rules to them."""
 
 from collections.abc import Sequence
 
@@ -10,19 +10,19 @@ from tests.support.federations.arithmetic import Arrays, file_of
 
 
 def opened(data: bytes, store: Store | None = None, key: str = "file") -> WeightFile:
-    """Return a weight file of its own, in memory unless a store is given."""
+    """Store and open a weight file, by default in a new in-memory store."""
     store = store or MemoryStore(lambda: 0.0)
     store.create(key, data)
     return open_weights(store, key)
 
 
 def files_of(members: Sequence[Arrays]) -> list[WeightFile]:
-    """Return an opened file for each."""
+    """Return an open weight file for each member's arrays."""
     return [opened(file_of(arrays, {})) for arrays in members]
 
 
 def next_file(model: WeightFile, rule: Rule | None, workers: int = 1) -> tuple[bytes, Change]:
-    """Return the file of the next model, whose metadata are only that it is that of round 1."""
+    """Return the next model's file, marked as round 1, and the size of the change."""
     parts = [model_header(model, {"round": "1"})]
     change = write_data(model, rule, parts.append, workers)
     return b"".join(parts), change

@@ -1,6 +1,6 @@
-"""The backends that the contract is held against. To add one: write a function like those below, name it in BACKENDS.
+"""The backends that are tested against the store contract. To add one, list a context manager in BACKENDS.
 
-A test works under a prefix of its own, so that a backend may also be a bucket that holds other things.
+Each test uses its own prefix, so a backend may be a bucket that also holds other objects.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ class Bucket:
 
     Attributes:
         store: the backend under test.
-        replace: puts an object there behind the protocol's back: over another one, or under a name that is no key.
-        tick: moves the store's clock on by so many seconds; None where nobody can.
-        prefix: begins every key that a test makes; the bucket is empty there.
+        replace: writes an object directly, even over an existing one or under an invalid key.
+        tick: advances the store's clock by some seconds. It is None if the clock cannot be set.
+        prefix: the initially empty prefix of all the test's keys.
     """
 
     store: PrunableStore
@@ -48,7 +48,7 @@ class Bucket:
 
 @dataclass(frozen=True)
 class Backend:
-    """How to come by a bucket.
+    """A factory of buckets.
 
     Attributes:
         open: given an empty folder, opens a bucket for one test.
@@ -62,7 +62,7 @@ class Backend:
 
 
 class Clock:
-    """A store's clock, which nothing but a test moves; far from this machine's."""
+    """A manual clock for a store, set far from the real time."""
 
     def __init__(self) -> None:
         self.now = 1_000_000_000.0
@@ -105,7 +105,7 @@ def emulated(cloud: str, _: Path) -> Iterator[Bucket]:
 
 @contextmanager
 def real(url: str, _: Path) -> Iterator[Bucket]:
-    """A prefix of its own in somebody's bucket, of which nothing is left."""
+    """Use a new prefix in an existing bucket, and clear it afterwards."""
     url = f"{url}/{uuid.uuid4().hex[:12]}"
     try:
         yield Bucket(open_store(url), behind(url).replace)

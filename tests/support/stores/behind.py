@@ -1,4 +1,4 @@
-"""What tests do to a cloud's bucket behind the protocol's back, each by the SDK and in its shortest words."""
+"""Direct access to a cloud's bucket through its SDK, for operations that the Store interface does not offer."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Behind(Protocol):
         """Make the bucket."""
 
     def replace(self, key: str, data: bytes) -> None:
-        """Put an object there, whatever stood there before."""
+        """Write an object, overwriting any existing one."""
 
     def clear(self) -> None:
         """Remove every object below the URL's prefix."""
@@ -57,11 +57,10 @@ class S3:
         self.client.put_object(Bucket=self.name, Key=f"{self.prefix}/{key}".lstrip("/"), Body=data)
 
     def clear(self) -> None:
-        for page in self.client.get_paginator("list_object_versions").paginate(
-            Bucket=self.name, Prefix=f"{self.prefix}/"
-        ):
-            for each in [*page.get("Versions", []), *page.get("DeleteMarkers", [])]:
-                self.client.delete_object(Bucket=self.name, Key=each["Key"], VersionId=each["VersionId"])
+        paginator = self.client.get_paginator("list_object_versions")
+        for page in paginator.paginate(Bucket=self.name, Prefix=f"{self.prefix}/"):
+            for version in [*page.get("Versions", []), *page.get("DeleteMarkers", [])]:
+                self.client.delete_object(Bucket=self.name, Key=version["Key"], VersionId=version["VersionId"])
 
 
 class Azure:

@@ -1,4 +1,4 @@
-"""Buckets in memory that tests look into: with a clock moved by hand, a notice of every object and of every attempt."""
+"""In-memory buckets with a manual clock, creation events and a log of attempted writes."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -24,12 +24,12 @@ class Clock:
 
 
 class Bucket(MemoryStore):
-    """A bucket that tells `created` of each new object, as clouds do: even if whoever made it was told that it failed.
+    """A bucket that calls `created` with each new key, even if the writer sees its request fail.
 
     Attributes:
-        attempts: (key, SHA-256) of every object that somebody tried to create, in order.
-        closed: keys of objects that are listed, and that nobody can read or ask for their size. In a cloud, whoever may
-            create one may encrypt it with a key of its own.
+        attempts: (key, SHA-256) of every attempt to create an object, in order.
+        closed: keys that are listed, but for which `read` and `stat` fail. In a cloud, this happens when a writer
+            encrypts an object with its own key.
     """
 
     def __init__(self, clock: Clock, url: str = "memory://", created: Callable[[str], None] | None = None) -> None:
@@ -57,10 +57,10 @@ def contents(store: Store) -> dict[str, bytes]:
 
 
 def answers(state: Store) -> dict[str, bytes]:
-    """Return everything in a client's private state but the note of which settings it answers to."""
+    """Return a client's private state without its record of the agreed settings."""
     return {key: data for key, data in contents(state).items() if not isinstance(keys.parse(key), keys.Agreed)}
 
 
 def foreign_keys(store: Store) -> list[str]:
-    """Return the keys in a bucket that the grammar does not know; there should be none."""
+    """Return the keys in a bucket that are not part of the protocol."""
     return [info.key for info in store.list("") if keys.parse(info.key) is None and not keys.is_heartbeat(info.key)]

@@ -25,7 +25,7 @@ NOT_KEYS = [
 
 @contextlib.contextmanager
 def hostile_switching() -> Iterator[None]:
-    """Threads take turns as often as the interpreter lets them."""
+    """Make the interpreter switch threads as often as possible."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     try:
@@ -35,7 +35,7 @@ def hostile_switching() -> Iterator[None]:
 
 
 def race(racers: int, act: Callable[[int], str | None]) -> list[int]:
-    """Run `act(0)`, `act(1)`, … at once, in threads; return who did not run into AlreadyExists."""
+    """Run `act(0)`, `act(1)`, … in concurrent threads, and return the racers that did not get AlreadyExists."""
     barrier = Barrier(racers)
 
     def run(racer: int) -> bool:
@@ -63,7 +63,7 @@ def read_range(store: Store, key: str, offset: int, count: int, version: str | N
 
 
 def assert_absent(bucket: Bucket, name: str) -> None:
-    """No object has that name, whichever way one asks, and the name is free."""
+    """Assert that no method finds an object of this name, and that one can be created."""
     key = bucket.key(name)
     assert not exists(bucket.store, key)
     assert bucket.listed(name) == []
@@ -93,7 +93,7 @@ def check_create_stat_and_list_tell_the_same_version(bucket: Bucket) -> None:
 
 
 def facts(info: ObjectInfo) -> tuple[str, int, str, float]:
-    # A listing of an S3 bucket that keeps versions tells the ETag, and not the id behind the colon.
+    # A listing of a versioned S3 bucket reports the ETag without the version id that follows the colon.
     return info.key, info.size, info.version.partition(":")[0], info.created
 
 

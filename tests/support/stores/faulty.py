@@ -1,4 +1,4 @@
-"""A proxy that stands between an SDK and an emulator and misbehaves by plan."""
+"""A fault-injecting HTTP proxy between an SDK and an emulator."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from threading import Thread
 from typing import TypeVar
 from urllib.parse import urlsplit
 
-# What may befall one request. A number is an answer of the store's own, before it has done anything.
+# The fault of one request. A number is an HTTP status that is returned without forwarding the request.
 Fault = int | str | None
-REFUSED = "refused"  # the connection is dropped before the request has reached the store
-LOST = "lost"  # the store does as it is asked; its answer is lost
-CUT = "cut"  # half of the answer arrives
-UNRANGED = "unranged"  # the answer says nothing of the range that was asked for
-SHORT = "short"  # the store keeps half of a range that is sent to it, and says so
-DENIED = "denied"  # where an object is there, the store says that it may not be replaced: Google's and Azure's words
-STALLED = "stalled"  # nothing happens for a second
-DELAYED = "delayed"  # the store is asked a second later
+REFUSED = "refused"  # the connection is dropped before the request reaches the store
+LOST = "lost"  # the request succeeds, but its response is lost
+CUT = "cut"  # half of the response arrives
+UNRANGED = "unranged"  # the response lacks its Content-Range header
+SHORT = "short"  # the store keeps and acknowledges only half of an uploaded range
+DENIED = "denied"  # a conflict is reported as a missing permission to overwrite, in Google's and Azure's format
+STALLED = "stalled"  # the connection is dropped after a second of silence
+DELAYED = "delayed"  # the request is forwarded after a second
 STATUSES = (429, 500, 503)
 DROPS = (REFUSED, LOST, CUT)
 
@@ -32,8 +32,8 @@ class Faulty:
     """The proxy.
 
     Attributes:
-        plan: what befalls the next requests; those after the last go well.
-        always: befalls every request, if set.
+        plan: the faults of the next requests. Later requests succeed.
+        always: if set, the fault of every request.
     """
 
     def __init__(self, upstream: str) -> None:
@@ -44,7 +44,9 @@ class Faulty:
         self.url = f"http://127.0.0.1:{self.server.server_address[1]}"
 
     def next(self) -> Fault:
-        return self.always or (self.plan.popleft() if self.plan else None)
+        if self.always:
+            return self.always
+        return self.plan.popleft() if self.plan else None
 
 
 _Proxy = TypeVar("_Proxy", bound=Faulty)
@@ -55,12 +57,12 @@ class _Server(ThreadingHTTPServer):
     request_queue_size = 64
 
     def handle_error(self, *_: object) -> None:
-        """A client that hangs up is nothing to print."""
+        """Do not print a traceback when a client disconnects."""
 
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    wbufsize = -1  # head and body in one packet: else each answer waits 40 ms for the acknowledgement of its head
+    wbufsize = -1  # send headers and body together, which avoids a delayed acknowledgement of 40 ms
     faulty: Faulty
 
     def do_GET(self) -> None:
@@ -71,24 +73,26 @@ class _Handler(BaseHTTPRequestHandler):
         if fault in (REFUSED, STALLED):
             self.close_connection = True
         elif isinstance(fault, int):
-            self._answer(fault, [("x-ms-error-code", "AuthenticationFailed")] if fault == 403 else [], b"")
+            headers = [("x-ms-error-code", "AuthenticationFailed")] if fault == 403 else []
+            self._answer(fault, headers, b"")
         else:
             self._forward(body, fault)
 
     do_HEAD = do_POST = do_PUT = do_DELETE = do_GET  # noqa: N815 - the library's names
 
     def handle_expect_100(self) -> bool:
-        going_on = super().handle_expect_100()
+        should_continue = super().handle_expect_100()
         self.wfile.flush()
-        return going_on
+        return should_continue
 
     def _forward(self, body: bytes, fault: Fault) -> None:
         connection = http.client.HTTPConnection(self.faulty.upstream, timeout=30)
         headers = dict(self.headers)
-        if fault == SHORT and (sent := re.fullmatch(r"bytes (\d+)-\d+/(\d+)", headers.get("Content-Range", ""))):
+        content_range = re.fullmatch(r"bytes (\d+)-\d+/(\d+)", headers.get("Content-Range", ""))
+        if fault == SHORT and content_range:
             body = body[: len(body) // 2]
-            begin = int(sent[1])
-            headers["Content-Range"] = f"bytes {begin}-{begin + len(body) - 1}/{sent[2]}"
+            begin, total = map(int, content_range.groups())
+            headers["Content-Range"] = f"bytes {begin}-{begin + len(body) - 1}/{total}"
             headers["Content-Length"] = str(len(body))
         connection.request(self.command, self.path, body, headers)
         answer = connection.getresponse()
@@ -96,25 +100,34 @@ class _Handler(BaseHTTPRequestHandler):
         connection.close()
         if fault == DENIED and answer.status in (409, 412):
             message = "me@example does not have storage.objects.delete access to the Google Cloud Storage object."
-            kind = [("Content-Type", "application/json"), ("x-ms-error-code", "AuthorizationPermissionMismatch")]
-            self._answer(403, kind, json.dumps({"error": {"code": 403, "message": message}}).encode())
+            error_headers = [
+                ("Content-Type", "application/json"),
+                ("x-ms-error-code", "AuthorizationPermissionMismatch"),
+            ]
+            self._answer(403, error_headers, json.dumps({"error": {"code": 403, "message": message}}).encode())
         elif fault == LOST or (fault == CUT and not data):
             self.close_connection = True
         else:
-            kept = [each for each in answer.getheaders() if fault != UNRANGED or each[0].lower() != "content-range"]
-            self._answer(answer.status, kept, data, fault == CUT)
+            answer_headers = answer.getheaders()
+            if fault == UNRANGED:
+                answer_headers = [(name, value) for name, value in answer_headers if name.lower() != "content-range"]
+            self._answer(answer.status, answer_headers, data, cut=fault == CUT)
 
     def _answer(self, status: int, headers: list[tuple[str, str]], data: bytes, cut: bool = False) -> None:
-        kept = [
-            each for each in headers if each[0].lower() not in ("connection", "transfer-encoding", "content-length")
-        ]
-        length = next((value for name, value in headers if name.lower() == "content-length"), str(len(data)))
         self.send_response_only(status)
-        for name, value in [*kept, ("Content-Length", length)]:
-            self.send_header(name, value)
+        length = str(len(data))
+        for name, value in headers:
+            if name.lower() == "content-length":
+                length = value  # a response to HEAD has a length but no body
+            elif name.lower() not in ("connection", "transfer-encoding"):
+                self.send_header(name, value)
+        self.send_header("Content-Length", length)
         self.end_headers()
-        self.wfile.write(data[: len(data) // 2] if cut else data)
-        self.close_connection = self.close_connection or cut
+
+        if cut:
+            data = data[: len(data) // 2]
+            self.close_connection = True
+        self.wfile.write(data)
 
     def log_message(self, *_: object) -> None:
         pass
@@ -122,7 +135,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def serving(proxy: _Proxy) -> Iterator[_Proxy]:
-    """Have the proxy stand there within."""
+    """Run the proxy in a thread within the context."""
     thread = Thread(target=proxy.server.serve_forever, args=(0.02,))
     thread.start()
     try:

@@ -53,7 +53,12 @@ class Handler(BaseHTTPRequestHandler):
         headers = {name.lower(): value for name, value in self.headers.items() if name.lower() != "expect"}
         request = Request(self.command, self.path, headers, bytes(body))
         front.requests.append((request.method, request.path))
-        status, answer_headers, data = self.refuse(*refusal) if (refusal := front.rule(request)) else self.ask(request)
+        refusal = front.rule(request)
+        if refusal:
+            status, answer_headers, data = self.refuse(*refusal)
+        else:
+            status, answer_headers, data = self.forward(request)
+
         self.send_response_only(status)
         for name, value in answer_headers:
             self.send_header(name, value)
@@ -71,13 +76,13 @@ class Handler(BaseHTTPRequestHandler):
             data = f"<Error><Code>{code}</Code></Error>".encode()
         return status, [("x-ms-error-code", code), ("Content-Length", str(len(data)))], data
 
-    def ask(self, request):
+    def forward(self, request):
         connection = http.client.HTTPConnection(self.server.upstream)
         connection.request(request.method, request.path, request.body, request.headers)
         answer = connection.getresponse()
         data = answer.read()
         connection.close()
-        headers = [each for each in answer.getheaders() if each[0].lower() != "transfer-encoding"]
+        headers = [(name, value) for name, value in answer.getheaders() if name.lower() != "transfer-encoding"]
         if answer.getheader("Content-Length") is None:
             headers.append(("Content-Length", str(len(data))))
         return answer.status, headers, data

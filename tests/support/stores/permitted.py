@@ -1,4 +1,4 @@
-"""Buckets as somebody with few rights meets them: what a deployment grants, enforced."""
+"""Store wrappers that enforce the permissions which a deployment grants to each party."""
 
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import AccessDenied
@@ -9,11 +9,12 @@ _CREATING = ("create", "begin", "write", "commit")
 
 
 def permitted(store: Store, read: tuple[str, ...], create: tuple[str, ...]) -> Store:
-    """Return `store` for somebody who may create, and read or list, keys that begin so, and nothing else."""
+    """Allow reading and listing only under the prefixes in `read`, and writing only under those in `create`."""
 
     def before(call: str) -> int:
         method, _, key = call.partition(" ")
-        if not key.startswith(create if method in _CREATING else read):
+        allowed_prefixes = create if method in _CREATING else read
+        if not key.startswith(allowed_prefixes):
             raise AccessDenied(f"403: {call}; granted are read {read}, create {create}")
         return 0
 
@@ -21,21 +22,21 @@ def permitted(store: Store, read: tuple[str, ...], create: tuple[str, ...]) -> S
 
 
 def parent_bucket_of_client(store: Store, client: str, federation: str = "orchard") -> Store:
-    """Return the parent bucket as a client has it."""
-    own = keys.updates(federation, client)
-    return permitted(store, read=(f"{federation}/public/", own), create=(own,))
+    """Return the parent bucket with a client's permissions."""
+    uploads = keys.updates(federation, client)
+    return permitted(store, read=(f"{federation}/public/", uploads), create=(uploads,))
 
 
 def parent_bucket_of_parent(store: Store, federation: str = "orchard") -> Store:
-    """Return the parent bucket as the parent's functions have it, which also list all federations in it."""
+    """Return the parent bucket with the parent's permissions, which include listing all federations."""
     return permitted(store, read=("",), create=(f"{federation}/public/", f"{federation}/rounds/"))
 
 
 def inbox_of_client(store: Store, federation: str = "orchard") -> Store:
-    """Return a client's bucket for tickets as its functions have it."""
+    """Return an inbox with its client's permissions."""
     return permitted(store, read=(f"{federation}/inbox/",), create=())
 
 
 def inbox_of_parent(store: Store, federation: str = "orchard") -> Store:
-    """Return a client's bucket for tickets as the parent's functions have it."""
+    """Return an inbox with the parent's permissions."""
     return permitted(store, read=(f"{federation}/inbox/",), create=(f"{federation}/inbox/",))

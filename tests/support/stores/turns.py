@@ -1,4 +1,4 @@
-"""Two functions at the same time, one call to a store at a time, in the order that a test chooses: a race, replayed."""
+"""Reproducible races: interleave functions at their store calls, in an order that a test chooses."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -10,18 +10,18 @@ from tests.support.stores.watched import WatchedStore
 
 Chooser = Callable[[list[int]], int]
 
-_UNSEEN = {"read_into", "begin", "write"}
-_SEEN = {"create", "commit"}
+_ORDER_INDEPENDENT = {"read_into", "begin", "write"}
+_VISIBLE_WRITES = {"create", "commit"}
 _TO_THE_END = 1000  # calls; more than any handler makes here
 _TIMEOUT = 20  # seconds; only a test that is broken waits so long
 
 
 @dataclass
 class Turns:
-    """Lets functions run in turns: each stops before its calls to watched stores, and goes on when it is chosen.
+    """Runs functions in turns. Each pauses before its calls to watched stores, and continues when it is chosen.
 
-    It does not stop where nobody could see a difference: before it reads bytes at a pinned version, or writes bytes
-    that are not visible yet.
+    A function does not pause where the order cannot matter: before reading a pinned version, or before writing bytes
+    that are not yet visible.
 
     Attributes:
         errors: what the functions raised, by number; None for those that returned.
@@ -32,19 +32,19 @@ class Turns:
     errors: list[BaseException | None] = field(default_factory=list)
     steps: list[int] = field(default_factory=list)
     calls: list[list[str]] = field(default_factory=list)
-    _mine: local = field(default_factory=local)
+    _thread_state: local = field(default_factory=local)
     _arrived: "SimpleQueue[tuple[int, bool]]" = field(default_factory=SimpleQueue)
-    _go: list[Semaphore] = field(default_factory=list)
+    _semaphores: list[Semaphore] = field(default_factory=list)
 
     def watch(self, store: Store) -> Store:
         """Return `store` with a stop before every call."""
         return WatchedStore(store, self._stop, lambda number: None)
 
     def run(self, functions: Sequence[Callable[[], object]], choose: Chooser) -> None:
-        """Run all functions to their ends; `choose` picks, among the numbers of those not done, whose turn it is."""
+        """Run all functions to completion. `choose` picks the next one from the indices of the unfinished functions."""
         self.errors = [None] * len(functions)
         self.calls = [[] for _ in functions]
-        self._go = [Semaphore(0) for _ in functions]
+        self._semaphores = [Semaphore(0) for _ in functions]
         threads = [Thread(target=self._run, args=pair, daemon=True) for pair in enumerate(functions)]
         waiting = set()
         for number, thread in enumerate(threads):
@@ -54,7 +54,7 @@ class Turns:
             chosen = choose(sorted(waiting))
             self.steps.append(chosen)
             waiting.remove(chosen)
-            self._go[chosen].release()
+            self._semaphores[chosen].release()
             waiting |= self._arrival(chosen)
         for thread in threads:
             thread.join(_TIMEOUT)
@@ -65,28 +65,31 @@ class Turns:
         return set() if done else {arrived}
 
     def _run(self, number: int, function: Callable[[], object]) -> None:
-        self._mine.number = number
+        self._thread_state.number = number
         try:
             function()
-        except BaseException as error:  # noqa: BLE001 - the test looks at it
+        except BaseException as error:  # noqa: BLE001 - the test inspects `errors`
             self.errors[number] = error
         self._arrived.put((number, True))
 
     def _stop(self, call: str) -> int:
-        number = getattr(self._mine, "number", None)
-        if number is not None and call.split()[0] not in _UNSEEN:
+        number = getattr(self._thread_state, "number", None)
+        if number is not None and call.split()[0] not in _ORDER_INDEPENDENT:
             self.calls[number].append(call)
             self._arrived.put((number, False))
-            assert self._go[number].acquire(timeout=_TIMEOUT)
+            assert self._semaphores[number].acquire(timeout=_TIMEOUT)
         return 0
 
 
 def after(*runs: tuple[int, int]) -> Chooser:
     """Return a chooser: function A makes its next N calls, for each (A, N) in order; then each runs to its end."""
-    left = iter([number for number, count in runs for _ in range(count)])
+    planned = iter([number for number, count in runs for _ in range(count)])
 
     def choose(waiting: list[int]) -> int:
-        return next((number for number in left if number in waiting), waiting[0])
+        for number in planned:
+            if number in waiting:
+                return number
+        return waiting[0]
 
     return choose
 
@@ -94,14 +97,17 @@ def after(*runs: tuple[int, int]) -> Chooser:
 def interruptions(calls: Sequence[Sequence[str]]) -> Iterator[Chooser]:
     """Yield all schedules of two functions in which one is interrupted, anywhere, by a part or all of the other.
 
-    The part ends just before or just after something that others can see, or at the end: all others come to the same.
+    The interruption ends just before or just after a visible write, or at the function's end. Any other end is
+    equivalent to one of these.
 
     Args:
-        calls: the names of the calls that each makes when it is alone.
+        calls: the names of the calls that each function makes when it runs by itself.
     """
     for leader, other in ((0, 1), (1, 0)):
-        seen = [at for at, call in enumerate(calls[other]) if call.split()[0] in _SEEN]
-        parts = {at for visible in seen for at in (visible, visible + 1)} | {len(calls[other])}
+        lengths = {len(calls[other])}
+        for index, call in enumerate(calls[other]):
+            if call.split()[0] in _VISIBLE_WRITES:
+                lengths.update((index, index + 1))
         for before in range(len(calls[leader]) + 1):
-            for part in sorted(parts - {0}):
+            for part in sorted(lengths - {0}):
                 yield after((leader, before), (other, part), (leader, _TO_THE_END), (other, _TO_THE_END))

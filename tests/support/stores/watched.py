@@ -1,4 +1,4 @@
-"""Stores that let a test step in at every call: to crash there, or to let somebody else run first."""
+"""Store wrappers with hooks around every call, to inject a crash or to run another function first."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -11,21 +11,21 @@ from fedbucket.protocol.stores import READ_LIMIT, ObjectInfo, Store, Writer
 
 
 class Unavailable(StoreUnavailable):
-    """The store was made to fail: an error that a handler may catch."""
+    """An injected store failure, which a handler may catch."""
 
 
 class Killed(BaseException):
-    """The function was made to die: nothing catches that."""
+    """An injected kill of the function. This is a BaseException so that no handler catches it."""
 
 
 @dataclass
 class Crash:
-    """A plan: crash at a call, before or after doing it. After: it was done, but the caller is told that it failed.
+    """A plan to crash before or after one store call. In the second case, the call still takes effect.
 
     Attributes:
-        at: the call's number, from 0, or its name; None for no crash, which only counts.
-        calls: what was called, in order, as METHOD KEY; a writer's calls are "begin", "write" and "commit".
-        crashed: whether it came to that.
+        at: the call's index or name. With None, the plan only records the calls.
+        calls: the calls so far, as "METHOD KEY". A writer's methods are "begin", "write" and "commit".
+        crashed: whether the crash has happened.
     """
 
     at: int | str | None = None
@@ -35,14 +35,14 @@ class Crash:
     crashed: bool = False
 
     def before(self, call: str) -> int:
-        """Count a call that is about to be done; return its number."""
+        """Record a call that is about to be made, crash if planned, and return the call's index."""
         number = len(self.calls)
         self.calls.append(call)
         self._crash(number, "before")
         return number
 
     def after(self, number: int) -> None:
-        """Take notice that the call of that number was done."""
+        """Crash after the call with this index, if planned."""
         self._crash(number, "after")
 
     def _crash(self, number: int, when: str) -> None:
@@ -52,10 +52,10 @@ class Crash:
 
 
 class Flaky(Crash):
-    """A plan in which every call may fail, before or after it is done, with a small probability; drawn from a seed."""
+    """A seeded plan that crashes with some probability before and after every call."""
 
     def __init__(self, seed: int, probability: float) -> None:
-        super().__init__(error=(Unavailable, Killed)[seed % 2])
+        super().__init__(error=Killed if seed % 2 else Unavailable)
         self._random = Random(seed)
         self._probability = probability
 
@@ -66,9 +66,9 @@ class Flaky(Crash):
 
 
 class WatchedStore:
-    """`inner`, calling `before` with a name for every call, and `after` with what that returned once it is done.
+    """A store that calls `before` with each call's name, and afterwards passes that hook's result to `after`.
 
-    A writer's end is such a call, "commit": if `before` raises, the object is not created; if `after` does, it is.
+    Closing a writer is the call "commit". The object is not created if `before` raises, but is if `after` raises.
     """
 
     def __init__(self, inner: Store, before: Callable[[str], int], after: Callable[[int], None]) -> None:
@@ -125,19 +125,19 @@ class WatchedStore:
         number = self._before(call)
         try:
             yield
-        finally:  # whatever the store answered, also that there is no such object, may be lost on the way
+        finally:  # an error response, such as NotFound, can be lost too
             self._after(number)
 
 
 class CrashingStore(WatchedStore):
-    """`inner`, crashing where `plan` says; any number of stores may share one plan."""
+    """A store that crashes according to `plan`. Several stores may share one plan."""
 
     def __init__(self, inner: Store, plan: Crash) -> None:
         super().__init__(inner, plan.before, plan.after)
 
 
 class Counting(WatchedStore):
-    """`inner`, counting the bytes that are asked of it by ranges."""
+    """A store that counts, in `asked`, the bytes requested by range reads."""
 
     def __init__(self, inner: Store) -> None:
         super().__init__(inner, lambda call: 0, lambda number: None)
@@ -160,11 +160,11 @@ class _WatchedWriter:
 
 @contextmanager
 def tolerated() -> Iterator[None]:
-    """Swallow what a plan raised, alone or in groups; let every other error through."""
+    """Suppress injected failures, also inside exception groups, and propagate all other errors."""
     try:
         with suppress(Unavailable, Killed):
             yield
     except BaseExceptionGroup as group:
-        rest = group.split((Unavailable, Killed))[1]
+        _, rest = group.split((Unavailable, Killed))
         if rest is not None:
             raise rest from None
