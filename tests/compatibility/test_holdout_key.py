@@ -10,7 +10,7 @@ from tests.support.checkout import ROOT
 PRINT_KEYS = """
 from pathlib import Path
 from fedbucket.client.holdout_key import derive_holdout_key, public_holdout_key
-from fedbucket.protocol.settings import FederationSettings, read_client
+from fedbucket.exchange.settings import FederationSettings, read_client
 client = Path("a/client.toml")
 client.write_text(client.read_text().replace("file:///STUDY", Path.cwd().as_uri()))
 settings = FederationSettings.from_bytes(Path("parent/grove/public/study/federation.json").read_bytes(), "")
@@ -19,7 +19,7 @@ print(derive_holdout_key(settings, read_client(client)).hex(), public_holdout_ke
 
 
 @pytest.mark.lengthy
-def test_a_member_derives_the_same_keys_as_the_release_that_started_the_study(tmp_path, monkeypatch):
+def test_holdout_keys_match_the_release(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with open_fixture("a625a72c/package") as package, open_fixture("a625a72c/named-table-unfinished") as study:
         package.extractall("released")
