@@ -17,7 +17,7 @@ def shown_digest(page):
 
 
 @pytest.mark.lengthy
-def test_the_coordinator_sees_who_has_approved_and_who_blocks_the_round_and_stops_it(folders, coordinator):
+def test_coordinator_follows_and_stops_a_study(folders, coordinator):
     folders.start()
     folders.approve("alder")
     assert "Members of grove" in text(coordinator.overview())
@@ -33,7 +33,7 @@ def test_the_coordinator_sees_who_has_approved_and_who_blocks_the_round_and_stop
     assert "live.js" not in coordinator.get().text
 
 
-def test_a_derived_study_is_shown_first_and_is_the_one_that_the_command_proposes(folders, coordinator):
+def test_derived_study_matches_its_preview_and_the_command(folders, coordinator):
     folders.start()
     page = coordinator.post("derive", **FORM, settings="round.deadline = 2h\r\n")
     assert "falls from 4 to 2" in text(page)
@@ -42,11 +42,12 @@ def test_a_derived_study_is_shown_first_and_is_the_one_that_the_command_proposes
     assert coordinator.post("propose", **form | {"privacy.epsilon": "3"}).status_code == 409
     assert coordinator.post("propose", **form).status_code == 200
     assert read_settings(folders.bucket, "grove.second").sha256 == form["digest"]
-    before = list_files(folders.root / "parent/grove.second/public/models")
+    before = list_files(folders.root / "parent/grove/public/second")
+    assert before
     changes = ["--set", "privacy.epsilon=2", "--set", "round.deadline=2h"]
     assert run("start", "--parent", folders.bucket.url, "--from", "first", "--name", "second", *changes).exit_code == 0
     assert coordinator.post("propose", **form).status_code == 200
-    assert list_files(folders.root / "parent/grove.second/public/models") == before
+    assert list_files(folders.root / "parent/grove/public/second") == before
     assert list_studies(folders.bucket, "grove") == ["grove.first", "grove.second"]
 
 
@@ -65,7 +66,9 @@ def test_weaker_protection_must_be_accepted(folders, coordinator):
 def test_a_wrong_change_returns_the_form_with_the_problem(folders, coordinator, wrong):
     folders.start()
     page = coordinator.post("derive", **FORM | wrong)
-    assert (page.status_code, 'role="alert"' in page.text, 'value="2"' in page.text) == (422, True, True)
+    assert page.status_code == 422
+    assert 'role="alert"' in page.text
+    assert 'value="2"' in page.text
 
 
 def test_a_field_and_a_setting_that_differ_are_refused(folders, coordinator):
@@ -79,7 +82,8 @@ def test_a_field_and_a_setting_that_differ_are_refused(folders, coordinator):
         "name=third": "second and as third",
     }.items():
         page = coordinator.post("derive", **form, settings=setting)
-        assert (page.status_code, f"given twice, as {values}" in text(page)) == (422, True)
+        assert page.status_code == 422
+        assert f"given twice, as {values}" in text(page)
     assert coordinator.post("derive", **form, settings="privacy.epsilon=2.0").status_code == 200
 
 
