@@ -23,8 +23,11 @@ def write_sites(sites, columns=3):
     random = np.random.default_rng(0)
     header = [*(f"constant_{number}" for number in range(columns)), *(f"lab_{number}" for number in range(columns))]
     for site in sites:
-        rows = (",".join(["1"] * columns + [f"{cell:.2f}" for cell in random.normal(size=columns)]) for _ in range(60))
-        lines = [f"{row},{random.choice(['no', 'yes'])}" for row in rows]
+        lines = []
+        for _ in range(60):
+            labs = [f"{cell:.2f}" for cell in random.normal(size=columns)]
+            died = random.choice(["no", "yes"])
+            lines.append(",".join(["1"] * columns + [*labs, died]))
         Path(f"{site}.csv").write_text("\n".join([",".join([*header, "died"]), *lines]))
     return [f"{site}.csv" for site in sites]
 
@@ -73,7 +76,7 @@ def test_many_members_lengthen_only_the_warnings_of_a_proposal(tmp_path):
     assert max(len(line) for line in ending_of(output) if "file://" not in line) <= 100
 
 
-def test_start_states_privacy_once_with_what_to_confirm_and_a_next_step_that_works():
+def test_start_prints_privacy_digest_and_next_command():
     run("new", "study", "--from", *write_sites("ab"))
     output = start("--task", "table")
     assert output.count("ε = ") == 1
@@ -108,14 +111,17 @@ def test_a_warning_prints_once_in_both_commands(options, warning):
 
 
 @pytest.mark.parametrize("line", [None, "method = 2", 'holdout = "secret"'])
-def test_a_setting_whose_omission_selects_a_superseded_method_is_named(line):
+def test_omitted_setting_warns_of_a_superseded_method(line):
     run("new", "study", "--from", *write_sites("ab"))
     file = Path("study/federation.toml")
     file.write_text(file.read_text().replace(f"\n{line}\n", "\n"))
     if line == "method = 2":  # the secret hold-out needs it
         file.write_text(file.read_text().replace('holdout = "secret"', ""))
     warnings = " ".join(start("--task", "table").split()).partition("superseded method")[2]
-    assert (line in warnings) if line else not warnings
+    if line:
+        assert line in warnings
+    else:
+        assert not warnings
 
 
 @pytest.mark.lengthy
@@ -131,7 +137,7 @@ def test_noise_that_swamps_a_task_is_a_warning(
     assert warning in start("--task", "study/task.py")
 
 
-def test_a_person_who_is_asked_sees_the_privacy_and_the_warnings_first(monkeypatch):
+def test_privacy_and_warnings_precede_the_prompt(monkeypatch):
     monkeypatch.setattr("fedbucket.ui.cli.study.start.is_interactive", lambda: True)
     run("new", "study", "--model", "glm", "--from", *write_sites("ab"))
     before, _, after = start("--task", "table", input="y").partition("Publish this?")
@@ -154,7 +160,7 @@ def test_a_derived_study_prints_its_changes_and_the_fingerprint(tmp_path):
 @pytest.mark.parametrize(
     "word", ["odds ratio", "hazard ratio", "survival", "Kaplan-Meier", "logistic regression", "AUC"]
 )
-def test_the_help_of_new_has_the_words_that_people_search_for(word):
+def test_help_of_new_has_common_search_terms(word):
     assert word in text(run("new", "--help"))
 
 

@@ -1,4 +1,4 @@
-"""The command line as a person meets it."""
+"""The basic commands on a small local federation: results, resuming, and error messages."""
 
 import json
 import os
@@ -35,7 +35,7 @@ def metrics(output, target):
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder in which a federation was made and run to its end, undisturbed."""
+    """A folder with a new federation and its finished run."""
     folder = tmp_path_factory.mktemp("finished")
     fedbucket("run", new_federation(folder), cwd=folder)
     return folder
@@ -45,7 +45,7 @@ def rounds_of(run: Path) -> list[dict[str, object]]:
     return [json.loads(line) for line in (run / "rounds.jsonl").read_text().splitlines()]
 
 
-def test_a_run_leaves_what_the_readme_promises(finished: Path) -> None:
+def test_run_writes_summary_model_and_report(finished: Path) -> None:
     run = finished / "runs" / "clinic"
     summary = json.loads((run / "summary.json").read_text())
     assert summary["rounds"] == ROUNDS
@@ -53,7 +53,7 @@ def test_a_run_leaves_what_the_readme_promises(finished: Path) -> None:
     assert summary["clients"] == ["hospital-a", "hospital-b", "hospital-c"]
     assert 0 < summary["federated_accuracy"] <= 1
     assert f"On {summary['test_examples']} test rows" in (run / "report.html").read_text()
-    assert all(found["own"] and "constant" in found["metrics"] for found in summary["by_client"].values())
+    assert all(client["own"] and "constant" in client["metrics"] for client in summary["by_client"].values())
     assert [line["round"] for line in rounds_of(run)] == list(range(ROUNDS))
     assert all(line["accuracy"] is not None and line["spans"] for line in rounds_of(run))
     assert "clinic" in (run / "report.html").read_text()
@@ -63,7 +63,7 @@ def test_a_run_leaves_what_the_readme_promises(finished: Path) -> None:
     assert stored.read_bytes() == model_of(run)
 
 
-def test_the_model_comes_back_as_a_torch_module(finished: Path) -> None:
+def test_model_loads_as_a_torch_module(finished: Path) -> None:
     module = load(finished / "runs" / "clinic" / "model.safetensors", finished / "clinic" / "task.py")
     saved = layout.load(model_of(finished / "runs" / "clinic"))
     assert {name: tuple(value.shape) for name, value in module.state_dict().items()} == {
@@ -74,8 +74,8 @@ def test_the_model_comes_back_as_a_torch_module(finished: Path) -> None:
 
 def test_a_finished_run_is_not_run_again(finished: Path) -> None:
     before = model_of(finished / "runs" / "clinic")
-    said = fedbucket("run", "clinic/federation.toml", cwd=finished).stderr
-    assert "it is not run again" in said
+    message = fedbucket("run", "clinic/federation.toml", cwd=finished).stderr
+    assert "it is not run again" in message
     assert model_of(finished / "runs" / "clinic") == before
     assert len(rounds_of(finished / "runs" / "clinic")) == ROUNDS
 
@@ -89,19 +89,19 @@ def test_status_verify_and_report_of_a_finished_run(finished: Path) -> None:
     assert (finished / "runs" / "clinic" / "report.html").exists()
 
 
-def test_the_bucket_of_a_run_tells_the_same_of_its_rounds_as_the_run(finished: Path) -> None:
+def test_bucket_report_matches_the_run_folder(finished: Path) -> None:
     bucket = (finished / "runs" / "clinic" / "buckets" / "parent").as_uri()
-    found = json.loads(fedbucket("report", bucket, "--json", cwd=finished).stdout)
-    here_only = dict.fromkeys(("accuracy", "metrics", "seconds", "spans"))
-    assert [line | here_only for line in found["rounds"]] == [
-        line | here_only for line in rounds_of(finished / "runs" / "clinic")
+    report = json.loads(fedbucket("report", bucket, "--json", cwd=finished).stdout)
+    local_fields = dict.fromkeys(("accuracy", "metrics", "seconds", "spans"))
+    assert [line | local_fields for line in report["rounds"]] == [
+        line | local_fields for line in rounds_of(finished / "runs" / "clinic")
     ]
     summary = json.loads((finished / "runs" / "clinic" / "summary.json").read_text())
-    told = {"rounds", "planned_rounds", "clients", "settings_sha256", "model_sha256", "finished", "seed"}
-    assert {name: found["summary"][name] for name in told} == {name: summary[name] for name in told}
+    shared_fields = {"rounds", "planned_rounds", "clients", "settings_sha256", "model_sha256", "finished", "seed"}
+    assert {name: report["summary"][name] for name in shared_fields} == {name: summary[name] for name in shared_fields}
 
 
-def test_a_federation_in_a_real_bucket_begins_with_the_same_bytes(finished: Path) -> None:
+def test_start_writes_the_same_objects_as_run(finished: Path) -> None:
     url = (finished / "begun").as_uri()
     fedbucket("start", "clinic/federation.toml", "--parent", url, "--task", "clinic/task.py", cwd=finished)
     run = contents(FileStore(finished / "runs" / "clinic" / "buckets" / "parent"))
@@ -115,14 +115,13 @@ def test_status_and_verify_take_the_url_of_a_parent_bucket(finished: Path, tmp_p
     subprocess.run(["cp", "-r", str(bucket / "clinic"), str(bucket / "other")], check=True)
     assert "clinic, other" in fedbucket("status", bucket.as_uri(), cwd=tmp_path, status=1).stderr
     assert "finished" in fedbucket("status", bucket.as_uri(), "--federation", "clinic", cwd=tmp_path).stdout
-    (bucket / "other" / "public" / "federation.json").unlink()  # what has no settings is no federation
+    (bucket / "other" / "public" / "federation.json").unlink()  # a folder without settings is not a federation
     assert "clinic: finished" in fedbucket("status", bucket.as_uri(), cwd=tmp_path).stdout
     (bucket / "clinic" / "public" / "models" / f"{ROUNDS:06d}.safetensors").unlink()
     (bucket / "clinic" / "rounds" / "000000" / "cohort.json").unlink()
     assert "there is no such object" in fedbucket("verify", bucket.as_uri(), cwd=tmp_path, status=1).stdout
-    assert (
-        "expected third" in fedbucket("status", bucket.as_uri(), "--federation", "third", cwd=tmp_path, status=1).stderr
-    )
+    refused = fedbucket("status", bucket.as_uri(), "--federation", "third", cwd=tmp_path, status=1)
+    assert "expected third" in refused.stderr
 
 
 def test_verify_finds_a_changed_model(finished: Path, tmp_path: Path) -> None:
@@ -132,10 +131,10 @@ def test_verify_finds_a_changed_model(finished: Path, tmp_path: Path) -> None:
     data = bytearray(model.read_bytes())
     data[-1] ^= 1
     model.write_bytes(data)
-    found = json.loads(fedbucket("verify", tmp_path / "copy", "--json", cwd=tmp_path, status=1).stdout)
-    bad = {row["round"]: row["detail"] for row in found["rounds"] if row["verdict"] == "bad"}
+    report = json.loads(fedbucket("verify", tmp_path / "copy", "--json", cwd=tmp_path, status=1).stdout)
+    bad = {row["round"]: row["detail"] for row in report["rounds"] if row["verdict"] == "bad"}
     assert "the model has SHA-256" in bad.pop(1)
-    assert "does not match its receipt" in bad.pop(2)  # how far it is from the model that its round began with
+    assert "does not match its receipt" in bad.pop(2)  # a receipt records the update's distance from the model
     assert not bad
 
 
@@ -146,13 +145,13 @@ def test_chaos_changes_no_byte_of_the_model(finished: Path) -> None:
 
 
 @pytest.mark.lengthy
-def test_a_killed_run_goes_on_to_the_same_bytes(finished: Path) -> None:
+def test_killed_run_resumes_to_the_same_model(finished: Path) -> None:
     command = [sys.executable, "-m", "fedbucket", "run", "clinic/federation.toml", "--out", "runs/killed"]
     models = finished / "runs" / "killed" / "buckets" / "parent" / "clinic" / "public" / "models"
-    for wanted in (1, 3):
+    for model_count in (1, 3):
         process = subprocess.Popen(command, cwd=finished, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
         deadline = time.monotonic() + PATIENCE
-        while not (models.exists() and len(list(models.iterdir())) >= wanted) and time.monotonic() < deadline:
+        while not (models.exists() and len(list(models.iterdir())) >= model_count) and time.monotonic() < deadline:
             time.sleep(0.005)
         os.kill(process.pid, signal.SIGKILL)
         process.wait()
@@ -162,67 +161,71 @@ def test_a_killed_run_goes_on_to_the_same_bytes(finished: Path) -> None:
 
 
 def interrupted(
-    command: list[str], folder: Path, when: Callable[[], bool], sent: signal.Signals = signal.SIGINT
+    command: list[str], folder: Path, when: Callable[[], bool], signal_number: signal.Signals = signal.SIGINT
 ) -> str:
-    """Press Ctrl-C, twice, once `when` holds, or send another signal; return what the program said."""
-    # In the background of a script Ctrl-C is ignored, and what is ignored is inherited.
-    heed: Callable[[], object] = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)
+    """Send the signal twice as soon as `when` holds, and return the program's stderr."""
+    # A script's background job ignores SIGINT, and its child processes would inherit that.
+    restore_sigint: Callable[[], object] = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)
     with subprocess.Popen(
-        command, cwd=folder, stderr=subprocess.PIPE, text=True, start_new_session=True, preexec_fn=heed
+        command, cwd=folder, stderr=subprocess.PIPE, text=True, start_new_session=True, preexec_fn=restore_sigint
     ) as process:
         try:
             deadline = time.monotonic() + PATIENCE
             while not when() and time.monotonic() < deadline:
                 time.sleep(0.005)
             for _ in range(2):
-                os.killpg(process.pid, sent)  # as a terminal does: to the workers as well
+                os.killpg(process.pid, signal_number)  # as a terminal does: to the workers as well
                 time.sleep(0.1)
-            said = process.communicate(timeout=PATIENCE)[1]
+            message = process.communicate(timeout=PATIENCE)[1]
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-    assert process.returncode == 130, said
-    return said
+    assert process.returncode == 130, message
+    return message
 
 
 @pytest.mark.lengthy
-def test_ctrl_c_ends_a_run_without_waiting_for_its_training_and_the_same_command_goes_on(finished: Path) -> None:
+def test_ctrl_c_stops_training_and_the_run_resumes(finished: Path) -> None:
     task = finished / "clinic" / "task.py"
-    sound = task.read_text()
+    original = task.read_text()
     trains = finished / "trains"
     slow = f"\n\ndef loss(output, target):\n    open({str(trains)!r}, 'w')\n    __import__('time').sleep(600)\n"
     command = [sys.executable, "-m", "fedbucket", "run", "clinic/federation.toml", "--out", "runs/interrupted"]
     run = finished / "runs" / "interrupted"
-    task.write_text(sound + slow)
+    task.write_text(original + slow)
     try:
-        for begun, sent in ((run / ".running", signal.SIGINT), (trains, signal.SIGINT), (trains, signal.SIGTERM)):
+        for marker, signal_number in (
+            (run / ".running", signal.SIGINT),
+            (trains, signal.SIGINT),
+            (trains, signal.SIGTERM),
+        ):
             trains.unlink(missing_ok=True)
-            said = interrupted(command, finished, begun.exists, sent)
-            assert "rerun the command to resume" in said
-            assert not {"Traceback", "Aborted", "leaked"} & set(said.replace("!", " ").split())
+            message = interrupted(command, finished, marker.exists, signal_number)
+            assert "rerun the command to resume" in message
+            assert not {"Traceback", "Aborted", "leaked"} & set(message.replace("!", " ").split())
     finally:
-        task.write_text(sound)
+        task.write_text(original)
     fedbucket(*command[3:], cwd=finished)
     assert model_of(run) == model_of(finished / "runs" / "clinic")
 
 
 @pytest.mark.lengthy
-def test_a_client_that_cannot_write_stops_the_run_with_the_reason_and_it_goes_on_once_that_is_mended(
+def test_run_resumes_after_a_write_error(
     tmp_path: Path,
 ) -> None:
     federation = new_federation(tmp_path)
-    in_the_way = tmp_path / "runs/clinic/private/hospital-c/clinic/releases"
-    in_the_way.parent.mkdir(parents=True)
-    in_the_way.write_text("")
-    said = fedbucket("run", federation, cwd=tmp_path, status=1).stderr
-    assert "the timer of hospital-c: 8 attempts failed" in said
-    assert "expected a folder where there is a file" in said
-    in_the_way.unlink()
+    blocking_file = tmp_path / "runs/clinic/private/hospital-c/clinic/releases"
+    blocking_file.parent.mkdir(parents=True)
+    blocking_file.write_text("")
+    message = fedbucket("run", federation, cwd=tmp_path, status=1).stderr
+    assert "the timer of hospital-c: 8 attempts failed" in message
+    assert "expected a folder where there is a file" in message
+    blocking_file.unlink()
     fedbucket("run", federation, cwd=tmp_path)
     assert len(rounds_of(tmp_path / "runs" / "clinic")) == ROUNDS
 
 
-def test_the_time_that_clients_train_is_told_where_a_timer_wakes_them_too(finished: Path) -> None:
+def test_training_time_is_recorded_for_every_client(finished: Path) -> None:
     for line in rounds_of(finished / "runs" / "clinic"):
         spans = cast("list[list[object]]", line["spans"])
         assert {client for step, client, *_ in spans if step == "train"} == {"hospital-a", "hospital-b", "hospital-c"}
@@ -230,13 +233,13 @@ def test_the_time_that_clients_train_is_told_where_a_timer_wakes_them_too(finish
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("name", ["rounds.jsonl", "summary.json"])
-def test_a_log_of_a_run_that_is_no_json_is_named_and_written_anew(finished: Path, tmp_path: Path, name: str) -> None:
+def test_corrupt_run_file_is_named_and_recreated(finished: Path, tmp_path: Path, name: str) -> None:
     subprocess.run(["cp", "-r", str(finished / "runs" / "clinic"), str(tmp_path / "copy")], check=True)
     log = tmp_path / "copy" / name
     log.write_text("x\n")
-    said = fedbucket("report", tmp_path / "copy", cwd=tmp_path, status=1).stderr
-    assert f"{name}: expected " in said
-    assert "`fedbucket run` recreates it" in said
+    message = fedbucket("report", tmp_path / "copy", cwd=tmp_path, status=1).stderr
+    assert f"{name}: expected " in message
+    assert "`fedbucket run` recreates it" in message
     if name == "rounds.jsonl":
         log.unlink()
     fedbucket("run", finished / "clinic" / "federation.toml", "--out", tmp_path / "copy", cwd=tmp_path)
@@ -246,20 +249,20 @@ def test_a_log_of_a_run_that_is_no_json_is_named_and_written_anew(finished: Path
 
 @pytest.mark.lengthy
 def test_a_run_starts_from_given_weights(finished: Path) -> None:
-    given = finished / "runs" / "clinic" / "model.safetensors"
-    fedbucket("run", "clinic/federation.toml", "--out", "runs/init", "--init", given, cwd=finished)
+    weights_file = finished / "runs" / "clinic" / "model.safetensors"
+    fedbucket("run", "clinic/federation.toml", "--out", "runs/init", "--init", weights_file, cwd=finished)
     first = finished / "runs" / "init" / "buckets" / "parent" / "clinic" / "public" / "models" / "000000.safetensors"
-    saved = layout.load(given.read_bytes())
+    saved = layout.load(weights_file.read_bytes())
     started = layout.load(first.read_bytes())
     assert all((saved[name] == started[name]).all() for name in saved)
-    again = ("run", "clinic/federation.toml", "--out", "runs/init", "--init", given)
+    again = ("run", "clinic/federation.toml", "--out", "runs/init", "--init", weights_file)
     fedbucket(*again, cwd=finished)
     other = finished / "runs" / "init" / "model.safetensors"
     assert "a different initial model" in fedbucket(*again[:-1], other, cwd=finished, status=1).stderr
 
 
 @pytest.mark.lengthy
-def test_other_settings_do_not_take_over_a_run(tmp_path: Path) -> None:
+def test_resume_refuses_changed_settings(tmp_path: Path) -> None:
     federation = new_federation(tmp_path)
     fedbucket("run", federation, cwd=tmp_path)
     federation.write_text(federation.read_text().replace("learning_rate = 0.5", "learning_rate = 0.25"))
@@ -267,41 +270,41 @@ def test_other_settings_do_not_take_over_a_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.lengthy
-def test_a_task_that_raises_is_named_and_the_run_goes_on_once_it_is_mended(tmp_path: Path) -> None:
+def test_run_resumes_after_a_task_error(tmp_path: Path) -> None:
     federation = new_federation(tmp_path)
     task = federation.parent / "task.py"
-    sound = task.read_text()
+    original = task.read_text()
     task.write_text(
-        sound.replace("    rows = np.loadtxt", '    raise RuntimeError("no such ward")\n    rows = np.loadtxt')
+        original.replace("    rows = np.loadtxt", '    raise RuntimeError("no such ward")\n    rows = np.loadtxt')
     )
-    said = fedbucket("run", federation, cwd=tmp_path, status=1).stderr
-    assert "no such ward" in said
-    assert "task.py" in said
-    task.write_text(f"print('loaded')\n{sound}\n{REGRESSION}")
-    done = fedbucket("run", federation, "--json", cwd=tmp_path)  # what a task prints is not among the results
-    assert json.loads(done.stdout)["rounds"] == ROUNDS
-    assert "loaded" in done.stderr
+    message = fedbucket("run", federation, cwd=tmp_path, status=1).stderr
+    assert "no such ward" in message
+    assert "task.py" in message
+    task.write_text(f"print('loaded')\n{original}\n{REGRESSION}")
+    result = fedbucket("run", federation, "--json", cwd=tmp_path)  # what a task prints is not among the results
+    assert json.loads(result.stdout)["rounds"] == ROUNDS
+    assert "loaded" in result.stderr
     assert len(rounds_of(tmp_path / "runs" / "clinic")) == ROUNDS
-    said = " ".join(fedbucket("run", federation, cwd=tmp_path).stdout.split())
-    assert "On 400 test rows, the federated model's MSE was 0." in said
+    message = " ".join(fedbucket("run", federation, cwd=tmp_path).stdout.split())
+    assert "On 400 test rows, the federated model's MSE was 0." in message
 
 
-def test_clients_that_do_not_agree_are_all_named_before_anything_begins(tmp_path: Path) -> None:
+def test_error_lists_every_client_without_an_agreement(tmp_path: Path) -> None:
     federation = new_federation(tmp_path)
     federation.write_text(federation.read_text().replace('name = "clinic"', 'name = "renamed"'))
-    said = fedbucket("run", federation, cwd=tmp_path, status=1).stderr
-    assert said.count("has no [[agreement]] on 'renamed'") == 3
-    assert str(federation.parent / "clients") in said
+    message = fedbucket("run", federation, cwd=tmp_path, status=1).stderr
+    assert message.count("has no [[agreement]] on 'renamed'") == 3
+    assert str(federation.parent / "clients") in message
     assert not (tmp_path / "runs").exists()
 
 
-def test_two_files_of_one_client_are_named(tmp_path: Path) -> None:
+def test_duplicate_client_id_names_both_files(tmp_path: Path) -> None:
     federation = new_federation(tmp_path)
     copied = federation.parent / "clients" / "hospital-c.toml"
     copied.write_text(copied.read_text().replace('id = "hospital-c"', 'id = "hospital-a"'))
-    said = fedbucket("run", federation, cwd=tmp_path, status=1).stderr
-    assert 'hospital-a: expected one file with id = "hospital-a", got hospital-a.toml and hospital-c.toml' in said
-    assert 'expected a file hospital-c.toml with id = "hospital-c"' in said
+    message = fedbucket("run", federation, cwd=tmp_path, status=1).stderr
+    assert 'hospital-a: expected one file with id = "hospital-a", got hospital-a.toml and hospital-c.toml' in message
+    assert 'expected a file hospital-c.toml with id = "hospital-c"' in message
 
 
 def test_a_client_that_pinned_other_settings_stops_the_run(tmp_path: Path) -> None:
@@ -326,22 +329,22 @@ def test_a_mistake_in_the_settings_is_named(tmp_path: Path, change: dict[str, st
     assert named in fedbucket("run", federation, cwd=tmp_path, status=1).stderr
 
 
-def test_what_is_not_there_is_said_without_a_traceback(tmp_path: Path) -> None:
-    said = fedbucket("status", "nothing", cwd=tmp_path, status=1).stderr
-    assert "expected a run's folder" in said
-    assert "file:///" in said
-    said = fedbucket("status", "ftp://bucket", cwd=tmp_path, status=1).stderr
-    assert "expected file:///folder, gs://bucket" in said
+def test_bad_paths_and_names_give_plain_errors(tmp_path: Path) -> None:
+    message = fedbucket("status", "nothing", cwd=tmp_path, status=1).stderr
+    assert "expected a run's folder" in message
+    assert "file:///" in message
+    message = fedbucket("status", "ftp://bucket", cwd=tmp_path, status=1).stderr
+    assert "expected file:///folder, gs://bucket" in message
     assert "does not exist" in fedbucket("run", "nothing.toml", cwd=tmp_path, status=2).stderr
     assert "name" in fedbucket("new", "Not A Name", cwd=tmp_path, status=1).stderr
     fedbucket("new", "twice", cwd=tmp_path)
     assert "already exists" in fedbucket("new", "twice", cwd=tmp_path, status=1).stderr
     (tmp_path / "file").write_text("")
-    said = fedbucket("new", "file/clinic", cwd=tmp_path, status=1).stderr
-    assert said == "Error: file/clinic: Not a directory\n"
+    message = fedbucket("new", "file/clinic", cwd=tmp_path, status=1).stderr
+    assert message == "Error: file/clinic: Not a directory\n"
 
 
-def test_in_a_new_federation_one_row_less_moves_no_other_row_into_or_out_of_training(tmp_path: Path) -> None:
+def test_template_split_is_stable_when_a_row_is_removed(tmp_path: Path) -> None:
     """Otherwise the row counts twice, and the unit that is protected is half of what was agreed."""
     task = load_task(new_federation(tmp_path).parent / "task.py")
     header, *rows = (tmp_path / "clinic" / "data" / "hospital-c.csv").read_text().splitlines()
@@ -351,15 +354,15 @@ def test_in_a_new_federation_one_row_less_moves_no_other_row_into_or_out_of_trai
         return [tuple(inputs.tolist()) for inputs, _ in cast(Dataset, task.data(str(tmp_path / "rows.csv"), name))]
 
     for name in ("train", "validation"):
-        whole = split(name, rows)
-        assert len(whole) > 10
+        full_set = split(name, rows)
+        assert len(full_set) > 10
         for left_out in range(0, len(rows), 7):
-            less = split(name, rows[:left_out] + rows[left_out + 1 :])
-            assert [row for row in whole if row in less] == less
-            assert len(whole) - len(less) in (0, 1)
+            reduced_set = split(name, rows[:left_out] + rows[left_out + 1 :])
+            assert [row for row in full_set if row in reduced_set] == reduced_set
+            assert len(full_set) - len(reduced_set) in (0, 1)
 
 
-def test_who_has_seen_enough_of_an_output_hears_no_more(finished: Path) -> None:
+def test_broken_pipe_is_silent(finished: Path) -> None:
     command = [sys.executable, "-m", "fedbucket", "verify", "clinic"]
     with subprocess.Popen(command, cwd=finished, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -368,16 +371,16 @@ def test_who_has_seen_enough_of_an_output_hears_no_more(finished: Path) -> None:
         assert process.stderr.read() == ""
 
 
-def test_what_has_no_meaning_for_a_unit_is_refused(tmp_path: Path) -> None:
+def test_calibrate_refuses_invalid_options(tmp_path: Path) -> None:
     command = ("privacy", "calibrate", "--epsilon", 2, "--delta", 1e-5, "--rounds", 10, "--clip-norm", 1)
     assert "Δ  L2 sensitivity       2" in fedbucket(*command, cwd=tmp_path).stdout
-    said = fedbucket(*command, "--examples", 100, cwd=tmp_path, status=2).stderr
-    assert "unit client takes neither --examples nor --learning-rate" in said
+    message = fedbucket(*command, "--examples", 100, cwd=tmp_path, status=2).stderr
+    assert "unit client takes neither --examples nor --learning-rate" in message
     assert "1<=x<=10000" in fedbucket(*command, "--rounds", 10**8, cwd=tmp_path, status=2).stderr  # it would take hours
 
 
 @pytest.mark.parametrize(
-    ("rounds", "reason", "said"),
+    ("rounds", "reason", "message"),
     [
         (40, "rounds", "finished after 40 rounds"),
         (1, "rounds", "finished after 1 round"),
@@ -386,18 +389,16 @@ def test_what_has_no_meaning_for_a_unit_is_refused(tmp_path: Path) -> None:
         (5, "of a later version", "stopped after 5 rounds: of a later version"),
     ],
 )
-def test_how_it_ended_is_said_in_words(rounds: int, reason: str, said: str) -> None:
-    assert ending(rounds, reason) == said
+def test_each_ending_has_a_description(rounds: int, reason: str, message: str) -> None:
+    assert ending(rounds, reason) == message
 
 
 def test_settings_print_the_digest_that_clients_pin(finished: Path) -> None:
-    done = fedbucket("settings", "clinic/federation.toml", cwd=finished)
+    result = fedbucket("settings", "clinic/federation.toml", cwd=finished)
     published = finished / "runs" / "clinic" / "buckets" / "parent" / "clinic" / "public" / "federation.json"
-    assert done.stdout == published.read_text()
-    assert (
-        done.stderr.strip()
-        == json.loads((finished / "runs" / "clinic" / "summary.json").read_text())["settings_sha256"]
-    )
+    assert result.stdout == published.read_text()
+    summary = json.loads((finished / "runs" / "clinic" / "summary.json").read_text())
+    assert result.stderr.strip() == summary["settings_sha256"]
 
 
 @pytest.mark.lengthy
@@ -419,13 +420,15 @@ def test_every_command_has_help(tmp_path: Path) -> None:
 
 def test_the_command_line_imports_where_there_is_no_fcntl() -> None:
     program = "import sys; sys.modules['fcntl'] = None; from fedbucket.ui.cli import main; main(['run', '--help'])"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert done.stdout.startswith("Usage: ")
-    assert done.stderr == ""
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert result.stdout.startswith("Usage: ")
+    assert result.stderr == ""
 
 
-def test_on_a_platform_that_is_not_supported_a_sentence_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_windows_gets_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedbucket.ui.cli.sys", SimpleNamespace(platform="win32"))
-    done = CliRunner().invoke(main, ["status", "somewhere"])
-    assert done.exit_code == 1
-    assert done.output.startswith("Error: fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem")
+    result = CliRunner().invoke(main, ["status", "somewhere"])
+    assert result.exit_code == 1
+    assert result.output.startswith(
+        "Error: fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem"
+    )

@@ -1,4 +1,4 @@
-"""Copies of rows are private, and outlive neither a signal nor, after a kill, the next command."""
+"""Temporary copies of rows are private. They are deleted on a signal or, after a kill, by the next command."""
 
 import signal
 import subprocess
@@ -76,7 +76,7 @@ def test_a_signal_deletes_every_copy(number, status):
 
 
 @pytest.mark.lengthy
-def test_any_command_deletes_the_copies_of_a_killed_one_but_not_of_a_running_one():
+def test_next_command_deletes_only_abandoned_copies():
     with holding() as process:
         run("keygen", "--help")
         assert len(list_copies()) == 3
@@ -118,7 +118,7 @@ def test_an_output_is_written_where_nothing_can_be_locked(monkeypatch):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("command", ["check study/clients/a.toml", "run study/federation.toml --simulate"])
-def test_a_table_from_a_bucket_is_downloaded_only_into_the_clients_scratch(tmp_path, monkeypatch, command):
+def test_table_is_downloaded_only_into_client_scratch(tmp_path, monkeypatch, command):
     rows = "age,ill\n" + "".join(f"{20 + number % 61},{number % 2}\n" for number in range(200))
     for name in ("a.csv", "b.csv"):
         Path(name).write_text(rows)
@@ -135,7 +135,7 @@ def test_a_table_from_a_bucket_is_downloaded_only_into_the_clients_scratch(tmp_p
 
     monkeypatch.setattr(data, "open_store", lambda *_: bucket)
     monkeypatch.setattr(data, "fetch", fetch_from_folder)
-    done = run(*command.split())
-    assert done.exit_code == 0, done.output
+    result = run(*command.split())
+    assert result.exit_code == 0, result.output
     assert {copy.relative_to(tmp_path).parts[0] for copy in copies} == {"own"}
     assert list(Path("own").glob("*/*")) == []

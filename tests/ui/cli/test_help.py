@@ -21,9 +21,9 @@ main(prog_name="fedbucket")
 
 def run_and_list_imports(arguments, variables):
     command = [sys.executable, "-c", PRINT_IMPORTS, *arguments.split()]
-    done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
-    *lines, modules = done.stdout.splitlines()
-    return "\n".join(lines) + done.stderr, set(modules.split())
+    result = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
+    *lines, modules = result.stdout.splitlines()
+    return "\n".join(lines) + result.stderr, set(modules.split())
 
 
 def list_commands_in(modules):
@@ -73,12 +73,12 @@ def test_a_summary_is_the_first_line_of_its_commands_help():
     ],
 )
 def test_the_shell_completes_commands_options_and_choices(typed, expected):
-    done = CliRunner().invoke(main, prog_name="fedbucket", env=completing(typed))
-    assert done.output.split() == [f"plain,{word}" for word in expected]
+    result = CliRunner().invoke(main, prog_name="fedbucket", env=completing(typed))
+    assert result.output.split() == [f"plain,{word}" for word in expected]
 
 
 @pytest.mark.parametrize("width", [50, 80])
-def test_help_lists_every_command_under_its_role_with_its_whole_summary(width):
+def test_help_lists_every_command_under_its_role(width):
     output = CliRunner().invoke(main, ["--help"], terminal_width=width).output
     sections = {part.partition(":")[0]: " ".join(part.split()) for part in output.split("\n\n")}
     for role, names in ROLES.items():
@@ -104,16 +104,16 @@ def test_a_group_lists_only_its_own_commands():
     ],
 )
 def test_a_mistyped_command_gets_the_nearest_one(typed, nearest):
-    done = CliRunner().invoke(main, typed.split())
-    assert done.exit_code == 2
-    assert f"Did you mean `fedbucket {nearest}`?" in done.output
+    result = CliRunner().invoke(main, typed.split())
+    assert result.exit_code == 2
+    assert f"Did you mean `fedbucket {nearest}`?" in result.output
 
 
 def test_an_unrelated_word_gets_no_suggestion():
-    done = CliRunner().invoke(main, ["xyzzy"])
-    assert done.exit_code == 2
-    assert "xyzzy" in done.output
-    assert "Did you mean" not in done.output
+    result = CliRunner().invoke(main, ["xyzzy"])
+    assert result.exit_code == 2
+    assert "xyzzy" in result.output
+    assert "Did you mean" not in result.output
 
 
 def test_the_command_reference_is_current():

@@ -1,4 +1,4 @@
-"""What is too large is refused from its headers, under a cap on memory that reading it would exceed."""
+"""An oversized file is refused from its header. The tests set a memory limit that reading it would exceed."""
 
 import re
 import subprocess
@@ -38,9 +38,9 @@ def _folder(tmp_path, monkeypatch):
 
 
 def run_capped(*arguments):
-    done = subprocess.run([sys.executable, "-c", CAPPED, *arguments], capture_output=True, text=True)
-    assert "Traceback" not in done.stderr
-    return done.stdout + done.stderr
+    process = subprocess.run([sys.executable, "-c", CAPPED, *arguments], capture_output=True, text=True)
+    assert "Traceback" not in process.stderr
+    return process.stdout + process.stderr
 
 
 @pytest.fixture
@@ -84,7 +84,8 @@ def test_a_tensor_that_is_not_sent_is_not_expanded(client):
 
 def test_a_safetensors_file_of_another_shape_is_not_read(client):
     with Path("trained.safetensors").open("wb") as file:
-        file.truncate(file.write(layout.encode_header({"w": ("F32", (LARGE,))}, {})) + 4 * LARGE)
+        header_size = file.write(layout.encode_header({"w": ("F32", (LARGE,))}, {}))
+        file.truncate(header_size + 4 * LARGE)
     assert "expected (3,)" in run_capped("client", "submit", client, "trained.safetensors")
 
 
@@ -103,7 +104,7 @@ def test_a_wide_frame_is_refused_before_its_rows_are_surveyed(monkeypatch, colum
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_chosen_inputs_may_come_from_a_wide_frame_whose_header_is_read_once(monkeypatch):
+def test_chosen_inputs_may_come_from_a_wide_frame(monkeypatch):
     monkeypatch.setattr("fedbucket.tables.schema.width.MOST_COLUMNS", 5)
     monkeypatch.setattr(site_split, "read_names", Mock(wraps=site_split.read_names))
     frame = pd.DataFrame(np.random.default_rng(0).integers(2, size=(200, 40))).add_prefix("gene")
@@ -112,7 +113,7 @@ def test_chosen_inputs_may_come_from_a_wide_frame_whose_header_is_read_once(monk
     assert site_split.read_names.call_count == 1
 
 
-def test_an_estimator_refuses_too_many_inputs_before_their_rows_are_surveyed(monkeypatch):
+def test_estimator_refuses_too_many_inputs_early(monkeypatch):
     monkeypatch.delattr(trial_sites, "Sites")
     with pytest.raises(FedbucketError, match="at most 2,000 columns"):
         fedbucket.FederatedRegressor(n_sites=3).fit(np.zeros((9, 2500)), np.arange(9))

@@ -19,9 +19,9 @@ def grove(tmp_path):
 @pytest.mark.parametrize("name", COMMANDS)
 def test_no_help_shows_an_earlier_spelling(name):
     command = load_command(name)
-    shown = command.get_help(click.Context(command, info_name=name))
-    assert "--federation" not in shown
-    assert not {"PARENT", "STUDY", "[STUDY]"} & set(shown.partition("\n\n")[0].split())
+    help_text = command.get_help(click.Context(command, info_name=name))
+    assert "--federation" not in help_text
+    assert not {"PARENT", "STUDY", "[STUDY]"} & set(help_text.partition("\n\n")[0].split())
 
 
 def test_all_spellings_name_the_same_study(grove):
@@ -35,7 +35,7 @@ def test_all_spellings_name_the_same_study(grove):
     assert {read_json("status", *words)["federation"] for words in spellings} == {"grove.second"}
 
 
-def test_a_study_is_approved_withdrawn_and_stopped_by_the_same_options(grove):
+def test_approve_withdraw_and_stop_share_their_options(grove):
     assert grove.approve("alder", "--study", "second").exit_code == 0
     assert "grove.second" in text(run("withdraw", "--study", "second", grove.file("alder"), "--yes"))
     assert "grove.first" in text(run("stop", "--study", "first", "--parent", grove.bucket.url, "--yes"))
@@ -47,7 +47,7 @@ def test_the_ledger_forecasts_a_study_by_its_short_name(grove):
 
 
 @pytest.mark.parametrize("words", [("stop", "--yes"), ("stop", "--parent"), ("status", "run", "--parent", "file:///x")])
-def test_a_missing_or_second_place_is_a_usage_error(words):
+def test_missing_or_duplicate_source_is_a_usage_error(words):
     assert run(*words).exit_code == 2
 
 

@@ -63,7 +63,8 @@ def place(request, grove):
 
 def test_studies_lists_every_state(place):
     listed = read_json("studies", place)["studies"]
-    assert {each["federation"]: each["state"] for each in listed} == {f"grove.{k}": v[0] for k, v in STUDIES.items()}
+    expected = {f"grove.{study}": state for study, (state, _, _) in STUDIES.items()}
+    assert {entry["federation"]: entry["state"] for entry in listed} == expected
     printed = text(run("studies", place))
     assert "an AUC of 0." in printed
     assert "was fitted" not in printed, "the abandoned study has no fitting round"
@@ -72,21 +73,23 @@ def test_studies_lists_every_state(place):
 @pytest.mark.parametrize("study", STUDIES)
 def test_every_reading_command_answers_in_every_state(grove, place, study, tmp_path):
     state, status, has_model = STUDIES[study]
-    named = (place, "--federation", study)
-    assert run("status", *named).exit_code == run("watch", *named, "--once").exit_code == status
-    assert read_json("status", *named)["waiting"] == (state == "waiting")
-    assert run("report", *named, "--out", tmp_path / "page.html").exit_code == 0
+    arguments = (place, "--federation", study)
+    model_status = 0 if has_model else 1
+    assert run("status", *arguments).exit_code == run("watch", *arguments, "--once").exit_code == status
+    assert read_json("status", *arguments)["waiting"] == (state == "waiting")
+    assert run("report", *arguments, "--out", tmp_path / "page.html").exit_code == 0
     assert fedbucket.open(place, study).finished == (state not in {"waiting", "running"})
-    scored = run("predict", place, grove.root / "alder/rows.csv", *named[1:])
-    assert scored.exit_code == (not has_model), scored.output
+    scored = run("predict", place, grove.root / "alder/rows.csv", *arguments[1:])
+    assert scored.exit_code == model_status, scored.output
     is_copy = place == grove.file("birch")
-    exported = run("export", *named, "--to", "json", "--out", tmp_path / "export")
-    assert exported.exit_code == (state == "waiting" or (is_copy and state == "running")), exported.output
-    assert run("verify", *named).exit_code == is_copy
+    exported = run("export", *arguments, "--to", "json", "--out", tmp_path / "export")
+    nothing_to_export = state == "waiting" or (is_copy and state == "running")
+    assert exported.exit_code == (1 if nothing_to_export else 0), exported.output
+    assert run("verify", *arguments).exit_code == (1 if is_copy else 0)
     if place != grove.bucket.url:
-        assert run("check", *named).exit_code == run("approve", place, study, "--show").exit_code == 0
-        assert run("client", "evaluate", *named).exit_code == (not has_model)
-        assert run("client", "personalize", *named).exit_code == (not has_model)
+        assert run("check", *arguments).exit_code == run("approve", place, study, "--show").exit_code == 0
+        assert run("client", "evaluate", *arguments).exit_code == model_status
+        assert run("client", "personalize", *arguments).exit_code == model_status
 
 
 @pytest.mark.parametrize(
@@ -99,28 +102,30 @@ def test_every_reading_command_answers_in_every_state(grove, place, study, tmp_p
         ("counts", "smoker, n (%) no "),
     ],
 )
-def test_the_parent_sees_who_holds_a_study_up_and_what_was_counted(grove, study, fact):
+def test_parent_status_shows_decisions_and_counts(grove, study, fact):
     assert fact in text(run("status", grove.bucket.url, "--federation", study))
 
 
-def test_a_clients_permissions_show_its_own_decision_and_never_a_wrong_one_of_another(grove):
+def test_client_permissions_show_only_known_decisions(grove):
     store = permitted(grove.bucket, read=("grove/public/", "grove/updates/alder/"), create=())
     decisions = {study: status_of(store, f"grove.{study}", None).decisions for study in STUDIES}
-    assert [(each.client, each.state) for each in decisions["waiting"]] == [("alder", "approved")]
-    assert [each.code for each in decisions["declined"]] == [None, "budget"]
+    assert [(entry.client, entry.state) for entry in decisions["waiting"]] == [("alder", "approved")]
+    assert [entry.code for entry in decisions["declined"]] == [None, "budget"]
 
 
 def test_two_studies_of_one_bucket_are_compared(place):
     command = ("compare", place, "--federation", "finished", "--federation", "again")
-    found = read_json(*command)
-    assert found["settings"]["privacy.epsilon"] == {"finished": 4, "again": 8}
-    assert [(each["rounds"], each["metrics"]["auc"] > 0.6) for each in found["runs"].values()] == [(5, True)] * 2
+    comparison = read_json(*command)
+    assert comparison["settings"]["privacy.epsilon"] == {"finished": 4, "again": 8}
+    assert [(entry["rounds"], entry["metrics"]["auc"] > 0.6) for entry in comparison["runs"].values()] == [
+        (5, True)
+    ] * 2
     assert run(*command, "--federation", "waiting", "--federation", "declined").exit_code == 0
 
 
 def test_a_member_sees_its_decisions_and_reservations(grove):
     listed = read_json("studies", grove.file("birch"))
-    decisions = {each["federation"]: each["decision"] for each in listed["studies"]}
+    decisions = {entry["federation"]: entry["decision"] for entry in listed["studies"]}
     assert [decisions[f"grove.{study}"] for study in ("declined", "abandoned", "waiting", "running")] == [
         "declined (budget)",
         "withdrawn",
@@ -133,7 +138,7 @@ def test_a_member_sees_its_decisions_and_reservations(grove):
     assert text(run("client", "evaluate", grove.file("birch"))).count(", model 5:") == 2
 
 
-def test_the_largest_next_study_is_affordable_and_a_larger_one_is_not(tmp_path):
+def test_largest_affordable_epsilon_is_tight(tmp_path):
     grove = MemberFolders(tmp_path)
     grove.start()
     grove.approve("alder")
@@ -147,14 +152,16 @@ def test_the_largest_next_study_is_affordable_and_a_larger_one_is_not(tmp_path):
 def test_a_relayed_member_learns_that_its_update_was_rejected(tmp_path):
     grove = MemberFolders(tmp_path)
     grove.start(round={"quorum": 1, "deadline": "1h"})
-    grove.approve("alder"), grove.approve("birch"), grove.sweep("birch")
+    grove.approve("alder")
+    grove.approve("birch")
+    grove.sweep("birch")
     grove.bucket.create(str(keys.Answer("grove.first", "birch", 0)), b"damaged")
     grove.step(2)
     for command in ("status", "watch", "studies"):
         assert "rejected in round 1: not-safetensors" in text(run(command, grove.file("birch")))
 
 
-def test_pruning_a_study_keeps_it_verifiable_and_notes_the_ledger_that_paid(tmp_path):
+def test_pruning_keeps_verification_and_ledgers(tmp_path):
     grove = MemberFolders(tmp_path)
     grove.start(privacy=PRIVACY | {"adjacency": "replace-one"})
     for client in ("alder", "birch"):
@@ -179,7 +186,7 @@ def test_before_any_study_a_member_checks_against_the_draft(tmp_path):
     assert run("check", client).exit_code == 0
 
 
-def test_a_relayed_member_uses_a_trained_pytorch_model_and_is_refused_an_untrained_one(tmp_path):
+def test_relayed_member_can_use_only_a_trained_model(tmp_path):
     grove = MemberFolders(tmp_path)
     client = grove.file("birch")
     rows = grove.root / "birch/rows.csv"
@@ -198,6 +205,6 @@ def test_a_relayed_member_uses_a_trained_pytorch_model_and_is_refused_an_untrain
 
 @pytest.mark.parametrize(("study", "has_model"), [("finished", True), ("declined", False), ("unapproved", False)])
 def test_only_a_study_that_started_exports_a_model(place, tmp_path, study, has_model):
-    done = run("export", place, "--study", study, "--to", "csv", "--out", tmp_path)
-    assert (tmp_path / "parameters.csv").exists(), done.output
+    result = run("export", place, "--study", study, "--to", "csv", "--out", tmp_path)
+    assert (tmp_path / "parameters.csv").exists(), result.output
     assert (tmp_path / "model.safetensors").exists() == has_model

@@ -15,7 +15,7 @@ from tests.support.ui.chromium import PHONE, browser  # noqa: F401 - a fixture
 from tests.support.ui.hospitals import Hospitals
 
 pytestmark = pytest.mark.lengthy
-_MOST_TABS = 60
+_MAX_TAB_PRESSES = 60
 SCREEN = {"width": 1280, "height": 800}
 _WORDS_IN_VIEW = """() => {
   const words = [], walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), range = new Range();
@@ -33,7 +33,7 @@ _WORDS_IN_VIEW = """() => {
 
 
 class Person:
-    """Operates one tab. `check` asserts that axe finds no barrier and that nothing lies beyond the edge."""
+    """Operates one tab. `check` asserts that axe finds no accessibility violation and that nothing overflows."""
 
     def __init__(self, context, link, has_mouse):
         self.page = context.new_page()
@@ -47,7 +47,7 @@ class Person:
     def reach(self, control):
         if self.has_mouse:
             return control.click()
-        for _ in range(_MOST_TABS):
+        for _ in range(_MAX_TAB_PRESSES):
             self.page.keyboard.press("Tab")
             if control.evaluate("element => element === document.activeElement"):
                 return None
@@ -72,15 +72,16 @@ class Person:
         from axe_playwright_python.sync_playwright import Axe
 
         assert self.errors == []
-        found = Axe().run(self.page, options={"resultTypes": ["violations"], "preload": False})
-        assert not found.response["violations"], found.generate_report()
+        audit = Axe().run(self.page, options={"resultTypes": ["violations"], "preload": False})
+        assert not audit.response["violations"], audit.generate_report()
         assert self.page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
-def test_a_member_approves_follows_and_scores_with_a_keyboard_on_a_phone(browser, folders):  # noqa: F811
+def test_member_approves_and_scores_by_keyboard(browser, folders):  # noqa: F811
     settings = folders.start()
     folders.approve("birch")
-    (table := folders.root / "new.csv").write_text("smoker\n" + "yes\nno\n" * 15)
+    table = folders.root / "new.csv"
+    table.write_text("smoker\n" + "yes\nno\n" * 15)
     screen = {"viewport": {"width": PHONE, "height": 800}, "color_scheme": "dark"}
     with serve_console(str(folders.file("alder"))) as console, browser.new_context(**screen) as context:
         person = Person(context, console.link, has_mouse=False)
@@ -148,9 +149,10 @@ def test_the_coordinator_derives_and_stops_a_study_with_a_keyboard(browser, fold
         assert person.page.inner_text("h1") == "Stop of grove.second requested"
 
 
-def test_a_review_has_at_most_150_words_and_the_decision_on_its_first_screen(browser, tmp_path):  # noqa: F811
+def test_review_fits_on_the_first_screen(browser, tmp_path):  # noqa: F811
     folders = MemberFolders(tmp_path, clients=("alder", "birch", "cedar"), budget=10.0)
-    (task := tmp_path / "alder/tasks/task.py").parent.mkdir()
+    task = tmp_path / "alder/tasks/task.py"
+    task.parent.mkdir()
     task.write_text(TORCH_TASK)
     terms = {"purpose": "Does the published readmission score work at each hospital?", "coordinator": "Heart network"}
     count = TABLE | {"model": "counts", "method": 2, "per_site": True, "include": {"smoker": {"one_of": ["yes"]}}}
@@ -171,7 +173,7 @@ def test_a_review_has_at_most_150_words_and_the_decision_on_its_first_screen(bro
             assert "member list is new" in " ".join(words)
 
 
-YEAR = [  # the kind, the purpose, choices by label, the inputs to untick, and words of the answer
+STUDIES = [  # the kind, the purpose, choices by label, the inputs to untick, and words of the answer
     ("Count", "How many patients are eligible?", {}, [], "patients"),
     ("Baseline table", "Who are our patients?", {"Compare groups by": "readmitted"}, [], "patients"),
     ("Odds ratios", "Does kidney disease matter?", {"Main input": "kidney_disease"}, ["died", "months"], "odds"),
@@ -198,17 +200,19 @@ def fill_in(page, kind, purpose, choices, unticked):
         page.get_by_label("Estimate at").fill("12, 24, 36")
 
 
-def test_a_years_six_studies_are_proposed_approved_and_read_without_a_command(browser, tmp_path):  # noqa: F811
+def test_six_studies_run_without_the_command_line(browser, tmp_path):  # noqa: F811
     hospitals = Hospitals(tmp_path, ["lyon"], rows=5000)
     with (
         serve_console(hospitals.url) as office,
         serve_console(str(hospitals.file("lyon"))) as ward,
         browser.new_context(viewport=SCREEN) as context,
     ):
-        coordinator, member = (Person(context, each.link, has_mouse=True) for each in (office, ward))
-        for number, (kind, purpose, choices, unticked, answer) in enumerate(YEAR):
-            coordinator.follow("link", "New study", is_checked=not number)
-            if not number:
+        coordinator = Person(context, office.link, has_mouse=True)
+        member = Person(context, ward.link, has_mouse=True)
+        for number, (kind, purpose, choices, unticked, answer) in enumerate(STUDIES):
+            is_first = number == 0
+            coordinator.follow("link", "New study", is_checked=is_first)
+            if is_first:
                 coordinator.page.get_by_label("Invitation or draft").set_input_files(hospitals.invitation)
                 coordinator.follow("button", "Use this file")
             fill_in(coordinator.page, kind, purpose, choices, unticked)
@@ -220,7 +224,7 @@ def test_a_years_six_studies_are_proposed_approved_and_read_without_a_command(br
             member.follow("button", re.compile("^Review by"), is_checked=False)
             assert len(member.page.evaluate(_WORDS_IN_VIEW)) <= 150
             assert "Weaker" not in member.page.inner_text(".split")
-            if not number:
+            if is_first:
                 member.type("fingerprint", hospitals.members.fingerprint)
             member.type("Your name", "Dr Ash")
             member.follow("button", "Approve", is_checked=False)

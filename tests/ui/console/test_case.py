@@ -32,15 +32,15 @@ def score(folders, study, table, **fields):
 
 
 def read_risk(page):
-    found = re.search(r"estimated risk is (\d+) % , against an average of (\d+) %", page)
-    return int(found[1]), int(found[2])
+    match = re.search(r"estimated risk is (\d+) % , against an average of (\d+) %", page)
+    return int(match[1]), int(match[2])
 
 
 def read_factor(page):
     return float(re.search(r"smoker: \w+ × ([\d.]+)", page)[1])
 
 
-def test_an_additive_models_risk_stands_beside_the_prevalence_and_is_no_class(folders):
+def test_additive_risk_is_shown_beside_the_prevalence(folders):
     smoker, other = score(folders, "additive", TABLE)
     assert read_risk(smoker) == pytest.approx((40, 8.5), abs=4.5)  # a fifth of the rows is held out
     assert read_risk(other) == pytest.approx((5, 8.5), abs=2)
@@ -49,7 +49,7 @@ def test_an_additive_models_risk_stands_beside_the_prevalence_and_is_no_class(fo
     assert "prediction no" not in smoker
 
 
-def test_the_risk_is_that_of_the_event_wherever_predictions_list_it(folders):
+def test_risk_does_not_depend_on_the_class_order(folders):
     smoker, _ = score(folders, "reversed", TABLE | {"event_first": True})
     assert read_risk(smoker) == pytest.approx((40, 8.5), abs=4.5)
 
@@ -61,7 +61,7 @@ def test_trees_give_a_risk_and_the_average_without_contributions(folders):
 
 
 @pytest.mark.parametrize(("reference", "risk", "average", "power"), [("no", 40, 8.5, 1), ("yes", 60, 91.5, -1)])
-def test_a_logistic_regression_gives_the_risk_of_the_class_that_it_models(folders, reference, risk, average, power):
+def test_logistic_risk_is_that_of_the_modelled_class(folders, reference, risk, average, power):
     columns = SMOKER | {"sick": TABLE["columns"]["sick"] | {"reference": reference}}
     table = GLM | {"glm": {"version": 2, "family": "binomial"}, "columns": columns}
     smoker, other = score(folders, f"odds-{reference}", table)
@@ -83,19 +83,19 @@ def test_a_survival_model_gives_the_risk_at_its_horizon(folders):
 def test_several_classes_each_get_their_probability(folders):
     grade = {"grade": {"kind": "category", "levels": ["a", "b", "c"]}}
     smoker, _ = score(folders, "grades", TABLE | {"target": "grade", "columns": SMOKER | grade})
-    shown = np.array(re.findall(r"grade = \w <?(\d+) % (\d+) %", smoker), int)
-    assert shown[:, 1] == pytest.approx([85.5, 6, 8.5], abs=2)
-    assert shown[1, 0] > shown[2, 0] > shown[0, 0]
+    percentages = np.array(re.findall(r"grade = \w <?(\d+) % (\d+) %", smoker), int)
+    assert percentages[:, 1] == pytest.approx([85.5, 6, 8.5], abs=2)
+    assert percentages[1, 0] > percentages[2, 0] > percentages[0, 0]
 
 
-def test_a_linear_regression_gives_a_value_and_its_terms_in_the_targets_unit(folders):
+def test_linear_regression_shows_terms_in_the_target_unit(folders):
     table = GLM | {"task": "regression", "target": "cost", "glm": {"version": 2, "family": "gaussian"}}
     smoker, _ = score(folders, "cost", table | {"columns": SMOKER | {"cost": {"kind": "numeric"}}})
     assert "The predicted cost is 9.00" in smoker
     assert "smoker: yes +5.00" in smoker
 
 
-def test_a_regression_claims_no_range_that_was_not_agreed_and_warns_of_one_case_in_the_singular(folders):
+def test_case_outside_the_criteria_gets_a_warning(folders):
     columns = {"sick": TABLE["columns"]["sick"], "days": {"kind": "numeric"}}
     table = GLM | {"task": "regression", "target": "days", "glm": {"version": 2, "family": "gaussian"}}
     table |= {"columns": columns | {"cost": {"kind": "numeric"}}, "include": {"cost": {"at_least": 2.0}}}
@@ -105,20 +105,22 @@ def test_a_regression_claims_no_range_that_was_not_agreed_and_warns_of_one_case_
     assert "1 of 1" not in page
 
 
-def test_a_member_s_case_has_its_site_s_effect_and_the_pairs(tmp_path):
+def test_case_shows_site_effect_and_pairs(tmp_path):
     folders = MemberFolders(tmp_path)
-    cells = [("yes,yes", 10), ("no,no", 10), ("yes,no", 60), ("no,yes", 60)]  # and so many of 100 are sick at alder
-    for client, more in (("alder", 0), ("birch", 30)):
-        rows = [
-            f"{inputs},{'yes' if row % 100 < sick + more else 'no'}" for inputs, sick in cells for row in range(500)
-        ]
+    cells = [("yes,yes", 10), ("no,no", 10), ("yes,no", 60), ("no,yes", 60)]  # inputs, and percent sick at alder
+    for client, extra_percent in (("alder", 0), ("birch", 30)):
+        rows = []
+        for inputs, percent in cells:
+            for row in range(500):
+                sick = "yes" if row % 100 < percent + extra_percent else "no"
+                rows.append(f"{inputs},{sick}")
         (tmp_path / client / "rows.csv").write_text("\n".join(["smoker,treated,sick", *rows]))
     table = TABLE | {"pairs": True, "site_effects": True, "columns": TABLE["columns"] | {"treated": SMOKER["smoker"]}}
     finish(
         folders,
         table=table,
         privacy=EXACT["privacy"],
-        client=[{"id": each.id, "examples": 1600} for each in folders.entries],
+        client=[{"id": entry.id, "examples": 1600} for entry in folders.entries],
     )
     page = text(Visitor(folders.file("birch")).post("score/case", "grove.first", input0="1", input1="1"))
     assert float(re.search(r"Site: ours × ([\d.]+)", page)[1]) > 1.4

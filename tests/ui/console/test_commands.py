@@ -20,8 +20,8 @@ def test_client_run_serves_the_console_until_it_ends(folders, monkeypatch, capsy
 
     def participate(*_):
         seen["link"] = re.search(r"http://\S+", capsys.readouterr().out)[0]
-        with build_opener(ProxyHandler({}), HTTPCookieProcessor(CookieJar())).open(seen["link"]) as answer:
-            seen["page"] = answer.read().decode()
+        with build_opener(ProxyHandler({}), HTTPCookieProcessor(CookieJar())).open(seen["link"]) as response:
+            seen["page"] = response.read().decode()
         return 0
 
     monkeypatch.setattr("fedbucket.ui.cli.client.client_run._participate", participate)

@@ -1,4 +1,4 @@
-"""Each guard, against a console that the test has started."""
+"""The console's access control and browser protections, each tested against a console that the test starts."""
 
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
@@ -17,19 +17,19 @@ def list_addresses(visitor, method):
     return [rule.build({"name": STUDY, "file": "console.css"})[1].partition("?")[0] for rule in rules]
 
 
-def test_without_the_cookie_every_page_is_refused_and_reveals_nothing(alder, coordinator):
+def test_every_page_needs_the_cookie(alder, coordinator):
     for visitor in (alder, coordinator):
         stranger = visitor.app.test_client()
         stranger.set_cookie(COOKIE, visitor.guard.csrf_token)
-        answers = [stranger.get(each) for each in ["/", "/?secret=é", *list_addresses(visitor, "GET")]]
+        answers = [stranger.get(url) for url in ["/", "/?secret=é", *list_addresses(visitor, "GET")]]
         form = {"csrf": visitor.guard.csrf_token}
-        answers += [stranger.post(each, data=form, headers=ORIGIN) for each in list_addresses(visitor, "POST")]
+        answers += [stranger.post(url, data=form, headers=ORIGIN) for url in list_addresses(visitor, "POST")]
         assert len(answers) > 10
         assert {answer.status_code for answer in answers} == {403}
         assert not any(visitor.guard.prefix in answer.text or "Set-Cookie" in answer.headers for answer in answers)
 
 
-def test_the_secret_is_exchanged_for_a_cookie_that_scripts_and_other_paths_do_not_get(alder):
+def test_secret_is_exchanged_for_a_restricted_cookie(alder):
     answer = alder.app.test_client().get(f"/?secret={alder.guard.secret}")
     assert answer.status_code == 303
     assert answer.location == f"{alder.guard.prefix}/"
@@ -37,7 +37,7 @@ def test_the_secret_is_exchanged_for_a_cookie_that_scripts_and_other_paths_do_no
     assert alder.guard.secret not in answer.headers["Set-Cookie"]
 
 
-def test_the_link_for_the_browsers_command_line_works_once(alder):
+def test_single_use_link_works_once(alder):
     link = f"/?secret={alder.guard.issue_single_use_secret()}"
     assert [alder.app.test_client().get(link).status_code for _ in range(2)] == [303, 403]
 
@@ -83,14 +83,15 @@ def test_no_get_changes_anything(folders, alder, coordinator):
 
 def test_pages_allow_no_inline_code_and_documents_no_script(folders, alder):
     folders.start()
-    page, sheet = (each.headers["Content-Security-Policy"] for each in (alder.overview(), alder.post("sheet")))
+    page = alder.overview().headers["Content-Security-Policy"]
+    sheet = alder.post("sheet").headers["Content-Security-Policy"]
     assert all("default-src 'none'" in policy and "frame-ancestors 'none'" in policy for policy in (page, sheet))
     assert "unsafe" not in page
     assert "script-src" not in sheet
     assert alder.overview().headers["Cache-Control"] == "no-store"
 
 
-def test_the_parents_text_stays_text(folders, alder, coordinator):
+def test_study_purpose_is_escaped(folders, alder, coordinator):
     purpose = "<script>alert(1)</script> {{ 7 * 7 }}"
     folders.start(terms={"purpose": purpose})
     for page in (alder.get(), alder.post("review"), alder.post("sheet"), coordinator.get(), coordinator.get("derive")):
@@ -102,7 +103,7 @@ def test_an_invalid_study_name_is_not_found(alder):
     assert alder.get(study="..").status_code == 404
 
 
-def test_the_server_listens_on_loopback_and_refuses_a_large_upload_before_its_body(folders):
+def test_server_binds_to_loopback_and_limits_uploads(folders):
     with serve_console(str(folders.file("alder"))) as console:
         assert console.address[0] == urlsplit(console.link).hostname == "127.0.0.1"
         connection = HTTPConnection(*console.address, timeout=30)

@@ -20,7 +20,8 @@ pytestmark = pytest.mark.lengthy
 def rows(folders):
     """The path of alder's table, which is moved away after a count has started."""
     folders.start(table=COUNT, rounds=1)
-    folders.approve("alder"), folders.approve("birch")
+    folders.approve("alder")
+    folders.approve("birch")
     folders.entries.pop(0)  # `step` then leaves alder alone
     folders.step(2)
     path = folders.root / "alder/rows.csv"
@@ -38,9 +39,7 @@ def ask_to_retry(visitor):
     )
 
 
-def test_only_the_member_sees_the_error_and_a_restored_table_is_used_within_seconds(
-    folders, alder, coordinator, rows, monkeypatch, caplog
-):
+def test_missing_table_is_shown_locally_and_soon_retried(folders, alder, coordinator, rows, monkeypatch, caplog):
     pages = {}
     pauses = []
 
@@ -62,7 +61,7 @@ def test_only_the_member_sees_the_error_and_a_restored_table_is_used_within_seco
     assert has_answered(folders)
     assert sum(pauses[3:-1]) <= 3
     assert "Our client is running. Last poll" in pages["afterwards"]
-    assert "retrying" not in caplog.text  # once at every poll would bury the error
+    assert "retrying" not in caplog.text  # such a line at every poll would bury the error
     assert "Our client is not running" in text(alder.overview())
 
 
@@ -78,7 +77,7 @@ def test_a_table_that_is_still_being_written_is_not_read(folders, rows, monkeypa
     assert not has_answered(folders)
 
 
-def test_try_now_retries_a_failure_that_no_file_shows(folders, alder, rows, monkeypatch):
+def test_try_now_retries_at_once(folders, alder, rows, monkeypatch):
     rows.with_name("moved.csv").rename(rows)
     assert ask_to_retry(alder).status_code == 409
     answered = []
@@ -102,9 +101,10 @@ def test_try_now_retries_a_failure_that_no_file_shows(folders, alder, rows, monk
     assert answered == [False, False, False, True]
 
 
-def test_a_deployed_members_console_shows_that_its_function_has_failed(folders):
+def test_console_shows_a_failed_cloud_function(folders):
     folders.start(table=COUNT, rounds=1)
-    folders.approve("alder"), folders.approve("birch")
+    folders.approve("alder")
+    folders.approve("birch")
     folders.step()
     (folders.root / "birch/rows.csv").unlink()
     with pytest.raises(ExceptionGroup):

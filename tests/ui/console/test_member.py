@@ -50,7 +50,7 @@ def test_an_approval_with_a_wrong_answer_records_nothing(folders, alder, wrong):
     assert folders.reservations("alder") == []
 
 
-def test_a_partial_approval_needs_the_answer_to_the_question_that_holds_now(tmp_path):
+def test_partial_approval_must_confirm_the_current_rounds(tmp_path):
     folders = MemberFolders(tmp_path, budget=3.5)
     form = approval_form(folders, folders.start())
     alder = Visitor(folders.file("alder"))
@@ -74,9 +74,8 @@ def test_another_unit_needs_a_budget_of_its_own(folders, alder):
 def test_a_double_click_approves_once(folders, alder):
     form = approval_form(folders, folders.start())
     with ThreadPoolExecutor(2) as pool:
-        first, second = sorted(
-            pool.map(lambda _: alder.post("approve", **form), range(2)), key=lambda each: each.status
-        )
+        responses = pool.map(lambda _: alder.post("approve", **form), range(2))
+        first, second = sorted(responses, key=lambda response: response.status)
     assert first.status_code == 200
     assert second.status_code == 409
     assert "already decided on grove.first: approved" in text(second)
@@ -100,10 +99,10 @@ def test_a_refusal_reaches_the_coordinator_with_its_code(folders, alder, coordin
     assert "alder declined (data)" in text(coordinator.get())
 
 
-def test_an_unreachable_bucket_gets_a_clear_page_and_does_not_prevent_a_withdrawal(folders, alder, monkeypatch):
+def test_withdrawal_works_while_the_bucket_is_unreachable(folders, alder, monkeypatch):
     alder.post("approve", **approval_form(folders, folders.start()))
 
-    def cut(method):
+    def fail_on_parent_bucket(method):
         def call(store, *arguments, **options):
             if store.url == folders.bucket.url:
                 raise StoreUnavailable(f"{store.url}: no answer")
@@ -112,10 +111,11 @@ def test_an_unreachable_bucket_gets_a_clear_page_and_does_not_prevent_a_withdraw
         return call
 
     for name in ("read", "list", "stat", "create"):
-        monkeypatch.setattr(FileStore, name, cut(getattr(FileStore, name)))
+        monkeypatch.setattr(FileStore, name, fail_on_parent_bucket(getattr(FileStore, name)))
     assert "can still withdraw from grove.first" in text(alder.overview())
     for page in (alder.get(), alder.post("review")):
-        assert (page.status_code, "cannot be reached" in text(page)) == (503, True)
+        assert page.status_code == 503
+        assert "cannot be reached" in text(page)
     assert "It cannot rejoin" in text(alder.get("withdraw"))
     assert "has not been informed yet" in text(alder.post("withdraw", decider="Dr Ash"))
     assert decision(folders) == "withdrawn"

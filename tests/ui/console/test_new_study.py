@@ -1,4 +1,4 @@
-"""The coordinator proposes any table study in a form, by the code of `start`."""
+"""The coordinator proposes any table study in a form, which uses the same code as `start`."""
 
 import html
 import io
@@ -51,8 +51,8 @@ def read_hidden(page):
 
 
 def check(visitor, **fields):
-    usual = {"source": "pilot", "purpose": "Why?", "included": MEMBERS, "privacy": "suggested", "kind": "count"}
-    return post(visitor, "new", usual | fields)
+    defaults = {"source": "pilot", "purpose": "Why?", "included": MEMBERS, "privacy": "suggested", "kind": "count"}
+    return post(visitor, "new", defaults | fields)
 
 
 def propose(hospitals, visitor, **fields):
@@ -65,7 +65,7 @@ def propose(hospitals, visitor, **fields):
     return read_settings(hospitals.store, f"cardio.{hidden['chosen_name']}")
 
 
-def test_nothing_is_published_but_what_was_shown_and_a_double_click_publishes_it_once(hospitals, coordinator):
+def test_only_the_previewed_study_is_published_once(hospitals, coordinator):
     before = list_studies(hospitals.store, "cardio")
     hidden = read_hidden(check(coordinator, new_name="once"))
     assert post(coordinator, "new/propose", hidden.to_dict(flat=False) | {"purpose": "Other"}).status_code == 409
@@ -79,17 +79,18 @@ def test_an_uploaded_file_gives_the_study_that_the_command_proposes(hospitals, c
     name = file.partition(".")[0]
     form = post(coordinator, "new", {"upload": (io.BytesIO((hospitals.root / "parent" / file).read_bytes()), file)})
     fields = {"draft": read_hidden(form)["draft"], "kind": "baseline", "described": list("01234"), "by": KIDNEY}
-    own = propose(hospitals, coordinator, new_name=name, **fields)
+    from_form = propose(hospitals, coordinator, new_name=name, **fields)
     options = "--statistics --by kidney_disease --set table.outcome_required=false"
     hospitals.parent(f"start federation.toml --purpose Why? --name {name}-2 {options}")
-    typed = read_settings(hospitals.store, f"cardio.{name}-2")
-    assert own.model_dump(exclude={"name"}) == typed.model_dump(exclude={"name"})
+    from_command = read_settings(hospitals.store, f"cardio.{name}-2")
+    assert from_form.model_dump(exclude={"name"}) == from_command.model_dump(exclude={"name"})
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff\x00", b"{}", b"name = 1", DRAFT.partition("[table]")[0].encode()])
-def test_another_file_is_refused_under_its_own_name(coordinator, content):
+def test_error_names_an_invalid_upload(coordinator, content):
     page = post(coordinator, "new", {"upload": (io.BytesIO(content), "notes.txt")})
-    assert (page.status_code, "Invitation or draft: notes.txt" in text(page)) == (422, True)
+    assert page.status_code == 422
+    assert "Invitation or draft: notes.txt" in text(page)
 
 
 def test_each_kind_gets_its_fields_and_its_epsilon(hospitals, coordinator):
@@ -113,7 +114,8 @@ def test_each_kind_gets_its_fields_and_its_epsilon(hospitals, coordinator):
     curves = propose(hospitals, coordinator, **SURVIVAL, privacy="other", epsilon="3")
     assert curves.table.survival.grid == (12, 24)
     assert list(curves.table.features) == ["kidney_disease"]
-    assert (curves.guarantee.epsilon, curves.secure_aggregation is not None) == (3, True)
+    assert curves.guarantee.epsilon == 3
+    assert curves.secure_aggregation is not None
     model = propose(hospitals, coordinator, kind="prediction", target=DIED, inputs=[AGE, READMITTED], source="pilot")
     assert model.table.target == "died"
     assert list(model.table.features) == ["age", "readmitted"]
@@ -122,19 +124,19 @@ def test_each_kind_gets_its_fields_and_its_epsilon(hospitals, coordinator):
     assert score.guarantee.epsilon == 2
 
 
-def test_a_studys_criteria_return_in_the_form_and_any_kind_can_follow_any_other(hospitals, coordinator):
+def test_form_restores_the_criteria_of_an_earlier_study(hospitals, coordinator):
     criteria = {"column": [KIDNEY, AGE], "condition": ["in", "<"], "value": ["no, yes", "90"]}
     earlier = propose(hospitals, coordinator, **SURVIVAL, **criteria, new_name="narrow")
     form = coordinator.browser.get(f"{coordinator.guard.prefix}/new?source=narrow").text
     values = [html.unescape(value) for value in re.findall(r'name="value" value="([^"]*)"', form)]
-    places = {name: str(place) for place, name in enumerate(earlier.table.columns)}
-    again = {"column": [places[name] for name in earlier.table.include], "value": values}
-    again["condition"] = ["in" if name == "kidney_disease" else "<" for name in earlier.table.include]
-    fields = {"kind": "baseline", "described": list(places.values()), "source": "narrow"}
-    assert propose(hospitals, coordinator, **fields, **again).table.include == earlier.table.include
+    indices = {name: str(index) for index, name in enumerate(earlier.table.columns)}
+    resubmitted = {"column": [indices[name] for name in earlier.table.include], "value": values}
+    resubmitted["condition"] = ["in" if name == "kidney_disease" else "<" for name in earlier.table.include]
+    fields = {"kind": "baseline", "described": list(indices.values()), "source": "narrow"}
+    assert propose(hospitals, coordinator, **fields, **resubmitted).table.include == earlier.table.include
 
 
-def test_the_preview_forecasts_withheld_intervals_and_shows_the_members_review(coordinator):
+def test_preview_shows_the_forecast_and_the_review(coordinator):
     page = text(check(coordinator, **ODDS, event_rate="2", site_effects="yes"))
     assert re.search(r"Intervals are likely to be withheld.* 2 %", page)
     assert page.count("likely to be withheld") == 1
@@ -142,7 +144,7 @@ def test_the_preview_forecasts_withheld_intervals_and_shows_the_members_review(c
     assert "Leaves us Sums with noise" in page
 
 
-def test_a_new_regression_is_adjusted_for_site_unless_it_cannot_afford_that(coordinator):
+def test_regression_adjusts_for_site_if_affordable(coordinator):
     form = coordinator.browser.get(f"{coordinator.guard.prefix}/new?source=pilot").text
     assert re.search(r'name="site_effects"[^>]*value="auto"[^>]*checked', form)
     assert "not adjusted for site" in text(check(coordinator, **ODDS, event_rate="2", site_effects="auto"))
@@ -179,10 +181,11 @@ def test_weaker_protection_than_the_source_must_be_accepted(coordinator):
         ({"kind": "validation", "validated": "cardio.pilot"}, "has not finished"),
     ],
 )
-def test_a_mistake_returns_the_form_with_its_field_and_without_flags(coordinator, fields, problem):
+def test_error_names_the_field_instead_of_a_flag(coordinator, fields, problem):
     page = check(coordinator, **fields)
     alert = html.unescape(re.search(r'role="alert">(.*?)</p>', page.text, re.DOTALL)[1])
-    assert (page.status_code, "Check the study" in page.text) == (422, True)
+    assert page.status_code == 422
+    assert "Check the study" in page.text
     assert re.search(problem, alert)
     assert "--" not in alert
 
@@ -213,21 +216,23 @@ def test_the_form_keeps_the_whole_of_an_uploaded_draft(hospitals, coordinator, n
     table |= ANALYSES[name] | {"model": next(iter(ANALYSES[name])), "noun": "patient"}
     if name == "poisson":
         table |= {"task": "regression", "target": "months"}
-    used = {"age", "kidney_disease", table["target"], "months" if name == "cox" else None}
+    used = {"age", "kidney_disease", table["target"]}
+    if name == "cox":
+        used.add("months")
     table["columns"] = {heading: column for heading, column in table["columns"].items() if heading in used}
     table["columns"]["kidney_disease"] |= {"label": "CKD", "reference": "yes"}
     file = hospitals.root / "parent" / f"{name}.toml"
     file.write_text(tomlkit.dumps(draft))
     hospitals.parent(f"start {file.name} --purpose Why? --name {name}-2")
     form = read_form(post(coordinator, "new", {"upload": (io.BytesIO(file.read_bytes()), file.name)}))
-    own = propose(hospitals, coordinator, **form | {"purpose": "Why?", "new_name": name})
-    typed = read_settings(hospitals.store, f"cardio.{name}-2")
-    assert own.model_dump(exclude={"name"}) == typed.model_dump(exclude={"name"})
+    from_form = propose(hospitals, coordinator, **form | {"purpose": "Why?", "new_name": name})
+    from_command = read_settings(hospitals.store, f"cardio.{name}-2")
+    assert from_form.model_dump(exclude={"name"}) == from_command.model_dump(exclude={"name"})
 
 
 def test_the_form_sets_labels_and_reference_levels(hospitals, coordinator):
-    words = {f"label-{AGE}": "Age at entry", f"unit-{AGE}": "years", f"reference-{KIDNEY}": "1"}
-    columns = propose(hospitals, coordinator, **ODDS, **words).table.columns
+    labels = {f"label-{AGE}": "Age at entry", f"unit-{AGE}": "years", f"reference-{KIDNEY}": "1"}
+    columns = propose(hospitals, coordinator, **ODDS, **labels).table.columns
     assert columns["age"].label == "Age at entry"
     assert columns["age"].unit == "years"
     assert columns["kidney_disease"].reference == "yes"
@@ -237,23 +242,15 @@ def test_another_table_does_not_get_the_columns_of_this_one(hospitals, coordinat
     for member in MEMBERS:
         data = hospitals.root / member / "wards.csv"
         data.write_text(f"age,{member}\n50,no\n")
-        run(
-            "offer",
-            data.with_name("client.toml"),
-            "--table",
-            "wards",
-            "--data",
-            data,
-            "--yes",
-            env={"XDG_STATE_HOME": str(data.parent)},
-        )
+        environment = {"XDG_STATE_HOME": str(data.parent)}
+        run("offer", data.with_name("client.toml"), "--table", "wards", "--data", data, "--yes", env=environment)
     assert "not of 'wards'" in text(check(coordinator, table="wards"))
     fields = {"kind": "baseline", "described": [AGE, KIDNEY], "same_columns": "yes", "new_name": "wards"}
     propose(hospitals, coordinator, table="wards", **fields)
     assert read_form(check(coordinator, table="wards"))["source"] == ["cardio.wards"]
 
 
-def test_a_prediction_has_pairs_and_site_effects_unless_a_box_turns_them_off(hospitals, coordinator):
+def test_prediction_has_pairs_and_site_effects_by_default(hospitals, coordinator):
     fields = {"kind": "prediction", "target": READMITTED, "inputs": [AGE, KIDNEY]}
     default = propose(hospitals, coordinator, **fields).table
     plain = propose(hospitals, coordinator, **fields, no_pairs="yes", no_site_effects="yes").table

@@ -25,7 +25,7 @@ def folders(tmp_path_factory):
 
 
 @pytest.mark.parametrize("party", ["alder", "birch", "coordinator"])
-def test_studies_have_their_purpose_kind_date_state_and_answer_with_the_newest_first(folders, party):
+def test_overview_lists_the_newest_study_first(folders, party):
     visitor = Visitor(folders.bucket.url if party == "coordinator" else folders.file(party))
     page = text(visitor.overview()).partition("Answer")[2]
     assert re.findall(r"grove\.([\w-]+) [CNP]", page)[:4] == ["a-new", "exact", "c-next", "b-old"]
@@ -42,14 +42,14 @@ def test_a_finished_studys_page_is_its_report(alder, coordinator):
         assert "script-src" not in page.headers["Content-Security-Policy"]
 
 
-def test_a_budget_shows_each_studys_share_and_is_qualified_by_a_study_without_noise(alder):
+def test_budget_shows_shares_and_studies_without_dp(alder):
     page = text(alder.overview())
     assert "Covers rows.csv No overall guarantee grove.exact used these data" in page
     assert "For the other studies: 28 % used, nothing reserved, 72 % left" in page
     assert "grove.b-old 2.0 6 % grove.c-next 4.0 21 % grove.exact No limit" in page
 
 
-def test_the_coordinator_sees_a_lower_bound_of_what_members_have_spent(folders, coordinator):
+def test_coordinator_sees_a_lower_bound_of_spending(folders, coordinator):
     page = text(coordinator.overview())
     bound = float(re.search(r"At least ε = ([\d.]+) per row, δ = 1e-5 , for 2 other studies", page)[1])
     spent = read_json("studies", folders.file("alder"))["budget"]["epsilon_spent"]
@@ -58,7 +58,7 @@ def test_the_coordinator_sees_a_lower_bound_of_what_members_have_spent(folders, 
     assert "lower bounds" in page
 
 
-def test_the_coordinator_sees_each_members_sign_of_life_and_what_to_do_next(coordinator):
+def test_coordinator_sees_heartbeats_and_the_next_step(coordinator):
     page = text(coordinator.overview())
     assert re.search(r"alder Within the last hour \d+\.\d+\S* default table \(no size\) one decision", page)
     assert "Next: ask alder and birch to decide" in page
@@ -85,10 +85,10 @@ def test_studies_are_compared_side_by_side(alder, coordinator):
         assert "privacy.mechanism none ornstein-uhlenbeck" in page
 
 
-def test_a_client_without_a_consortium_gets_its_federations_and_its_budget(tmp_path):
+def test_stand_alone_client_sees_federations_and_budget(tmp_path):
     folders = MemberFolders(tmp_path, clients=("alder",))
-    own = folders.file("alder").read_text().partition("[[consortium]]")[0]
+    settings = folders.file("alder").read_text().partition("[[consortium]]")[0]
     agreement = f'[[agreement]]\nfederation = "orchard"\ntask = "table"\nparent = "{folders.bucket.url}"\n'
-    folders.file("alder").write_text(own + agreement)
+    folders.file("alder").write_text(settings + agreement)
     page = text(Visitor(folders.file("alder")).overview())
     assert re.search(r"Our client has not run here.* orchard Not started .* 100 % left", page)

@@ -12,12 +12,14 @@ from tests.support.ui.visitor import STUDY, Visitor, finish, list_files, text
 pytestmark = pytest.mark.lengthy
 
 
-def write_rows(folders, sick):
-    rows = [f"{sick},yes"] * 800 + [f"{sick},no"] * 200 + [f"{'no' if sick == 'yes' else 'yes'},no"] * 1000
+def write_rows(folders, at_risk):
+    """Write rows in which 80 % of those with `smoker == at_risk` are sick, and nobody else is."""
+    other = "no" if at_risk == "yes" else "yes"
+    rows = [f"{at_risk},yes"] * 800 + [f"{at_risk},no"] * 200 + [f"{other},no"] * 1000
     (folders.root / "birch/rows.csv").write_text("\n".join(["smoker,sick", *rows]))
 
 
-def test_a_member_sees_its_gain_and_scores_with_its_own_model_while_nothing_is_sent(tmp_path):
+def test_member_personalizes_and_scores_locally(tmp_path):
     folders = MemberFolders(tmp_path, clients=("birch",))
     write_rows(folders, "yes")
     finish(folders, table=TABLE, client=[{"id": "birch", "examples": 2000}], privacy={"mechanism": "none"}, rounds=4)
@@ -43,5 +45,7 @@ def test_a_member_sees_its_gain_and_scores_with_its_own_model_while_nothing_is_s
     assert int(risk) == pytest.approx(80, abs=6)
     for model, prediction in (("own", "yes"), ("", "no")):
         scored = birch.post("score/table", table=(io.BytesIO(b"smoker\nno\n"), "new.csv"), model=model).text
-        assert base64.b64decode(re.search(r'base64,([^"]+)', scored)[1]).decode().split()[1].startswith(prediction)
+        encoded = re.search(r'base64,([^"]+)', scored)[1]
+        first_row = base64.b64decode(encoded).decode().split()[1]
+        assert first_row.startswith(prediction)
     assert Visitor(folders.bucket.url).post("personalize").status_code == 404

@@ -1,4 +1,4 @@
-"""How many bucket requests an overview makes, and that it remembers nothing that can change."""
+"""An overview makes few bucket requests, and caches nothing that can change."""
 
 import shutil
 
@@ -18,7 +18,7 @@ from fedbucket.ui.console.snapshot import Snapshot
 from tests.support.studies.member_folders import PRIVACY, MemberFolders, run
 from tests.support.ui.visitor import COUNT, Visitor, finish, text
 
-MOST_REQUESTS = 100
+MAX_REQUESTS = 100
 
 
 def approve_all(folders, names):
@@ -52,11 +52,10 @@ def count_requests(monkeypatch):
 def test_a_second_overview_of_50_studies_makes_at_most_100_requests(tmp_path, monkeypatch):
     folders = MemberFolders(tmp_path, clients=("alder",))
     monkeypatch.setattr(folders, "sweep", lambda client: None)
-    privacy = [PRIVACY | {"epsilon": 0.5}, {"mechanism": "none"}]
-    names = [
-        folders.start(f"study-{number:02}", table=COUNT, rounds=1, privacy=privacy[number % 10 == 0]).name
-        for number in range(49)
-    ]
+    names = []
+    for number in range(49):
+        privacy = {"mechanism": "none"} if number % 10 == 0 else PRIVACY | {"epsilon": 0.5}
+        names.append(folders.start(f"study-{number:02}", table=COUNT, rounds=1, privacy=privacy).name)
     approve_all(folders, names[:47])
     relay.sweep(folders.member("alder"))
     parent_rounds.sweep(parent_rounds.Parent(folders.bucket, open_store, 540), "last")
@@ -69,7 +68,7 @@ def test_a_second_overview_of_50_studies_makes_at_most_100_requests(tmp_path, mo
         assert first.count(" Running ") == 2
         requests.clear()
         assert text(visitor.overview()).count(" Finished ") == 47
-        assert len(requests) <= MOST_REQUESTS
+        assert len(requests) <= MAX_REQUESTS
 
 
 @pytest.mark.lengthy
@@ -101,9 +100,12 @@ def test_a_bucket_that_was_emptied_is_not_shown_from_memory(tmp_path):
 
 
 def test_a_snapshot_reads_single_objects_where_it_may_not_list(monkeypatch):
+    def deny(prefix):
+        raise AccessDenied(prefix)
+
     store = MemoryStore(lambda: 0.0)
     store.create("a/one", b"1")
-    monkeypatch.setattr(store, "list", lambda prefix: (_ for _ in ()).throw(AccessDenied(prefix)))
+    monkeypatch.setattr(store, "list", deny)
     snapshot = Snapshot(store, {}, {})
     snapshot.group(["a/"])
     assert snapshot.read("a/one") == b"1"

@@ -23,12 +23,13 @@ pytestmark = pytest.mark.lengthy
 def folders(tmp_path_factory):
     folders = MemberFolders(tmp_path_factory.mktemp("finished"))
     for client in ("alder", "birch"):
-        head, *rows = (path := folders.root / client / "rows.csv").read_text().splitlines()
-        path.write_text(
-            "\n".join(
-                [f"age,{head}", *(f"{30 + 40 * row.endswith('yes') + n % 20},{row}" for n, row in enumerate(rows))]
-            )
-        )
+        path = folders.root / client / "rows.csv"
+        header, *rows = path.read_text().splitlines()
+        lines = [f"age,{header}"]
+        for index, row in enumerate(rows):
+            lowest_age = 70 if row.endswith("yes") else 30  # the sick are older
+            lines.append(f"{lowest_age + index % 20},{row}")
+        path.write_text("\n".join(lines))
     finish(folders, table=TABLE | {"columns": TABLE["columns"] | {"age": {"kind": "numeric", "range": [20, 100]}}})
     return folders
 
@@ -42,9 +43,10 @@ def predictions(page):
 
 
 @pytest.mark.parametrize("client", ["alder", "birch"])
-def test_an_upload_is_scored_as_the_command_scores_it_and_is_not_kept(folders, client, tmp_path, monkeypatch):
+def test_upload_is_scored_like_predict_and_not_kept(folders, client, tmp_path, monkeypatch):
     content = b"id;age;smoker\n=1+1;71,5;yes\n<b>;33;no\n"
-    (table := tmp_path / "new.csv").write_bytes(content)
+    table = tmp_path / "new.csv"
+    table.write_bytes(content)
     expected = run("predict", folders.file(client), table, "--keep", "id").stdout
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     before = list_files(folders.root) | list_files(tmp_path)
@@ -56,12 +58,14 @@ def test_an_upload_is_scored_as_the_command_scores_it_and_is_not_kept(folders, c
 
 def test_a_typed_case_gets_the_prediction_of_the_downloaded_model(alder, tmp_path):
     assert re.search(r"age The model knows [\d.]+ to [\d.]+ smoker Not known no yes", text(alder.get("score")))
-    (path := tmp_path / "model.safetensors").write_bytes(alder.get("model.safetensors").data)
+    path = tmp_path / "model.safetensors"
+    path.write_bytes(alder.get("model.safetensors").data)
     risks = fedbucket.load(path).predict_proba({"age": [71.125, 35], "smoker": ["yes", "no"]})[:, 1]
     pages = [alder.post("score/case", input0=age, input1=level) for age, level in [("71.125", "1"), ("35", "0")]]
-    typed = [float(next(csv.DictReader(io.StringIO(predictions(page))))["probability_yes"]) for page in pages]
-    assert typed == pytest.approx(risks)
-    assert typed[0] > typed[1]
+    rows = [next(csv.DictReader(io.StringIO(predictions(page)))) for page in pages]
+    console_risks = [float(row["probability_yes"]) for row in rows]
+    assert console_risks == pytest.approx(risks)
+    assert console_risks[0] > console_risks[1]
 
 
 def test_a_case_outside_the_range_or_with_a_gap_gets_a_warning(alder):
@@ -72,7 +76,8 @@ def test_a_case_outside_the_range_or_with_a_gap_gets_a_warning(alder):
 @pytest.mark.parametrize("content", [b"", b"\x00\xff\x00", b"weight\n70\n", b"age,smoker\n" + b"900,yes\n" * 30])
 def test_an_unusable_upload_is_refused_under_its_own_name(alder, content):
     page = upload(alder, content)
-    assert (page.status_code, "new.csv" in text(page)) == (422, True)
+    assert page.status_code == 422
+    assert "new.csv" in text(page)
 
 
 def test_an_upload_over_the_limit_is_refused(alder):
@@ -80,13 +85,14 @@ def test_an_upload_over_the_limit_is_refused(alder):
     boundary, body = encode_multipart(fields)  # in memory: the test client would leave its temporary file open
     headers = ORIGIN | {"Content-Type": f"multipart/form-data; boundary={boundary}"}
     page = alder.browser.post(alder.address("score/table"), data=body, headers=headers)
-    assert (page.status_code, "up to 20 MB" in text(page)) == (413, True)
+    assert page.status_code == 413
+    assert "up to 20 MB" in text(page)
 
 
-def test_both_parties_get_the_report_of_the_command_and_the_tables(folders, alder, coordinator, tmp_path):
+def test_both_parties_get_the_report_and_tables(folders, alder, coordinator, tmp_path):
     run("report", "--parent", folders.bucket.url, "--out", tmp_path / "report.html")
     reports = (coordinator.get("report.html").text, (tmp_path / "report.html").read_text())
-    assert len({re.sub(r"document;base64,[^\"]+", "", each) for each in reports}) == 1  # a Word file holds the time
+    assert len({re.sub(r"document;base64,[^\"]+", "", html) for html in reports}) == 1  # a Word file holds the time
     for visitor in (alder, coordinator):
         assert "The model predicts sick = yes" in text(visitor.get())
         assert "Model (safetensors)" in text(visitor.get("details"))
@@ -96,7 +102,8 @@ def test_both_parties_get_the_report_of_the_command_and_the_tables(folders, alde
 
 def test_a_finished_study_cannot_be_left_or_stopped(alder, coordinator):
     for page in (alder.post("withdraw", decider="Dr Ash"), coordinator.post("stop")):
-        assert (page.status_code, "has already ended" in text(page)) == (409, True)
+        assert page.status_code == 409
+        assert "has already ended" in text(page)
 
 
 def test_a_statistics_study_has_a_report_and_nothing_to_score(tmp_path):
@@ -111,7 +118,8 @@ def test_a_statistics_study_has_a_report_and_nothing_to_score(tmp_path):
 
 def test_an_empty_case_is_refused(alder):
     page = alder.post("score/case", input0=" ", input1="")
-    assert (page.status_code, "fill in at least one" in text(page)) == (422, True)
+    assert page.status_code == 422
+    assert "fill in at least one" in text(page)
 
 
 def test_the_score_pages_say_that_a_study_ended_early(alder, tmp_path):

@@ -1,4 +1,4 @@
-"""A visitor's rows are in no file once the console's process is gone."""
+"""No uploaded rows remain on disk after the console's process ends."""
 
 import subprocess
 import sys

@@ -38,8 +38,8 @@ def test_labels_keep_their_type_and_their_probabilities(frame, labels):
     with_sites = frame[INPUTS].join(frame.hospital.str.get_dummies())
     reference = LogisticRegression(C=np.inf, tol=1e-10, max_iter=10_000).fit(with_sites, y)
     assert model.predict(frame[INPUTS]).dtype == y.dtype
-    ours = model.predict_proba(frame[INPUTS], sites=frame.hospital)
-    assert ours == pytest.approx(reference.predict_proba(with_sites), abs=1e-3)
+    probabilities = model.predict_proba(frame[INPUTS], sites=frame.hospital)
+    assert probabilities == pytest.approx(reference.predict_proba(with_sites), abs=1e-3)
 
 
 @pytest.mark.parametrize("is_routed", [False, True])
@@ -78,11 +78,11 @@ def test_an_epsilon_among_the_options_is_not_silently_replaced(frame):
         FederatedClassifier(n_sites=2, options={"epsilon": 0.5}).fit(frame[INPUTS], frame.died)
 
 
-def test_predictions_take_sites_in_any_form_and_warn_in_the_terms_of_the_caller(frame):
+def test_predict_accepts_sites_and_warns_in_sklearn_terms(frame):
     inputs = frame[INPUTS]
     with pytest.warns(fedbucket.StudyWarning) as caught:
         model = FederatedClassifier(privacy=False, model="glm").fit(inputs, frame.died, sites=frame.hospital)
-    assert {each.filename for each in caught} == {__file__}
+    assert {warning.filename for warning in caught} == {__file__}
     assert model.predict_proba(inputs, "Zürich") == pytest.approx(model.model_.at_site("zurich").predict_proba(inputs))
     assert (model.predict(inputs, frame[["hospital"]]) == model.predict(inputs, frame.hospital)).all()
     with pytest.warns(UserWarning, match="Choose a site with sites="):
@@ -99,7 +99,7 @@ def test_predictions_take_sites_in_any_form_and_warn_in_the_terms_of_the_caller(
     assert model.set_params(allow_out_of_range=True).predict(inputs.assign(age=900)).all()
 
 
-def test_too_few_rows_for_the_noise_are_a_warning_and_not_blamed_on_the_unit(frame):
+def test_too_few_rows_cause_only_a_warning(frame):
     with pytest.warns(fedbucket.StudyWarning, match="too few rows for this noise"):
         model = FederatedClassifier(epsilon=0.1, n_sites=2).fit(frame[INPUTS][:60], frame.died[:60])
     assert model.predict(frame[INPUTS] * [1e30, 1]).shape == (900,)

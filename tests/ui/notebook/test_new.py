@@ -32,13 +32,13 @@ EXACT = {"site": "hospital", "target": "died", "privacy": False}
 
 def test_exact_odds_ratios_equal_those_of_statsmodels(frame):
     run = fedbucket.new(frame, model="glm", inputs=["treated", "age"], **EXACT).run()
-    ours = run.result.estimates.frame().set_index("term").loc["treated: true"]
+    estimate = run.result.estimates.frame().set_index("term").loc["treated: true"]
     fit = smf.logit("died ~ treated + age + hospital", frame).fit(disp=0)
     term = "treated[T.True]"
     expected = [fit.params[term], *fit.conf_int().loc[term], fit.pvalues[term], np.exp(fit.params[term])]
-    assert list(ours[["estimate", "low", "high", "p", "ratio"]]) == pytest.approx(expected, rel=1e-4)
+    assert list(estimate[["estimate", "low", "high", "p", "ratio"]]) == pytest.approx(expected, rel=1e-4)
     assert run.model().estimates.coefficients.frame().ratio.dtype == float
-    paragraphs = [each.text for each in docx.Document(run.export("paper.docx")).paragraphs]
+    paragraphs = [paragraph.text for paragraph in docx.Document(run.export("paper.docx")).paragraphs]
     assert run.result.answer in " ".join(paragraphs)
 
 
@@ -46,18 +46,18 @@ def test_exact_results_equal_those_of_the_commands(frame):
     frame.to_csv("all.csv", index=False)
     command("new", "s", "--from", "all.csv", "--site-column", "hospital", "--target", "died", "--no-privacy")
     command("run", "s/federation.toml", "--simulate", "--no-baselines")
-    ours = fedbucket.new(frame, **EXACT).run(baselines=False)
-    pd.testing.assert_frame_equal(ours.result.estimates.frame(), fedbucket.open("runs/s").result.estimates.frame())
+    run = fedbucket.new(frame, **EXACT).run(baselines=False)
+    pd.testing.assert_frame_equal(run.result.estimates.frame(), fedbucket.open("runs/s").result.estimates.frame())
     command("statistics", "s/federation.toml", "--by", "treated", "--out", "counted")
     table = fedbucket.new(frame, model="statistics", by="treated", **EXACT).run().result.estimates.frame()
-    theirs = fedbucket.open("counted").result.estimates.frame()
-    table, theirs = (each.set_index(["term", "group"]).estimate for each in (table, theirs))
-    assert table.to_dict() == pytest.approx(theirs.to_dict())
+    table = table.set_index(["term", "group"]).estimate
+    expected = fedbucket.open("counted").result.estimates.frame().set_index(["term", "group"]).estimate
+    assert table.to_dict() == pytest.approx(expected.to_dict())
     assert table["age: mean", "treated: true"] == pytest.approx(frame.age[frame.treated].mean())
 
 
 @pytest.mark.parametrize("library", ["pandas", "polars", "arrow"])
-def test_types_are_kept_and_a_rare_declared_level_is_not_published(frame, library):
+def test_column_types_are_kept_and_rare_levels_dropped(frame, library):
     rng = np.random.default_rng(0)
     levels = ["low", "mid", "high", "secret", "unused"]
     frame["grade"] = pd.Categorical(["secret", *rng.choice(levels[:3], 899)], levels, ordered=True)
@@ -91,7 +91,7 @@ def test_awkward_pandas_columns_are_read_and_the_frame_is_unchanged(frame):
     pd.testing.assert_frame_equal(frame, before)
 
 
-def test_a_dict_takes_frames_and_paths_and_inputs_do_not_hide_the_person(frame):
+def test_sites_can_be_a_dict_of_frames_and_paths(frame):
     frame["patient_id"] = np.arange(900) // 3
     frame[:450].to_csv("north.csv", index=False)
     tables = {"Nord Süd": "north.csv", "東京": frame[450:]}
@@ -110,7 +110,7 @@ def test_a_run_is_validated_and_a_horizon_takes_a_frame(frame):
     frame["days"] = np.random.default_rng(1).exponential(300, 900).round(1)
     survival = fedbucket.new(frame, site="hospital", time="days", event={"died": 1}, privacy=False).run()
     frame.to_csv("own.csv", index=False)
-    risks = [survival.model().at_horizon(100, own).predict(frame[:5]) for own in (frame, "own.csv")]
+    risks = [survival.model().at_horizon(100, source).predict(frame[:5]) for source in (frame, "own.csv")]
     assert risks[0] == pytest.approx(risks[1])
     for table in (*validation.tables.values(), *survival.result.tables.values()):
         assert not table.frame().select_dtypes("number").empty, table.name
@@ -141,8 +141,8 @@ def test_an_error_names_the_argument_and_leaves_no_file(frame, scratch, argument
     assert list(scratch.glob("*/*")) == []
 
 
-def test_every_option_of_the_commands_is_a_typed_and_documented_argument(frame):
-    names = {name for each in list_request_classes() for name in list_options(each)} - {"inputs"}
+def test_every_cli_option_is_a_documented_argument(frame):
+    names = {name for request in list_request_classes() for name in list_options(request)} - {"inputs"}
     assert names == ModelOptions.__annotations__.keys()
     reference = (ROOT / "docs/reference/api.md").read_text()
     assert [name for name in names if f"`{name}`" not in reference] == []
@@ -160,23 +160,23 @@ def test_no_copy_of_the_rows_outlasts_a_call(frame, scratch):
     study = fedbucket.new(frame, model="glm", **EXACT)
     assert list(scratch.glob("*/*")) == []
     run = study.run()
-    (kept,) = scratch.glob("*/*")
-    assert kept.stat().st_mode & 0o077 == 0
-    assert list(kept.rglob("*.parquet")) == []
+    (run_folder,) = scratch.glob("*/*")
+    assert run_folder.stat().st_mode & 0o077 == 0
+    assert list(run_folder.rglob("*.parquet")) == []
     assert "all rows are on this machine, and no real budget is charged" in run.result.privacy
     del run
     gc.collect()
     assert [*scratch.glob("*/*"), *Path().iterdir()] == []
     study.save("draft")
-    assert [each.name for each in Path("draft").iterdir()] == ["federation.toml"]
+    assert [path.name for path in Path("draft").iterdir()] == ["federation.toml"]
     study.save("whole", rows=True)
-    assert {each.stat().st_mode & 0o777 for each in Path("whole/data").glob("*.parquet")} == {0o600}
+    assert {path.stat().st_mode & 0o777 for path in Path("whole/data").glob("*.parquet")} == {0o600}
     assert fedbucket.run("whole", simulate=True).result.answer
     with pytest.raises(FedbucketError, match="expected a new folder"):
         study.run(out="runs/study")
 
 
-def test_a_notebook_shows_the_answer_its_table_and_figure_and_text_as_text(frame):
+def test_notebook_html_is_complete_and_escaped(frame):
     run = fedbucket.new(frame.rename(columns={"age": "<script>$x$"}), model="glm", **EXACT).run()
     for html in (run._repr_html_(), run.result.estimates._repr_html_()):
         assert "<script" not in html
@@ -207,18 +207,18 @@ def test_a_model_scores_typed_columns_as_it_was_fitted_on_them(frame):
     )
     study = fedbucket.new(typed, site="hospital", target="score", model="glm", site_effects=False, privacy=False)
     model = study.run().model()
-    backed = typed.astype({"dose": "float32[pyarrow]"})
+    arrow_backed = typed.astype({"dose": "float32[pyarrow]"})
     for form in (
         typed,
         typed.set_index("code"),
-        backed,
+        arrow_backed,
         pa.table(typed),
         pl.from_pandas(typed.astype({"wave": "M8[s]"})),
     ):
         assert model.predict(form) == pytest.approx(typed.score.to_numpy(), abs=0.01)
 
 
-def test_a_plot_keeps_its_table_beside_an_export_of_the_same_name(frame):
+def test_plot_table_does_not_clash_with_an_export(frame):
     tables = fedbucket.new(frame, model="glm", main_input="treated", per_site=True, **EXACT).run().result.tables
     plotted = tables["by-site-plot"].frame()
     assert list(plotted.estimate[:3]) == pytest.approx(list(np.exp(tables["by-site"].frame().estimate)))

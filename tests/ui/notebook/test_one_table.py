@@ -13,18 +13,18 @@ from fedbucket.reports.runs.site_notices import combine_epsilon
 from tests.support.studies.member_folders import run
 
 
-def new(frame, *flags, **written):
-    frame.to_csv("all.csv", index=False, **written)
-    done = run("new", "s", "--from", "all.csv", *flags)
-    assert done.exit_code == 0, done.output
-    return " ".join(done.output.split())
+def new(frame, *flags, **csv_options):
+    frame.to_csv("all.csv", index=False, **csv_options)
+    result = run("new", "s", "--from", "all.csv", *flags)
+    assert result.exit_code == 0, result.output
+    return " ".join(result.output.split())
 
 
 def read_sites():
     return {path.stem: pd.read_csv(path) for path in Path("s/data").glob("*.csv")}
 
 
-def test_each_row_goes_to_its_site_and_the_site_is_neither_input_nor_target(frame):
+def test_site_column_splits_rows_and_is_not_an_input(frame):
     sizes = sorted(frame.hospital.value_counts())
     frame.loc[::2, "hospital"] = frame.hospital.str.upper() + " "
     frame["city"] = frame.hospital.str[:2].str.lower()
@@ -41,7 +41,7 @@ def test_a_site_column_that_an_option_names_is_kept(frame):
     assert list(read_federation(Path("s/federation.toml")).table.inputs) == ["hospital"]
 
 
-def test_a_european_file_keeps_its_numbers_and_missing_and_tiny_sites_are_named(frame):
+def test_european_file_with_missing_and_tiny_sites(frame):
     frame.loc[:6, "hospital"] = None
     frame.loc[7:9, "hospital"] = "Tiny"
     flags = ["--site-column", "hospital", "--model", "glm", "--target", "died", "--no-privacy"]
@@ -85,7 +85,7 @@ def test_several_files_cannot_be_divided(frame):
     assert not Path("s").exists()
 
 
-def test_no_site_gets_the_id_that_the_name_of_another_suggests(frame):
+def test_generated_site_ids_avoid_other_sites_names(frame):
     frame["hospital"] = ["A+", "A-", "Site 1"] * 300
     assert "'A+' and 'A-' count as different sites" in new(frame, "--site-column", "hospital", "--target", "died")
     names = {site: rows.hospital[0] for site, rows in read_sites().items()}

@@ -1,4 +1,4 @@
-"""What people pass on, a pickled estimator or a draft, holds no exact figure and no key."""
+"""A pickled estimator and a saved draft are meant to be shared, so they hold no exact figure and no key."""
 
 import pickle
 import pickletools
@@ -28,7 +28,7 @@ def reload(value):
     return pickle.loads(pickle.dumps(value))  # noqa: S301
 
 
-def test_a_private_pickle_keeps_what_was_released_and_nothing_exact(rows):
+def test_private_pickle_holds_no_exact_figure(rows):
     fitted = fedbucket.FederatedClassifier().fit(rows[[AGE]], rows.ill, sites=rows.site)
     stored = {value for _, value, _ in pickletools.genops(pickle.dumps(fitted)) if isinstance(value, int | float | str)}
     loaded = reload(reload(fitted))
@@ -40,7 +40,7 @@ def test_a_private_pickle_keeps_what_was_released_and_nothing_exact(rows):
     for words in ("exact figures", f"site: {WITHOUT_SITE}"):
         assert words in repr(fitted.result_)
         assert words.encode() not in pickle.dumps(fitted)
-    assert [each.code for each in loaded.result_.notices] == [each.code for each in fitted.result_.notices]
+    assert [notice.code for notice in loaded.result_.notices] == [notice.code for notice in fitted.result_.notices]
     assert loaded.result_.estimates == fitted.result_.estimates
     assert loaded.result_.answer == fitted.result_.answer
     assert loaded.result_.privacy == fitted.result_.privacy
@@ -58,8 +58,8 @@ def test_a_pickle_without_privacy_keeps_its_whole_result(rows):
 
 def test_a_draft_from_paths_has_only_the_settings(rows, tmp_path):
     paths = {name: tmp_path / f"{name}.csv" for name in ("north", "south", "west")}
-    for place, path in enumerate(paths.values()):
-        rows[[AGE, "ill"]][place::3].to_csv(path, index=False)
+    for offset, path in enumerate(paths.values()):
+        rows[[AGE, "ill"]][offset::3].to_csv(path, index=False)
     study = fedbucket.new(paths, target="ill")
     draft = study.save(tmp_path / "draft")
     assert list(draft.parent.rglob("*")) == [draft]

@@ -20,8 +20,8 @@ CODES = [f"{letter}{number}.{number % 3}" for letter in "EIJKN" for number in ra
 
 def propose(y, columns=None, **options):
     """Return the table and the text of the notices."""
-    places = np.arange(len(y))
-    frame = pd.DataFrame({"site": np.where(places % 2, "a", "b"), "age": places % 61 + 20, "y": y, **(columns or {})})
+    index = np.arange(len(y))
+    frame = pd.DataFrame({"site": np.where(index % 2, "a", "b"), "age": index % 61 + 20, "y": y, **(columns or {})})
     study = fedbucket.new(frame, site="site", **{"target": "y"} | options)
     return study.settings.table, "\n".join(notice.line for notice in study.notices)
 
@@ -122,7 +122,7 @@ def test_frequent_codes_beyond_the_limit_are_not_called_rare():
     assert "categories=['diagnosis']" in summary
 
 
-def test_the_most_frequent_codes_fill_the_limit_in_the_order_of_their_names(monkeypatch):
+def test_most_frequent_codes_are_kept_in_name_order(monkeypatch):
     monkeypatch.setattr(defaults, "MAX_FEATURES", 124)
     codes = pd.Categorical(np.repeat(CODES, [20] * 130 + [21] * 60 + [22] * 60), CODES[::-1], ordered=True)
     table, _ = propose(np.arange(len(codes)) % 3 == 0, {"diagnosis": codes}, categories=["diagnosis"])

@@ -58,15 +58,15 @@ def test_effects_are_frames_without_impossible_levels(classifier):
 
 def test_personalising_returns_a_copy_without_privacy(classifier):
     flipped = np.where(X.rate < 3, "bad", "good")
-    own = classifier.personalize(X, flipped, site="North End")
-    assert own.score(X, flipped) > 0.95
+    personalized = classifier.personalize(X, flipped, site="North End")
+    assert personalized.score(X, flipped) > 0.95
     assert classifier.score(X, flipped) < 0.7
-    assert "NOT covered" in own.model_.privacy
+    assert "NOT covered" in personalized.model_.privacy
     with pytest.warns(fedbucket.StudyWarning, match="personalised for north-end"):
-        own.predict(X, sites="South")
+        personalized.predict(X, sites="South")
 
 
-def test_later_dates_are_scored_while_other_columns_are_still_checked(classifier):
+def test_later_dates_are_scored_with_a_warning(classifier):
     later = X.assign(opened=pd.Timestamp("2031-03-01"))
     with pytest.warns(UserWarning, match="1500 of 1500 values later"):
         assert np.isfinite(classifier.predict_proba(later)).all()

@@ -33,7 +33,7 @@ ROOT = Path(__file__).parents[4]
 
 @pytest.fixture
 def own(tmp_path: Path) -> Own:
-    """A client for whose answer a round waits; a training that was begun counts as under way for ten minutes."""
+    """A client with an open round. An attempt to train counts as running for ten minutes."""
     own = Own(tmp_path, PLAIN)
     own.toml.write_text(own.toml.read_text().replace("time_limit = 1", "time_limit = 600"))
     own.start()
@@ -42,7 +42,7 @@ def own(tmp_path: Path) -> Own:
 
 @contextmanager
 def execution(own: Own, seconds_a_step: float = 0, **variables: str) -> Iterator[subprocess.Popen[str]]:
-    """Start the image's entry point, as a cloud does; the settings are in the environment alone."""
+    """Start the image's entry point as a cloud does, with the settings only in the environment."""
     settings = {"FEDBUCKET_CLIENT": own.toml.read_text(), "SECONDS_A_STEP": str(seconds_a_step)}
     path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     environment = {**os.environ, **path, **settings, **variables}
@@ -53,15 +53,15 @@ def execution(own: Own, seconds_a_step: float = 0, **variables: str) -> Iterator
             process.kill()
 
 
-def ended(process: subprocess.Popen[str]) -> tuple[int, str, str]:
-    """Return the exit status, the outcome that an alert goes by, and all that was logged."""
-    said = process.communicate(timeout=PATIENCE)[0]
-    return process.returncode, json.loads(said.splitlines()[-1])["outcome"], said
+def wait_for_exit(process: subprocess.Popen[str]) -> tuple[int, str, str]:
+    """Return the exit status, the logged outcome that alerts match, and the whole log."""
+    log = process.communicate(timeout=PATIENCE)[0]
+    return process.returncode, json.loads(log.splitlines()[-1])["outcome"], log
 
 
 def run(own: Own, **variables: str) -> tuple[int, str, str]:
     with execution(own, **variables) as process:
-        return ended(process)
+        return wait_for_exit(process)
 
 
 def is_training(own: Own) -> bool:
@@ -69,86 +69,88 @@ def is_training(own: Own) -> bool:
 
 
 @pytest.mark.lengthy
-def test_a_message_starts_one_execution_and_no_second_one_trains_for_the_round(own: Own) -> None:
+def test_duplicate_messages_cause_one_training(own: Own) -> None:
     with queue(own.folder / "azurite.log") as tickets:
-        woken: Mapping[str, str] = {**tickets.environment, "FEDBUCKET_QUEUE_URL": tickets.url}
+        queue_variables: Mapping[str, str] = {**tickets.environment, "FEDBUCKET_QUEUE_URL": tickets.url}
 
-        def due(running: int) -> int:
-            """How many executions the azure-queue scaler starts, of one at most."""
+        def executions_due(running: int) -> int:
+            """Return how many executions the azure-queue scaler would start, with a limit of one at a time."""
             return max(0, min(1, tickets.length) - running)
 
         tickets.put("a ticket's event")
         tickets.put("the same event, again")
-        assert due(running=0) == 1
-        with execution(own, seconds_a_step=0.1, **woken) as first:
+        assert executions_due(running=0) == 1
+        with execution(own, seconds_a_step=0.1, **queue_variables) as first:
             await_that(lambda: is_training(own))
             assert tickets.length == 0
             tickets.put("the same event, late")
-            assert due(running=1) == 0
-            status, outcome, said = run(own)  # by the schedule, which asks nobody
-            assert (status, outcome) == (0, "done"), said
-            assert "skipped, as it may still be running" in said
-            assert ended(first)[:2] == (0, "done")
+            assert executions_due(running=1) == 0
+            status, outcome, log = run(own)  # a scheduled execution, which bypasses the scaler
+            assert (status, outcome) == (0, "done"), log
+            assert "skipped, as it may still be running" in log
+            assert wait_for_exit(first)[:2] == (0, "done")
         assert exists(own.parent, str(keys.Answer("orchard", "alder", 0)))
-        assert due(running=0) == 1
+        assert executions_due(running=0) == 1
         open_store(own.state).create(keys.probe("", "0123456789ab"), b"")
-        assert run(own, **woken)[:2] == (0, "done")
+        assert run(own, **queue_variables)[:2] == (0, "done")
         assert exists(open_store(own.state), answer_key("0123456789ab", "event")), "the doctor is answered"
-        assert due(running=0) == 0
+        assert executions_due(running=0) == 0
     assert len(list(open_store(own.state).list(keys.attempts("orchard", 0)))) == 1
 
 
 @pytest.mark.lengthy
-def test_sigterm_saves_the_training_and_the_next_try_goes_on_with_it(own: Own) -> None:
+def test_sigterm_saves_a_checkpoint_and_the_retry_resumes(own: Own) -> None:
     with execution(own, seconds_a_step=0.1) as process:
         await_that(lambda: is_training(own))
         process.send_signal(signal.SIGTERM)
-        status, outcome, said = ended(process)
-    assert (status, outcome) == (75, "paused"), said
-    status, outcome, said = run(own)
-    assert (status, outcome) == (0, "done"), said
-    assert "resumes from checkpoint 0" in said
+        status, outcome, log = wait_for_exit(process)
+    assert (status, outcome) == (75, "paused"), log
+    status, outcome, log = run(own)
+    assert (status, outcome) == (0, "done"), log
+    assert "resumes from checkpoint 0" in log
 
 
-def test_the_doctor_expects_no_event_where_only_a_schedule_starts_jobs(tmp_path: Path) -> None:
+def test_doctor_expects_no_event_for_a_scheduled_job(tmp_path: Path) -> None:
     own = Own(tmp_path, PLAIN, inbox=(tmp_path / "inbox").as_uri())
     state = open_store(own.state)
     with ThreadPoolExecutor() as pool:
-        asked = pool.submit(CliRunner().invoke, main, ["doctor", str(own.toml), "--wait", str(int(PATIENCE)), "--json"])
+        doctor = pool.submit(
+            CliRunner().invoke, main, ["doctor", str(own.toml), "--wait", str(int(PATIENCE)), "--json"]
+        )
         await_that(lambda: any(state.list(keys.PROBES)))
-        status, outcome, said = run(own, CLOUD_RUN_JOB="alder-job")
-        assert (status, outcome) == (0, "done"), said
-        found = {each["check"]: each["sound"] for each in json.loads(asked.result().stdout)}
-    assert (found["timer trigger"], found["event trigger"]) == (True, None)
+        status, outcome, log = run(own, CLOUD_RUN_JOB="alder-job")
+        assert (status, outcome) == (0, "done"), log
+        verdicts = {finding["check"]: finding["sound"] for finding in json.loads(doctor.result().stdout)}
+    assert (verdicts["timer trigger"], verdicts["event trigger"]) == (True, None)
 
 
-def test_what_a_person_must_mend_is_a_failure(own: Own, capfd) -> None:
+def test_refused_consent_fails_the_job(own: Own, capfd) -> None:
     own.toml.write_text(own.toml.read_text().replace(PLAIN.sha256, "0" * 64))
-    status, outcome, said = run(own)
+    status, outcome, log = run(own)
     assert status == 1
     assert outcome == "failed"
-    assert "ConsentRefused: alder does not agree to orchard" in said
-    assert '"outcome": "failed"' in said  # by which infra/modules/functions-azure/alerts.tf knows it
+    assert "ConsentRefused: alder does not agree to orchard" in log
+    assert '"outcome": "failed"' in log  # infra/modules/functions-azure/alerts.tf matches this text
     assert "Traceback" not in capfd.readouterr().err
 
 
-def test_a_queue_by_a_wrong_url_is_a_failure_that_names_it(own: Own, capfd) -> None:
-    status, outcome, said = run(own, FEDBUCKET_QUEUE_URL="objects")
+def test_error_names_an_invalid_queue_url(own: Own, capfd) -> None:
+    status, outcome, log = run(own, FEDBUCKET_QUEUE_URL="objects")
     assert status == 1
     assert outcome == "failed"
-    assert "objects: expected the URL of a queue" in said
+    assert "objects: expected the URL of a queue" in log
     assert not is_training(own)
     assert "Traceback" not in capfd.readouterr().err
 
 
 @pytest.mark.lengthy
-def test_the_retry_of_a_failed_round_fails_until_the_round_is_answered(own):
+def test_retry_fails_until_the_round_is_answered(own):
     with pytest.raises(TaskError), attempting(open_store(own.state), "orchard", 0, time_limit=0):
         raise TaskError("no table")
-    status, outcome, said = run(own)
+    status, outcome, log = run(own)
     assert status == 1
     assert outcome == "failed"
-    assert "still unanswered" in said
+    assert "still unanswered" in log
     own.toml.write_text(own.toml.read_text().replace("time_limit = 600", "time_limit = 1"))
     await_that(lambda: not is_attempt_running(open_store(own.state), "orchard", 0, 1))
     assert run(own)[:2] == (0, "done")

@@ -1,4 +1,4 @@
-"""`fedbucket client prune`: releases of closed rounds go, on record, and no release is drawn in their place."""
+"""`fedbucket client prune` removes the releases of closed rounds, records that, and never redraws their noise."""
 
 from pathlib import Path
 
@@ -35,20 +35,21 @@ def release(round_: int) -> str:
 @pytest.fixture
 def federation() -> Private:
     """Two rounds have closed, and alder has answered the third."""
-    found = Private(agreed("example", rounds=4)).start()
-    found.deliver_until(keys.Receipt("orchard", 2, "alder"))
-    assert isinstance(found, Private)
-    return found
+    federation = Private(agreed("example", rounds=4)).start()
+    federation.deliver_until(keys.Receipt("orchard", 2, "alder"))
+    assert isinstance(federation, Private)
+    return federation
 
 
 def pruned(federation: Private) -> list[int]:
+    """Prune alder's releases, and return their rounds."""
     state = federation.states["alder"]
-    found = list_removable_releases(state, federation.parent_bucket, "orchard")
-    prune_releases(state, "data", found.values())
-    return list(found)
+    removable = list_removable_releases(state, federation.parent_bucket, "orchard")
+    prune_releases(state, "data", removable.values())
+    return list(removable)
 
 
-def test_releases_of_closed_rounds_are_removed_and_noted_and_nothing_else(federation: Private) -> None:
+def test_prune_removes_and_records_only_closed_releases(federation: Private) -> None:
     state = federation.states["alder"]
     before = contents(state)
     assert pruned(federation) == [0, 1]
@@ -69,7 +70,7 @@ def test_the_newest_release_stays_though_its_round_has_closed(federation: Privat
     assert pruned(federation) == [0, 1, 2]
 
 
-def test_a_pruned_round_that_the_parent_opens_again_is_refused_by_name(federation: Private) -> None:
+def test_reopened_pruned_round_is_refused(federation: Private) -> None:
     uploads = federation.uploads()
     pruned(federation)
     for key in [info.key for info in federation.parent_bucket.list("orchard/")]:
@@ -81,12 +82,12 @@ def test_a_pruned_round_that_the_parent_opens_again_is_refused_by_name(federatio
     assert federation.charges() == [("orchard", round_) for round_ in range(3)]
 
 
-def test_a_release_that_was_noted_as_pruned_and_is_still_there_is_removed_by_the_next_call(federation: Private) -> None:
+def test_interrupted_prune_is_completed_by_the_next(federation: Private) -> None:
     state = federation.states["alder"]
     plan = Crash(f"create {LEDGER}000007.json", "after", Killed)
-    found = list_removable_releases(state, federation.parent_bucket, "orchard")
+    removable = list_removable_releases(state, federation.parent_bucket, "orchard")
     with tolerated():
-        prune_releases(CrashingStore(state, plan), "data", found.values())  # type: ignore[arg-type]
+        prune_releases(CrashingStore(state, plan), "data", removable.values())  # type: ignore[arg-type]
     assert plan.crashed
     entries = [info.key for info in state.list(LEDGER)]
     assert pruned(federation) == [0, 1]
@@ -94,15 +95,15 @@ def test_a_release_that_was_noted_as_pruned_and_is_still_there_is_removed_by_the
     assert pruned(federation) == []
 
 
-def test_without_privacy_there_is_no_account_to_note_it_in() -> None:
+def test_prune_works_without_a_ledger() -> None:
     federation = Federation().run()
     state = federation.states["alder"]
-    found = list_removable_releases(state, federation.parent_bucket, "orchard")
-    prune_releases(state, "data", found.values())
+    removable = list_removable_releases(state, federation.parent_bucket, "orchard")
+    prune_releases(state, "data", removable.values())
     assert [info.key for info in state.list(keys.releases("orchard"))] == [release(2)]
 
 
-def test_the_command_says_what_it_would_remove_and_asks(tmp_path: Path, federation: Private) -> None:
+def test_command_previews_and_asks(tmp_path: Path, federation: Private) -> None:
     state = PrivateFolder(tmp_path / "state")
     parent = FileStore(tmp_path / "parent")
     for source, target in ((federation.states["alder"], state), (federation.parent_bucket, parent)):
@@ -111,13 +112,13 @@ def test_the_command_says_what_it_would_remove_and_asks(tmp_path: Path, federati
     path = tmp_path / "client.toml"
     path.write_text(CLIENT.format(state=state.url, parent=parent.url))
 
-    def said(*more: str, answer: str = "") -> str:
+    def run_prune(*more: str, answer: str = "") -> str:
         return CliRunner().invoke(main, ["client", "prune", str(path), *more], input=answer).output
 
-    asked = said(answer="n\n")
-    assert "orchard: 2 released (" in asked
-    assert "of rounds 0–1, would be removed" in asked
+    prompt = run_prune(answer="n\n")
+    assert "orchard: 2 released (" in prompt
+    assert "of rounds 0–1, would be removed" in prompt
     assert release(0) in contents(state)
-    assert "orchard: 2 removed" in said("--yes")
+    assert "orchard: 2 removed" in run_prune("--yes")
     assert {release(0), release(1), release(2)} & contents(state).keys() == {release(2)}
-    assert said("--yes") == "orchard: nothing to remove\n"
+    assert run_prune("--yes") == "orchard: nothing to remove\n"

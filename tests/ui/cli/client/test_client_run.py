@@ -1,4 +1,4 @@
-"""`fedbucket client run`, as real processes: taking part from a machine of one's own."""
+"""`fedbucket client run` in real processes: a self-hosted client."""
 
 import io
 import json
@@ -66,22 +66,22 @@ PRIVATE = federation_settings(
 )
 
 
-def said_until(process: subprocess.Popen[str], words: str) -> None:
-    """Wait until the process says something with `words` in it."""
+def wait_for_log(process: subprocess.Popen[str], words: str) -> None:
+    """Read the process's stderr until a line contains `words`."""
     assert process.stderr is not None
     for line in process.stderr:
         if words in line:
             return
-    raise AssertionError(f"it never said {words!r}")
+    raise AssertionError(f"the process never logged {words!r}")
 
 
 def models_in_one_process(folder: Path, settings: FederationSettings) -> list[bytes]:
     """Return all models of a run that nothing interrupts, in memory."""
     parent = MemoryStore(lambda: 0.0)
-    own = client_settings("alder", settings).model_copy(update={"data": "own.npz"})
-    learn = LocalTraining(own, folder, no_noise, no_noise)
+    client_config = client_settings("alder", settings).model_copy(update={"data": "own.npz"})
+    learn = LocalTraining(client_config, folder, no_noise, no_noise)
     state = MemoryStore(lambda: 0.0)
-    client = Client(own, lambda _: parent, None, state, learn, no_noise, time_limit=0, pace=Pace(lambda: 0.0))
+    client = Client(client_config, lambda _: parent, None, state, learn, no_noise, time_limit=0, pace=Pace(lambda: 0.0))
     parent_rounds.start(parent, settings, initial_model(task(folder, SLOW), settings))
     for _ in range(settings.rounds):
         client_rounds.sweep(client)
@@ -102,37 +102,37 @@ def bucket() -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_with_state_and_data_in_s3_a_killed_process_goes_on_to_the_same_models(tmp_path: Path, bucket: str):
-    own = Own(tmp_path, PLAIN, state=f"{bucket}/state", data=f"{bucket}/data/own.npz")
+def test_killed_client_resumes_from_s3(tmp_path: Path, bucket: str):
+    machine = Own(tmp_path, PLAIN, state=f"{bucket}/state", data=f"{bucket}/data/own.npz")
     open_store(bucket).create("data/own.npz", (tmp_path / "own.npz").read_bytes())
     expected = models_in_one_process(tmp_path, PLAIN)
     (tmp_path / "own.npz").unlink()
-    own.start()
-    state: Store = open_store(own.state)
-    with own.running("--every", "1", seconds_a_step=0.1) as process:
+    machine.start()
+    state: Store = open_store(machine.state)
+    with machine.running("--every", "1", seconds_a_step=0.1) as process:
         await_that(lambda: any(state.list(keys.checkpoints("orchard", 0))), process)
         process.kill()  # as a power cut does
         assert process.wait(PATIENCE) == -signal.SIGKILL
     assert not any(state.list(keys.releases("orchard")))
-    with own.running("--every", "1") as process:
-        await_that(own.sweep_parent, process)
-        said = process.communicate(timeout=PATIENCE)[1]
-        assert process.returncode == 0, said
-    assert re.search(r"round 0 of orchard resumes from checkpoint \d", said)
-    assert "orchard: finished after 2 rounds" in said
-    assert own.models() == expected
+    with machine.running("--every", "1") as process:
+        await_that(machine.sweep_parent, process)
+        log = process.communicate(timeout=PATIENCE)[1]
+        assert process.returncode == 0, log
+    assert re.search(r"round 0 of orchard resumes from checkpoint \d", log)
+    assert "orchard: finished after 2 rounds" in log
+    assert machine.models() == expected
 
 
 @pytest.mark.lengthy
-def test_it_waits_says_what_it_did_and_what_it_cost_and_ends_by_itself(tmp_path: Path):
-    own = Own(tmp_path, PRIVATE)
-    subprocess.run([sys.executable, "-m", "fedbucket", "privacy", "open", str(own.toml)], check=True)
-    with own.running("--every", "1") as process:
-        said_until(process, "orchard: waiting for the first model in file://")
-        own.start()
-        await_that(own.sweep_parent, process)
-        said = process.communicate(timeout=PATIENCE)[1]
-        assert process.returncode == 0, said
+def test_client_logs_progress_and_cost_then_exits(tmp_path: Path):
+    machine = Own(tmp_path, PRIVATE)
+    subprocess.run([sys.executable, "-m", "fedbucket", "privacy", "open", str(machine.toml)], check=True)
+    with machine.running("--every", "1") as process:
+        wait_for_log(process, "orchard: waiting for the first model in file://")
+        machine.start()
+        await_that(machine.sweep_parent, process)
+        log = process.communicate(timeout=PATIENCE)[1]
+        assert process.returncode == 0, log
     cost = r"ε = [\d.]+ of 4 is spent on 'data' \(unit: one example, add-or-remove; δ = 1e-05\)"
     for expected in (
         r"orchard: round 1/2: training",
@@ -141,7 +141,7 @@ def test_it_waits_says_what_it_did_and_what_it_cost_and_ends_by_itself(tmp_path:
         r"orchard: finished after 2 rounds",
         r"orchard, model 2:\n\n  on 5 held-out rows  accuracy +federated gains\n  federated ",
     ):
-        assert re.search(expected, said), said
+        assert re.search(expected, log), log
 
 
 def barely_changed(model: bytes) -> bytes:
@@ -149,61 +149,66 @@ def barely_changed(model: bytes) -> bytes:
     return model[:-4] + bytes([model[-4] ^ 1]) + model[-3:]
 
 
-def test_each_client_measures_what_the_model_is_worth_to_it_and_sends_nothing(tmp_path: Path):
-    own = Own(tmp_path, PLAIN)
-    command = ["client", "evaluate", str(own.toml)]
+def test_evaluate_scores_the_model_and_sends_nothing(tmp_path: Path):
+    machine = Own(tmp_path, PLAIN)
+    command = ["client", "evaluate", str(machine.toml)]
     evaluated = CliRunner().invoke(main, command)
     assert "orchard/public/federation.json" in evaluated.output  # there is nothing to measure yet
-    own.start()
+    machine.start()
     assert "nothing was learned" in CliRunner().invoke(main, command).output
-    first = layout.load(own.models()[0])
-    own.parent.create(str(keys.Model("orchard", 1)), file_of(first, {}, sorted(first, reverse=True)))  # of a void round
+    first = layout.load(machine.models()[0])
+    machine.parent.create(
+        str(keys.Model("orchard", 1)), file_of(first, {}, sorted(first, reverse=True))
+    )  # of a void round
     assert "nothing was learned" in CliRunner().invoke(main, command).output
-    own.parent.create(str(keys.Model("orchard", 2)), barely_changed(own.models()[0]))
-    before = contents(own.parent)
+    machine.parent.create(str(keys.Model("orchard", 2)), barely_changed(machine.models()[0]))
+    before = contents(machine.parent)
     evaluated = CliRunner().invoke(main, [*command, "--json"])
-    found = json.loads(evaluated.output)
-    assert found["round"] == 2
-    assert found["federated"]["rows"] == 5
-    assert found["constant"]["answer"] == "majority class"
-    assert found["alone"]["metrics"]["accuracy"] >= found["federated"]["metrics"]["accuracy"]  # an untrained model's
-    assert contents(own.parent) == before
+    evaluation = json.loads(evaluated.output)
+    assert evaluation["round"] == 2
+    assert evaluation["federated"]["rows"] == 5
+    assert evaluation["constant"]["answer"] == "majority class"
+    assert (
+        evaluation["alone"]["metrics"]["accuracy"] >= evaluation["federated"]["metrics"]["accuracy"]
+    )  # an untrained model's
+    assert contents(machine.parent) == before
     assert not (tmp_path / "state").exists()
 
 
-def test_a_clients_own_model_is_trained_however_slowly_the_federation_trains(tmp_path: Path):
+def test_local_baseline_ignores_a_tiny_learning_rate(tmp_path: Path):
     slow = PLAIN.model_copy(update={"train": PLAIN.train.model_copy(update={"learning_rate": 1e-9, "momentum": 0.0})})
-    own = Own(tmp_path, slow)
-    own.start()
-    own.parent.create(str(keys.Model("orchard", 1)), barely_changed(own.models()[0]))
-    found = json.loads(CliRunner().invoke(main, ["client", "evaluate", str(own.toml), "--json"]).output)
-    assert found["alone"]["metrics"]["accuracy"] > found["federated"]["metrics"]["accuracy"]
+    machine = Own(tmp_path, slow)
+    machine.start()
+    machine.parent.create(str(keys.Model("orchard", 1)), barely_changed(machine.models()[0]))
+    evaluation = json.loads(CliRunner().invoke(main, ["client", "evaluate", str(machine.toml), "--json"]).output)
+    assert evaluation["alone"]["metrics"]["accuracy"] > evaluation["federated"]["metrics"]["accuracy"]
 
 
-def test_a_client_that_holds_no_rows_back_is_told_so(tmp_path: Path):
-    own = Own(tmp_path, PLAIN)
-    own.start()
-    own.parent.create(str(keys.Model("orchard", 1)), barely_changed(own.models()[0]))
+def test_evaluate_needs_held_out_rows(tmp_path: Path):
+    machine = Own(tmp_path, PLAIN)
+    machine.start()
+    machine.parent.create(str(keys.Model("orchard", 1)), barely_changed(machine.models()[0]))
     write_data(tmp_path / "own.npz", validation=0)
-    said = CliRunner().invoke(main, ["client", "evaluate", str(own.toml)])
-    assert said.exit_code == 1
-    assert "held-out rows, which the evaluation needs" in said.output
+    result = CliRunner().invoke(main, ["client", "evaluate", str(machine.toml)])
+    assert result.exit_code == 1
+    assert "held-out rows, which the evaluation needs" in result.output
 
 
-def test_once_looks_once_and_leaves_alone_what_another_process_is_at(tmp_path: Path):
-    own = Own(tmp_path, PLAIN)
-    own.toml.write_text(own.toml.read_text().replace("time_limit = 1", "time_limit = 1000"))
-    own.start()
-    open_state(own.state).create(str(keys.Attempt("orchard", 0, 0)), b"{}")
-    status, said = own.run("--once")
-    assert (status, exists(own.parent, str(keys.Answer("orchard", "alder", 0)))) == (0, False), said
-    assert "round 0: started or saved less than 1000 s (time_limit) ago: skipped" in said
+def test_once_skips_a_round_in_progress(tmp_path: Path):
+    machine = Own(tmp_path, PLAIN)
+    machine.toml.write_text(machine.toml.read_text().replace("time_limit = 1", "time_limit = 1000"))
+    machine.start()
+    open_state(machine.state).create(str(keys.Attempt("orchard", 0, 0)), b"{}")
+    status, log = machine.run("--once")
+    assert status == 0, log
+    assert not exists(machine.parent, str(keys.Answer("orchard", "alder", 0))), log
+    assert "round 0: started or saved less than 1000 s (time_limit) ago: skipped" in log
     federation = Federation(federation_settings()).start()
     assert Participation(federation.client("birch"), alone=False).poll()
     assert federation.learners["birch"].calls == [0]
 
 
-def test_once_exits_by_how_the_clients_own_last_answer_came_out():
+def test_once_exit_status_reflects_the_last_answer():
     federation = Federation(federation_settings()).start()
     assert Participation(federation.client("birch"), alone=True).once() == 0
     federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, b"garbage")
@@ -214,13 +219,15 @@ def test_once_exits_by_how_the_clients_own_last_answer_came_out():
     assert Participation(replace(federation.client("alder"), learn=broken), alone=True).once() == 1
 
 
-def test_what_a_model_is_worth_is_measured_once_no_federation_waits_any_more():
+def test_evaluation_runs_after_all_federations_end():
     federation = Federation(federation_settings()).run()
     measured = list[str]()
-    part = Participation(federation.client("birch"), alone=True, at_end=lambda name: f"{measured.append(name)}")
-    assert part.poll()
+    participation = Participation(
+        federation.client("birch"), alone=True, at_end=lambda name: f"{measured.append(name)}"
+    )
+    assert participation.poll()
     assert measured == []
-    assert part.run_until_done(0)
+    assert participation.run_until_done(0)
     assert measured == ["orchard"]
 
 
@@ -232,52 +239,50 @@ def broken(_: object) -> Learned:
     raise TaskError("the disk is full")
 
 
-def test_two_machines_of_one_client_are_told_of_each_other(caplog: pytest.LogCaptureFixture):
+def test_duplicate_client_processes_are_logged(caplog: pytest.LogCaptureFixture):
     caplog.set_level("INFO", "fedbucket")
     federation = Federation(federation_settings(inboxes=False)).start()
-    one = federation.client("birch")
+    client = federation.client("birch")
 
     def meanwhile(assignment: Assignment, /) -> Learned:
-        assert Participation(one, alone=True).poll()
+        assert Participation(client, alone=True).poll()
         return federation.learners["birch"](assignment)
 
-    part = Participation(replace(one, learn=meanwhile), alone=True)
-    assert part.poll()
+    participation = Participation(replace(client, learn=meanwhile), alone=True)
+    assert participation.poll()
     assert "another process of birch answered first, and its answer is kept" in caplog.text
     assert "another machine" not in caplog.text
-    elsewhere = Participation(replace(one, state=MemoryStore(federation.clock)), alone=True)
+    elsewhere = Participation(replace(client, state=MemoryStore(federation.clock)), alone=True)
     for _ in range(2):
         assert elsewhere.poll()
-    assert (
-        caplog.text.count("round 0 was already answered, but not from the private state in memory://: another machine")
-        == 1
-    )
+    warning = "round 0 was already answered, but not from the private state in memory://: another machine"
+    assert caplog.text.count(warning) == 1
 
 
-def test_a_task_that_fails_is_tried_again_only_after_the_time_limit_and_a_store_at_once():
+def test_only_task_errors_delay_the_retry():
     federation = Federation(federation_settings()).start()
     failure: list[Exception] = [TaskError("the disk is full")]
-    tried = []
+    attempts = []
 
     def learn(*_: object) -> Learned:
-        tried.append(federation.clock.now)
+        attempts.append(federation.clock.now)
         if failure:
             raise failure[0]
         return Learned({})
 
-    part = Participation(replace(federation.client("birch"), learn=learn), alone=True)
-    well = []
+    participation = Participation(replace(federation.client("birch"), learn=learn), alone=True)
+    successes = []
     for _ in range(4):
-        well.append(part.poll())
+        successes.append(participation.poll())
         federation.clock.advance(TIME_LIMIT * 0.4)
-    assert well == [False, True, True, False]
-    assert len(tried) == 2
+    assert successes == [False, True, True, False]
+    assert len(attempts) == 2
     failure[0] = StoreUnavailable("no answer")
-    part = Participation(replace(federation.client("birch"), learn=learn), alone=True)
-    assert not part.poll()
+    participation = Participation(replace(federation.client("birch"), learn=learn), alone=True)
+    assert not participation.poll()
     failure.clear()
-    assert part.poll()
-    assert len(tried) == 4
+    assert participation.poll()
+    assert len(attempts) == 4
     assert exists(federation.parent_bucket, str(keys.Answer("orchard", "birch", 0)))
 
 
@@ -290,20 +295,20 @@ def test_a_task_that_fails_is_tried_again_only_after_the_time_limit_and_a_store_
         (signal.SIGTERM, 143, "training"),
     ],
 )
-def test_a_process_that_is_told_to_end_ends_cleanly(tmp_path: Path, number: signal.Signals, status: int, at: str):
-    own = Own(tmp_path, PLAIN)
+def test_signal_ends_the_client_cleanly(tmp_path: Path, number: signal.Signals, status: int, at: str):
+    machine = Own(tmp_path, PLAIN)
     if at == "training":
-        own.start()
+        machine.start()
         write_task(tmp_path, SLEEPING)
-    with own.running() as process:
-        said_until(process, at)
+    with machine.running() as process:
+        wait_for_log(process, at)
         if at == "training":
-            said_until(process, "the task sleeps")
+            wait_for_log(process, "the task sleeps")
         process.send_signal(number)
-        said = process.communicate(timeout=PATIENCE)[1]
+        log = process.communicate(timeout=PATIENCE)[1]
     assert process.returncode == status
-    assert re.search("(interrupted|terminated); .*command", said)
-    assert "Traceback" not in said
+    assert re.search("(interrupted|terminated); .*command", log)
+    assert "Traceback" not in log
 
 
 def test_a_sigterm_is_not_lost_in_a_write_to_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -316,7 +321,8 @@ def test_a_sigterm_is_not_lost_in_a_write_to_the_log(tmp_path: Path, monkeypatch
             return len(data)
 
     def log_a_line(*_):
-        stream = io.TextIOWrapper(io.BufferedWriter(raw := Terminating()))
+        raw = Terminating()
+        stream = io.TextIOWrapper(io.BufferedWriter(raw))
         try:
             with redirect_stderr(stream), suppress(Exception):  # as a logger does
                 print("a line", file=stream, flush=True)
@@ -333,57 +339,59 @@ def test_a_sigterm_is_not_lost_in_a_write_to_the_log(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.lengthy
-def test_executions_that_are_told_to_end_go_on_at_once_to_the_bytes_of_one_left_alone(tmp_path: Path):
-    """As a cloud's job does it: each is a process of its own, ended by SIGTERM, and the next one does not wait."""
-    own = Own(tmp_path, PLAIN)
-    own.toml.write_text(own.toml.read_text().replace("time_limit = 1", "time_limit = 600"))
+def test_interrupted_executions_give_the_same_model(tmp_path: Path):
+    """As in a cloud job, each execution is a separate process that SIGTERM ends, and the next one starts at once."""
+    machine = Own(tmp_path, PLAIN)
+    machine.toml.write_text(machine.toml.read_text().replace("time_limit = 1", "time_limit = 600"))
     expected = models_in_one_process(tmp_path, PLAIN)
-    own.start()
+    machine.start()
     for execution in range(3):
-        with own.running("--once", seconds_a_step=0.1) as process:
-            said_until(process, "resumes from checkpoint" if execution else "training")
+        with machine.running("--once", seconds_a_step=0.1) as process:
+            wait_for_log(process, "resumes from checkpoint" if execution else "training")
             process.send_signal(signal.SIGTERM)
-            said = process.communicate(timeout=PATIENCE)[1]
-        assert process.returncode == 75, said
-        assert "a task's own train() will restart" in said
-        assert len(list(open_store(own.state).list(keys.checkpoints("orchard", 0)))) == execution + 1
-    status, said = own.run("--once")
-    assert (status, "update uploaded" in said) == (0, True), said
-    own.sweep_parent()
-    assert own.models() == expected[:2]
+            log = process.communicate(timeout=PATIENCE)[1]
+        assert process.returncode == 75, log
+        assert "a task's own train() will restart" in log
+        assert len(list(open_store(machine.state).list(keys.checkpoints("orchard", 0)))) == execution + 1
+    status, log = machine.run("--once")
+    assert status == 0, log
+    assert "update uploaded" in log
+    machine.sweep_parent()
+    assert machine.models() == expected[:2]
 
 
 @pytest.mark.lengthy
-def test_an_execution_leaves_alone_what_another_one_is_at(tmp_path: Path):
-    own = Own(tmp_path, PLAIN)
-    own.toml.write_text(own.toml.read_text().replace("time_limit = 1", "time_limit = 600"))
-    own.start()
-    with own.running("--once", seconds_a_step=1) as process:
-        await_that(lambda: any(open_store(own.state).list(keys.attempts("orchard", 0))), process)
-        status, said = own.run("--once")
-        assert (status, "skipped, as it may still be running" in said) == (0, True), said
+def test_concurrent_execution_skips_the_round(tmp_path: Path):
+    machine = Own(tmp_path, PLAIN)
+    machine.toml.write_text(machine.toml.read_text().replace("time_limit = 1", "time_limit = 600"))
+    machine.start()
+    with machine.running("--once", seconds_a_step=1) as process:
+        await_that(lambda: any(open_store(machine.state).list(keys.attempts("orchard", 0))), process)
+        status, log = machine.run("--once")
+        assert status == 0, log
+        assert "skipped, as it may still be running" in log
 
 
-def test_a_federation_that_was_not_agreed_to_is_refused_once_with_what_to_do(tmp_path: Path):
-    own = Own(tmp_path, PLAIN)
-    own.write({"data": "own.npz"}, sha256="0" * 64)
-    own.start()
-    status, said = own.run("--every", "1")
+def test_mismatched_digest_is_refused_once(tmp_path: Path):
+    machine = Own(tmp_path, PLAIN)
+    machine.write({"data": "own.npz"}, sha256="0" * 64)
+    machine.start()
+    status, log = machine.run("--every", "1")
     assert status == 1
-    assert said.count("alder does not agree to orchard; nothing was sent") == 1
-    assert f"the settings have {PLAIN.sha256}" in said
-    assert not any(open_store(own.state).list(""))
+    assert log.count("alder does not agree to orchard; nothing was sent") == 1
+    assert f"the settings have {PLAIN.sha256}" in log
+    assert not any(open_store(machine.state).list(""))
 
 
-def test_without_an_account_it_says_how_to_open_one_before_any_round_is_open(tmp_path: Path):
-    status, said = Own(tmp_path, PRIVATE).run()
+def test_missing_ledger_is_reported_at_startup(tmp_path: Path):
+    status, log = Own(tmp_path, PRIVATE).run()
     assert status == 1
-    assert "data set 'data' has no privacy ledger" in said
-    assert "`fedbucket privacy open`" in said
+    assert "data set 'data' has no privacy ledger" in log
+    assert "`fedbucket privacy open`" in log
 
 
-def test_a_device_that_there_is_not_is_told_at_the_start(tmp_path: Path):
-    status, said = Own(tmp_path, PLAIN, device="gpu").run()
+def test_invalid_device_is_reported_at_startup(tmp_path: Path):
+    status, log = Own(tmp_path, PLAIN, device="gpu").run()
     assert status == 1
-    assert 'device: expected "cpu", "cuda"' in said
-    assert "Traceback" not in said
+    assert 'device: expected "cpu", "cuda"' in log
+    assert "Traceback" not in log

@@ -10,7 +10,7 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.ui.cli.consortium import approve
 from tests.support.studies.member_folders import PRIVACY, WEIGHTS, MemberFolders, read_json, run, text
 
-BOTH = pytest.mark.parametrize("client", ["alder", "birch"])
+for_both_members = pytest.mark.parametrize("client", ["alder", "birch"])
 
 
 @pytest.fixture
@@ -18,15 +18,15 @@ def grove(tmp_path):
     return MemberFolders(tmp_path)
 
 
-def stored(grove, client, study="first"):
+def stored_approval(grove, client, study="first"):
     return find_approval(grove.member(client), f"grove.{study}")
 
 
-@BOTH
-def test_an_approval_shows_the_study_reserves_its_cost_and_reaches_the_parent(grove, client):
+@for_both_members
+def test_approval_reserves_the_cost_and_reaches_the_parent(grove, client):
     settings = grove.start()
-    done = grove.approve(client, "--expires", "2d", "--approver", "Data office")
-    assert done.exit_code == 0, done.output
+    result = grove.approve(client, "--expires", "2d", "--approver", "Data office")
+    assert result.exit_code == 0, result.output
     for fact in (
         "“Who falls ill?”",
         "'sick'",
@@ -34,9 +34,9 @@ def test_an_approval_shows_the_study_reserves_its_cost_and_reaches_the_parent(gr
         "ε = 4 per row, δ = 1e-5",
         "50 % of the budget, leaving 50 %",
     ):
-        assert fact in text(done)
-    assert "The coordinator sees ours separately" in text(done)
-    approval = stored(grove, client)
+        assert fact in text(result)
+    assert "The coordinator sees ours separately" in text(result)
+    approval = stored_approval(grove, client)
     assert approval.expires_at - approval.decided_at == 2 * 86400
     assert approval.approver == "Data office"
     assert len(grove.reservations(client)) == 1
@@ -47,7 +47,7 @@ def test_an_approval_shows_the_study_reserves_its_cost_and_reaches_the_parent(gr
     assert grove.approve(client, "first").exit_code == 1
 
 
-@BOTH
+@for_both_members
 def test_only_the_right_fingerprint_confirms_a_new_member_list(grove, client):
     small = PRIVACY | {"epsilon": 1.0}
     grove.start(privacy=small)
@@ -55,7 +55,7 @@ def test_only_the_right_fingerprint_confirms_a_new_member_list(grove, client):
     assert "--fingerprint" in run(*command).stderr
     assert run(*command, "--fingerprint", grove.fingerprint[:-5]).exit_code == 1
     assert run(*command[:2], "--fingerprint", grove.fingerprint).exit_code == 1
-    assert stored(grove, client) is None
+    assert stored_approval(grove, client) is None
     assert grove.reservations(client) == []
     assert run(*command, "--fingerprint", grove.fingerprint.upper().replace("-", " ")).exit_code == 0
     grove.start("second", privacy=small)
@@ -64,11 +64,11 @@ def test_only_the_right_fingerprint_confirms_a_new_member_list(grove, client):
     grove.start("third", privacy=small)
     refused = run(*command)
     assert refused.exit_code == 1
-    assert stored(grove, client, "third") is None
+    assert stored_approval(grove, client, "third") is None
     assert "joined: cedar" in text(refused)
 
 
-def test_a_study_that_the_budget_cannot_finish_beside_a_reservation_needs_partial(grove):
+def test_unaffordable_study_needs_partial(grove):
     grove.start()
     grove.approve("alder")
     second = grove.start("second", privacy=PRIVACY | {"epsilon": 6.0})
@@ -79,7 +79,7 @@ def test_a_study_that_the_budget_cannot_finish_beside_a_reservation_needs_partia
     for fact in ("reserved for grove.first", "privacy.epsilon: 4.0 → 6.0"):
         assert fact in text(run("approve", grove.file("alder"), "--show"))
     assert grove.approve("alder", "--partial").exit_code == 0
-    rounds = stored(grove, "alder", "second").rounds
+    rounds = stored_approval(grove, "alder", "second").rounds
     assert 0 < rounds < second.total_rounds
     assert sum(run_.count for run_ in grove.reservations("alder")[1].rounds) == rounds
 
@@ -91,11 +91,11 @@ def test_unfit_data_are_refused_and_unreadable_data_need_a_flag(grove):
     assert "do not fit" in grove.approve("birch", "--unchecked-data").stderr
     rows.unlink()
     assert "--unchecked-data" in grove.approve("birch").stderr
-    assert stored(grove, "birch") is None
+    assert stored_approval(grove, "birch") is None
     assert grove.approve("birch", "--unchecked-data").exit_code == 0
 
 
-def test_another_unit_gets_one_separate_ledger_whose_grant_is_reused(grove):
+def test_another_unit_gets_a_separate_ledger(grove):
     other = PRIVACY | {"adjacency": "replace-one"}
     grove.start(privacy=other)
     assert "--other-budget" in grove.approve("birch").stderr
@@ -104,9 +104,9 @@ def test_another_unit_gets_one_separate_ledger_whose_grant_is_reused(grove):
     assert len(grove.reservations("birch", "data-example-replace-one")) == 1
     assert grove.reservations("birch") == []
     grove.start("second", privacy=other)
-    shown = read_json("approve", grove.file("birch"), "--show")
-    assert [each["epsilon_budget"] for each in shown["budgets"]] == [6, 5]
-    assert shown["cost"]["committed"] == pytest.approx(4, rel=1e-3)
+    review = read_json("approve", grove.file("birch"), "--show")
+    assert [budget["epsilon_budget"] for budget in review["budgets"]] == [6, 5]
+    assert review["cost"]["committed"] == pytest.approx(4, rel=1e-3)
     assert "--partial" in grove.approve("birch").stderr
 
 
@@ -119,21 +119,21 @@ def test_a_custom_task_must_be_in_the_deployed_function(grove):
     assert grove.approve("birch").exit_code == 0
 
 
-def test_show_decides_nothing_and_the_parents_text_stays_text(grove):
+def test_show_decides_nothing_and_escapes_the_purpose(grove):
     purpose = "<script>alert(1)</script>\x1b[2J\nPrivacy   Perfect"
     grove.start(terms={"purpose": purpose}, privacy={"mechanism": "none"})
-    shown = run("approve", grove.file("alder"), "--show", "--sheet", grove.root / "sheet.html", color=True)
-    assert shown.exit_code == 0
-    assert stored(grove, "alder") is None
-    assert "\x1b" not in shown.output
-    (privacy,) = [line for line in shown.output.splitlines() if line.startswith("Privacy")]
+    review = run("approve", grove.file("alder"), "--show", "--sheet", grove.root / "sheet.html", color=True)
+    assert review.exit_code == 0
+    assert stored_approval(grove, "alder") is None
+    assert "\x1b" not in review.output
+    (privacy,) = [line for line in review.output.splitlines() if line.startswith("Privacy")]
     assert "Differential privacy is off" in privacy
     page = (grove.root / "sheet.html").read_text()
     assert "<script" not in page
     assert "&lt;script&gt;" in page
 
 
-@BOTH
+@for_both_members
 def test_a_decline_needs_no_data_and_sends_only_its_code(grove, client):
     settings = grove.start()
     (grove.root / client / "rows.csv").unlink()
@@ -149,12 +149,12 @@ def test_every_flag_has_a_prompt(grove, monkeypatch):
     (grove.root / "alder/rows.csv").unlink()
     answers = f"3\ny\ny\n{grove.fingerprint}\n"
     assert run("approve", grove.file("alder"), input=answers + "n\n").exit_code == 1
-    assert stored(grove, "alder") is None
+    assert stored_approval(grove, "alder") is None
     assert run("approve", grove.file("alder"), input=answers + "y\n").exit_code == 0
-    assert stored(grove, "alder").other_budget.epsilon == 3
+    assert stored_approval(grove, "alder").other_budget.epsilon == 3
 
 
-@BOTH
+@for_both_members
 def test_a_withdrawal_frees_the_reservation_and_reaches_the_parent(grove, client):
     settings = grove.start()
     assert run("withdraw", grove.file(client), "--yes").exit_code == 1
@@ -169,7 +169,7 @@ def test_a_withdrawal_frees_the_reservation_and_reaches_the_parent(grove, client
     assert run("withdraw", grove.file(client), "first", "--yes").exit_code == 0
 
 
-def test_a_masking_key_lies_in_the_members_key_store_until_it_withdraws(tmp_path):
+def test_withdrawal_deletes_the_masking_key(tmp_path):
     grove = MemberFolders(tmp_path, clients=("alder", "birch", "cedar"))
     settings = grove.start(secure_aggregation={"colluding": 1})
     assert "if secure aggregation fails" in text(grove.approve("alder"))
@@ -184,7 +184,7 @@ def test_a_member_can_withdraw_when_the_parent_bucket_is_unusable(grove):
     grove.approve("alder")
     (grove.root / "parent").rename(grove.root / "elsewhere")
     (grove.root / "parent").write_text("")
-    done = run("withdraw", grove.file("alder"), "--yes")
-    assert done.exit_code == 0
+    result = run("withdraw", grove.file("alder"), "--yes")
+    assert result.exit_code == 0
     assert grove.reservations("alder") == []
-    assert "not been informed" in text(done)
+    assert "not been informed" in text(result)

@@ -22,11 +22,11 @@ def parties(tmp_path):
 
 
 def genesis(parties, folder):
-    own = read_client(parties.root / folder / "client.toml")
-    return Ledger(open_store(own.state), own.dataset).chain().genesis
+    settings = read_client(parties.root / folder / "client.toml")
+    return Ledger(open_store(settings.state), settings.dataset).chain().genesis
 
 
-def test_an_invitation_has_the_schema_but_not_the_drafts_roster_and_a_rerun_keeps_the_id(parties):
+def test_invitation_is_stable_and_omits_the_draft_roster(parties):
     first = parties.invitation.read_bytes()
     parties.admit("lyon")
     parties.invite()
@@ -38,7 +38,7 @@ def test_an_invitation_has_the_schema_but_not_the_drafts_roster_and_a_rerun_keep
     assert list(parties.members.signing_keys) == ["lyon"]
 
 
-def test_invite_refuses_a_federations_name_and_ranges_taken_from_data(parties):
+def test_invite_refuses_a_used_name_and_learned_ranges(parties):
     parties.parent("start federation.toml --task table")
     (parties.root / "parent/learned.toml").write_text(DRAFT.replace("version = 2", 'version = 2\nlearned = ["days"]'))
     before = parties.files()
@@ -47,15 +47,16 @@ def test_invite_refuses_a_federations_name_and_ranges_taken_from_data(parties):
     assert parties.files() == before
 
 
-def test_join_creates_settings_private_folders_a_ledger_and_a_card_with_a_rounded_count(parties):
-    write_table(table := parties.root / "lyon/rows.csv", 0)
+def test_join_creates_settings_ledger_and_card(parties):
+    table = parties.root / "lyon/rows.csv"
+    write_table(table, 0)
     table.write_text(table.read_text().replace(",no", ",5;no").replace(",yes", ",5;yes").replace("days,", "days;"))
     parties.join("lyon")
-    own = read_client(parties.root / "lyon/client.toml")
-    assert own.budget.epsilon == 10
-    assert own.budget.unit == "example"
+    settings = read_client(parties.root / "lyon/client.toml")
+    assert settings.budget.epsilon == 10
+    assert settings.budget.unit == "example"
     assert 'decimal = ","' in (parties.root / "lyon/client.toml").read_text()
-    assert own.membership_of("cardio").id == parties.members.id
+    assert settings.membership_of("cardio").id == parties.members.id
     assert [path.stat().st_mode & 0o777 for path in (parties.root / "lyon/private/lyon").iterdir()] == [0o700] * 3
     assert genesis(parties, "lyon").unit == "example"
     assert read_card(parties.card("lyon")).member.examples in (110, 120, 130)
@@ -86,7 +87,7 @@ def test_the_same_data_get_no_second_budget_without_the_flag(parties, how):
     assert "Opened" in parties.join("lyon", f"{options} --new-ledger", folder="new")
 
 
-def test_a_new_folder_on_the_same_state_keeps_the_ledger_and_cannot_rename_it(parties):
+def test_reused_state_keeps_its_ledger(parties):
     parties.join("lyon")
     state = "--state ../lyon/private/lyon/state"
     assert "holds another ledger" in parties.join("lyon", f"{state} --dataset fresh", 1, folder="new")
@@ -116,7 +117,8 @@ def test_an_existing_client_keeps_its_ledger_agreements_and_comments(parties):
 
 
 def test_data_that_do_not_fit_get_no_card_until_they_are_declared(parties):
-    write_table(table := parties.root / "lyon/rows.csv", 0)
+    table = parties.root / "lyon/rows.csv"
+    write_table(table, 0)
     table.write_text(table.read_text().replace("days", "jours"))
     assert "'days' is missing" in parties.join("lyon", status=1)
     assert sorted(path.name for path in table.parent.iterdir()) == ["client.toml", "rows.csv"]
@@ -152,7 +154,7 @@ def test_files_survive_other_line_endings_and_indentation(parties):
     assert read_invitation(parties.invitation).id == parties.members.id
 
 
-def test_an_invitation_or_card_of_another_consortium_of_that_name_changes_nothing(parties, tmp_path):
+def test_files_of_a_namesake_consortium_are_refused(parties, tmp_path):
     other = Parties(tmp_path / "two")
     other.invite()
     other.join("genoa")
@@ -180,7 +182,7 @@ def test_a_grown_table_updates_the_count_and_keeps_the_fingerprint(parties):
     assert parties.members.members[0].examples > 2 * before.members[0].examples
 
 
-def test_a_new_signing_key_needs_replace_and_a_member_can_be_removed(parties):
+def test_admit_replaces_and_removes_members(parties):
     parties.admit("lyon", "genoa")
     before = parties.members
     parties.join("lyon", folder="new")

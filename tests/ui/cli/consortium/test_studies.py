@@ -63,12 +63,11 @@ def run(*words):
 
 
 def states(source):
-    return {
-        each["federation"]: each["state"] for each in json.loads(run("studies", source, "--json").stdout)["studies"]
-    }
+    studies = json.loads(run("studies", source, "--json").stdout)["studies"]
+    return {study["federation"]: study["state"] for study in studies}
 
 
-def test_stop_needs_confirmation_ends_only_the_named_federation_and_can_be_repeated(site):
+def test_stop_ends_only_the_confirmed_study(site):
     site.start()
     site.start("other")
     stop = ("stop", site.store.url, "--federation", "study")
@@ -82,7 +81,7 @@ def test_stop_needs_confirmation_ends_only_the_named_federation_and_can_be_repea
     assert run("verify", *stop[1:]).exit_code == 0
 
 
-def test_studies_shows_a_client_its_budget_and_what_it_cannot_finish(site):
+def test_studies_shows_an_insufficient_budget(site):
     assert run("privacy", "open", site.client).exit_code == 0
     assert states(site.client) == {"study": "not started"}
     site.start()
@@ -91,7 +90,7 @@ def test_studies_shows_a_client_its_budget_and_what_it_cannot_finish(site):
     assert "ε = 0 of 3" in output
 
 
-def test_status_works_in_a_folder_of_which_only_a_clients_prefixes_can_be_listed(site, monkeypatch):
+def test_status_works_with_client_permissions(site, monkeypatch):
     def scandir(path, unrestricted=os.scandir):
         if not any(prefix in str(path) for prefix in ("study/public", "study/updates/lyon")):
             raise PermissionError(13, "Permission denied", path)
@@ -100,9 +99,10 @@ def test_status_works_in_a_folder_of_which_only_a_clients_prefixes_can_be_listed
     site.start()
     with monkeypatch.context() as patch:
         patch.setattr(os, "scandir", scandir)
-        done = run("status", site.store.url, "--federation", "study", "--json")
-    status = json.loads(done.stdout)
-    assert (status["limited"], [each["client"] for each in status["answers"]]) == (True, ["lyon"])
+        result = run("status", site.store.url, "--federation", "study", "--json")
+    status = json.loads(result.stdout)
+    assert status["limited"] is True
+    assert [answer["client"] for answer in status["answers"]] == ["lyon"]
 
 
 def test_a_damaged_federation_does_not_hide_the_others(site):
@@ -113,7 +113,7 @@ def test_a_damaged_federation_does_not_hide_the_others(site):
     assert run("studies", site.store.url).exit_code == 1
 
 
-def test_before_the_start_the_local_file_is_used_and_must_match_the_pin(site):
+def test_local_settings_must_match_the_pinned_digest(site):
     assert site.find() == site.find(str(site.file)) == site.settings
     site.file.write_text(FEDERATION.replace("rounds = 4", "rounds = 5"))
     with pytest.raises(SettingsError, match="pins"):

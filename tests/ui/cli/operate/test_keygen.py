@@ -1,4 +1,4 @@
-"""Keys for secure aggregation, as an organisation makes them and checks those of others."""
+"""Creating keys for secure aggregation, and comparing their fingerprints."""
 
 import re
 from pathlib import Path
@@ -26,7 +26,7 @@ mechanism = "none"
 """
 
 
-def called(*arguments: object) -> Result:
+def invoke(*arguments: object) -> Result:
     return CliRunner().invoke(main, [str(argument) for argument in arguments])
 
 
@@ -34,13 +34,13 @@ def agreement(key: str) -> Agreement:
     return Agreement(federation="orchard", task="task.py", key=key)
 
 
-def test_a_key_is_made_once_and_its_owner_alone_can_read_it(tmp_path: Path) -> None:
+def test_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "orchard.key"
-    line = called("keygen", path).output
+    line = invoke("keygen", path).output
     assert path.stat().st_mode & 0o777 == 0o600
     assert line == f'key = "{public_line(read_key(agreement("orchard.key"), tmp_path, {}))}"\n'
     private = path.read_text()
-    again = called("keygen", path)
+    again = invoke("keygen", path)
     assert again.exit_code == 1
     assert path.read_text() == private
     assert "never overwritten" in again.output
@@ -48,7 +48,7 @@ def test_a_key_is_made_once_and_its_owner_alone_can_read_it(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("key", ["absent.key", "env:ABSENT", "other.txt"])
-def test_a_key_that_is_not_where_it_is_named_is_named(tmp_path: Path, key: str) -> None:
+def test_error_names_the_missing_key(tmp_path: Path, key: str) -> None:
     (tmp_path / "other.txt").write_text("no key")
     with pytest.raises(SettingsError, match=f"expected the private key that `fedbucket keygen` wrote in {key}"):
         read_key(agreement(key), tmp_path, {})
@@ -61,23 +61,23 @@ def federation(folder: Path, keys: dict[str, str]) -> Path:
     return path
 
 
-def test_another_key_gives_other_digits_to_compare_by_telephone(tmp_path: Path) -> None:
+def test_changed_key_changes_the_fingerprints(tmp_path: Path) -> None:
     keys = {client: public_line(key_of(client)) for client in FIVE}
-    digits = called("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
+    digits = invoke("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
     assert [line.split()[0] for line in digits] == ["settings", *FIVE]
     assert all(re.fullmatch(r"\S+ +(\d{5} ){5}\d{5}", line) for line in digits)
     keys["birch"] = public_line(key_of("somebody else"))
-    others = called("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
+    others = invoke("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
     changed = [line.split()[0] for line, other in zip(digits, others, strict=True) if line != other]
     assert changed == ["settings", "birch"]
 
 
-def test_calibrate_says_what_each_quorum_gives_and_what_is_left_if_masks_fail() -> None:
+def test_calibrate_reports_quorum_and_fallback_epsilon() -> None:
     gradients = ("--unit", "example", "--examples", 135, "--learning-rate", 4, "--clip-norm", 1)
     budget = ("--epsilon", 1, "--delta", 1e-5, "--rounds", 40)
-    said = called("privacy", "calibrate", *budget, *gradients, "--clients", 10, "--quorum", 9).output
-    assert "9 of 10 clients, 1 colluding: 8 noises in every sum, each 0.354 of it; threshold 8" in said
-    assert "if secure aggregation fails, ε = 3.186 (unit: one example, add-or-remove; δ = 1e-05)" in said
-    refused = called("privacy", "calibrate", *budget, *gradients, "--clients", 10, "--quorum", 3)
+    output = invoke("privacy", "calibrate", *budget, *gradients, "--clients", 10, "--quorum", 9).output
+    assert "9 of 10 clients, 1 colluding: 8 noises in every sum, each 0.354 of it; threshold 8" in output
+    assert "if secure aggregation fails, ε = 3.186 (unit: one example, add-or-remove; δ = 1e-05)" in output
+    refused = invoke("privacy", "calibrate", *budget, *gradients, "--clients", 10, "--quorum", 3)
     assert refused.exit_code == 1
     assert "two cohorts of one round could be unmasked" in refused.output

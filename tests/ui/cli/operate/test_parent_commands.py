@@ -1,4 +1,4 @@
-"""`start`, `prune` and `report` as the owner of a parent bucket meets them."""
+"""`start`, `prune` and `report` on a parent bucket."""
 
 import json
 import subprocess
@@ -24,17 +24,17 @@ clip_norm = 1.0
 """
 
 
-def begin(folder: Path, bucket: str, *options: object, status: int = 0) -> subprocess.CompletedProcess[str]:
+def run_start(folder: Path, bucket: str, *options: object, status: int = 0) -> subprocess.CompletedProcess[str]:
     url = (folder / bucket).as_uri()
     return fedbucket("start", "clinic/federation.toml", "--parent", url, *options, cwd=folder, status=status)
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with a federation in clinic/ that was begun in bucket/, from its task."""
+    """A folder with a federation in clinic/, started from its task in bucket/."""
     folder = tmp_path_factory.mktemp("owner")
     new_federation(folder)
-    begin(folder, "bucket", "--task", "clinic/task.py")
+    run_start(folder, "bucket", "--task", "clinic/task.py")
     return folder
 
 
@@ -45,87 +45,92 @@ def first_model(folder: Path) -> Path:
 # Start.
 
 
-def test_a_federation_is_begun_from_its_task_and_the_same_command_again_changes_nothing(folder: Path) -> None:
+def test_start_is_idempotent(folder: Path) -> None:
     bucket = FileStore(folder / "bucket")
     before = contents(bucket)
     assert list(before) == ["clinic/public/federation.json", "clinic/public/models/000000.safetensors"]
-    done = begin(folder, "bucket", "--task", "clinic/task.py", "--verbose")
+    result = run_start(folder, "bucket", "--task", "clinic/task.py", "--verbose")
     assert contents(bucket) == before
     for key in before:
-        assert f"{bucket.url}/{key}" in done.stdout
+        assert f"{bucket.url}/{key}" in result.stdout
     pinned = fedbucket("settings", "clinic/federation.toml", cwd=folder).stderr.strip()
-    assert f'settings_sha256 = "{pinned}"' in done.stdout
+    assert f'settings_sha256 = "{pinned}"' in result.stdout
     assert "round 1/4" in fedbucket("status", bucket.url, cwd=folder).stdout
 
 
-def test_another_federation_of_that_name_is_refused_and_left_as_it_is(folder: Path) -> None:
+def test_start_refuses_to_change_an_existing_study(folder: Path) -> None:
     before = contents(FileStore(folder / "bucket"))
     weights = folder / "weights.safetensors"
     weights.write_bytes(layout.dump({"weight": np.zeros(3)}, {}))
-    said = begin(folder, "bucket", "--init", weights, status=1).stderr
-    assert "a different initial model" in said
-    assert "give this one another name" in said
+    error = run_start(folder, "bucket", "--init", weights, status=1).stderr
+    assert "a different initial model" in error
+    assert "give this one another name" in error
     federation = folder / "clinic" / "federation.toml"
     text = federation.read_text()
     federation.write_text(text.replace("learning_rate = 0.5", "learning_rate = 0.25"))
-    assert "different settings" in begin(folder, "bucket", "--init", first_model(folder), status=1).stderr
+    assert "different settings" in run_start(folder, "bucket", "--init", first_model(folder), status=1).stderr
     federation.write_text(text)
     assert contents(FileStore(folder / "bucket")) == before
 
 
 def test_given_weights_are_published_without_torch(folder: Path) -> None:
-    given = first_model(folder)
-    arguments = ["start", "clinic/federation.toml", "--parent", (folder / "given").as_uri(), "--init", str(given)]
+    weights_file = first_model(folder)
+    arguments = [
+        "start",
+        "clinic/federation.toml",
+        "--parent",
+        (folder / "given").as_uri(),
+        "--init",
+        str(weights_file),
+    ]
     program = (
         f"import sys; from fedbucket.ui.cli import main; main({arguments}, standalone_mode=False); print(sys.modules)"
     )
-    done = subprocess.run([sys.executable, "-c", program], cwd=folder, capture_output=True, text=True, check=True)
-    assert "fedbucket.studies.propose.start" in done.stdout
-    assert "'torch'" not in done.stdout
-    assert (folder / "given/clinic/public/models/000000.safetensors").read_bytes() == given.read_bytes()
+    result = subprocess.run([sys.executable, "-c", program], cwd=folder, capture_output=True, text=True, check=True)
+    assert "fedbucket.studies.propose.start" in result.stdout
+    assert "'torch'" not in result.stdout
+    assert (folder / "given/clinic/public/models/000000.safetensors").read_bytes() == weights_file.read_bytes()
 
 
-def test_before_anything_is_created_the_noise_is_told_and_an_unreachable_tolerance_refused(
-    folder: Path, tmp_path: Path
-) -> None:
+def test_start_reports_noise_and_refuses_a_tiny_tolerance(folder: Path, tmp_path: Path) -> None:
     federation = new_federation(tmp_path, **{'mechanism = "none"': NOISY + "#"})
     init = ("--init", first_model(folder))
-    assert "has an L2 norm of about" in " ".join(begin(tmp_path, "noisy", *init, "--verbose").stdout.split())
+    assert "has an L2 norm of about" in " ".join(run_start(tmp_path, "noisy", *init, "--verbose").stdout.split())
     federation.write_text(federation.read_text() + "\n[stop]\ntolerance = 1e-9\n")
-    assert "stop.tolerance: expected at least" in begin(tmp_path, "bucket", *init, status=1).stderr
+    assert "stop.tolerance: expected at least" in run_start(tmp_path, "bucket", *init, status=1).stderr
     assert not (tmp_path / "bucket").exists()
 
 
-def test_where_to_start_from_is_said_once(folder: Path) -> None:
-    assert "pass --task for its initial weights" in begin(folder, "nothing", status=2).stderr
-    said = begin(folder, "nothing", "--init", "clinic/task.py", status=1).stderr
-    assert "expected a safetensors file to start from" in said
+def test_start_needs_valid_initial_weights(folder: Path) -> None:
+    assert "pass --task for its initial weights" in run_start(folder, "nothing", status=2).stderr
+    error = run_start(folder, "nothing", "--init", "clinic/task.py", status=1).stderr
+    assert "expected a safetensors file to start from" in error
     assert not (folder / "nothing").exists()
 
 
-def test_weights_of_other_tools_are_taken_by_name_or_in_the_order_of_the_tasks_model(folder: Path) -> None:
+def test_npz_weights_are_matched_by_name_or_order(folder: Path) -> None:
     expected = first_model(folder).read_bytes()
     weights = layout.load(expected)
     in_order = [weights[name] for name in ("0.weight", "0.bias", "2.weight", "2.bias")]  # as Flower's lists have them
     np.savez(folder / "named.npz", **weights)
     np.savez(folder / "numbered.npz", *in_order)
-    begin(folder, "by-name", "--init", "named.npz")
-    begin(folder, "by-number", "--init", "numbered.npz", "--task", "clinic/task.py")
+    run_start(folder, "by-name", "--init", "named.npz")
+    run_start(folder, "by-number", "--init", "numbered.npz", "--task", "clinic/task.py")
     for bucket in ("by-name", "by-number"):
         assert (folder / bucket / "clinic/public/models/000000.safetensors").read_bytes() == expected
-    assert "pass --task, which supplies the names" in begin(folder, "no", "--init", "numbered.npz", status=1).stderr
+    assert "pass --task, which supplies the names" in run_start(folder, "no", "--init", "numbered.npz", status=1).stderr
 
 
 def test_a_pytorch_checkpoint_is_never_unpickled(folder: Path) -> None:
-    torch.save(Mine(), folder / "checkpoint.pt")
-    said = begin(folder, "no", "--init", "checkpoint.pt", status=1).stderr
-    assert "weights_only=True" in said
+    torch.save(TouchWhenUnpickled(), folder / "checkpoint.pt")
+    error = run_start(folder, "no", "--init", "checkpoint.pt", status=1).stderr
+    assert "weights_only=True" in error
     assert not (folder / "unpickled").exists()
     assert not (folder / "no").exists()
 
 
-class Mine:
-    """What whoever unpickles it runs."""
+class TouchWhenUnpickled:
+    """Creates the file "unpickled" if it is ever unpickled."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Path.touch, (Path("unpickled"),)
@@ -147,28 +152,28 @@ def test_pruning_shows_what_it_would_remove_and_asks(finished: FileStore, tmp_pa
     before = contents(finished)
     command = ("prune", finished.url, "--federation", "orchard", "--before", 2)
     sizes = [len(data) for key, data in before.items() if "/updates/" in key and "/000002." not in key]
-    done = fedbucket(*command, cwd=tmp_path, status=1)  # nobody is there to answer
-    assert f"6 updates ({sum(sizes) / 1000:.2f}\N{NO-BREAK SPACE}kB) of rounds 0–1 of orchard" in done.stdout
+    result = fedbucket(*command, cwd=tmp_path, status=1)  # nobody is there to answer
+    assert f"6 updates ({sum(sizes) / 1000:.2f}\N{NO-BREAK SPACE}kB) of rounds 0–1 of orchard" in result.stdout
     assert contents(finished) == before
     fedbucket(*command, "--yes", cwd=tmp_path)
-    found = json.loads(fedbucket("verify", finished.url, "--json", cwd=tmp_path).stdout)
-    assert [row["verdict"] for row in found["rounds"]] == ["pruned", "pruned", "good"]
-    assert found["bad"] == 0
-    assert found["pruned"] == 2
+    report = json.loads(fedbucket("verify", finished.url, "--json", cwd=tmp_path).stdout)
+    assert [row["verdict"] for row in report["rounds"]] == ["pruned", "pruned", "good"]
+    assert report["bad"] == 0
+    assert report["pruned"] == 2
     assert "3 rounds, 0 bad, 2 pruned" in fedbucket("verify", finished.url, cwd=tmp_path).stdout
     assert "nothing to remove" in fedbucket(*command, "--yes", cwd=tmp_path).stdout
 
 
-def test_pruning_names_its_federation(finished: FileStore, tmp_path: Path) -> None:
+def test_prune_needs_an_existing_study(finished: FileStore, tmp_path: Path) -> None:
     assert "--study" in fedbucket("prune", finished.url, "--before", 2, cwd=tmp_path, status=2).stderr
     other = ("prune", finished.url, "--federation", "other", "--before", 2, "--yes")
     assert "expected other" in fedbucket(*other, cwd=tmp_path, status=1).stderr
 
 
-def test_a_bucket_is_reported_on_by_its_url(finished: FileStore, tmp_path: Path) -> None:
+def test_report_accepts_a_bucket_url(finished: FileStore, tmp_path: Path) -> None:
     assert "--out" in fedbucket("report", finished.url, cwd=tmp_path, status=2).stderr
     fedbucket("report", finished.url, "--federation", "orchard", "--out", "page.html", cwd=tmp_path)
     assert "The parent’s bucket alone" in (tmp_path / "page.html").read_text()
-    found = json.loads(fedbucket("report", finished.url, "--json", cwd=tmp_path).stdout)
-    assert found["summary"]["name"] == "orchard"
-    assert len(found["rounds"]) == 3
+    report = json.loads(fedbucket("report", finished.url, "--json", cwd=tmp_path).stdout)
+    assert report["summary"]["name"] == "orchard"
+    assert len(report["rounds"]) == 3

@@ -1,4 +1,4 @@
-"""`fedbucket compare`: what differs between runs, and what a difference of their results is worth."""
+"""`fedbucket compare`: the settings that differ between runs, and the gains with their intervals."""
 
 import json
 from pathlib import Path
@@ -15,7 +15,7 @@ def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def test_what_differs_is_told_and_what_does_not_is_left_out() -> None:
+def test_only_differing_settings_are_listed() -> None:
     write_run("slow")
     write_run("fast", train={"learning_rate": 0.5})
     assert json.loads(said("compare", "slow", "fast", "--json"))["settings"] == {
@@ -24,7 +24,7 @@ def test_what_differs_is_told_and_what_does_not_is_left_out() -> None:
     assert "train.learning_rate   0.1   0.5" in said("compare", "slow", "fast")
 
 
-def test_a_gain_has_its_interval_where_the_test_rows_are_the_same_and_is_not_told_where_they_are_not() -> None:
+def test_gain_is_reported_only_on_the_same_test_rows() -> None:
     write_run("one", 80)
     write_run("same-rows", 90)
     write_run("other-rows", 90, answer=31)
@@ -36,14 +36,14 @@ def test_a_gain_has_its_interval_where_the_test_rows_are_the_same_and_is_not_tol
     assert "not evaluated on the same test rows" in said("compare", "one", "other-rows")
 
 
-def test_runs_without_a_common_test_set_are_compared_on_the_rows_that_clients_hold_back() -> None:
+def test_held_out_rows_replace_a_missing_test_set() -> None:
     for name, correct in (("one", 80), ("two", 90)):
         folder = write_run(name, correct)
-        places = {"a": scored(correct), "b": scored(correct - 20)}
-        answer = {"a": scored(30), "b": scored(40)}
-        (folder / "comparison.json").write_text(json.dumps({"federated": places, "constant": answer}))
+        federated = {"a": scored(correct), "b": scored(correct - 20)}
+        constant = {"a": scored(30), "b": scored(40)}
+        (folder / "comparison.json").write_text(json.dumps({"federated": federated, "constant": constant}))
         summary = json.loads((folder / "summary.json").read_text())
-        by_client = {client: {"rows": 100, "own": True, "metrics": {}} for client in places}
+        by_client = {client: {"rows": 100, "own": True, "metrics": {}} for client in federated}
         (folder / "summary.json").write_text(json.dumps(summary | {"metrics": {}, "by_client": by_client}))
     runs = json.loads(said("compare", "one", "two", "--json"))["runs"]
     assert [run["metrics"]["accuracy"] for run in runs.values()] == pytest.approx([0.7, 0.8])
@@ -53,7 +53,7 @@ def test_runs_without_a_common_test_set_are_compared_on_the_rows_that_clients_ho
     assert "the clients' held-out rows" in said("compare", "one", "two")
 
 
-def test_an_epsilon_stands_beside_its_unit_and_delta() -> None:
+def test_epsilon_is_shown_with_unit_and_delta() -> None:
     write_run("open")
     write_run("closed", spent=3.25, privacy=PRIVATE)
     write_run("tighter", spent=1.5, privacy=PRIVATE | {"epsilon": 2.0})
@@ -73,7 +73,7 @@ def test_the_page_has_a_curve_for_each_run_and_escapes_their_names() -> None:
     assert "accuracy by round. one 93.1 %, <b>two 93.1 %." in (page.figures[0]["aria-label"] or "").replace("\xa0", " ")
 
 
-def test_a_run_that_is_none_and_a_run_alone_are_refused_in_a_sentence() -> None:
+def test_compare_needs_two_existing_runs() -> None:
     write_run("one")
     assert "found one" in said("compare", "one", "two", status=1)
     assert "name two runs or more" in said("compare", "one", "one", status=2)

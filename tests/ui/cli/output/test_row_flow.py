@@ -1,4 +1,4 @@
-"""Whose rows a result is from, as the terminal, JSON, exports and pages say it."""
+"""The counts of used and excluded rows in the terminal, JSON, exports and reports."""
 
 import csv
 import json
@@ -20,7 +20,8 @@ NEW = ("new", "s", "--from", "north.csv", "south.csv", "young.csv", "--target", 
 def site(rows, ages, seed):
     draw = np.random.default_rng(seed)
     frame = pd.DataFrame({"age": draw.integers(*ages, rows), "dose": draw.gamma(2, size=rows).round(2)})
-    frame["arm"], frame["ill"] = draw.choice(["drug", "placebo"], rows), draw.choice(["no", "yes"], rows)
+    frame["arm"] = draw.choice(["drug", "placebo"], rows)
+    frame["ill"] = draw.choice(["no", "yes"], rows)
     return frame
 
 
@@ -51,7 +52,7 @@ def read_csv(path):
         return list(csv.DictReader(file))
 
 
-def test_an_exact_regression_accounts_for_every_row_and_names_an_empty_site_only_locally(invoke, caplog):
+def test_exact_regression_accounts_for_every_row(invoke, caplog):
     assert "young has no usable row" in invoke(*NEW, "--model", "glm", "--no-privacy")
     assert "no usable row" in invoke("check", "s/clients/young.toml")
     assert "rows with an input that is missing" in invoke("check", "s/clients/south.toml")
@@ -60,7 +61,7 @@ def test_an_exact_regression_accounts_for_every_row_and_names_an_empty_site_only
     assert "missing or not valid (ill) 63" in printed
     assert "are left out (73 rows)" in printed
     flow = json.loads(Path("runs/s/summary.json").read_text(encoding="utf-8"))["row_flow"]
-    assert {fate: each["value"] for fate, each in flow["counts"].items() if each["value"]} == {
+    assert {fate: count["value"] for fate, count in flow["counts"].items() if count["value"]} == {
         "excluded": 90,
         "without_outcome": 63,
         "incomplete": 10,
@@ -72,7 +73,7 @@ def test_an_exact_regression_accounts_for_every_row_and_names_an_empty_site_only
     assert "Inclusion criteria not met" in Path("runs/s/report.html").read_text(encoding="utf-8")
 
 
-def test_a_local_run_of_a_pytorch_model_counts_its_rows_in_the_files(invoke):
+def test_local_pytorch_run_counts_its_rows(invoke):
     invoke("new", "s", "--from", "north.csv", "south.csv", "--target", "ill", "--model", "logistic")
     printed = invoke("run", "s/federation.toml", "--rounds", "1", "--out", "runs/s", "--verbose")
     counts = json.loads(Path("runs/s/summary.json").read_text(encoding="utf-8"))["row_flow"]["counts"]
@@ -86,7 +87,7 @@ def test_a_study_without_any_usable_row_is_refused(invoke):
     assert not Path("s").exists()
 
 
-def test_a_federation_without_noise_gets_the_baseline_table_of_pandas(invoke):
+def test_exact_baseline_table_matches_pandas(invoke):
     invoke(*NEW, "--model", "glm", "--no-privacy")
     assert "Mean (SD)" in invoke("statistics", "s/federation.toml", "--by", "arm")
     pooled = pd.concat(SITES.values()).query("age >= 18").dropna(subset="ill")
@@ -97,7 +98,7 @@ def test_a_federation_without_noise_gets_the_baseline_table_of_pandas(invoke):
     assert [row["count"] for row in read_csv("runs/s/row-flow.csv")] == ["90", "63", "437"]
 
 
-def test_private_statistics_count_all_eligible_rows_and_those_left_out(invoke):
+def test_private_statistics_count_used_and_excluded_rows(invoke):
     invoke(*NEW)
     counts = json.loads(invoke("statistics", "s/federation.toml", "--epsilon", "4", "--json"))["row_flow"]["counts"]
     for fate, exact in {"used": 437, "excluded": 90, "without_outcome": 63}.items():
@@ -106,7 +107,7 @@ def test_private_statistics_count_all_eligible_rows_and_those_left_out(invoke):
     assert "Flow of rows" in Path("runs/s/statistics.html").read_text(encoding="utf-8")
 
 
-def test_a_member_without_usable_rows_is_told_so_and_can_approve(tmp_path, monkeypatch):
+def test_member_without_usable_rows_can_approve(tmp_path, monkeypatch):
     monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
     parties = Parties(tmp_path)
     parties.invite()
@@ -118,7 +119,7 @@ def test_a_member_without_usable_rows_is_told_so_and_can_approve(tmp_path, monke
 
 
 @pytest.mark.parametrize("privacy", [(), ("--no-privacy",)])
-def test_a_survival_model_is_fitted_beside_a_site_without_usable_rows(invoke, privacy):
+def test_survival_fit_tolerates_an_empty_site(invoke, privacy):
     invoke(*NEW[:6], *NEW[-2:], "--time", "dose", "--event", "ill=yes", *privacy)
     counts = json.loads(invoke("run", "s/federation.toml", "--json"))["row_flow"]["counts"]
     assert counts["incomplete"]["value"] == pytest.approx(10, abs=6 * counts["incomplete"]["error"])

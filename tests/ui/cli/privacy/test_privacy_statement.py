@@ -42,8 +42,10 @@ def edit(path, pattern, text):
 
 
 def name_states(fb=None):
+    """Give each client a `state` folder. With the `fb` fixture, also open its ledger."""
     for name in "abc":
-        edit(f"loans/clients/{name}.toml", r"\A", f'state = "{Path(f"state-{name}").resolve().as_uri()}"\n')
+        state = Path(f"state-{name}").resolve().as_uri()
+        edit(f"loans/clients/{name}.toml", r"\A", f'state = "{state}"\n')
         if fb:
             fb("privacy", "open", f"loans/clients/{name}.toml")
 
@@ -56,11 +58,11 @@ def spent(fb):
 def test_start_lists_what_becomes_public_and_asks_on_a_terminal(fb, monkeypatch, answer, flags, published):
     monkeypatch.setattr("fedbucket.ui.cli.study.start.is_interactive", lambda: True)
     words = ["start", str(SETTINGS), "--parent", Path("bucket").resolve().as_uri(), "--task", "table", *flags]
-    done = CliRunner().invoke(main, words, input=answer)
+    result = CliRunner().invoke(main, words, input=answer)
     assert all(
-        fact in done.output for fact in ("'car', 'house', 'school'", "'patient_id'", "'comment'", "persons: a 1")
+        fact in result.output for fact in ("'car', 'house', 'school'", "'patient_id'", "'comment'", "persons: a 1")
     )
-    assert (done.exit_code == 0) == Path("bucket/loans/public/federation.json").exists() == published
+    assert (result.exit_code == 0) == Path("bucket/loans/public/federation.json").exists() == published
 
 
 @pytest.mark.lengthy
@@ -74,7 +76,7 @@ def test_the_report_names_an_exact_study_beside_the_ledgers_total(fb):
 
 
 @pytest.mark.lengthy
-def test_statistics_charge_the_named_ledger_and_a_run_does_when_asked(fb):
+def test_statistics_charge_the_ledger_and_runs_on_request(fb):
     name_states(fb)
     assert "not charged" not in fb("statistics", SETTINGS)
     assert spent(fb) == pytest.approx(1, abs=1e-6)
@@ -85,7 +87,7 @@ def test_statistics_charge_the_named_ledger_and_a_run_does_when_asked(fb):
     assert spent(fb) == pytest.approx(4.19, abs=0.01)
 
 
-def test_a_named_ledger_that_does_not_exist_is_not_opened_silently(fb):
+def test_missing_ledger_is_not_opened_silently(fb):
     assert "`state`" in fb("run", SETTINGS, "--charge-ledgers", status=1)
     name_states()
     assert "privacy open" in fb("statistics", SETTINGS, status=1)
@@ -110,23 +112,23 @@ def test_every_output_of_a_masked_study_has_both_epsilons(fb):
         fb("export", "one", "--to", kind, "--out", kind)
         outputs[kind] = Path(kind, file).read_text()
     outputs["page"] = Path("one/report.html").read_text()
-    second = epsilon_if_masks_fail(read_federation(SETTINGS))
+    fallback_epsilon = epsilon_if_masks_fail(read_federation(SETTINGS))
     for name, text in outputs.items():
-        assert any(-0.006 < float(each) - second < 0.1 for each in re.findall(r"\d+\.\d+", text)), name
+        assert any(-0.006 < float(number) - fallback_epsilon < 0.1 for number in re.findall(r"\d+\.\d+", text)), name
     assert all("he schema" in outputs[name] for name in ("run", "status", "predict", "json", "page"))
     assert "if secure aggregation fails" in fb("statistics", SETTINGS)
 
 
 @pytest.mark.lengthy
-def test_a_run_with_ranges_from_data_says_everywhere_that_epsilon_does_not_cover_them(said):  # noqa: F811
+def test_every_output_discloses_learned_ranges(said):  # noqa: F811
     said("new", "loans", "--model", "logistic", "--from", write("a", 300))
-    told = said("run", SETTINGS, "--rounds", 1, "--no-baselines", "--out", "run")
-    for text in (told, Path("run/summary.json").read_text(), Path("run/report.html").read_text()):
+    output = said("run", SETTINGS, "--rounds", 1, "--no-baselines", "--out", "run")
+    for text in (output, Path("run/summary.json").read_text(), Path("run/report.html").read_text()):
         assert "table.learned" in text
 
 
 @pytest.mark.parametrize("epsilon", [0.5, 1.0, 4.0])
-def test_a_level_that_its_last_person_brought_in_passes_the_threshold_with_less_than_delta(fb, epsilon):
+def test_rare_level_passes_with_probability_below_delta(fb, epsilon):
     study = counting(read_federation(SETTINGS), epsilon)
     assert len(study.table.columns) * norm.sf((study.threshold - 20) / study.error) <= 1.0001e-5
 
@@ -157,12 +159,12 @@ def masked_client(settings, *others, **agreed):
     return client.model_copy(update={"agreement": (agreement, *more)})
 
 
-def test_a_client_limits_the_epsilon_that_remains_if_secure_aggregation_fails():
+def test_client_can_limit_the_fallback_epsilon():
     settings = table_settings("abcde", quorum=5, masked=True)
-    second = epsilon_if_masks_fail(settings)
+    fallback_epsilon = epsilon_if_masks_fail(settings)
     with pytest.raises(ConsentRefused, match="max_epsilon_if_masks_fail"):
-        consent.check(masked_client(settings, max_epsilon_if_masks_fail=second - 0.01), "study", settings)
-    limited = masked_client(settings, max_epsilon_if_masks_fail=second + 0.01)
+        consent.check(masked_client(settings, max_epsilon_if_masks_fail=fallback_epsilon - 0.01), "study", settings)
+    limited = masked_client(settings, max_epsilon_if_masks_fail=fallback_epsilon + 0.01)
     assert consent.check(limited, "study", settings) is limited.agreement[0]
     assert consent.list_warnings(limited, settings) == []
     unlimited, reused = consent.list_warnings(masked_client(settings, "second-study"), settings)
@@ -179,7 +181,7 @@ def test_a_client_gives_no_shares_for_a_round_beyond_the_last(tmp_path):
         client_rounds.unmask(federation.client("a"), "study", beyond)
 
 
-def test_a_vector_of_counts_keeps_a_level_only_above_the_threshold(said):  # noqa: F811
+def test_only_levels_above_the_threshold_are_kept(said):  # noqa: F811
     said("new", "loans", "--model", "logistic", "--from", write("a", 400))
     study = counting(read_federation(SETTINGS), 1.0)
     name = next(name for name in study.table.learned if study.table.columns[name].kind == "category")

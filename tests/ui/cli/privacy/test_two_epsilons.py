@@ -59,54 +59,54 @@ def federation(tmp_path: Path) -> Path:
     return path
 
 
-def said(*arguments: object) -> str:
-    done = CliRunner().invoke(main, [str(argument) for argument in arguments])
-    assert done.exit_code == 0, done.output
-    return done.output
+def invoke(*arguments: object) -> str:
+    result = CliRunner().invoke(main, [str(argument) for argument in arguments])
+    assert result.exit_code == 0, result.output
+    return result.output
 
 
-def promised(federation: Path) -> str:
-    found = promise(read_federation(federation))
-    assert found is not None
-    assert found.startswith(f"ε = 2 ({UNIT}); if secure aggregation fails, ε = ")
-    assert found.endswith(f" ({UNIT})")
-    return found
+def read_guarantee(federation: Path) -> str:
+    guarantee = promise(read_federation(federation))
+    assert guarantee is not None
+    assert guarantee.startswith(f"ε = 2 ({UNIT}); if secure aggregation fails, ε = ")
+    assert guarantee.endswith(f" ({UNIT})")
+    return guarantee
 
 
-def test_settings_start_and_status(federation: Path) -> None:
-    expected = promised(federation)
+def test_settings_start_and_status_print_both_epsilons(federation: Path) -> None:
+    expected = read_guarantee(federation)
     weights = federation.parent / "weights.safetensors"
     weights.write_bytes(layout.dump({"weight": np.zeros(3, np.float32)}, {}))
     bucket = (federation.parent / "bucket").as_uri()
-    assert expected in said("settings", federation)
-    started = " ".join(said("start", federation, "--parent", bucket, "--init", weights).split())
+    assert expected in invoke("settings", federation)
+    started = " ".join(invoke("start", federation, "--parent", bucket, "--init", weights).split())
     assert "ε = 2 per example, δ = 1e-5; secure aggregation is on (ε = 3.8 if it fails)" in started  # 3.722, rounded up
-    assert expected in said("status", bucket)
+    assert expected in invoke("status", bucket)
 
 
 def charge(client: Path, settings: FederationSettings) -> None:
-    own = read_client(client)
+    client_settings = read_client(client)
     mechanism = mechanism_of(settings, "alder")
-    assert own.state is not None
-    assert own.budget is not None
+    assert client_settings.state is not None
+    assert client_settings.budget is not None
     assert mechanism is not None
     spending = Spending(settings.name, settings.sha256, 0, mechanism.privacy.mechanism, mechanism.events)
-    Ledger(open_store(own.state), own.dataset).charge(own.budget, spending)
+    Ledger(open_store(client_settings.state), client_settings.dataset).charge(client_settings.budget, spending)
 
 
-def test_the_ledger(federation: Path) -> None:
+def test_ledger_prints_both_epsilons(federation: Path) -> None:
     client = federation.with_name("client.toml")
     (federation.parent / "state").mkdir(mode=0o700)
     client.write_text(CLIENT.format(state=(federation.parent / "state").as_uri()))
-    said("privacy", "open", client)
+    invoke("privacy", "open", client)
     charge(client, read_federation(federation))
-    lines = said("privacy", "ledger", client, "--federation", federation).splitlines()
+    lines = invoke("privacy", "ledger", client, "--federation", federation).splitlines()
     assert UNIT in lines[0]
     epsilons = [line for line in lines if "ε = " in line and UNIT not in line]
     assert [line.endswith("if secure aggregation fails") for line in epsilons] == [False, True] * 3
     assert lines[-2] == "  all 39   ε = 2.0000: within the budget"
 
 
-def test_the_terminal_after_a_run(tmp_path: Path) -> None:
-    told = results_in_words(RunFolder(tmp_path), masked()[0])
-    assert "ε = 2 per example, δ = 1e-5 (ε = 4.2 if secure aggregation fails)" in told
+def test_run_summary_prints_both_epsilons(tmp_path: Path) -> None:
+    output = results_in_words(RunFolder(tmp_path), masked()[0])
+    assert "ε = 2 per example, δ = 1e-5 (ε = 4.2 if secure aggregation fails)" in output

@@ -31,8 +31,8 @@ def test_the_task_names_the_app_and_hands_it_its_run_config() -> None:
     task = Path("mine.py").read_text()
     assert 'MODULE = "quickstart.client_app"\nAPP = "app"' in task
     (config,) = (line.value for line in ast.parse(task).body if ast.unparse(line).startswith("RUN_CONFIG = "))
-    found = eval(ast.unparse(config), {"tomllib": tomllib})
-    assert found == {
+    run_config = eval(ast.unparse(config), {"tomllib": tomllib})
+    assert run_config == {
         "local-epochs": 2,
         "lr": 0.01,
         "name": 'a "quoted" name',
@@ -41,21 +41,20 @@ def test_the_task_names_the_app_and_hands_it_its_run_config() -> None:
     }
 
 
-def test_a_task_that_somebody_may_have_changed_stays() -> None:
+def test_existing_task_is_not_overwritten() -> None:
     Path("task.py").write_text("mine")
     assert "name another file with --out" in said("bridge", "flower", "quickstart.client_app:app", status=1)
     assert Path("task.py").read_text() == "mine"
 
 
-def test_whoever_is_in_another_folder_is_told_where_to_go() -> None:
+def test_missing_pyproject_names_the_fix() -> None:
     Path("pyproject.toml").unlink()
-    assert "run the command in the folder of the Flower app" in said(
-        "bridge", "flower", "quickstart.client_app:app", status=1
-    )
+    output = said("bridge", "flower", "quickstart.client_app:app", status=1)
+    assert "run the command in the folder of the Flower app" in output
 
 
 @pytest.mark.parametrize("app", ["", "quickstart.client_app", 'a"; import os; "b:app', "quickstart/client_app.py:app"])
-def test_what_names_no_app_is_refused(app: str) -> None:
+def test_invalid_app_name_is_refused(app: str) -> None:
     assert "expected MODULE:APP, such as quickstart.client_app:app" in said("bridge", "flower", app, status=1)
     assert not Path("task.py").exists()
 

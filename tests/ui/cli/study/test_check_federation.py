@@ -39,7 +39,7 @@ def test_one_failing_client_fails_the_check_and_hides_no_other(federation):
     assert "2 of 3 clients failed" in check(federation).output
 
 
-def test_without_the_clients_files_the_error_names_the_command_for_one_client(federation):
+def test_missing_client_files_suggest_a_single_check(federation):
     shutil.rmtree(federation.parent / "clients")
     result = check(federation)
     assert result.exit_code == 1

@@ -40,7 +40,7 @@ def new(name, *options):
     return read_federation(Path(name, "federation.toml")).table
 
 
-def words_of(table):
+def labels_of(table):
     return table.columns["Age"].label, table.columns["Age"].unit, table.columns["died"].label, table.noun
 
 
@@ -51,7 +51,7 @@ EXPECTED = (AGE, "years", "Death", "child/children")
     "model",
     [(), ("--model", "mlp"), ("--model", "glm"), SURVIVAL, ("--validate-column", "age", "--target", "follow.up")],
 )
-def test_new_writes_them_and_changes_nothing_else(model):
+def test_new_writes_labels_and_changes_nothing_else(model):
     labelled = new("labelled", *model, *LABELS)
     plain = new("plain", *model)
     assert labelled.columns["Age"].label == AGE
@@ -99,7 +99,7 @@ def test_the_label_of_a_column_that_is_left_out_is_skipped():
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("model", [(), ("--model", "glm", "--main-input", "sex"), (*SURVIVAL, "--main-input", "age")])
-def test_they_change_no_tensor_of_an_exact_fit(model):
+def test_labels_do_not_change_an_exact_fit(model):
     new("labelled", "--no-privacy", *model, *LABELS)
     new("plain", "--no-privacy", *model[:-2])
     tensors = []
@@ -111,18 +111,18 @@ def test_they_change_no_tensor_of_an_exact_fit(model):
 
 
 @pytest.mark.lengthy
-def test_statistics_keep_them_while_they_replace_learned_ranges():
+def test_statistics_keep_the_labels():
     assert "Age" in new("study", "--model", "logistic", *LABELS).learned
     succeed("statistics", "study/federation.toml")
     table = read_federation(Path("study/federation.toml")).table
     assert "Age" not in table.learned
-    assert words_of(table) == EXPECTED
+    assert labels_of(table) == EXPECTED
 
 
-def test_an_invitation_shows_and_carries_them(tmp_path):
+def test_invitation_shows_and_carries_the_labels(tmp_path):
     new("study", "--model", "glm", "--main-input", "sex", *LABELS)
-    shown = succeed("invite", "study/federation.toml", "--parent", (tmp_path / "bucket").as_uri(), "--name", "cardio")
-    assert "label 'Death'" in shown
+    output = succeed("invite", "study/federation.toml", "--parent", (tmp_path / "bucket").as_uri(), "--name", "cardio")
+    assert "label 'Death'" in output
     table = json.loads(Path("cardio.invitation.json").read_text())["table"]
     assert table["columns"]["Age"]["label"] == AGE
     assert table["noun"] == EXPECTED[3]
@@ -136,18 +136,18 @@ def test_a_column_with_a_dot_in_its_name_can_be_set():
 
 
 @pytest.mark.lengthy
-def test_a_validation_keeps_a_models_words_and_accepts_others_with_a_warning_for_a_unit():
+def test_validation_inherits_or_overrides_the_labels():
     new("fitted", "--no-privacy", "--model", "glm", *LABELS)
     succeed("run", "fitted/federation.toml", "--simulate")
-    assert words_of(new("same", "--validate", "fitted")) == EXPECTED
+    assert labels_of(new("same", "--validate", "fitted")) == EXPECTED
     others = ("--label", "died=Tod", "--unit", "age=Jahre", "--no-privacy")
-    said = succeed("new", "other", "--validate", "fitted", *others, "--from", "a.csv")
-    assert "no value is converted" in said
+    output = succeed("new", "other", "--validate", "fitted", *others, "--from", "a.csv")
+    assert "no value is converted" in output
     succeed("run", "other/federation.toml", "--simulate")
 
 
 @pytest.mark.lengthy
-def test_derived_studies_keep_them_and_a_relabelled_model_is_still_validated(tmp_path):
+def test_derived_studies_keep_the_labels(tmp_path):
     grove = MemberFolders(tmp_path, budget=12.0)
     columns = {name: column | {"label": name.title()} for name, column in TABLE["columns"].items()}
     glm = {"version": 2, "family": "binomial", "main_input": "smoker"}

@@ -35,7 +35,7 @@ def test_a_client_without_an_inbox_has_none_in_the_settings(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(
-    ("card", "said"),
+    ("card", "message"),
     [
         ("<html>Sign in</html>", "expected a client's card"),
         ('{"bucket": "gs://parent"}', "expected a client's card"),
@@ -43,15 +43,15 @@ def test_a_client_without_an_inbox_has_none_in_the_settings(tmp_path: Path) -> N
         ('{"inbox": null, "client": "clinic-b"}', "is the card of clinic-b: rename the file to clinic-b.json"),
     ],
 )
-def test_a_wrong_card_is_named_and_nothing_is_written(card: str, said: str, tmp_path: Path) -> None:
+def test_a_wrong_card_is_named_and_nothing_is_written(card: str, message: str, tmp_path: Path) -> None:
     (tmp_path / "hospital-a.json").write_text(card)
-    done = new(tmp_path, tmp_path)
-    assert done.exit_code == 1
-    assert said in done.output
+    result = new(tmp_path, tmp_path)
+    assert result.exit_code == 1
+    assert message in result.output
     assert not (tmp_path / "readmission").exists()
 
 
-def test_a_card_cannot_write_more_than_its_inbox(tmp_path: Path) -> None:
+def test_card_cannot_inject_settings(tmp_path: Path) -> None:
     hostile = 'gs://a"\nexamples = 1 #'
     (tmp_path / "hospital-a.json").write_text(json.dumps({"inbox": {"bucket": hostile}}))
     assert new(tmp_path, tmp_path).exit_code == 0
@@ -60,5 +60,5 @@ def test_a_card_cannot_write_more_than_its_inbox(tmp_path: Path) -> None:
     assert entry.examples == 100
 
 
-def test_a_folder_without_cards_is_said_to_be_one(tmp_path: Path) -> None:
+def test_folder_without_cards_is_refused(tmp_path: Path) -> None:
     assert "expected the clients' cards" in new(tmp_path, tmp_path).output

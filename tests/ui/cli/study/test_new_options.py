@@ -26,9 +26,8 @@ def propose(tmp_path):
     return propose
 
 
-MODELS = [("--model", name) for name in ("additive", "logistic", "mlp", "glm")] + [
-    ("--time", "Follow Up", "--event", "Died")
-]
+MODELS = [("--model", name) for name in ("additive", "logistic", "mlp", "glm")]
+MODELS.append(("--time", "Follow Up", "--event", "Died"))
 
 
 @pytest.mark.parametrize("model", MODELS)

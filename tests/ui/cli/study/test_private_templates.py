@@ -1,4 +1,4 @@
-"""Privacy without blind tuning: private templates, the noise before any charge, and what a local run reports."""
+"""Task templates with differential privacy: their settings, the noise forecast, and a local run's diagnostics."""
 
 import json
 import math
@@ -36,7 +36,7 @@ def private(tmp_path):
 
 @pytest.mark.parametrize("mechanism", ["ornstein-uhlenbeck", "dp-sgd"])
 @pytest.mark.parametrize(("template", "sites"), [("image", 3), ("text", 2), ("lora-text", 26)])
-def test_a_private_template_has_settings_agreements_and_budgets_that_fit(tmp_path, template, sites, mechanism):
+def test_private_template_is_consistent(tmp_path, template, sites, mechanism):
     invoke(
         "new", tmp_path / "own", "--template", template, "--epsilon", 2.5, "--mechanism", mechanism, "--sites", sites
     )
@@ -82,7 +82,7 @@ def test_the_numpy_template_refuses_epsilon_and_writes_nothing(tmp_path):
     assert not (tmp_path / "own").exists()
 
 
-def test_the_image_template_numbers_classes_by_the_task_at_a_site_that_lacks_some(tmp_path):
+def test_image_labels_are_stable_when_a_class_is_absent(tmp_path):
     image = pytest.importorskip("PIL.Image")
     invoke("new", tmp_path / "own", "--template", "image")
     for name, pixels in {"square": np.uint8(255), "stripes": np.uint16(65535 // 5)}.items():
@@ -94,7 +94,7 @@ def test_the_image_template_numbers_classes_by_the_task_at_a_site_that_lacks_som
 
 
 @pytest.mark.lengthy
-def test_the_predicted_drift_is_that_of_real_training_without_a_gradient(private):
+def test_predicted_drift_matches_training_on_pure_noise(private):
     settings = read_federation(private)
     random = np.random.default_rng(0)
     noise = find_step_noise(settings)
@@ -118,25 +118,28 @@ def test_the_predicted_drift_is_that_of_real_training_without_a_gradient(private
         ({"privacy.clip_norm": 1000.0, "train.optimizer": "adam"}, 178, "Lower the clip norm"),
     ],
 )
-def test_noise_that_would_swamp_the_model_is_reported_with_its_remedy(private, changes, weights, remedy):
+def test_excessive_noise_is_reported_with_a_remedy(private, changes, weights, remedy):
     text = describe_noise(read_federation(private, changes), weights)
     assert "noise multiplier" in text
-    assert remedy in text if remedy else "Warning" not in text
+    if remedy:
+        assert remedy in text
+    else:
+        assert "Warning" not in text
 
 
 @pytest.mark.lengthy
 def test_calibrate_gives_the_noise_that_the_federation_will_have(private):
-    words = ["privacy", "calibrate", "--epsilon", 4, "--delta", 1e-5, "--rounds", 10, "--clip-norm", 1]
-    words += ["--sampling-probability", 0.25]
-    more = ["--examples", "150", "--clients", "3", "--learning-rate", "1", "--weights", "10000000"]
-    figures = json.loads(invoke(*words, *more, "--json").stdout)
+    command = ["privacy", "calibrate", "--epsilon", 4, "--delta", 1e-5, "--rounds", 10, "--clip-norm", 1]
+    command += ["--sampling-probability", 0.25]
+    model_options = ["--examples", "150", "--clients", "3", "--learning-rate", "1", "--weights", "10000000"]
+    figures = json.loads(invoke(*command, *model_options, "--json").stdout)
     noise = find_step_noise(read_federation(private))
     assert (figures["noise_sd"], figures["drift"]) == pytest.approx((noise.sd, noise.drift))
-    assert "swamp" in invoke(*words, *more).stdout
-    assert "--examples" in invoke(*words, status=2).output
+    assert "swamp" in invoke(*command, *model_options).stdout
+    assert "--examples" in invoke(*command, status=2).output
 
 
-def test_gradient_norms_are_those_of_single_examples_before_clipping():
+def test_gradient_norms_are_per_example_and_unclipped():
     task = make_task(model=print, data=print, loss=lambda output, _: output.sum())
     rows = [(torch.tensor([[float(size), 0.0]] * (1 + size % 2)), 0) for size in range(5)]
     norms = measure_gradient_norms(task, torch.nn.Linear(2, 1), rows, 9, "cpu")
@@ -154,14 +157,14 @@ def test_gradient_norms_are_those_of_single_examples_before_clipping():
         ({"mse": 1.0}, {"mse": 2.0}, False),
     ],
 )
-def test_a_model_is_near_the_constant_if_no_metric_is_clearly_better(model, constant, expected, on_test_set):
+def test_near_constant_means_no_clearly_better_metric(model, constant, expected, on_test_set):
     metrics = {"federated": model, "constant": constant}
     summary = {"metrics": metrics if on_test_set else {}, "by_client": {"a": {"metrics": metrics}}, "gains": {}}
     assert is_near_constant(summary) == expected
 
 
 @pytest.mark.lengthy
-def test_a_private_run_learns_and_reports_its_noise_and_its_gradients(private, tmp_path):
+def test_private_run_reports_noise_and_gradients(private, tmp_path):
     output = invoke("run", private, "--out", tmp_path / "run", "--simulate", "--no-baselines", "--verbose").output
     summary = json.loads((tmp_path / "run/summary.json").read_text())
     assert summary["federated_accuracy"] > 0.75

@@ -1,4 +1,4 @@
-"""`new --from` proposes secure aggregation, which gives way where a script could not go on with it."""
+"""`new --from` proposes secure aggregation. Unless the user chose it, a conflicting setting turns it off."""
 
 import json
 import re
@@ -33,12 +33,12 @@ def new(tmp_path):
 
 def plan(file, members, **request):
     entries = (MemberEntry(id=f"m{n}", signing_key=f"ed25519:{n:064x}", examples=500) for n in range(members))
-    listed = Members(consortium="cardio", id="1" * 64, members=tuple(entries))
-    return plan_first_study(read_toml(file), "draft", listed, StudyRequest("next", "Why?", **request))
+    member_list = Members(consortium="cardio", id="1" * 64, members=tuple(entries))
+    return plan_first_study(read_toml(file), "draft", member_list, StudyRequest("next", "Why?", **request))
 
 
 @pytest.mark.parametrize(("sites", "unmasked"), [(3, 6.0), (11, 16.1), (26, 29.7)])
-def test_new_shows_the_epsilon_if_masks_fail_and_every_agreement_admits_it(new, sites, unmasked):
+def test_new_shows_the_fallback_epsilon(new, sites, unmasked):
     settings = read_folder(new(sites)).settings  # it checks that every client agrees
     assert settings.round.quorum == sites
     assert epsilon_if_masks_fail(settings) == pytest.approx(unmasked, abs=0.1)
@@ -68,8 +68,10 @@ def test_two_sites_cannot_ask_for_masks(new):
     "change",
     [{"round.quorum": 1}, {"round.sample": 2}, {"round.max_update_norm": 9.0}, {"strategy": {"name": "median"}}],
 )
-def test_proposed_masks_give_way_to_a_change_and_chosen_ones_do_not(new, change):
-    change = change | {"name": "study"} | ({"round.quorum": 3} if "strategy" in change else {})
+def test_conflict_turns_off_only_proposed_masking(new, change):
+    change = change | {"name": "study"}
+    if "strategy" in change:
+        change["round.quorum"] = 3
     proposed = new(3, "--model", "logistic")
     folder = read_folder(proposed, change)
     unmasked = new(3, "--model", "logistic", "--no-secure-aggregation", name="open")
@@ -81,7 +83,7 @@ def test_proposed_masks_give_way_to_a_change_and_chosen_ones_do_not(new, change)
         read_federation(proposed, change | {"secure_aggregation.colluding": 1})
 
 
-def test_masks_stay_under_a_change_that_they_allow(new):
+def test_compatible_change_keeps_masking(new):
     folder = read_folder(new(5), {"round.quorum": 4})
     assert folder.settings.secure_aggregation is not None
     assert folder.notices == ()
@@ -104,8 +106,9 @@ def test_start_plans_the_same_study_as_from_a_draft_without_masks(new, sites, mo
         for request in ({}, {"masked": False}, {"changes": {"round.quorum": 2}}):
             planned = plan(proposed, members, **request)
             assert planned.settings.sha256 == plan(unmasked, members, **request).settings.sha256
-            gave_way = "changes" in request or (members == 2 and not request)
-            assert [notice.code for notice in planned.notices] == ["masks-dropped"] * gave_way
+            is_dropped = "changes" in request or (members == 2 and not request)
+            expected = ["masks-dropped"] if is_dropped else []
+            assert [notice.code for notice in planned.notices] == expected
 
 
 def test_start_refuses_too_few_members_for_chosen_masks(new):
@@ -113,9 +116,10 @@ def test_start_refuses_too_few_members_for_chosen_masks(new):
         plan(new(3, "--secure-aggregation"), 2)
 
 
-def test_a_deployment_with_the_keys_of_the_trial_gets_a_warning(new):
+def test_deploying_trial_keys_causes_a_warning(new):
     def codes():
-        return {each.code for each in prepare_study(FromSettings(file), StudyRequest(task=BUILT_IN["table"])).notices}
+        study = prepare_study(FromSettings(file), StudyRequest(task=BUILT_IN["table"]))
+        return {notice.code for notice in study.notices}
 
     file = new(3)
     assert "held-keys" in codes()
@@ -126,7 +130,7 @@ def test_a_deployment_with_the_keys_of_the_trial_gets_a_warning(new):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("sites", "quorum"), [(3, 3), (11, 11), (26, 26), (3, 2)])
-def test_the_trial_runs_and_its_result_says_if_masks_gave_way(new, tmp_path, sites, quorum):
+def test_run_reports_when_masking_was_turned_off(new, tmp_path, sites, quorum):
     options = ("--simulate", "--no-baselines", "--rounds", 1, "--set", f"round.quorum={quorum}")
     result = run("run", new(sites), "--out", tmp_path / "out", *options)
     assert result.exit_code == 0, result.output

@@ -16,9 +16,9 @@ from tests.support.patience import PATIENCE
 @needs_azurite
 def test_the_flag_runs_a_federation_across_emulated_clouds(tmp_path):
     command = [sys.executable, "-m", "fedbucket", "run", federation(tmp_path, 1), "--emulators", "azure", "--json"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE)
-    assert done.returncode == 0, done.stderr
-    summary = json.loads(done.stdout)
+    process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE)
+    assert process.returncode == 0, process.stderr
+    summary = json.loads(process.stdout)
     assert summary["emulated"]["parent"] == "azure"
     assert summary["same_model_as_embedded"] is True
 

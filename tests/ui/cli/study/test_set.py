@@ -10,10 +10,10 @@ from tests.support.ui.clinic_folder import Said, clinic, said
 __all__ = ["clinic", "said"]  # fixtures
 
 
-def test_a_setting_takes_the_place_of_the_files_and_the_run_a_folder_of_its_own(clinic: Path, said: Said) -> None:
+def test_set_overrides_the_file_in_a_separate_run(clinic: Path, said: Said) -> None:
     before = (clinic / "federation.toml").read_bytes()
-    told = said("run", "clinic/federation.toml", "--set", "train.learning_rate=.25", "--rounds", 1, status=0)
-    assert "outside any privacy guarantee" in told
+    output = said("run", "clinic/federation.toml", "--set", "train.learning_rate=.25", "--rounds", 1, status=0)
+    assert "outside any privacy guarantee" in output
     summary = json.loads(Path("runs/clinic-train.learning_rate=0.25-rounds=1/summary.json").read_text())
     assert summary["settings"]["train"]["learning_rate"] == 0.25
     assert summary["rounds"] == 1
@@ -21,7 +21,7 @@ def test_a_setting_takes_the_place_of_the_files_and_the_run_a_folder_of_its_own(
 
 
 @pytest.mark.parametrize(
-    ("written", "named", "status"),
+    ("assignment", "message", "status"),
     [
         ("train.learning_rat=1", 'did you mean "learning_rate"?', 1),
         ("train.optimizer=adm", "train.optimizer", 1),
@@ -30,15 +30,15 @@ def test_a_setting_takes_the_place_of_the_files_and_the_run_a_folder_of_its_own(
     ],
 )
 @pytest.mark.usefixtures("clinic")
-def test_a_mistake_in_a_setting_is_named(said: Said, written: str, named: str, status: int) -> None:
-    assert named in said("run", "clinic/federation.toml", "--set", written, status=status)
+def test_a_mistake_in_a_setting_is_named(said: Said, assignment: str, message: str, status: int) -> None:
+    assert message in said("run", "clinic/federation.toml", "--set", assignment, status=status)
     assert not Path("runs").exists()
 
 
-def test_runs_of_several_seeds_are_compared_and_their_spread_told(clinic: Path, said: Said) -> None:
-    told = said("run", "clinic/federation.toml", "--set", "rounds=1", "--seeds", 2, status=0)
+def test_seeds_report_their_spread(clinic: Path, said: Said) -> None:
+    output = said("run", "clinic/federation.toml", "--set", "rounds=1", "--seeds", 2, status=0)
     runs = [Path(f"runs/clinic-rounds=1-train.seed={seed}") for seed in range(2)]
     accuracies = [json.loads((run / "summary.json").read_text())["federated_accuracy"] for run in runs]
     low, high = (f"{100 * value:.1f} %" for value in sorted(accuracies))
-    assert f"({low} to {high})" in told
-    assert "Over 2 seeds: accuracy" in told
+    assert f"({low} to {high})" in output
+    assert "Over 2 seeds: accuracy" in output

@@ -21,12 +21,13 @@ def _in_scratch(tmp_path, monkeypatch):
 
 
 def cli(*words, status=0):
-    done = CliRunner().invoke(main, list(map(str, words)), color=True, catch_exceptions=False)
-    assert done.exit_code == status, done.output
-    return done
+    result = CliRunner().invoke(main, list(map(str, words)), color=True, catch_exceptions=False)
+    assert result.exit_code == status, result.output
+    return result
 
 
-def write(name="north.csv", separator=",", **own):
+def write(name="north.csv", separator=",", **formatters):
+    """Write a table of 300 rows. Each keyword argument is a function that reformats the cells of that column."""
     draw = random.Random(0)
     columns = {
         "glucose": lambda: f"{draw.uniform(4, 9):.3f}",
@@ -35,7 +36,7 @@ def write(name="north.csv", separator=",", **own):
         "sex": lambda: draw.choice(["female", "male"]),
         "outcome": lambda: draw.choice(["alive", "dead"]),
     }
-    rows = [[own.get(column, str)(make()) for column, make in columns.items()] for _ in range(300)]
+    rows = [[formatters.get(column, str)(make()) for column, make in columns.items()] for _ in range(300)]
     Path(name).parent.mkdir(exist_ok=True)
     with Path(name).open("w", newline="", encoding="utf-8") as file:
         csv.writer(file, delimiter=separator).writerows([columns, *rows])
@@ -88,10 +89,10 @@ def test_new_flags_a_column_that_may_be_misread(column, change, advice):
     assert advice in line
 
 
-@pytest.mark.parametrize("own", ["", '\n[file]  # ours\nmissing = ["?"]\n[file.columns.sex]\nname = "sex"\n'])
-def test_check_fails_until_fix_has_declared_the_file(own):
+@pytest.mark.parametrize("declarations", ["", '\n[file]  # ours\nmissing = ["?"]\n[file.columns.sex]\nname = "sex"\n'])
+def test_check_fails_until_fix_has_declared_the_file(declarations):
     cli("new", "study", "--from", write())
-    append(CLIENT, own)
+    append(CLIENT, declarations)
     before = CLIENT.read_text()
     write(glucose=comma, weight=comma, seen=american)
     assert 'decimal = ","' in cli("check", CLIENT, status=1).output
@@ -152,7 +153,7 @@ def test_a_declared_file_trains_and_scores_as_a_clean_one(model):
     assert len(set(scores.splitlines())) > 100
 
 
-def test_text_from_files_stays_text():
+def test_control_characters_from_files_are_escaped():
     name = write("north 🏥.csv", sex=lambda cell: f"\x1b[31m{cell}", outcome=lambda cell: f"\x1b[2J{cell}")
     printed = cli("new", "my studies/study", "--from", name).output
     assert shlex.split(printed.splitlines()[-1])[-1] == "my studies/study/federation.toml"

@@ -36,7 +36,7 @@ def study(parties, name="readmission"):
 
 
 @pytest.mark.parametrize(("line", "first_rule"), [("", "secret"), ('holdout = "inputs"', "inputs")])
-def test_new_studies_get_the_secret_hold_out_unless_their_draft_names_an_earlier_rule(parties, line, first_rule):
+def test_secret_holdout_is_the_default(parties, line, first_rule):
     (parties.root / "parent/federation.toml").write_text(DRAFT.replace('holdout = "secret"', line))
     assert ("superseded method" in parties.parent(FIRST)) == (first_rule != "secret")
     parties.parent(NEXT)
@@ -44,11 +44,11 @@ def test_new_studies_get_the_secret_hold_out_unless_their_draft_names_an_earlier
     assert study(parties, "next").table.holdout == "secret"
 
 
-def test_an_invitation_leaves_out_the_rule_that_earlier_versions_refuse(parties):
+def test_invitation_omits_the_holdout_rule(parties):
     assert "holdout" not in json.loads((parties.root / "parent/cardio.invitation.json").read_text())["table"]
 
 
-def test_a_draft_becomes_a_masked_study_of_the_members_at_the_same_epsilon(parties):
+def test_draft_becomes_a_masked_study_of_the_members(parties):
     output = parties.parent(FIRST)
     settings = study(parties)
     assert {entry.id: entry.examples for entry in settings.client} == {
@@ -104,7 +104,7 @@ def test_a_derived_study_differs_only_in_what_was_set(parties):
     assert "it has cardio.next, cardio.readmission" in parties.parent("start --from absent --name other", 1)
 
 
-def test_a_new_member_and_a_grown_table_are_included_without_weaker_protection(parties):
+def test_derived_study_includes_new_members_and_rows(parties):
     parties.parent(FIRST)
     write_table(parties.root / "lyon/rows.csv", 0, rows=400)
     parties.admit("porto", "lyon")
@@ -146,7 +146,7 @@ def test_weaker_protection_needs_a_flag(parties, options, expected):
 
 
 @pytest.mark.lengthy
-def test_statistics_alone_are_a_study_whose_counts_the_parent_reads(parties, monkeypatch, caplog):
+def test_parent_reads_a_statistics_study(parties, monkeypatch, caplog):
     monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
     caplog.set_level("WARNING", "fedbucket")
     parties.parent(f"{FIRST} --statistics")
@@ -168,7 +168,7 @@ def test_statistics_alone_are_a_study_whose_counts_the_parent_reads(parties, mon
 
 
 @pytest.mark.lengthy
-def test_a_custom_task_is_named_by_its_digest_and_a_derived_study_keeps_its_weights(parties):
+def test_derived_study_keeps_task_digest_and_weights(parties):
     (parties.root / "parent/task.py").write_text(TASK)
     (parties.root / "parent/federation.toml").write_text(
         DRAFT.partition("[table]")[0] + "[train]\nlearning_rate = 1.0\n"
@@ -177,13 +177,13 @@ def test_a_custom_task_is_named_by_its_digest_and_a_derived_study_keeps_its_weig
     parties.parent(f"{FIRST} --task task.py")
     parties.parent(f"{NEXT} --set train.learning_rate=0.5")
     assert study(parties, "next").study.task_sha256 == sha256(TASK.encode())
-    first, derived = (parties.store.read(str(keys.InitialModel(f"cardio.{each}"))) for each in ("readmission", "next"))
+    first, derived = (parties.store.read(str(keys.InitialModel(f"cardio.{name}"))) for name in ("readmission", "next"))
     assert layout.layout_of(derived).metadata["federation"] == "cardio.next"
     assert (layout.load(derived)["weight"] == layout.load(first)["weight"]).all()
 
 
 @pytest.mark.lengthy
-def test_a_study_s_digest_covers_the_modules_that_its_task_imports(parties):
+def test_task_digest_covers_imported_modules(parties):
     (parties.root / "parent/task.py").write_text(f"import nets\n{TASK}")
     (parties.root / "parent/nets.py").write_text("SCALE = 1")
     (parties.root / "parent/federation.toml").write_text(DRAFT.partition("[table]")[0] + "[train]\nlearning_rate = 1.0")
@@ -191,7 +191,7 @@ def test_a_study_s_digest_covers_the_modules_that_its_task_imports(parties):
     assert study(parties, "readmission").study.task_sha256 == read_task_files(parties.root / "parent").sha256
 
 
-def test_a_stand_alone_federation_says_how_many_may_be_absent_and_takes_no_study_options(parties):
+def test_stand_alone_federation_takes_no_study_options(parties):
     assert "--purpose" in parties.parent("start federation.toml", 2)
     assert "--purpose" in parties.parent("start federation.toml --task table --without lyon", 2)
     assert "all must answer each round" in parties.parent("start federation.toml --task table")

@@ -1,4 +1,4 @@
-"""Own tables without code: from files to a federation, its statistics with noise, and what is said of unfit files."""
+"""Table studies without code: `new --from`, private statistics, and the messages about unsuitable files."""
 
 import json
 import re
@@ -22,13 +22,13 @@ from tests.support.ui.loan_tables import Said, write
 said = loan_tables.said
 
 
-def test_files_become_a_federation_that_runs_as_it_is(said: Said) -> None:
+def test_new_federation_runs_without_edits(said: Said) -> None:
     files = [write("north", 300), write("south", 200, 1)]
-    told = said("new", "loans", "--model", "logistic", "--from", *files)
-    assert "Classification of 'outcome'" in told
-    assert "Inputs   months, " in told
-    assert "'patient_id' identifies 250 persons" in told
-    assert "'comment': it is an identifier, or free text" in told
+    output = said("new", "loans", "--model", "logistic", "--from", *files)
+    assert "Classification of 'outcome'" in output
+    assert "Inputs   months, " in output
+    assert "'patient_id' identifies 250 persons" in output
+    assert "'comment': it is an identifier, or free text" in output
     table = read_federation(Path("loans/federation.toml")).table
     assert table is not None
     assert {name: column.kind for name, column in table.columns.items()} == {
@@ -52,53 +52,54 @@ def test_a_column_that_one_file_lacks_is_named(said: Said) -> None:
     assert "'drugs': it is not in all files" in said("new", "loans", "--model", "logistic", "--from", "a.csv", "b.csv")
 
 
-def test_statistics_count_with_the_noise_that_theory_gives_and_on_the_same_account(said: Said) -> None:
+def test_statistics_have_the_expected_noise_and_charge(said: Said) -> None:
     files = [write("north", 300), write("south", 200, 1)]
     said("new", "loans", "--model", "logistic", "--from", *files)
     settings = read_federation(Path("loans/federation.toml"))
     assert settings.table is not None
-    found = json.loads(said("statistics", "loans/federation.toml", "--json"))
-    trained = [rows.values for file in files for rows in read_split(file, settings.table)]
+    report = json.loads(said("statistics", "loans/federation.toml", "--json"))
+    parts = [rows.values for file in files for rows in read_split(file, settings.table)]
     for name in ("purpose", "outcome"):
-        true = sum(np.bincount(each[name], minlength=len(found["columns"][name]["counts"])) for each in trained)
-        assert np.abs(np.array(list(found["columns"][name]["counts"].values())) - true).max() < 5 * found["error"]
-    assert found["error"] == pytest.approx(np.sqrt(2 * 4 * 2) * 3.73, rel=0.01), (
+        noisy_counts = np.array(list(report["columns"][name]["counts"].values()))
+        true_counts = sum(np.bincount(part[name], minlength=len(noisy_counts)) for part in parts)
+        assert np.abs(noisy_counts - true_counts).max() < 5 * report["error"]
+    assert report["error"] == pytest.approx(np.sqrt(2 * 4 * 2) * 3.73, rel=0.01), (
         "√clients · √columns · z of ε = 1, δ = 1e-5, with half of the budget left after the range rounds"
     )
     state = RunFolder(Path("runs/loans")).state("north")
     assert epsilon(events_of(Ledger(state, "data").read()[1]), 1e-5) == pytest.approx(1, abs=1e-3)
 
 
-def test_noise_alone_makes_no_range(said: Said) -> None:
+def test_pure_noise_yields_no_range(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", write("north", 300))
-    of = counting(read_federation(Path("loans/federation.toml")), 1.0)
+    study = counting(read_federation(Path("loans/federation.toml")), 1.0)
     draw = np.random.default_rng(0)
-    found = 0
-    none = read_split(Path("north.csv"), of.table).training.take(slice(0))
+    changed_ranges = 0
+    no_rows = read_split(Path("north.csv"), study.table).training.take(slice(0))
     for _ in range(60):
-        after = agreed(of, run_in_memory(of.learner, Split(none, none), draw.standard_normal))
-        found += after.columns["months"] != of.table.columns["months"]
-    assert found <= 1, "of 60"
+        after = agreed(study, run_in_memory(study.learner, Split(no_rows, no_rows), draw.standard_normal))
+        if after.columns["months"] != study.table.columns["months"]:
+            changed_ranges += 1
+    assert changed_ranges <= 1, "of 60"
 
 
 @pytest.mark.parametrize("model", ["additive", "logistic"])
-def test_statistics_resolve_a_narrow_column_and_keep_both_values_of_a_flag(said: Said, model: str) -> None:
+def test_statistics_resolve_narrow_and_binary_columns(said: Said, model: str) -> None:
     draw = np.random.default_rng(0)
     for name in ("north", "south"):
         rows = [f"{draw.normal(7.4, 0.08):.3f},{int(draw.random() < 0.75)},{row % 2}" for row in range(3000)]
         Path(f"{name}.csv").write_text("\n".join(["ph,treated,target", *rows]))
     said("new", "study", "--model", model, "--from", "north.csv", "south.csv")
     columns = json.loads(said("statistics", "study/federation.toml", "--json"))["columns"]
-    assert [float(columns["ph"]["quantiles"][share]) for share in ("0.25", "0.5", "0.75")] == pytest.approx(
-        [7.346, 7.4, 7.454], abs=0.03
-    )
+    quartiles = [float(columns["ph"]["quantiles"][share]) for share in ("0.25", "0.5", "0.75")]
+    assert quartiles == pytest.approx([7.346, 7.4, 7.454], abs=0.03)
     if model == "logistic":
         assert columns["treated"]["range"][0] <= 0
         assert 1 <= columns["treated"]["range"][1] < 3
         assert 6 < columns["ph"]["range"][0] < columns["ph"]["range"][1] < 9
 
 
-def test_the_released_sequence_of_commands_works_on_the_additive_model(said: Said, caplog) -> None:
+def test_released_commands_work_on_the_additive_model(said: Said, caplog) -> None:
     said("new", "loans", "--from", write("north", 300), write("south", 200, 1))
     path = Path("loans/federation.toml")
     table = read_federation(path).table
@@ -112,25 +113,24 @@ def test_the_released_sequence_of_commands_works_on_the_additive_model(said: Sai
     assert summary["settings"]["rounds"] == 3
     assert "does not use train.learning_rate" in caplog.text
     assert set(summary["by_client"]["north"]["metrics"]) >= {"constant", "alone", "federated", "pooled", "personalized"}
-    assert "21 rounds" in said(
-        "start", path, "--parent", Path("bucket").resolve().as_uri(), "--task", "table", "--verbose"
-    )
+    parent = Path("bucket").resolve().as_uri()
+    assert "21 rounds" in said("start", path, "--parent", parent, "--task", "table", "--verbose")
 
 
 def test_a_custom_task_is_refused_with_the_additive_model(said: Said) -> None:
     said("new", "loans", "--from", write("north", 300))
-    own = Path("loans/clients/north.toml")
-    own.write_text(own.read_text().replace('task = "table"', 'task = "../task.py"'))
+    client_file = Path("loans/clients/north.toml")
+    client_file.write_text(client_file.read_text().replace('task = "table"', 'task = "../task.py"'))
     Path("loans/task.py").write_text("")
     assert "--model" in said("run", "loans/federation.toml", status=1)
 
 
-def test_a_model_that_does_not_fit_the_target_is_refused_and_nothing_is_written(said: Said) -> None:
+def test_model_must_suit_the_target(said: Said) -> None:
     assert "classification" in said("new", "loans", "--model", "linear", "--from", write("north", 100), status=1)
     assert not Path("loans").exists()
 
 
-def test_statistics_replace_what_was_learned_and_nothing_that_is_agreed(said: Said) -> None:
+def test_statistics_replace_only_learned_ranges(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", write("north", 900), write("south", 900, 1))
     path = Path("loans/federation.toml")
     path.write_text(path.read_text().replace('"since"', "").replace("range = [2, 70]", "range = [1, 71]"))
@@ -147,7 +147,7 @@ def test_statistics_replace_what_was_learned_and_nothing_that_is_agreed(said: Sa
     assert "± " in Path("runs/loans/statistics.html").read_text()
 
 
-def test_statistics_leave_comments_and_agreed_values_where_they_are(said: Said) -> None:
+def test_statistics_preserve_comments_and_agreed_values(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", write("north", 900), write("south", 900, 1))
     path = Path("loans/federation.toml")
     text = (
@@ -158,15 +158,15 @@ def test_statistics_leave_comments_and_agreed_values_where_they_are(said: Said) 
     text = re.sub(r"(months = \{.*) \}", r"\1, missing = 1.0 }  # in {months}", text)
     path.write_text(text)
     said("statistics", path)
-    found = path.read_text()
-    assert "  [ table.columns ]  # ours\n" in found
-    assert "\n# who\n[[client]]" in found
-    assert re.search(r"months = \{ .*, missing = 1 \}  # in \{months\}\n", found)
-    changed = [line for line in text.splitlines() if line not in found.splitlines()]
+    new_text = path.read_text()
+    assert "  [ table.columns ]  # ours\n" in new_text
+    assert "\n# who\n[[client]]" in new_text
+    assert re.search(r"months = \{ .*, missing = 1 \}  # in \{months\}\n", new_text)
+    changed = [line for line in text.splitlines() if line not in new_text.splitlines()]
     assert all(re.match(r"learned|months|purpose|since|# |$", line) for line in changed), changed
 
 
-def test_statistics_wait_for_a_run_of_the_same_accounts(said: Said) -> None:
+def test_statistics_refuse_a_locked_run(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", write("north", 300))
     Path("runs/loans").mkdir(parents=True)
     with lock_run(RunFolder(Path("runs/loans").resolve())):
@@ -187,23 +187,26 @@ def test_a_level_that_one_row_has_is_not_published(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", rare, write("south", 900, 1))
     path = Path("loans/federation.toml")
     path.write_text(path.read_text().replace('["car",', '["Mrs. Smith\'s boat", "car",'))
-    told = said("statistics", path)
+    output = said("statistics", path)
     assert "Smith" not in path.read_text()
-    assert "Smith" not in told + Path("runs/loans/statistics.html").read_text() + said("statistics", path, "--json")
+    assert "Smith" not in output + Path("runs/loans/statistics.html").read_text() + said("statistics", path, "--json")
 
 
-def test_a_class_that_few_rows_have_is_not_proposed_for_it_would_be_published(said: Said) -> None:
+def test_rare_class_is_not_published(said: Said) -> None:
     file = write("north", 300)
     file.write_text(file.read_text() + "999,12,car,01.01.2010,remark,Mrs. Smith left\n")
-    told = said("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
-    assert "the rows with 'Mrs. Smith left' as 'outcome'" in told
+    output = said("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
+    assert "the rows with 'Mrs. Smith left' as 'outcome'" in output
     assert "Smith" not in Path("loans/federation.toml").read_text()
 
 
-def test_a_word_for_nothing_is_a_class_among_words_and_no_number_among_numbers(said: Said) -> None:
-    rows = [
-        f"{'none' if row % 9 == 0 else row % 60},{'+-'[row % 2]},{('none', 'mild', '')[row % 3]}" for row in range(90)
-    ]
+def test_none_is_a_level_in_text_and_missing_in_numbers(said: Said) -> None:
+    rows = []
+    for row in range(90):
+        age = "none" if row % 9 == 0 else row % 60
+        smear = "+-"[row % 2]
+        target = ("none", "mild", "")[row % 3]
+        rows.append(f"{age},{smear},{target}")
     Path("table.csv").write_text("\n".join(["age,smear,target", *rows]))
     said("new", "loans", "--model", "logistic", "--from", "table.csv")
     columns = read_federation(Path("loans/federation.toml")).table.columns
@@ -211,26 +214,25 @@ def test_a_word_for_nothing_is_a_class_among_words_and_no_number_among_numbers(s
     assert columns["age"].kind == "numeric"
 
 
-def test_what_a_program_adds_to_a_table_is_not_learned(said: Said) -> None:
+def test_spreadsheet_artifacts_are_ignored(said: Said) -> None:
     rows = [f"{row};{row % 7};{'yes' if row >= 300 else 'no'};" for row in range(600)]
     Path("table.csv").write_text("\n".join(["sep=;", ";months;relapse;", *rows]))
-    told = said("new", "loans", "--model", "logistic", "--from", "table.csv")
-    assert "Classification of 'relapse'" in told
-    assert "Inputs   months\n" in told
-    assert "'column 1': it is an identifier" in told
+    output = said("new", "loans", "--model", "logistic", "--from", "table.csv")
+    assert "Classification of 'relapse'" in output
+    assert "Inputs   months\n" in output
+    assert "'column 1': it is an identifier" in output
 
 
-def test_row_numbers_are_known_in_several_long_files(said: Said) -> None:
+def test_row_numbers_are_detected_across_files(said: Said) -> None:
     for name in ("north", "south"):
         rows = [f"{row},{row % 7},{row % 2}" for row in range(400)]
         Path(f"{name}.csv").write_text("\n".join(["place,months,relapse", *rows]))
-    assert "'place': it is an identifier: it counts the rows" in said(
-        "new", "loans", "--from", "north.csv", "south.csv"
-    )
+    output = said("new", "loans", "--from", "north.csv", "south.csv")
+    assert "'place': it is an identifier: it counts the rows" in output
 
 
 @pytest.mark.parametrize(("largest", "is_identifier"), [(1500, True), (10**7, False)])
-def test_row_numbers_with_gaps_are_told_from_large_amounts(said: Said, largest, is_identifier) -> None:
+def test_row_numbers_with_gaps_differ_from_amounts(said: Said, largest, is_identifier) -> None:
     numbers = np.random.default_rng(0).choice(largest, 600, replace=False)
     rows = [f"{number},{row % 7},{row % 2}" for row, number in enumerate(numbers)]
     Path("north.csv").write_text("\n".join(["place,months,relapse", *rows]))
@@ -239,42 +241,40 @@ def test_row_numbers_with_gaps_are_told_from_large_amounts(said: Said, largest, 
 
 def test_decimal_commas_and_detection_limits_are_numbers(said: Said) -> None:
     values = ['"0,79"', '"1,530"', '"12,5"']
-    rows = [f"{values[row % 3]},{row % 80 if row % 9 else '<5'},{row % 2 if row % 4 else ''}" for row in range(120)]
+    rows = []
+    for row in range(120):
+        crp = row % 80 if row % 9 else "<5"
+        target = row % 2 if row % 4 else ""
+        rows.append(f"{values[row % 3]},{crp},{target}")
     Path("table.csv").write_text("\n".join(["bili,crp,target", *rows]))
-    told = said("new", "loans", "--model", "logistic", "--from", "table.csv").replace("\xa0", " ")
+    output = said("new", "loans", "--model", "logistic", "--from", "table.csv").replace("\xa0", " ")
     columns = read_federation(Path("loans/federation.toml")).table.columns
     assert columns["bili"].range == (0.79, 12.5)
     assert columns["crp"].kind == "numeric"
     assert 'decimal = ","' in Path("loans/clients/table.toml").read_text()
-    assert "30 rows without a value in 'target'" in " ".join(told.split())
+    assert "30 rows without a value in 'target'" in " ".join(output.split())
 
 
-def test_who_cannot_pay_is_not_counted_and_the_noise_stays_as_loud_as_is_said(said: Said) -> None:
+def test_client_without_budget_is_left_out_of_the_counts(said: Said) -> None:
     files = write("a", 100), write("b", 100, 1), write("c", 1000, 2)
     said("new", "loans", "--model", "logistic", "--no-secure-aggregation", "--from", *files)
-    poor = Path("loans/clients/c.toml")
-    poor.write_text(poor.read_text().replace("epsilon = 5.0 ", "epsilon = 0.5 "))
-    found = json.loads(said("statistics", "loans/federation.toml", "--json"))
-    assert found["clients"] == ["a", "b"]
-    assert found["not_counted"] == ["c"]
-    counts = found["columns"]["outcome"]["counts"]
+    client_c = Path("loans/clients/c.toml")
+    client_c.write_text(client_c.read_text().replace("epsilon = 5.0 ", "epsilon = 0.5 "))
+    report = json.loads(said("statistics", "loans/federation.toml", "--json"))
+    assert report["clients"] == ["a", "b"]
+    assert report["not_counted"] == ["c"]
+    counts = report["columns"]["outcome"]["counts"]
     assert counts["good"] + counts["bad"] == pytest.approx(160, abs=100), "and not 970, as if c were like them"
-    assert abs(counts["other"]) < 6 * found["error"], "no row is there: this is noise alone"
+    assert abs(counts["other"]) < 6 * report["error"], "no row is there: this is noise alone"
 
 
-def test_statistics_are_masked_where_updates_are(said: Said) -> None:
-    said(
-        "new",
-        "loans",
-        "--model",
-        "logistic",
-        "--from",
-        *(write(name, 200, seed) for seed, name in enumerate(["a", "b", "c", "d"])),
-    )
+def test_statistics_inherit_secure_aggregation(said: Said) -> None:
+    files = [write(name, 200, seed) for seed, name in enumerate(["a", "b", "c", "d"])]
+    said("new", "loans", "--model", "logistic", "--from", *files)
     path = Path("loans/federation.toml")
-    found = json.loads(said("statistics", path, "--json"))
-    assert found["error"] < np.sqrt(4 * 4 * 2) * 3.73, "clients share the noise"
-    assert found["columns"]["outcome"]["counts"]["good"] == pytest.approx(300, abs=200)
+    report = json.loads(said("statistics", path, "--json"))
+    assert report["error"] < np.sqrt(4 * 4 * 2) * 3.73, "clients share the noise"
+    assert report["columns"]["outcome"]["counts"]["good"] == pytest.approx(300, abs=200)
     (run,) = Path("runs/loans").glob("loans-counts-*")
     updates = list(run.rglob("updates/*/*.safetensors"))
     assert len(updates) == 4 * 4, "four clients, four rounds"
@@ -308,51 +308,53 @@ ROWS = "".join(f"{row / 7:.3f},{'ab'[row % 2]},{'yes' if row % 3 else 'no'}\n" f
 )
 def test_an_unfit_file_gets_one_sentence_and_leaves_nothing(content: bytes, expected: str, said: Said) -> None:
     Path("table.csv").write_bytes(content)
-    told = said("new", "loans", "--model", "logistic", "--from", "table.csv", status=1)
-    assert expected in told
-    assert re.match(r"Error: (--target: )?table\.csv[:,]", told)
-    assert len(told.splitlines()) == 1
+    output = said("new", "loans", "--model", "logistic", "--from", "table.csv", status=1)
+    assert expected in output
+    assert re.match(r"Error: (--target: )?table\.csv[:,]", output)
+    assert len(output.splitlines()) == 1
     assert not Path("loans").exists()
 
 
-def test_check_says_what_a_table_has_that_was_not_agreed_and_what_it_lacks(said: Said) -> None:
+def test_check_lists_missing_and_extra_columns(said: Said) -> None:
     file = write("north", 300)
     said("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
     assert "north.csv fits what was agreed for loans; nothing was sent" in said("check", "loans/clients/north.toml")
     rows = file.read_text().replace("months", "term").splitlines()
     file.write_text("\n".join([f"{rows[0]},race", *(f"{row},x" for row in rows[1:])]))
-    told = said("check", "loans/clients/north.toml", status=1)
-    assert "lacks agreed columns: months" in told
-    assert "not in the schema: term and race" in told
+    output = said("check", "loans/clients/north.toml", status=1)
+    assert "lacks agreed columns: months" in output
+    assert "not in the schema: term and race" in output
     assert "'months' is missing" in said("run", "loans/federation.toml", status=1)
     assert not Path("runs/loans/buckets").exists(), "nothing was begun"
 
 
-def test_check_accepts_the_declared_rows_with_those_that_are_held_back(said: Said) -> None:
+def test_declared_count_may_include_held_out_rows(said: Said) -> None:
     file = write("north", 300)
     said("new", "loans", "--model", "logistic", "--from", file)
     settings = Path("loans/federation.toml")
     declared = re.search(r"examples = \d+", settings.read_text())[0]
     for rows, expected in ((300, False), (600, True)):
-        settings.write_text(settings.read_text().replace(declared, declared := f"examples = {rows}"))
+        replacement = f"examples = {rows}"
+        settings.write_text(settings.read_text().replace(declared, replacement))
+        declared = replacement
         assert ("any new declaration is public" in said("check", "loans/clients/north.toml")) is expected
 
 
-def test_check_counts_what_lies_outside_and_whose_rows_they_are(said: Said) -> None:
+def test_check_counts_outliers_and_rows_per_person(said: Said) -> None:
     file = write("north", 300)
     said("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
     file.write_text(file.read_text() + "100,999,boat,,-,good\n100,,car,,-,\n")
-    found: dict[str, Any] = json.loads(said("check", "loans/clients/north.toml", "--json"))
-    assert found["columns"]["months"] == {"missing": 1, "outside": 1, "unreadable": 0}
-    assert found["columns"]["purpose"]["outside"] == 1
-    assert found["without_target"] == 1
-    assert found["people"] == {"patient_id": 4}
-    assert found["epsilon_of_most_rows"] > 3 * found["epsilon"]
-    assert found["rows"] == found["trained"] + found["held_out"] + found["without_target"] == 302
+    report: dict[str, Any] = json.loads(said("check", "loans/clients/north.toml", "--json"))
+    assert report["columns"]["months"] == {"missing": 1, "outside": 1, "unreadable": 0}
+    assert report["columns"]["purpose"]["outside"] == 1
+    assert report["without_target"] == 1
+    assert report["people"] == {"patient_id": 4}
+    assert report["epsilon_of_most_rows"] > 3 * report["epsilon"]
+    assert report["rows"] == report["trained"] + report["held_out"] + report["without_target"] == 302
 
 
 def test_a_column_in_another_unit_does_not_fit(said: Said) -> None:
-    """Months that somebody wrote down as days, say."""
+    """For example, months that a site recorded as days."""
     said("new", "loans", "--model", "logistic", "--from", write("north", 200), write("south", 200, 1))
     if Path("loans/data/north.csv").exists():
         table = Path("loans/data/north.csv")
@@ -360,31 +362,33 @@ def test_a_column_in_another_unit_does_not_fit(said: Said) -> None:
         table = Path("north.csv")
     header, *rows = table.read_text().splitlines()
     cells = [row.split(",") for row in rows]
-    others = [",".join([one, f"{months}000", *more]) for one, months, *more in cells[1:]]
-    table.write_text("\n".join([header, rows[0], *others]))  # one row is still as it was
-    told = said("check", "loans/clients/north.toml", status=1)
-    assert "do not match the schema in months:" in told
+    rescaled = [",".join([patient, f"{months}000", *rest]) for patient, months, *rest in cells[1:]]
+    table.write_text("\n".join([header, rows[0], *rescaled]))  # one row is still as it was
+    output = said("check", "loans/clients/north.toml", status=1)
+    assert "do not match the schema in months:" in output
 
 
-def test_words_that_nobody_agreed_on_do_not_fit(said: Said) -> None:
+def test_unknown_levels_fail_the_check(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", write("north", 200), write("south", 200, 1))
     path = Path("loans/federation.toml")
     path.write_text(re.sub(r'levels = \["car".*?\]', 'levels = ["boat"]', path.read_text()))
     assert "do not match the schema in purpose" in said("check", "loans/clients/north.toml", status=1)
 
 
-def test_check_finds_a_task_whose_rows_bear_on_each_other(said: Said) -> None:
+def test_check_detects_dependence_between_rows(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, 1))
     task = Path(__file__).parents[4] / "fedbucket/learners/neural/table_task.py"
-    leaning = task.read_text().replace("rows.inputs[in_split])", "rows.inputs[in_split] - rows.inputs.mean(axis=0))")
-    assert leaning != task.read_text()
-    Path("loans/task.py").write_text(leaning)
-    own = Path("loans/clients/north.toml")
-    own.write_text(own.read_text().replace('task = "table"', 'task = "../task.py"'))
-    assert "changes the values of other rows" in said("check", own, status=1)
+    centring_task = task.read_text().replace(
+        "rows.inputs[in_split])", "rows.inputs[in_split] - rows.inputs.mean(axis=0))"
+    )
+    assert centring_task != task.read_text()
+    Path("loans/task.py").write_text(centring_task)
+    client_file = Path("loans/clients/north.toml")
+    client_file.write_text(client_file.read_text().replace('task = "table"', 'task = "../task.py"'))
+    assert "changes the values of other rows" in said("check", client_file, status=1)
 
 
-def test_what_was_learned_from_data_is_not_published_under_a_promise_of_privacy(said: Said) -> None:
+def test_private_study_refuses_learned_ranges(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, 1))
     arguments = ("start", "loans/federation.toml", "--parent", f"file://{Path.cwd()}/parent", "--task", "table")
     assert "table.learned: the ranges or levels of months, purpose, since come from data" in said(*arguments, status=1)

@@ -38,19 +38,20 @@ def propose(root, source, privacy=PRIVACY, table=None):
 
 
 def check(grove):
-    done = run("check", grove.file("alder"), "--json")
-    found = json.loads(done.stdout)
-    assert done.exit_code == (0 if found["fits"] else 1)
-    return found
+    result = run("check", grove.file("alder"), "--json")
+    report = json.loads(result.stdout)
+    assert result.exit_code == (0 if report["fits"] else 1)
+    return report
 
 
 @pytest.mark.parametrize(
     ("loss", "reason"), [(WEIGHTED, "class weights"), (COX, "compare rows")], ids=["weights", "cox"]
 )
-def test_a_loss_that_would_learn_nothing_is_refused_before_any_reservation(tmp_path, loss, reason):
+def test_unsuitable_loss_is_refused_before_reservation(tmp_path, loss, reason):
     grove = propose(tmp_path, TORCH_TASK + loss)
-    found = check(grove)
-    assert (found["fits"], found["preflight"]["outcome"]) == (False, "refused")
+    report = check(grove)
+    assert report["fits"] is False
+    assert report["preflight"]["outcome"] == "refused"
     assert reason in text(run("check", grove.file("alder")))
     refused = grove.approve("alder", "--unchecked-data")
     assert refused.exit_code == 1
@@ -60,16 +61,18 @@ def test_a_loss_that_would_learn_nothing_is_refused_before_any_reservation(tmp_p
     assert grove.approve("alder", "--decline", "task").exit_code == 0
 
 
-def test_a_table_that_fits_does_not_excuse_its_task(tmp_path):
+def test_task_is_checked_even_if_the_table_fits(tmp_path):
     source = BUILT_IN["table"].read_text() + "\nimport torch\n" + WEIGHTED
     grove = propose(tmp_path, source, table=TABLE | {"model": "logistic"})
-    found = check(grove)
-    assert (found["fits"], found["problems"], found["preflight"]["outcome"]) == (False, [], "refused")
+    report = check(grove)
+    assert report["fits"] is False
+    assert report["problems"] == []
+    assert report["preflight"]["outcome"] == "refused"
     assert "class weights" in text(grove.approve("alder"))
     assert grove.reservations("alder") == []
 
 
-def test_a_sound_task_passes_and_its_prints_stay_out_of_the_json(tmp_path):
+def test_valid_task_passes_with_clean_json(tmp_path):
     grove = propose(tmp_path, TORCH_TASK)
     assert check(grove)["preflight"]["outcome"] == "passed"
     assert json.loads(grove.approve("alder", "--json").stdout)["checks"]["preflight"] == "passed"
@@ -83,20 +86,21 @@ def test_a_numpy_task_must_change_its_weights(tmp_path, step, outcome):
     assert (grove.approve("alder", "--other-budget", "5").exit_code == 0) == (outcome == "passed")
 
 
-def test_a_review_warns_before_a_member_pays_for_a_model_that_the_noise_would_drown(tmp_path):
+def test_review_warns_of_excessive_noise(tmp_path):
     grove = propose(tmp_path, NUMPY_TASK.replace("zeros(2)", "zeros(5000)") + "STEP = 1\n", PER_CLIENT)
     assert "Nothing will be learned" in text(grove.approve("alder", "--other-budget", "5"))
 
 
-def test_a_library_that_the_approver_lacks_is_reported_and_refuses_nothing(tmp_path):
+def test_missing_library_does_not_block_approval(tmp_path):
     source = NUMPY_TASK.replace('    return {"w": weights', '    import only_in_the_function\n    return {"w": weights')
     grove = propose(tmp_path, source, PER_CLIENT)
-    found = check(grove)
-    assert (found["fits"], found["preflight"]["outcome"]) == (False, "not run")
-    done = grove.approve("alder", "--other-budget", "5")
-    assert done.exit_code == 0
-    assert "The task was not tried" in text(done)
-    assert "only_in_the_function" in text(done)
+    report = check(grove)
+    assert report["fits"] is False
+    assert report["preflight"]["outcome"] == "not run"
+    result = grove.approve("alder", "--other-budget", "5")
+    assert result.exit_code == 0
+    assert "The task was not tried" in text(result)
+    assert "only_in_the_function" in text(result)
 
 
 @pytest.mark.parametrize(("scale", "outcome"), [("1", "passed"), ("float('nan')", "refused")])
@@ -109,4 +113,4 @@ def test_a_task_in_a_folder_is_tried(tmp_path, scale, outcome):
     grove.start(terms={"task_sha256": read_task_files(task).sha256}, task=task, privacy=PRIVACY, table=None)
     assert check(grove)["preflight"]["outcome"] == outcome
     grove.approve("alder")
-    assert len(grove.reservations("alder")) == (outcome == "passed")
+    assert len(grove.reservations("alder")) == (1 if outcome == "passed" else 0)
