@@ -33,12 +33,13 @@ def test_trimmed_pyarrow_reads_parquet_and_csv(tmp_path):
     command = [sys.executable, "-B", "-c", READ, tmp_path / "a.parquet", tmp_path / "a.csv"]
     printed = subprocess.run(command, cwd=tmp_path / PLACE, capture_output=True, text=True, check=True).stdout
     assert printed == f"{tmp_path / PLACE / 'pyarrow/__init__.py'} ['1.5', '2.5'] ['3.5']\n"
-    full, trimmed = (sum(file.stat().st_size for file in (tmp_path / each).rglob("*.so*")) for each in ("full", PLACE))
+    full = sum(file.stat().st_size for file in (tmp_path / "full").rglob("*.so*"))
+    trimmed = sum(file.stat().st_size for file in (tmp_path / PLACE).rglob("*.so*"))
     assert trimmed < 0.65 * full
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Azure runs Linux libraries")
-def test_the_package_holds_pytorch_libraries_without_their_symbol_tables(tmp_path):
+def test_packaged_pytorch_libraries_are_stripped(tmp_path):
     content = next(Path(pa.__file__).parent.glob("_csv.*.so")).read_bytes()
     folder = filled(tmp_path / "libraries", *RUNS, "other/lib.so")
     for name in ("torch/lib/libtorch_cpu.so", "other/lib.so"):
@@ -52,7 +53,7 @@ def test_the_package_holds_pytorch_libraries_without_their_symbol_tables(tmp_pat
         strip_symbols(PLACE + "pyarrow/lib.so", content[:70])
 
 
-def test_the_parents_package_holds_its_libraries_and_their_loss_is_reported(tmp_path):
+def test_parent_package_bundles_its_libraries(tmp_path):
     folder = filled(tmp_path / "libraries", "numpy/__init__.py")
     packaged(tmp_path, "--parent-libraries", str(folder))
     with ZipFile(tmp_path / "azure-parent.zip") as package:

@@ -1,4 +1,4 @@
-"""`fedbucket cost`: to the cent what a person adds up, and the requests that the handlers make."""
+"""`fedbucket cost` matches a calculation by hand, and bills the requests that the handlers really make."""
 
 import json
 import tomllib
@@ -29,6 +29,7 @@ PRICES: dict[str, Any] = {
         **{"firing": 1, "parent": {"gib": 2, "month": 0.65}, "client": {"gib": 4, "month": 0.7}},
     },
 }
+# For each store method: the kind of request that is billed, and how many.
 KINDS = {"create": ("create", 1), "commit": ("create", 1), "list": ("list", 1), "folders": ("list", 2)}
 KINDS |= {"read": ("read", 1), "read_into": ("read", 1), "stat": ("read", 1)}
 
@@ -52,7 +53,7 @@ def prices(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_bill_is_to_the_cent_what_a_person_adds_up(run: Path, prices: Path) -> None:
+def test_bill_matches_a_calculation_by_hand(run: Path, prices: Path) -> None:
     bill: Counter[tuple[str, str]] = Counter()
     for item in json.loads(said("cost", run, "--prices", prices, "--json"))["items"]:
         bill[item["of"], item["payer"]] += item["dollars"]
@@ -65,27 +66,27 @@ def test_a_bill_is_to_the_cent_what_a_person_adds_up(run: Path, prices: Path) ->
     assert bill["a round", "clients"] == pytest.approx(alder + birch)
     assert round(parent, 2) == 0.12
     assert round(alder + birch, 2) == 0.23
-    # 4,464 firings, each 3 lists, 1 read and half a second; and what is paid whatever happens.
+    # 4,464 firings, each with 3 lists, 1 read and half a second; plus the fixed monthly cost.
     month = 4464 * (3 * 0.000005 + 1 * 0.0000004 + 0.5 * (0.000024 + 0.0000025)) + 0.60
     assert bill["an idle month", "parent"] == pytest.approx(month)
     assert round(month, 2) == 0.73
 
 
-def test_the_bill_has_its_date_and_says_what_is_not_in_it(run: Path, prices: Path) -> None:
-    words = said("cost", run, "--prices", prices)
-    assert words.startswith("US dollars, by prices of today")
-    assert "a round, parent: 0.1228" in words
-    assert "egress to azure: 1 GB" in words
-    assert "not counted: storage" in words
+def test_bill_states_its_date_and_omissions(run: Path, prices: Path) -> None:
+    output = said("cost", run, "--prices", prices)
+    assert output.startswith("US dollars, by prices of today")
+    assert "a round, parent: 0.1228" in output
+    assert "egress to azure: 1 GB" in output
+    assert "not counted: storage" in output
 
 
-def test_the_shipped_prices_are_whole() -> None:
+def test_shipped_prices_are_complete() -> None:
     shipped = tomllib.loads((Path(__file__).parents[3] / "fedbucket/deployment/cloud/prices.toml").read_text())
     assert shipped.keys() == PRICES.keys()
     assert all(shipped[cloud].keys() == PRICES[cloud].keys() | {"job"} for cloud in ("gcp", "azure"))
 
 
-def test_a_missing_price_and_a_run_without_counts_are_told_in_a_sentence(run: Path, prices: Path) -> None:
+def test_missing_price_or_counts_are_reported(run: Path, prices: Path) -> None:
     prices.write_text(prices.read_text().replace("egress = 0.12\n", ""))
     assert "gcp.egress: is missing" in said("cost", run, "--prices", prices, status=1)
     (run / "rounds.jsonl").write_text("")
@@ -94,16 +95,17 @@ def test_a_missing_price_and_a_run_without_counts_are_told_in_a_sentence(run: Pa
 
 @pytest.mark.parametrize("count", [2, 5])
 def test_a_round_takes_the_requests_that_are_billed(count: int) -> None:
-    """Each call by a new instance, which has read nothing before: the most that a small model takes."""
+    """Every call runs in a new instance with an empty cache, which is the worst case for a small model."""
 
-    def counted(rounds: int) -> tuple[Counter[str], Counter[str]]:
+    def count_requests(rounds: int) -> tuple[Counter[str], Counter[str]]:
         at_parent = Counter[str]()
         at_clients = Counter[str]()
 
         def watch(store: Store) -> Store:
             def note(call: str) -> int:
                 kind, number = KINDS.get(call.split()[0], ("other", 0))
-                (at_parent if store is federation.parent_bucket else at_clients)[kind] += number
+                counter = at_parent if store is federation.parent_bucket else at_clients
+                counter[kind] += number
                 return 0
 
             return WatchedStore(store, note, lambda _: None)
@@ -113,10 +115,11 @@ def test_a_round_takes_the_requests_that_are_billed(count: int) -> None:
         federation.run()
         return at_parent, at_clients
 
-    short, long = counted(2), counted(3)
+    parent_in_two, clients_in_two = count_requests(rounds=2)
+    parent_in_three, clients_in_three = count_requests(rounds=3)
     for kind in ROUND:
-        assert long[0][kind] - short[0][kind] == ROUND[kind] + count * ANSWER[kind], kind
-        assert long[1][kind] - short[1][kind] == count * OWN[kind], kind
+        assert parent_in_three[kind] - parent_in_two[kind] == ROUND[kind] + count * ANSWER[kind], kind
+        assert clients_in_three[kind] - clients_in_two[kind] == count * OWN[kind], kind
 
 
 def count_protected_round(clients, *, private, masked):
@@ -132,7 +135,8 @@ def count_protected_round(clients, *, private, masked):
     for (_, call), times in WarmFederation(settings).start().count_round(2).items():
         kind, _ = KINDS[call.split()[0]]
         is_at_parent = any(folder in call for folder in ("/public/", "/updates/", "/rounds/"))
-        (at_parent if is_at_parent else at_clients)[kind] += times
+        counter = at_parent if is_at_parent else at_clients
+        counter[kind] += times
     return at_parent, at_clients
 
 
@@ -191,7 +195,7 @@ def test_a_job_pays_while_it_waits_for_the_next_step(run: Path) -> None:
     assert dollars(run, "--job", "cpu")["clients", "waiting"] == pytest.approx(115 * (in_gcp + in_azure))
 
 
-def test_the_bill_of_a_bucket_says_that_it_lacks_computing_and_waiting(run):
+def test_bucket_bill_states_that_compute_is_omitted(run):
     assert "computing time" not in said("cost", run, "--job", "cpu")
     summary = json.loads((run / "summary.json").read_text())
     (run / "summary.json").write_text(json.dumps(summary | {"source": "parent bucket"}))

@@ -1,6 +1,6 @@
-"""`fedbucket doctor`: probes that disturb nobody, and one sentence for what keeps it from looking.
+"""`fedbucket doctor`: its probes do not affect a study, and it explains why a check could not run.
 
-What it finds in a deployment, in real functions and against enforced rights, is in tests/benchmarks/test_doctor.py.
+tests/benchmarks/test_doctor.py covers its findings in real functions with enforced permissions.
 """
 
 import json
@@ -39,7 +39,7 @@ FOLDERS = sorted({kind.pattern.format(**FIELDS).rpartition("/")[0] + "/" for kin
 
 
 @pytest.mark.parametrize("name", [PROBE, f"{PROBE}-event", f"{PROBE}-timer-right"])
-def test_no_step_takes_notice_of_a_probe_wherever_it_lies(name: str) -> None:
+def test_handlers_ignore_probes_in_every_folder(name: str) -> None:
     calls = Crash()
     federation = Federation(watch=lambda store: CrashingStore(store, calls)).start()
     for folder in FOLDERS:
@@ -64,63 +64,63 @@ def test_a_federation_full_of_probes_makes_the_same_models() -> None:
     assert [without_events.summary(round_).averaged for round_ in range(3)] == [CLIENTS] * 3
 
 
-def test_no_client_can_create_in_the_parents_bucket_what_asks_a_function() -> None:
-    asking = [folder for folder in FOLDERS if keys.parse_probe_name(keys.probe(folder, PROBE))]
-    assert asking == ["", "orchard/inbox/", "orchard/public/models/"]
-    assert keys.parse_probe_name(keys.probe("", f"{PROBE}-event")) is None, (
-        "an answer that asks would be answered for ever"
-    )
+def test_client_cannot_create_a_triggering_probe() -> None:
+    triggering = [folder for folder in FOLDERS if keys.parse_probe_name(keys.probe(folder, PROBE))]
+    assert triggering == ["", "orchard/inbox/", "orchard/public/models/"]
+    # Otherwise each answer would trigger another answer.
+    assert keys.parse_probe_name(keys.probe("", f"{PROBE}-event")) is None
 
 
-def test_a_probe_of_yesterday_takes_none_of_the_timers_time() -> None:
+def test_timer_ignores_an_old_probe() -> None:
     federation = Federation()
-    told = make_responder(federation.parent, lambda: 0.0, {})
+    responder = make_responder(federation.parent, lambda: 0.0, {})
     federation.parent_bucket.create(keys.probe("", PROBE), b"")
     federation.clock.now += 24 * 3600
-    told.answer_waiting()
+    responder.answer_waiting()
     assert len(list(federation.parent_bucket.list(""))) == 1
     federation.parent_bucket.create(keys.probe("", PROBE[::-1].replace("b", "c")), b"")
-    told.answer_waiting()
+    responder.answer_waiting()
     assert len(list(federation.parent_bucket.list(""))) > 2
 
 
-def test_a_parent_that_writes_into_an_inbox_gets_no_client_to_work() -> None:
+def test_client_answers_only_probes_in_its_private_state() -> None:
     federation = Federation()
     client = federation.client("alder")
-    home = federation.states["alder"]
-    asked = client_responder(client, lambda: 0.0, {})
-    before = list(home.list(""))
-    asked.answer(PROBE, "event")
-    assert list(home.list("")) == before
-    home.create(keys.probe("", PROBE), b"")
-    asked.answer(PROBE, "event")
-    assert answer_key(PROBE, "event") in [info.key for info in home.list("")]
+    state = federation.states["alder"]
+    responder = client_responder(client, lambda: 0.0, {})
+    before = list(state.list(""))
+    responder.answer(PROBE, "event")
+    assert list(state.list("")) == before
+    state.create(keys.probe("", PROBE), b"")
+    responder.answer(PROBE, "event")
+    assert answer_key(PROBE, "event") in [info.key for info in state.list("")]
 
 
-def test_an_answer_that_takes_all_of_a_functions_time_takes_it_once() -> None:
+def test_probe_that_times_out_is_not_retried() -> None:
     class Killed(BaseException):
         pass
 
-    def for_ever() -> Iterator[Finding]:
+    def time_out() -> Iterator[Finding]:
         raise Killed
 
     federation = Federation()
     federation.parent_bucket.create(keys.probe("", PROBE), b"")
-    told = replace(make_responder(federation.parent, lambda: 0.0, {}), checks=for_ever)
+    responder = replace(make_responder(federation.parent, lambda: 0.0, {}), checks=time_out)
     with pytest.raises(Killed):
-        told.answer_waiting()
-    told.answer_waiting()
+        responder.answer_waiting()
+    responder.answer_waiting()
 
 
-def test_an_answer_about_many_inboxes_ends_after_a_minute_and_says_what_it_left_out() -> None:
+def test_checks_stop_after_a_minute_and_report_the_rest() -> None:
     federation = Federation().start()
     seconds = count(step=40.0)
-    told = make_responder(federation.parent, lambda: next(seconds), {})
-    first, second = (list(told.examine(name)) for name in (PROBE, PROBE[::-1]))
-    for found in (first, second):
-        assert found[-1].sound is None
-        assert found[-1].came == "not checked: 2 of 4 buckets, because the time limit of 60 s was reached"
-    assert {each.check for each in first} != {each.check for each in second}, "who asks again hears of others"
+    responder = make_responder(federation.parent, lambda: next(seconds), {})
+    first, second = (list(responder.examine(name)) for name in (PROBE, PROBE[::-1]))
+    for findings in (first, second):
+        assert findings[-1].sound is None
+        assert findings[-1].came == "not checked: 2 of 4 buckets, because the time limit of 60 s was reached"
+    # A second probe checks other buckets.
+    assert {finding.check for finding in first} != {finding.check for finding in second}
 
 
 def doctor(*arguments: Path | str) -> Result:
@@ -129,29 +129,29 @@ def doctor(*arguments: Path | str) -> Result:
 
 @contextmanager
 def functions(bucket: str) -> Iterator[None]:
-    """Have the parent's functions run, woken by the timer and by the probe of whoever looks."""
-    over = Event()
-    opened = side({"FEDBUCKET_PARENT": f'bucket = "{bucket}"', "FEDBUCKET_ALERTS": "true"})
+    """Run the parent's functions in a thread, triggered by the timer and by the doctor's probes."""
+    stop = Event()
+    handlers = side({"FEDBUCKET_PARENT": f'bucket = "{bucket}"', "FEDBUCKET_ALERTS": "true"})
 
-    def wake() -> None:
-        while not over.wait(0.05):
-            dispatch.on_timer(lambda: opened)
+    def trigger() -> None:
+        while not stop.wait(0.05):
+            dispatch.on_timer(lambda: handlers)
             for info in open_store(bucket).list("orchard/public/models/"):
                 event = ObjectCreated(bucket.partition("://")[2], info.key, "event", info.version)
-                dispatch.on_object("file", lambda event=event: [event], lambda: {}, lambda: opened)
+                dispatch.on_object("file", lambda event=event: [event], lambda: {}, lambda: handlers)
 
-    thread = Thread(target=wake)
+    thread = Thread(target=trigger)
     thread.start()
     try:
         yield
     finally:
-        over.set()
+        stop.set()
         thread.join()
 
 
 @pytest.fixture
 def parent(tmp_path: Path) -> Path:
-    """The settings of a parent that has begun a federation."""
+    """The settings file of a parent that has started a federation."""
     bucket = f"file://{tmp_path}/parent"
     settings = federation_settings(inboxes=False)  # a gs:// inbox would be probed at the real service
     open_store(bucket).create(str(keys.Settings("orchard")), settings.to_bytes())
@@ -160,41 +160,43 @@ def parent(tmp_path: Path) -> Path:
     return path
 
 
-def test_functions_that_answer_are_sound_and_leave_nothing_but_probes(parent: Path, tmp_path: Path) -> None:
+def test_responsive_functions_pass_and_write_only_probes(parent: Path, tmp_path: Path) -> None:
     bucket = f"file://{tmp_path}/parent"
     with functions(bucket):
-        done = doctor(parent, "--wait", "20", "--json")
-    found: list[dict[str, Any]] = json.loads(done.stdout)
-    by_check = {each["check"]: each["sound"] for each in found}
+        result = doctor(parent, "--wait", "20", "--json")
+    findings: list[dict[str, Any]] = json.loads(result.stdout)
+    by_check = {finding["check"]: finding["sound"] for finding in findings}
     assert [by_check[check] for check in ("event trigger", "timer trigger", "alerts")] == [True] * 3
-    left = {info.key for info in open_store(bucket).list("")} - {str(keys.Settings("orchard"))}
-    assert left
-    assert all(key.rpartition("/")[2].startswith("probe-") for key in left)
+    new_keys = {info.key for info in open_store(bucket).list("")} - {str(keys.Settings("orchard"))}
+    assert new_keys
+    assert all(key.rpartition("/")[2].startswith("probe-") for key in new_keys)
 
 
-def test_functions_that_do_not_answer_are_wrong_and_what_only_they_can_see_is_not_called_sound(parent: Path) -> None:
-    done = doctor(parent, "--wait", "1")
-    assert done.exit_code == 1
-    assert "WRONG  timer trigger" in done.stdout
-    assert "no answer within 1 s: the event subscription or the queue is missing, or the function fails" in done.stdout
-    assert "?      IAM permissions of the functions  not checked" in done.stdout
-    assert "2 of 4 checks failed, 1 not checked" in done.stdout
+def test_silent_functions_fail_the_trigger_checks(parent: Path) -> None:
+    result = doctor(parent, "--wait", "1")
+    assert result.exit_code == 1
+    assert "WRONG  timer trigger" in result.stdout
+    assert (
+        "no answer within 1 s: the event subscription or the queue is missing, or the function fails" in result.stdout
+    )
+    assert "?      IAM permissions of the functions  not checked" in result.stdout
+    assert "2 of 4 checks failed, 1 not checked" in result.stdout
 
 
-def test_settings_that_are_not_deployed_are_told_in_one_sentence(tmp_path: Path) -> None:
+def test_missing_bucket_names_the_fix(tmp_path: Path) -> None:
     path = tmp_path / "parent.toml"
     with running("gcs") as url:
         path.write_text(f'bucket = "{url}"\n')
-        done = doctor(path)
-    assert done.exit_code == 1
-    assert "there is no such bucket: deploy these settings with `terraform apply`" in done.stderr
+        result = doctor(path)
+    assert result.exit_code == 1
+    assert "there is no such bucket: deploy these settings with `terraform apply`" in result.stderr
 
 
 @pytest.mark.parametrize("settings", ['name = "clinic"\nrounds = 3', 'id = "alder"\ndata = "alder.csv"'])
-def test_whoever_has_no_deployment_is_told_what_the_doctor_looks_at(tmp_path: Path, settings: str) -> None:
+def test_local_settings_get_usage_advice(tmp_path: Path, settings: str) -> None:
     path = tmp_path / "settings.toml"
     path.write_text(settings)
-    done = doctor(path)
-    assert done.exit_code == doctor().exit_code == 1
-    assert "`terraform output -raw settings > deployed.toml` writes them" in done.stderr
-    assert done.stderr.splitlines()[1:] == doctor().stderr.splitlines()[1:]
+    result = doctor(path)
+    assert result.exit_code == doctor().exit_code == 1
+    assert "`terraform output -raw settings > deployed.toml` writes them" in result.stderr
+    assert result.stderr.splitlines()[1:] == doctor().stderr.splitlines()[1:]

@@ -25,7 +25,7 @@ BUDGET = '[budget]\nunit = "example"\nadjacency = "add-or-remove"\nepsilon = 4.0
 
 
 def fedbucket(*arguments):
-    return CliRunner().invoke(main, [str(each) for each in arguments])
+    return CliRunner().invoke(main, [str(argument) for argument in arguments])
 
 
 def write_client(folder, data="rows.csv", state=None, more=""):
@@ -34,16 +34,16 @@ def write_client(folder, data="rows.csv", state=None, more=""):
     return path
 
 
-def finding(settings, check):
-    done = fedbucket("doctor", settings, "--here", "--json")
-    (found,) = [each for each in json.loads(done.stdout) if each["check"].startswith(check)]
-    assert done.exit_code == 1 or found["sound"] is not False
-    return found
+def run_check(settings, check):
+    result = fedbucket("doctor", settings, "--here", "--json")
+    (verdict,) = [entry for entry in json.loads(result.stdout) if entry["check"].startswith(check)]
+    assert result.exit_code == 1 or verdict["sound"] is not False
+    return verdict
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("ignored_on", [(), ("PUT", "POST"), ("POST",)], ids=["never", "always", "multipart"])
-def test_start_privacy_open_and_doctor_refuse_a_store_that_overwrites(ignored_on, tmp_path):
+def test_store_that_overwrites_is_refused(ignored_on, tmp_path):
     def drop_condition(request):
         if request.method in ignored_on:
             request.headers.pop("if-none-match", None)
@@ -54,12 +54,13 @@ def test_start_privacy_open_and_doctor_refuse_a_store_that_overwrites(ignored_on
         front.rule = drop_condition
         client = write_client(tmp_path, state=f"{front.url}/state", more=BUDGET)
         start = ("start", tmp_path / "federation.toml", "--parent", front.url, "--init", tmp_path / "init.safetensors")
-        for done in (fedbucket(*start), fedbucket("privacy", "open", client)):
-            assert (done.exit_code, "If-None-Match" in done.stderr) == ((1, True) if ignored_on else (0, False))
-        left = [info.key for info in open_store(front.url).list("")]
-        assert (left == []) == bool(ignored_on)
-        assert not any("probe-" in key for key in left)
-        assert finding(client, "conditional writes")["sound"] is (not ignored_on)
+        for result in (fedbucket(*start), fedbucket("privacy", "open", client)):
+            assert result.exit_code == (1 if ignored_on else 0)
+            assert ("If-None-Match" in result.stderr) == bool(ignored_on)
+        stored_keys = [info.key for info in open_store(front.url).list("")]
+        assert (stored_keys == []) == bool(ignored_on)
+        assert not any("probe-" in key for key in stored_keys)
+        assert run_check(client, "conditional writes")["sound"] is (not ignored_on)
 
 
 @pytest.mark.lengthy
@@ -73,22 +74,22 @@ def test_the_other_clouds_pass_the_probe(cloud):
     ("data", "sound"),
     [("rows.csv", True), ("folder", True), ("missing.csv", False), ("empty.csv", False), ("ward 7", None)],
 )
-def test_the_doctor_reads_local_training_data_relative_to_the_settings(data, sound, tmp_path):
+def test_doctor_reads_data_relative_to_the_settings(data, sound, tmp_path):
     (tmp_path / "folder").mkdir()
     for name, text in {"rows.csv": "secret\n", "folder/a.png": "x", "empty.csv": ""}.items():
         (tmp_path / name).write_text(text)
-    found = finding(write_client(tmp_path, data), "training data")
-    assert found["sound"] is sound
-    assert "secret" not in str(found)
+    verdict = run_check(write_client(tmp_path, data), "training data")
+    assert verdict["sound"] is sound
+    assert "secret" not in str(verdict)
 
 
 def test_the_doctor_reads_training_data_in_a_bucket(tmp_path):
     with fronted("s3") as front:
         open_store(front.url).create("2024/rows.csv", b"age\n")
         for name, sound in {"2024/rows.csv": True, "2024": True, "2024/": True, "2025/rows.csv": False}.items():
-            assert finding(write_client(tmp_path, f"{front.url}/{name}"), "training data")["sound"] is sound
+            assert run_check(write_client(tmp_path, f"{front.url}/{name}"), "training data")["sound"] is sound
         front.rule = lambda request: (403, "AccessDenied") if "range" in request.headers else None
-        assert finding(write_client(tmp_path, f"{front.url}/2024/rows.csv"), "training data")["sound"] is False
+        assert run_check(write_client(tmp_path, f"{front.url}/2024/rows.csv"), "training data")["sound"] is False
 
 
 @pytest.mark.parametrize(
@@ -120,6 +121,8 @@ def test_the_doctor_compares_the_masking_key_with_the_roster(key, started, sound
     if started:
         open_store(parent).create(str(keys.Settings("orchard")), settings.to_bytes())
     agreement = f'[[agreement]]\nfederation = "orchard"\ntask = "task.py"\nparent = "{parent}"\n'
-    found = finding(write_client(tmp_path, more=agreement + (f'key = "{key}"' if key else "")), "masking key")
-    assert found["sound"] is sound
-    assert not any(private.split(":")[1].strip() in str(found) for private, _ in pairs.values())
+    if key:
+        agreement += f'key = "{key}"'
+    verdict = run_check(write_client(tmp_path, more=agreement), "masking key")
+    assert verdict["sound"] is sound
+    assert not any(private.split(":")[1].strip() in str(verdict) for private, _ in pairs.values())

@@ -1,4 +1,4 @@
-"""The zips that the clouds run: the same bytes twice, complete, and with every requirement pinned."""
+"""The function packages are reproducible and complete, and pin every requirement."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ from fedbucket.ui.cli import main
 from tests.support.deployment.packages import ROOT, RUNS, TASK, filled, packaged
 
 ENTRY = {"gcp": "main", "azure": "function_app"}
-CLOUDS = pytest.mark.parametrize("cloud", ENTRY)
+for_each_cloud = pytest.mark.parametrize("cloud", ENTRY)
 
-LOOK = """
+PRINT_IMPORTS = """
 import sys, {entry}
 {entry}.side  # what an event would open
 import fedbucket.deployment.runtime.{side}_side
-house = [module for name, module in sys.modules.items() if name.partition(".")[0] in
+first_party = [module for name, module in sys.modules.items() if name.partition(".")[0] in
          ("fedbucket", "{entry}")]
-print(sorted({{module.__file__ for module in house if not module.__file__.startswith(sys.argv[1])}}))
+print(sorted({{module.__file__ for module in first_party if not module.__file__.startswith(sys.argv[1])}}))
 print("torch" in sys.modules, "fedbucket.ui.cli" in sys.modules)
 """
 
@@ -51,7 +51,7 @@ def unpacked(cloud: str, side: str, folder: Path, libraries: Path | None = None)
     return folder / side
 
 
-@CLOUDS
+@for_each_cloud
 def test_the_same_source_gives_the_same_bytes(cloud: str, tmp_path: Path) -> None:
     first = [path.read_bytes() for path in package(cloud, tmp_path / "one", [TASK])]
     os.utime(TASK)  # a new checkout has other times
@@ -60,7 +60,7 @@ def test_the_same_source_gives_the_same_bytes(cloud: str, tmp_path: Path) -> Non
     assert len(first) == 2
 
 
-@CLOUDS
+@for_each_cloud
 def test_a_zip_holds_its_side_and_nothing_of_the_other(cloud: str, tmp_path: Path) -> None:
     names = {}
     for path in package(cloud, tmp_path, [TASK]):
@@ -88,20 +88,20 @@ def test_a_zip_holds_its_side_and_nothing_of_the_other(cloud: str, tmp_path: Pat
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("side", ["parent", "client"])
-@CLOUDS
-def test_an_unpacked_zip_starts_from_its_own_source_and_without_torch(cloud: str, side: str, tmp_path: Path) -> None:
+@for_each_cloud
+def test_zip_imports_its_own_source_without_torch(cloud: str, side: str, tmp_path: Path) -> None:
     folder = unpacked(cloud, side, tmp_path)
-    code = LOOK.format(entry=ENTRY[cloud], side=side)
+    code = PRINT_IMPORTS.format(entry=ENTRY[cloud], side=side)
     environment = {**os.environ, "PYTHONPATH": str(folder)}
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code, str(folder)], cwd=folder, env=environment, capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.split("\n")[:2] == ["[]", "False False"]
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.split("\n")[:2] == ["[]", "False False"]
 
 
 @pytest.mark.parametrize("side", ["parent", "client"])
-def test_azures_host_is_told_where_the_queues_trigger_comes_from(side: str, tmp_path: Path) -> None:
+def test_azure_host_declares_the_extension_bundle(side: str, tmp_path: Path) -> None:
     host = json.loads((unpacked("azure", side, tmp_path) / "host.json").read_text())
     # Without a bundle of extensions a host that is not .NET's knows HTTP and timers only.
     assert host["extensionBundle"]["id"] == "Microsoft.Azure.Functions.ExtensionBundle"
@@ -112,13 +112,13 @@ def test_without_a_task_only_the_parents_zip_is_written(tmp_path: Path) -> None:
     assert [path.name for path in package("gcp", tmp_path, [])] == ["gcp-parent.zip"]
 
 
-def test_a_task_may_not_take_the_place_of_the_functions_own_file(tmp_path: Path) -> None:
+def test_task_may_not_replace_the_entry_point(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text("")
-    done = CliRunner().invoke(
+    result = CliRunner().invoke(
         main, ["package", "gcp", "--out", str(tmp_path / "dist"), "--task", str(tmp_path / "main.py")]
     )
-    assert done.exit_code != 0
-    assert "main.py: more than one file of this name" in done.output
+    assert result.exit_code != 0
+    assert "main.py: more than one file of this name" in result.output
     assert not (tmp_path / "dist").exists()
 
 
@@ -144,7 +144,7 @@ def test_a_client_in_google_cloud_gets_what_its_task_imports(tmp_path: Path) -> 
     assert "hand them to deploy/azure-libraries.sh" in refused.output
 
 
-# What a client in Azure brings along
+# The libraries that an Azure client's package bundles
 
 NEVER_RUNS = (
     *("torch/include/ATen/ATen.h", "torch/test/Dict_test", "torch/bin/protoc", "torch/lib/libgloo.a"),
@@ -152,79 +152,78 @@ NEVER_RUNS = (
 )
 
 
-def test_a_client_brings_its_libraries_without_what_never_runs_and_hears_how_large_they_are(tmp_path: Path) -> None:
-    said = packaged(tmp_path, "--libraries", str(filled(tmp_path / "libraries", *RUNS, *NEVER_RUNS)))
+def test_bundled_libraries_are_trimmed_and_size_reported(tmp_path: Path) -> None:
+    message = packaged(tmp_path, "--libraries", str(filled(tmp_path / "libraries", *RUNS, *NEVER_RUNS)))
     with ZipFile(tmp_path / "azure-client.zip") as content:
-        brought = {name for name in content.namelist() if name.startswith(".")}
+        bundled = {name for name in content.namelist() if name.startswith(".")}
         size = sum(file.file_size for file in content.infolist())
-    assert brought == {f".python_packages/lib/site-packages/{name}" for name in RUNS}
+    assert bundled == {f".python_packages/lib/site-packages/{name}" for name in RUNS}
     assert 4 * 10**6 < size < 8 * 10**6, "the four libraries, and our own source"
-    assert f"azure-client.zip has {size / 1e6:.0f} MB when it is unpacked." in said
-    assert "room" not in said
+    assert f"azure-client.zip has {size / 1e6:.0f} MB when it is unpacked." in message
+    assert "room" not in message
 
 
-def test_a_package_for_which_azure_has_no_room_is_told_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_azure_package_causes_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedbucket.deployment.cloud.packaging.ROOM", 3 * 10**6)
-    said = packaged(tmp_path, "--libraries", str(filled(tmp_path / "libraries", *RUNS)))
-    assert "room for 3 MB" in said
-    assert "--job" in said
-    assert "CUDA" not in said
-    assert "CUDA" in packaged(
-        tmp_path, "--libraries", str(filled(tmp_path / "libraries", "torch/lib/libtorch_cuda.so"))
-    )
+    message = packaged(tmp_path, "--libraries", str(filled(tmp_path / "libraries", *RUNS)))
+    assert "room for 3 MB" in message
+    assert "--job" in message
+    assert "CUDA" not in message
+    with_cuda = filled(tmp_path / "libraries", "torch/lib/libtorch_cuda.so")
+    assert "CUDA" in packaged(tmp_path, "--libraries", str(with_cuda))
 
 
-def test_who_packages_again_without_the_libraries_is_told_that_they_are_gone(tmp_path: Path) -> None:
+def test_repackaging_without_libraries_causes_a_warning(tmp_path: Path) -> None:
     packaged(tmp_path, "--libraries", str(filled(tmp_path / "libraries", *RUNS)))
     assert "azure-client.zip held libraries, and holds none now: add them again with --libraries" in packaged(tmp_path)
     assert "libraries" not in packaged(tmp_path)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (["azure", "--task", str(TASK)], "expected libraries with torch among them"),
         (["azure"], "expected azure, and a --task"),
         (["gcp", "--task", str(TASK)], "expected azure, and a --task"),
     ],
 )
-def test_libraries_that_would_not_help_are_refused(arguments: list[str], said: str, tmp_path: Path) -> None:
+def test_libraries_that_would_not_help_are_refused(arguments: list[str], message: str, tmp_path: Path) -> None:
     options = ["--out", str(tmp_path / "dist"), "--libraries", str(tmp_path)]
-    done = CliRunner().invoke(main, ["package", *arguments, *options])
-    assert done.exit_code != 0
-    assert said in done.output
+    result = CliRunner().invoke(main, ["package", *arguments, *options])
+    assert result.exit_code != 0
+    assert message in result.output
     assert not (tmp_path / "dist").exists()
 
 
-# In an environment of their own, with nothing but what their requirements.txt names.
+# Each package runs in a clean environment with only its requirements.txt installed.
 
-ENGINE = ("azure-functions-runtime", "azurefunctions-extensions-base")  # what Azure brings itself
-OTHERS = ("3.12", "3.13")  # the other Pythons that the clouds run
+AZURE_RUNTIME = ("azure-functions-runtime", "azurefunctions-extensions-base")  # provided by Azure
+OTHER_PYTHONS = ("3.12", "3.13")  # the other Pythons that the clouds run
 
 
 def interpreter(version: str) -> Path:
     """Find a Python of this version, or skip."""
     on_path = map(Path, os.environ.get("PATH", "").split(os.pathsep))
-    for place in [*on_path, *Path.home().glob(f".pyenv/versions/{version}*/bin")]:
-        found = place / f"python{version}"
-        if found.exists() and ".pyenv/shims" not in str(found):
-            return found
+    for folder in [*on_path, *Path.home().glob(f".pyenv/versions/{version}*/bin")]:
+        python = folder / f"python{version}"
+        if python.exists() and ".pyenv/shims" not in str(python):
+            return python
     pytest.skip(f"no Python {version} on this machine")
 
 
-def environment(python: Path, folder: Path, requirements: Path, cloud: str, apart: Path | None = None) -> Path:
-    """Make an environment; return its interpreter. The requirements are installed there, or in a folder apart."""
+def environment(python: Path, folder: Path, requirements: Path, cloud: str, target: Path | None = None) -> Path:
+    """Create an environment and return its interpreter. The requirements go into `target`, if that is given."""
     subprocess.run([python, "-m", "venv", folder], check=True)
     pip = [folder / "bin/python", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    place = ["--no-deps", "--no-compile", "--target", apart] if apart else []
-    subprocess.run([*pip, *place, "-r", requirements], check=True)
+    options = ["--no-deps", "--no-compile", "--target", target] if target else []
+    subprocess.run([*pip, *options, "-r", requirements], check=True)
     if cloud == "azure":
         constraint = ["--constraint", ROOT / "constraints.txt"]
-        subprocess.run([*pip, "--no-deps", "--ignore-requires-python", *constraint, *ENGINE], check=True)
+        subprocess.run([*pip, "--no-deps", "--ignore-requires-python", *constraint, *AZURE_RUNTIME], check=True)
     return folder / "bin/python"
 
 
-def swept(cloud: str, folder: Path, variables: Mapping[str, str], python: Path, log: Path) -> str:
+def fire_timer(cloud: str, folder: Path, variables: Mapping[str, str], python: Path, log: Path) -> str:
     """Start an unpacked package in its host, fire its timer, and return what it logged."""
     settings = {**variables, "FEDBUCKET_QUEUE": "objects", "FEDBUCKET_TIMER": "0 */5 * * * *", "PYTHONPATH": ""}
     if cloud == "gcp":
@@ -239,7 +238,7 @@ def swept(cloud: str, folder: Path, variables: Mapping[str, str], python: Path, 
     return log.read_text()
 
 
-def begun(folder: Path) -> tuple[FileStore, FederationSettings]:
+def start_federation(folder: Path) -> tuple[FileStore, FederationSettings]:
     """A federation of one client, whose first round is open."""
     privacy = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
     content = {
@@ -258,34 +257,34 @@ def begun(folder: Path) -> tuple[FileStore, FederationSettings]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [f"{sys.version_info.major}.{sys.version_info.minor}", *OTHERS])
-@CLOUDS
-def test_the_parents_package_runs_with_its_own_requirements_alone(cloud: str, version: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", [f"{sys.version_info.major}.{sys.version_info.minor}", *OTHER_PYTHONS])
+@for_each_cloud
+def test_parent_package_runs_in_a_clean_environment(cloud: str, version: str, tmp_path: Path) -> None:
     folder = unpacked(cloud, "parent", tmp_path)
     python = environment(interpreter(version), tmp_path / "venv", folder / "requirements.txt", cloud)
-    parent, _ = begun(tmp_path / "bucket")
+    parent, _ = start_federation(tmp_path / "bucket")
     withdrawal = Withdrawal(federation="trial", round=0, client="hospital-a")
     parent.create(str(keys.Answer("trial", "hospital-a", 0, withdrawn=True)), withdrawal.to_bytes())
-    said = swept(cloud, folder, {"FEDBUCKET_PARENT": f'bucket = "{parent.url}"'}, python, tmp_path / "log")
-    assert '"sweep done"' in said
+    log = fire_timer(cloud, folder, {"FEDBUCKET_PARENT": f'bucket = "{parent.url}"'}, python, tmp_path / "log")
+    assert '"sweep done"' in log
     assert exists(parent, str(keys.Model("trial", 1)))
     missing = subprocess.run([python, "-c", "import torch"], capture_output=True)
     assert missing.returncode != 0, "the parent's requirements bring torch"
 
 
 @pytest.mark.slow
-@CLOUDS
-def test_the_clients_package_trains_with_its_own_requirements_alone(cloud: str, tmp_path: Path) -> None:
+@for_each_cloud
+def test_client_package_trains_in_a_clean_environment(cloud: str, tmp_path: Path) -> None:
     requirements = ROOT / f"{cloud}_function/client/requirements.txt"
-    libraries = tmp_path / "libraries" if cloud == "azure" else None  # where the package brings them along
+    libraries = tmp_path / "libraries" if cloud == "azure" else None  # only Azure's package bundles them
     python = environment(Path(sys.executable), tmp_path / "venv", requirements, cloud, libraries)
     folder = unpacked(cloud, "client", tmp_path, libraries)
-    parent, settings = begun(tmp_path / "bucket")
+    parent, settings = start_federation(tmp_path / "bucket")
     np.savez(tmp_path / "data.npz", train_inputs=np.ones((20, 64), np.float32), train_targets=np.arange(20) % 10)
     (tmp_path / "state").mkdir(mode=0o700)
     state = FileStore(tmp_path / "state")
     Ledger(state, "data").open("example", "add-or-remove", bytes(32))
-    own = f"""
+    client_toml = f"""
         id = "hospital-a"
         data = "{tmp_path / "data.npz"}"
         state = "{state.url}"
@@ -302,13 +301,13 @@ def test_the_clients_package_trains_with_its_own_requirements_alone(cloud: str, 
         mechanisms = ["ornstein-uhlenbeck"]
         max_epsilon = 4.0
     """
-    said = swept(cloud, folder, {"FEDBUCKET_CLIENT": own}, python, tmp_path / "log")
-    assert '"sweep done"' in said
+    log = fire_timer(cloud, folder, {"FEDBUCKET_CLIENT": client_toml}, python, tmp_path / "log")
+    assert '"sweep done"' in log
     assert exists(parent, str(keys.Answer("trial", "hospital-a", 0)))
 
 
-@CLOUDS
-def test_a_client_for_tables_requires_the_pinned_libraries_of_any_client_less_torch(cloud: str, tmp_path: Path) -> None:
+@for_each_cloud
+def test_table_client_has_the_same_pins_without_torch(cloud: str, tmp_path: Path) -> None:
     required = {}
     for kind, tasks in {"tables": [], "task": [TASK]}.items():
         with ZipFile(package(cloud, tmp_path / kind, tasks, tables=not tasks)[1]) as content:

@@ -1,6 +1,6 @@
-"""What `make requirements` writes: each function's requirements.txt holds pins of all that it needs, and no others.
+"""Each function's requirements.txt (`make requirements`) pins exactly the packages that the function needs.
 
-Without the network: what requires what is read from the metadata of what is installed here.
+The tests need no network: they read dependencies from the metadata of the installed packages.
 """
 
 import json
@@ -34,84 +34,95 @@ EXTRAS = {
 }
 PYTHONS = ("3.11", "3.12", "3.13")  # the ones on which the functions run
 (CUDA,) = (set(names.split()) for names in re.findall(r"^CUDA := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE))
-FUNCTIONS = pytest.mark.parametrize("function", EXTRAS)
+for_each_function = pytest.mark.parametrize("function", EXTRAS)
 
 
-@FUNCTIONS
-def test_every_requirement_of_a_function_is_a_pin_of_the_constraints(function: str) -> None:
-    pins = {name: str(each.specifier) for name, each in lines(ROOT / "constraints.txt").items()}
-    used = [each for each in lines(ROOT / function).values() if any(applies(each, version) for version in PYTHONS)]
-    listed = {canonicalize_name(each.name): str(each.specifier) for each in used}
+@for_each_function
+def test_function_pins_match_the_constraints(function: str) -> None:
+    pins = {name: str(pin.specifier) for name, pin in read_requirements(ROOT / "constraints.txt").items()}
+    used = [
+        pin for pin in read_requirements(ROOT / function).values() if any(applies(pin, version) for version in PYTHONS)
+    ]
+    listed = {canonicalize_name(pin.name): str(pin.specifier) for pin in used}
     assert listed
     assert listed == {name: pins.get(name) for name in listed}, "make requirements"
 
 
-@FUNCTIONS
-def test_what_the_extras_of_a_function_ask_for_is_pinned_within_their_bounds(function: str) -> None:
-    listed = lines(ROOT / function)
-    for each in direct(function):
-        name = canonicalize_name(each.name)
-        assert name in listed, f"{each}: make requirements"
-        assert each.specifier.contains(str(listed[name].specifier).removeprefix("==")), each
+@for_each_function
+def test_direct_requirements_are_pinned_within_bounds(function: str) -> None:
+    listed = read_requirements(ROOT / function)
+    for requirement in direct(function):
+        name = canonicalize_name(requirement.name)
+        assert name in listed, f"{requirement}: make requirements"
+        assert requirement.specifier.contains(str(listed[name].specifier).removeprefix("==")), requirement
 
 
 @pytest.mark.parametrize("version", PYTHONS)
-@FUNCTIONS
-def test_a_function_installs_what_its_requirements_require_and_nothing_else(function: str, version: str) -> None:
+@for_each_function
+def test_function_lists_exactly_its_transitive_needs(function: str, version: str) -> None:
     if "encoders" in EXTRAS[function] and find_spec("transformers") is None:
         pytest.skip("needs the metadata of transformers: make transformers")
-    listed = lines(ROOT / function)
-    installed = {name for name, each in listed.items() if applies(each, version)}
-    assert installed == reached(direct(function), version), "make requirements"
+    listed = read_requirements(ROOT / function)
+    installed = {name for name, pin in listed.items() if applies(pin, version)}
+    assert installed == transitive_names(direct(function), version), "make requirements"
 
 
 def test_the_pins_allow_the_python_of_debian_12():
-    pins = lines(ROOT / "constraints.txt")
-    pinned = [each for each in distributions() if canonicalize_name(each.name) in pins]
-    needed = reached(list(declared("dev")), "3.11")
-    bounds = {canonicalize_name(each.name): SpecifierSet(each.metadata.get("Requires-Python", "")) for each in pinned}
+    pins = read_requirements(ROOT / "constraints.txt")
+    pinned = [package for package in distributions() if canonicalize_name(package.name) in pins]
+    needed = transitive_names(list(declared("dev")), "3.11")
+    bounds = {
+        canonicalize_name(package.name): SpecifierSet(package.metadata.get("Requires-Python", "")) for package in pinned
+    }
     assert [name for name, bound in bounds.items() if name in needed and "3.11.2" not in bound] == []
 
 
-def lines(path: Path) -> dict[str, Requirement]:
+def read_requirements(path: Path) -> dict[str, Requirement]:
     """Return the requirements in a file, by name."""
     texts = [line for line in path.read_text(encoding="utf-8").splitlines() if line and not line.startswith("#")]
-    return {canonicalize_name(each.name): each for each in map(Requirement, texts)}
+    return {canonicalize_name(requirement.name): requirement for requirement in map(Requirement, texts)}
 
 
 def direct(function: str) -> list[Requirement]:
-    """Return what pyproject.toml asks for, for a function."""
-    return [*declared(""), *(each for extra in EXTRAS[function] for each in declared(extra))]
+    """Return a function's direct requirements from pyproject.toml."""
+    return [*declared(""), *(requirement for extra in EXTRAS[function] for requirement in declared(extra))]
 
 
 def declared(extra: str) -> Iterator[Requirement]:
-    for each in map(Requirement, PROJECT["optional-dependencies"][extra] if extra else PROJECT["dependencies"]):
-        if each.name == "fedbucket":
-            for other in sorted(each.extras):
+    texts = PROJECT["optional-dependencies"][extra] if extra else PROJECT["dependencies"]
+    for requirement in map(Requirement, texts):
+        if requirement.name == "fedbucket":
+            for other in sorted(requirement.extras):
                 yield from declared(other)
         else:
-            yield each
+            yield requirement
 
 
-def reached(direct: list[Requirement], version: str) -> set[str]:
+def transitive_names(direct: list[Requirement], version: str) -> set[str]:
     """Return the names of these requirements and of all that they require, on Linux."""
-    found: dict[str, set[str]] = {}
-    waiting = [each for each in direct if applies(each, version)]
-    while waiting:
-        each = waiting.pop()
-        name = canonicalize_name(each.name)
-        if name not in CUDA and not (name in found and each.extras <= found[name]):
-            found[name] = found.get(name, set()) | each.extras
-            waiting += required_by(each.name, found[name], version)
-    return set(found)
+    extras_by_name: dict[str, set[str]] = {}
+    pending = [requirement for requirement in direct if applies(requirement, version)]
+    while pending:
+        requirement = pending.pop()
+        name = canonicalize_name(requirement.name)
+        is_visited = name in extras_by_name and requirement.extras <= extras_by_name[name]
+        if name in CUDA or is_visited:
+            continue
+        extras_by_name[name] = extras_by_name.get(name, set()) | requirement.extras
+        pending += required_by(requirement.name, extras_by_name[name], version)
+    return set(extras_by_name)
 
 
 def required_by(name: str, extras: set[str], version: str) -> list[Requirement]:
     try:
         texts = requires(name) or []
-    except PackageNotFoundError:  # of another Python than this: what it requires is not known here
+    except PackageNotFoundError:  # only another Python version needs it, so its dependencies are unknown here
         texts = []
-    return [each for each in map(Requirement, texts) if any(applies(each, version, extra) for extra in {"", *extras})]
+    return [
+        requirement
+        for requirement in map(Requirement, texts)
+        if any(applies(requirement, version, extra) for extra in {"", *extras})
+    ]
 
 
 def applies(requirement: Requirement, version: str, extra: str = "") -> bool:
@@ -134,11 +145,11 @@ def applies(requirement: Requirement, version: str, extra: str = "") -> bool:
 @pytest.mark.sampled
 @pytest.mark.parametrize("cloud", ["gcp", "azure"])
 @pytest.mark.parametrize("side", ["parent", "client"])
-def test_the_bill_of_materials_of_a_function_names_its_pins_and_is_cyclonedx(cloud: str, side: str) -> None:
+def test_sbom_is_valid_and_lists_the_pins(cloud: str, side: str) -> None:
     function = f"{cloud}_function/{side}/requirements.txt"
     command = ["-m", "cyclonedx_py", "requirements", "--output-reproducible", "--no-validate", ROOT / function]
-    done = subprocess.run([sys.executable, "-W", "ignore", *command], capture_output=True, text=True, check=True)
-    assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(done.stdout) is None
-    named = {each["name"]: each["version"] for each in json.loads(done.stdout)["components"]}
-    pins = lines(ROOT / function)
-    assert named == {name: str(each.specifier).removeprefix("==") for name, each in pins.items()}
+    process = subprocess.run([sys.executable, "-W", "ignore", *command], capture_output=True, text=True, check=True)
+    assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(process.stdout) is None
+    versions = {component["name"]: component["version"] for component in json.loads(process.stdout)["components"]}
+    pins = read_requirements(ROOT / function)
+    assert versions == {name: str(pin.specifier).removeprefix("==") for name, pin in pins.items()}

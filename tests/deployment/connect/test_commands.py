@@ -29,7 +29,7 @@ def _in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def test_files_go_through_all_rounds_and_the_last_fetch_writes_the_final_model(tmp_path):
+def test_fetch_and_submit_run_a_whole_study(tmp_path):
     federation = Federation(tmp_path, "--secure-aggregation")
     fetch = ("client", "fetch", federation.file(), "--out", "global.npz", "--timeout", 0)
     for number in range(2):
@@ -57,7 +57,7 @@ def test_a_file_is_submitted_without_torch_and_without_its_metadata(tmp_path):
     assert layout.load(federation.upload()).keys() == {"w", "scale"}
 
 
-def test_submit_needs_a_fetch_and_refuses_a_file_of_an_earlier_round(tmp_path):
+def test_submit_refuses_unfetched_rounds_and_stale_files(tmp_path):
     federation = Federation(tmp_path)
     np.savez("old.npz", **shifted(INITIAL, 1))
     os.utime("old.npz", (0, 0))
@@ -95,7 +95,10 @@ def test_the_report_warns_if_the_noise_exceeds_every_update(tmp_path, epsilon, s
     federation.finish_round()
     federation.finish_round()
     output = must("report", federation.bucket.url, "--out", "report.html")
-    assert f"warning: {warning}" in output if warning else "Hiding one whole site" not in output
+    if warning:
+        assert f"warning: {warning}" in output
+    else:
+        assert "Hiding one whole site" not in output
 
 
 @pytest.mark.parametrize("sites", [3, 10, 100])
@@ -137,7 +140,7 @@ def test_run_points_to_emulate(tmp_path):
 
 
 @pytest.mark.lengthy
-def test_a_member_is_warned_of_noise_that_would_drown_the_proposed_weights(tmp_path):
+def test_review_warns_of_excessive_noise(tmp_path):
     clients = ("alder", "cedar", "elm")
     members = MemberFolders(tmp_path, clients)
     create(tmp_path, "--epsilon", 4, initial={"w": np.zeros(10_000)})
@@ -147,7 +150,7 @@ def test_a_member_is_warned_of_noise_that_would_drown_the_proposed_weights(tmp_p
 
 
 @pytest.mark.lengthy
-def test_a_consortium_approves_pays_for_and_finishes_such_a_study(tmp_path):
+def test_consortium_runs_an_external_study(tmp_path):
     clients = ("alder", "cedar", "elm")
     members = MemberFolders(tmp_path, clients)
     create(tmp_path, "--epsilon", 8)

@@ -37,14 +37,14 @@ def test_without_noise_the_model_is_numpys_weighted_mean(tmp_path, generator, op
         federation.finish_round(lambda client, _: trained[client])
     connection = federation.connect()
     assert list(connection.rounds(timeout=0)) == []
-    expected = np.average([each["w"] for each in trained.values()], axis=0, weights=list(EXAMPLES.values()))
+    expected = np.average([update["w"] for update in trained.values()], axis=0, weights=list(EXAMPLES.values()))
     np.testing.assert_allclose(connection.final_model().weights["w"], expected, atol=1e-6)
     assert ("masked" in layout.load(federation.upload())) == bool(options)
     assert "2 rounds, 0 bad" in must("verify", federation.bucket.url)
 
 
 @pytest.mark.parametrize(("options", "noises"), [(NOISED, 3), (("--epsilon", 8), 3 / 2)])
-def test_the_average_has_the_noise_of_the_analytic_gaussian_mechanism(tmp_path, options, noises):
+def test_noise_matches_the_analytic_gaussian_mechanism(tmp_path, options, noises):
     mu = brentq(lambda mu: norm.cdf(mu / 2 - 8 / mu) - math.exp(8) * norm.cdf(-mu / 2 - 8 / mu) - 1e-5, 0.1, 10)
     sd = 2 * math.sqrt(2) / mu  # replacing a site moves its update by two clip norms, in each of two rounds
     federation = Federation(tmp_path, *options, initial=WIDE)
@@ -54,7 +54,7 @@ def test_the_average_has_the_noise_of_the_analytic_gaussian_mechanism(tmp_path, 
 
 @pytest.mark.parametrize("start", [np.float32(0), np.float16(1), np.float64(-5)], ids=repr)
 @pytest.mark.parametrize(("value", "length"), [(1e4, 1), (np.nan, 0), (-np.inf, 0)])
-def test_under_privacy_any_values_are_clipped_charged_and_uploaded(tmp_path, monkeypatch, start, value, length):
+def test_private_submit_clips_and_charges_any_values(tmp_path, monkeypatch, start, value, length):
     monkeypatch.setattr("fedbucket.deployment.runtime.client_side.system_normals", np.zeros)
     federation = Federation(tmp_path, *NOISED, initial={"w": np.full(4, start)})
     assert poll(federation.connect()).submit({"w": np.array([value, 9, 9, 9])})
@@ -62,7 +62,7 @@ def test_under_privacy_any_values_are_clipped_charged_and_uploaded(tmp_path, mon
     assert federation.count_charges() == 1
 
 
-def test_under_privacy_a_value_beyond_the_parents_dtype_is_no_error(tmp_path):
+def test_private_submit_tolerates_dtype_overflow(tmp_path):
     federation = Federation(tmp_path, "--epsilon", 8, initial={"w": np.zeros(2, np.float16)})
     assert poll(federation.connect()).submit({"w": np.array([1e300, 0])})
 
@@ -87,9 +87,9 @@ def test_unfit_weights_are_refused_and_others_can_follow(tmp_path, weights, mess
     assert poll(federation.connect()).submit(shifted(INITIAL, 1))
 
 
-def test_a_state_dict_leaves_without_its_counters_and_extra_state(tmp_path):
+def test_counters_and_extra_state_are_not_uploaded(tmp_path):
     model = torch.nn.BatchNorm1d(2)
-    federation = Federation(tmp_path, initial={name: each.numpy() for name, each in model.state_dict().items()})
+    federation = Federation(tmp_path, initial={name: tensor.numpy() for name, tensor in model.state_dict().items()})
     round_ = poll(federation.connect())
     model.load_state_dict(round_.state_dict())
     model(torch.full((4, 2), 5.0))
@@ -145,7 +145,7 @@ def test_a_model_that_the_parent_has_replaced_is_refused(tmp_path):
     assert federation.count_charges() == 0
 
 
-def test_a_budget_that_was_lowered_skips_the_round_before_any_training(tmp_path, caplog):
+def test_lowered_budget_skips_the_round(tmp_path, caplog):
     federation = Federation(tmp_path, *NOISED)
     connection = federation.connect()
     federation.file().write_text(federation.file().read_text().replace("\nepsilon = 8.0", "\nepsilon = 1.0"))
@@ -154,7 +154,7 @@ def test_a_budget_that_was_lowered_skips_the_round_before_any_training(tmp_path,
     assert federation.uploads() == ["loop/updates/north/000000.withdrawn.json"]
 
 
-def test_client_run_and_the_functions_never_train_such_a_study(tmp_path):
+def test_client_run_never_trains_an_external_study(tmp_path):
     federation = Federation(tmp_path, *NOISED)
     must("client", "run", federation.file(), "--once")
     assert rounds.train(replace(Participant(federation.file()).client, learn=pytest.fail), "loop", 0) is None

@@ -111,12 +111,12 @@ def test_metrics_stop_the_study_and_name_its_best_model(tmp_path):
         with pytest.raises(TaskError, match="accuracy"):
             poll(federation.connect()).submit(INITIAL, metrics=metrics)
     accuracies = np.array([0.5, 0.9, 0.6], np.float32)
+
+    def submit(client, round_):
+        return round_.submit(shifted(round_.weights, 1), metrics={"accuracy": accuracies[round_.number]})
+
     for _ in accuracies:
-        federation.answer_round(
-            lambda client, round_: round_.submit(
-                shifted(round_.weights, 1), metrics={"accuracy": accuracies[round_.number]}
-            )
-        )
+        federation.answer_round(submit)
     assert federation.connect().final_model().number == 3
     assert federation.connect().best_model().weights["scale"] == 2
 
@@ -147,6 +147,5 @@ def test_metrics_need_the_sites_consent(tmp_path):
 
 @pytest.mark.parametrize(("options", "expected"), [([], "--quorum 5 tolerates"), (["--quorum", 5], "5 of 6 sites")])
 def test_new_explains_the_quorum(tmp_path, options, expected):
-    assert expected in create(
-        tmp_path, "--secure-aggregation", "--client=a=1", "--client=b=1", "--client=c=1", *options
-    )
+    output = create(tmp_path, "--secure-aggregation", "--client=a=1", "--client=b=1", "--client=c=1", *options)
+    assert expected in output

@@ -22,7 +22,7 @@ def build(kind):
     if kind == "batch norm":
         model[1] = nn.BatchNorm1d(4)
     elif kind == "frozen base":
-        model[0].requires_grad_(False)
+        model[0].requires_grad_(requires_grad=False)
     elif kind == "tied":
         model[2].weight = model[0].weight
     elif kind == "buffer":

@@ -1,4 +1,4 @@
-"""Commands that serve every kind of study also serve one of scripts."""
+"""The general commands also work on a study whose sites run their own training loops."""
 
 import numpy as np
 import pytest

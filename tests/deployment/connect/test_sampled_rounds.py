@@ -50,8 +50,8 @@ def test_masked_total_has_the_calibrated_noise(tmp_path):
     federation = start(tmp_path, *SAMPLED, initial={"weight": np.zeros((1, 10_000), np.float32)}, edit=use_fedavg)
     rows = np.zeros((10, 10_000), np.float32), np.zeros((10, 1), np.float32)
     federation.answer_round(lambda client, round_: answer(round_, "submit_gradients", rows))
-    three_halves = math.sqrt(3 / 2)  # any two of the three sites add all of the noise
-    expected = federation.settings.privacy.noise_multiplier * three_halves / (0.25 * 600)
+    excess_noise = math.sqrt(3 / 2)  # any two of the three sites add all of the noise
+    expected = federation.settings.privacy.noise_multiplier * excess_noise / (0.25 * 600)
     assert federation.model(1)["weight"].std() == pytest.approx(expected, rel=0.03)
     assert largest_sum(federation.settings, list(EXAMPLES.values()), 1) > 600 / 0.25
 
@@ -101,10 +101,11 @@ def test_upload_does_not_show_the_size_of_the_sample(tmp_path):
 )
 def test_client_refuses_an_understated_epsilon(tmp_path, claim):
     federation = start(tmp_path, *SAMPLED)
-    false = federation.settings.model_copy(update={"privacy": federation.settings.privacy.model_copy(update=claim)})
-    federation.file().write_text(federation.file().read_text().replace(federation.settings.sha256, false.sha256))
+    privacy = federation.settings.privacy.model_copy(update=claim)
+    forged = federation.settings.model_copy(update={"privacy": privacy})
+    federation.file().write_text(federation.file().read_text().replace(federation.settings.sha256, forged.sha256))
     with pytest.raises(ConsentRefused, match="gives ε = "):
-        consent.check(read_client(federation.file()), "loop", false)
+        consent.check(read_client(federation.file()), "loop", forged)
 
 
 def test_no_closed_form_is_offered(tmp_path):

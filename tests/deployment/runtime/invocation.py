@@ -13,16 +13,16 @@ from fedbucket.protocol.errors import TrainingPaused
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.triggers.events import ObjectCreated
 
-PAUSED = 75  # its exit status if it is to be invoked again
+PAUSED = 75  # the exit status that asks for another invocation
 
 if __name__ == "__main__":
-    # A warm start: on a busy machine five seconds do not suffice to load torch, and what a first step loads besides.
+    # Warm up first: on a busy machine, loading torch and its optimizers can take more than the five-second limit.
     torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1).step()
     toml = Path(sys.argv[1])
     with tempfile.TemporaryDirectory() as data:
-        own = deployed(read_client(toml), toml.parent, Path(data), str(toml))
+        client = deployed(read_client(toml), toml.parent, Path(data), str(toml))
         try:
-            rounds.handle(own, ObjectCreated("inbox", str(keys.Ticket("orchard", 0)), "an event"))
+            rounds.handle(client, ObjectCreated("inbox", str(keys.Ticket("orchard", 0)), "an event"))
         except TrainingPaused as paused:
             print(paused)
             raise SystemExit(PAUSED) from None

@@ -1,4 +1,4 @@
-"""How a client's functions in Azure take a pause: the host gives a message up that has failed five times."""
+"""Paused training in an Azure function must not count as a failure: the host drops a message after five failures."""
 
 import json
 import shutil
@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[3]
 PAUSES = 7  # more than host.json's maxDequeueCount
 SETTINGS = {"FEDBUCKET_QUEUE": "objects", "FEDBUCKET_TIMER": "0 */5 * * * *", "PYTHON_SCRIPT_FILE_NAME": "paused.py"}
 
-# The functions as they are deployed, with a training that pauses as often as it is told to.
+# The deployed functions, with training that pauses PAUSES times.
 PAUSED = f"""
 import function_app
 from fedbucket.protocol.errors import TrainingPaused
@@ -43,25 +43,25 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path / "function"
 
 
-def test_a_training_of_many_pauses_is_gone_on_with_and_never_given_up(folder: Path, tmp_path: Path):
+def test_pauses_do_not_count_towards_the_dequeue_limit(folder: Path, tmp_path: Path):
     (event,) = json.loads((ROOT / "tests/protocol/triggers/payloads/event_grid.json").read_text())
     event["subject"] = "/blobServices/default/containers/parent/blobs/readmission/inbox/000007.json"
-    told: Queue[DeliveryAttempt] = Queue()
-    with azure_function(folder, SETTINGS, log := tmp_path / "log") as host, Router(tell=told.put) as router:
+    deliveries: Queue[DeliveryAttempt] = Queue()
+    log = tmp_path / "log"
+    with azure_function(folder, SETTINGS, log) as host, Router(tell=deliveries.put) as router:
         router.subscribe(StorageQueue("readmissionparent/parent", host, "objects"))
         router.blob(event)
-        attempts = [told.get(timeout=PATIENCE) for _ in range(PAUSES + 1)]
-    assert [(each.status, each.number, each.outcome) for each in attempts] == [
-        *[(201, 1, "again")] * PAUSES,
-        (200, 1, "done"),
-    ]
+        attempts = [deliveries.get(timeout=PATIENCE) for _ in range(PAUSES + 1)]
+    responses = [(attempt.status, attempt.number, attempt.outcome) for attempt in attempts]
+    assert responses == [(201, 1, "again")] * PAUSES + [(200, 1, "done")]
     lines = [json.loads(line) for line in log.read_text().splitlines()]
     ends = [(line["severity"], line["outcome"]) for line in lines if "outcome" in line]
     assert ends == [("INFO", "paused")] * PAUSES + [("INFO", "done")]
 
 
 def test_a_sweep_that_pauses_is_no_failure(folder: Path, tmp_path: Path):
-    with azure_function(folder, SETTINGS, log := tmp_path / "log") as host:
+    log = tmp_path / "log"
+    with azure_function(folder, SETTINGS, log) as host:
         request = Request("/admin/functions/on_timer", {"Content-Type": "application/json"}, {}, timeout=60)
         assert Caller().post(host, request) == (202, None)
     assert '"outcome": "paused"' in log.read_text()

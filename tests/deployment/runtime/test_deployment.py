@@ -1,4 +1,4 @@
-"""From client.toml to a client: what it takes, what it refuses, and what is not loaded before it is needed."""
+"""Building a deployed client from client.toml: valid and invalid settings, and lazy imports."""
 
 import subprocess
 import sys
@@ -32,7 +32,7 @@ print("torch" in sys.modules)
 """
 
 
-def own(folder: Path, **changed: object) -> ClientSettings:
+def make_settings(folder: Path, **changed: object) -> ClientSettings:
     settings = client_settings("alder", SETTINGS, parent=(folder / "parent").as_uri())
     return settings.model_copy(update={"state": (folder / "state").as_uri(), **changed})
 
@@ -43,11 +43,11 @@ def test_a_client_that_finds_nothing_to_do_never_loads_torch(tmp_path: Path):
         f'[[agreement]]\nfederation = "orchard"\ntask = "task.py"\nparent = "{(tmp_path / "parent").as_uri()}"\n'
     )
     command = [sys.executable, "-c", NOTHING_TO_DO, str(tmp_path / "client.toml")]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.stdout == "False\n", done.stderr
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert process.stdout == "False\n", process.stderr
 
 
-def test_a_deployed_client_trains_also_with_a_task_that_was_mended_meanwhile(tmp_path: Path):
+def test_client_reloads_a_fixed_task(tmp_path: Path):
     from fedbucket.aggregator.rounds import start
     from fedbucket.learners.neural.first_model import initial_model
     from fedbucket.protocol import keys
@@ -58,7 +58,8 @@ def test_a_deployed_client_trains_also_with_a_task_that_was_mended_meanwhile(tmp
     parent = open_store((tmp_path / "parent").as_uri())
     start(parent, SETTINGS, initial_model(task(tmp_path), SETTINGS))
     write_task(tmp_path, "def loss(output, target): raise ValueError('broken')")
-    client = replace(deployed(own(tmp_path, data="own.npz"), tmp_path, tmp_path / "cache", "own.toml"), time_limit=0)
+    settings = make_settings(tmp_path, data="own.npz")
+    client = replace(deployed(settings, tmp_path, tmp_path / "cache", "own.toml"), time_limit=0)
     with pytest.raises(ExceptionGroup) as failed:
         rounds.sweep(client)
     assert "ValueError: broken" in str(failed.value.exceptions)
@@ -69,24 +70,24 @@ def test_a_deployed_client_trains_also_with_a_task_that_was_mended_meanwhile(tmp
 
 def test_without_private_state_nothing_is_deployed(tmp_path: Path):
     with pytest.raises(SettingsError, match=r"own\.toml: 1 mistake\n  state: is missing: a bucket"):
-        deployed(own(tmp_path, state=None), tmp_path, tmp_path, "own.toml")
+        deployed(make_settings(tmp_path, state=None), tmp_path, tmp_path, "own.toml")
 
 
 def test_an_agreement_without_a_parent_is_named(tmp_path: Path):
-    client = deployed(own(tmp_path), tmp_path, tmp_path, "own.toml")
+    client = deployed(make_settings(tmp_path), tmp_path, tmp_path, "own.toml")
     agreement = client.settings.agreement[0].model_copy(update={"parent": None})
     with pytest.raises(SettingsError, match="agreement on orchard: parent: is missing"):
         client.open_parent(agreement)
 
 
-def test_a_function_stops_in_time_and_a_machine_does_not(tmp_path: Path):
-    paces = [deployed(own(tmp_path), tmp_path, tmp_path, "own.toml", is_function=each).pace for each in (True, False)]
-    assert [(pace.save_every, pace.stop_after) for pace in paces] == [(135, 405), (135, float("inf"))]
+def test_only_a_function_has_a_training_deadline(tmp_path: Path):
+    function = deployed(make_settings(tmp_path), tmp_path, tmp_path, "own.toml", is_function=True).pace
+    machine = deployed(make_settings(tmp_path), tmp_path, tmp_path, "own.toml", is_function=False).pace
+    assert (function.save_every, function.stop_after) == (135, 405)
+    assert (machine.save_every, machine.stop_after) == (135, float("inf"))
 
 
-def test_the_timers_function_may_have_more_time_and_shows_as_often_that_it_is_alive(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
+def test_timer_limit_keeps_the_checkpoint_interval(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     paces = []
     monkeypatch.setattr(rounds, "handle", lambda client, _: paces.append(client.pace))
     monkeypatch.setattr(rounds, "sweep", lambda client, _: paces.append(client.pace))
@@ -99,12 +100,12 @@ def test_the_timers_function_may_have_more_time_and_shows_as_often_that_it_is_al
 
 
 @pytest.mark.parametrize("device", ["gpu", "cuda:", "cuda:x", "CPU", "", "mps:0", "cuda:0 "])
-def test_a_device_that_there_is_not_is_refused_by_name(device: str):
+def test_invalid_device_name_is_refused(device: str):
     with pytest.raises(SettingsError, match=rf'device: expected "cpu", .*got "{device}"'):
         check_device(device, "own.toml")
 
 
-def test_a_device_that_torch_lacks_here_is_refused_with_the_fix():
+def test_unavailable_device_names_the_fix():
     check_device("cpu", "own.toml")
     if not torch.cuda.is_available():
         with pytest.raises(

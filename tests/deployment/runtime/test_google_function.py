@@ -1,4 +1,4 @@
-"""How a client's functions in Google Cloud answer: Pub/Sub delivers an event again after any status but a success."""
+"""The HTTP statuses of a client's Google Cloud functions. Pub/Sub redelivers an event after any non-success."""
 
 import json
 import subprocess
@@ -33,11 +33,11 @@ print(json.dumps([*answers, main.on_timer(None)]))
 """
 
 
-def test_a_paused_event_comes_again_and_is_never_given_up_as_a_failing_one_is():
+def test_paused_event_is_redelivered_but_not_dead_lettered():
     command = [sys.executable, "-c", PROGRAM, json.dumps(PUSH)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    *log, answers = map(json.loads, done.stdout.splitlines())
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr
+    *log, answers = map(json.loads, process.stdout.splitlines())
     assert answers == [["paused", 503], ["paused", 503], ["paused", 200], "raised", "raised", "raised", "paused"]
     assert [line["outcome"] for line in log] == ["paused"] * 3 + ["failed"] * 3 + ["paused"]
     assert [line["attempt"] for line in log[:3]] == [1, 49, 50]

@@ -16,7 +16,7 @@ SCHEDULED = {"CLOUD_RUN_JOB": "job"}
 
 
 def execute(folder, environment, due, is_finished=False, stopped_at=inf):
-    """Return how long an execution lasts, and how many of the steps that are `due` (seconds) it leaves."""
+    """Return an execution's duration and its number of unanswered steps. `due` has each step's time in seconds."""
     parent = open_store(folder.as_uri())
     slept = []
     steps = list(due)
@@ -53,7 +53,7 @@ def test_an_execution_waits_within_its_limits(tmp_path, environment, due, second
     assert unanswered == left
 
 
-def test_it_does_not_wait_without_a_running_study(tmp_path):
+def test_job_does_not_wait_without_a_running_study(tmp_path):
     assert execute(tmp_path, SCHEDULED, [], is_finished=True) == (0, 0)
 
 
@@ -67,7 +67,7 @@ def test_an_invalid_limit_is_named(tmp_path):
 
 
 @pytest.mark.parametrize("steps", [0, 5])
-def test_a_failing_study_fails_the_execution_only_after_the_steps_of_another(steps):
+def test_failure_is_raised_after_other_studies_are_served(steps):
     slept = []
     answered = []
     polling = JobPolling(SCHEDULED, lambda: sum(slept), slept.append)
@@ -84,7 +84,7 @@ def test_a_failing_study_fails_the_execution_only_after_the_steps_of_another(ste
     assert sum(slept) == steps
 
 
-def test_after_ready_it_waits_briefly_for_the_study_to_start():
+def test_job_waits_briefly_for_an_approved_study_to_start():
     slept = []
     polling = JobPolling(SCHEDULED, lambda: sum(slept), slept.append)
     polling.expect_start()
@@ -92,7 +92,7 @@ def test_after_ready_it_waits_briefly_for_the_study_to_start():
     assert 165 <= sum(slept) <= 180
 
 
-def test_a_failure_is_raised_also_if_another_study_runs_up_to_the_limit():
+def test_failure_is_raised_at_the_time_limit():
     slept = []
     polling = JobPolling(SCHEDULED, lambda: sum(slept), slept.append)
 

@@ -1,4 +1,4 @@
-"""A function of five seconds and a training of eight: real processes, one after the other, one of them killed."""
+"""Eight seconds of training in a function limited to five: successive real processes, of which one is killed."""
 
 import os
 import subprocess
@@ -50,11 +50,11 @@ def invocation(toml: Path) -> Iterator[subprocess.Popen[bytes]]:
 
 
 @pytest.mark.slow
-def test_training_that_outlives_the_time_limit_comes_to_the_bytes_of_one_that_has_all_the_time(tmp_path: Path):
+def test_training_across_invocations_gives_the_same_update(tmp_path: Path):
     write_task(tmp_path, SLOW)
     write_data(tmp_path / "own.npz")
     parent, inbox, state = (open_store((tmp_path / name).as_uri()) for name in ("parent", "inbox", "state"))
-    own = client_settings("alder", SETTINGS).model_copy(update={"data": "own.npz"})
+    client = client_settings("alder", SETTINGS).model_copy(update={"data": "own.npz"})
     toml = tmp_path / "client.toml"
     toml.write_text(
         f'id = "alder"\ndata = "own.npz"\nstate = "{state.url}"\ninbox = "{inbox.url}"\ntime_limit = {LIMIT}\n'
@@ -66,10 +66,10 @@ def test_training_that_outlives_the_time_limit_comes_to_the_bytes_of_one_that_ha
     parent_rounds.publish(Parent(parent, lambda _: inbox, time_limit=LIMIT), "orchard", 0)
     update = str(keys.Answer("orchard", "alder", 0))
 
-    with invocation(toml) as process:  # killed, as a machine is that goes away
-        until = time.monotonic() + PATIENCE
+    with invocation(toml) as process:  # killed without warning, as when its machine is lost
+        deadline = time.monotonic() + PATIENCE
         while not any(state.list(keys.checkpoints("orchard", 0))):
-            assert time.monotonic() < until
+            assert time.monotonic() < deadline
             assert process.poll() is None
             time.sleep(0.02)
         process.kill()
@@ -81,8 +81,8 @@ def test_training_that_outlives_the_time_limit_comes_to_the_bytes_of_one_that_ha
     assert statuses[-1] == 0
     assert PAUSED in statuses
 
-    learn = LocalTraining(own, tmp_path, no_noise, no_noise)
-    learned = learn(Assignment(own.agreement[0], SETTINGS, 0, model, None, NO_CHECKPOINTS))
+    learn = LocalTraining(client, tmp_path, no_noise, no_noise)
+    learned = learn(Assignment(client.agreement[0], SETTINGS, 0, model, None, NO_CHECKPOINTS))
     assert parent.read(update) == update_file("alder", no_noise, None, "orchard", 0, model, learned)
 
 

@@ -1,4 +1,4 @@
-"""The parent without functions: it reports causes, retries what may pass, and stops on what cannot."""
+"""The self-hosted parent reports each error's cause, retries transient errors, and stops on permanent ones."""
 
 import sys
 from dataclasses import replace
@@ -29,7 +29,7 @@ def fail_aggregation(monkeypatch, error, only="orchard"):
 
 
 @pytest.mark.parametrize("error", [CohortUnreadable("update 7 is gone"), AccessDenied("403"), KeyError("weights")])
-def test_an_error_that_a_retry_cannot_fix_ends_the_loop_and_is_named(error, monkeypatch):
+def test_permanent_error_ends_the_loop(error, monkeypatch):
     fail_aggregation(monkeypatch, error)
     with pytest.raises(FedbucketError) as caught:
         run_parent(Federation().start().parent, once=False, every=1, sleep=interrupt)
@@ -61,7 +61,7 @@ def test_a_client_that_locks_its_inbox_cannot_stop_the_parent(caplog):
     assert "gs://alder: 403" in caplog.text
 
 
-def test_a_blocked_federation_does_not_stop_the_others_and_ends_the_loop_after_them(monkeypatch, caplog):
+def test_blocked_federation_does_not_stop_the_others(monkeypatch, caplog):
     federation = Federation().start()
     model = federation.parent_bucket.read(str(keys.Model("orchard", 0)))
     rounds.start(federation.parent_bucket, federation.settings.model_copy(update={"name": "meadow"}), model)

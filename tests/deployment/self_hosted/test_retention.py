@@ -1,4 +1,4 @@
-"""The retention command: what it removes, what it leaves, and what happens if it dies on the way."""
+"""Pruning the parent bucket: which objects are removed, which stay, and recovery from an interruption."""
 
 from contextlib import suppress
 
@@ -24,7 +24,7 @@ from tests.support.stores.behind import behind
 from tests.support.stores.buckets import Bucket, contents
 
 
-def eventful() -> Federation:
+def run_with_incidents() -> Federation:
     """Return a finished run of three rounds: in round 0 one update was rejected, in round 1 a client withdrew."""
     federation = Federation()
     federation.instead = {
@@ -35,48 +35,48 @@ def eventful() -> Federation:
 
 
 def prune_all(bucket: PrunableStore, before: int) -> dict[int, list[ObjectInfo]]:
-    found = list_removable_updates(bucket, "orchard", before)
-    for round_, updates in found.items():
+    removable = list_removable_updates(bucket, "orchard", before)
+    for round_, updates in removable.items():
         prune(bucket, "orchard", round_, updates)
-    return found
+    return removable
 
 
 def verdicts(bucket: Store) -> list[str]:
-    return [found.verdict for found in verify(bucket, "orchard")]
+    return [row.verdict for row in verify(bucket, "orchard")]
 
 
 def test_updates_of_earlier_rounds_are_removed_and_nothing_else() -> None:
-    bucket = eventful().parent_bucket
+    bucket = run_with_incidents().parent_bucket
     before = contents(bucket)
     prune_all(bucket, 2)
     after = contents(bucket)
-    gone = {f"orchard/updates/{client}/{round_:06d}.safetensors" for client in CLIENTS for round_ in (0, 1)}
-    gone -= {"orchard/updates/birch/000001.safetensors"}  # it withdrew, and its withdrawal stays
-    assert before.keys() - after.keys() == gone
+    removed = {f"orchard/updates/{client}/{round_:06d}.safetensors" for client in CLIENTS for round_ in (0, 1)}
+    removed -= {"orchard/updates/birch/000001.safetensors"}  # it withdrew, and its withdrawal stays
+    assert before.keys() - after.keys() == removed
     assert after.keys() - before.keys() == {"orchard/rounds/000000/pruned.json", "orchard/rounds/000001/pruned.json"}
     assert {key: after[key] for key in before.keys() & after.keys()} == {
-        key: before[key] for key in before.keys() - gone
+        key: before[key] for key in before.keys() - removed
     }
     assert verdicts(bucket) == ["pruned", "pruned", "good"]
 
 
-def test_the_record_says_of_each_update_what_it_was_also_of_a_rejected_one() -> None:
-    bucket = eventful().parent_bucket
+def test_record_has_size_and_digest_of_every_update() -> None:
+    bucket = run_with_incidents().parent_bucket
     before = contents(bucket)
     prune_all(bucket, 1)
     record = read_pruned(bucket, "orchard", 0)
     assert record is not None
     assert record.federation == "orchard"
     assert record.round == 0
-    assert {each.key: (each.size, each.sha256) for each in record.removed} == {
+    assert {update.key: (update.size, update.sha256) for update in record.removed} == {
         key: (len(data), sha256(data))
         for key, data in before.items()
         if key.endswith("/000000.safetensors") and "updates" in key
     }
 
 
-def test_the_digest_is_that_of_the_bytes_where_they_are_not_those_that_the_cohort_recorded() -> None:
-    """So that `verify` still finds a bucket that was tampered with before it was pruned."""
+def test_record_has_the_digest_of_the_actual_bytes() -> None:
+    """`verify` then still detects tampering that happened before the bucket was pruned."""
     bucket = Federation().run().parent_bucket
     changed = bytearray(bucket.read("orchard/updates/birch/000001.safetensors"))
     changed[-1] ^= 1
@@ -85,31 +85,31 @@ def test_the_digest_is_that_of_the_bytes_where_they_are_not_those_that_the_cohor
     assert verdicts(bucket) == ["pruned", "bad", "pruned"]
 
 
-def test_an_update_that_nobody_can_read_stays_and_the_others_go() -> None:
+def test_unreadable_update_is_kept() -> None:
     federation = Federation()
-    closed = str(keys.Answer("orchard", "cedar", 0))
-    federation.instead[("cedar", 0)] = lambda: federation.parent_bucket.create(closed, b"for nobody")
-    federation.parent_bucket.closed = {closed}
+    locked = str(keys.Answer("orchard", "cedar", 0))
+    federation.instead[("cedar", 0)] = lambda: federation.parent_bucket.create(locked, b"for nobody")
+    federation.parent_bucket.closed = {locked}
     store = federation.start().parent_bucket
-    for _ in range(9):  # whoever cannot read it has an error, and goes on once the deadline has passed
+    for _ in range(9):  # the parent fails on the unreadable update, and continues after the deadline
         with suppress(Refused, ExceptionGroup):
             federation.deliver_all()
         with suppress(ExceptionGroup):
             federation.sweep()
         federation.clock.advance(DEADLINE)
     assert prune(store, "orchard", 0, list_removable_updates(store, "orchard", 1)[0]) == 2
-    assert [info.key for info in store.list("orchard/updates/") if info.key.endswith("000000.safetensors")] == [closed]
+    assert [info.key for info in store.list("orchard/updates/") if info.key.endswith("000000.safetensors")] == [locked]
     assert [verdict.verdict for verdict in verify(store, "orchard")] == ["pruned", "good", "good"]
 
 
-def test_what_a_client_puts_in_the_place_of_a_removed_update_changes_nothing() -> None:
+def test_upload_in_place_of_a_pruned_update_is_ignored() -> None:
     bucket = Federation().run().parent_bucket
     prune_all(bucket, 2)
     bucket.create("orchard/updates/birch/000001.safetensors", b"anything")
     assert verdicts(bucket) == ["pruned", "pruned", "good"]
 
 
-def test_an_open_round_is_left_alone_however_late_the_limit() -> None:
+def test_open_round_is_never_pruned() -> None:
     federation = Federation().start()
     federation.deliver_until(keys.Model("orchard", 2))
     federation.upload("alder", 2, update_file(trained(FIRST, "alder", 2), "alder", 2))
@@ -120,7 +120,7 @@ def test_an_open_round_is_left_alone_however_late_the_limit() -> None:
     assert verdicts(federation.parent_bucket) == ["pruned", "good", "good"]
 
 
-def test_a_round_that_is_frozen_and_not_yet_committed_is_left_alone() -> None:
+def test_uncommitted_round_is_never_pruned() -> None:
     federation = Federation().run()
     bucket = Bucket(federation.clock)
     for key, data in contents(federation.parent_bucket).items():
@@ -129,8 +129,8 @@ def test_a_round_that_is_frozen_and_not_yet_committed_is_left_alone() -> None:
     assert list(list_removable_updates(bucket, "orchard", 99)) == [0, 1]
 
 
-def test_a_client_still_notices_after_pruning_that_its_private_state_was_set_back() -> None:
-    """Its own newest upload tells it, also where it is one of an earlier round than the others'."""
+def test_client_detects_a_rollback_after_pruning() -> None:
+    """Its newest upload reveals the rollback, even if that upload is older than the other clients' newest."""
     federation = Federation(federation_settings(rounds=4, privacy=PRIVATE)).start()
     earlier = contents(federation.states["alder"])
     federation.instead = {("alder", r): lambda r=r: federation.upload("alder", r, None) for r in (1, 2)}
@@ -144,34 +144,34 @@ def test_a_client_still_notices_after_pruning_that_its_private_state_was_set_bac
         train(federation.client("alder"), "orchard", 3)
 
 
-def test_of_a_finished_run_every_round_may_go() -> None:
-    bucket = eventful().parent_bucket
+def test_finished_run_can_be_pruned_entirely() -> None:
+    bucket = run_with_incidents().parent_bucket
     prune_all(bucket, 99)
     assert verdicts(bucket) == ["pruned"] * 3
     assert not [key for key in contents(bucket) if "/updates/" in key and key.endswith(".safetensors")]
 
 
-class Dying(MemoryStore):
-    """The same objects; after so many removals the process is gone."""
+class InterruptedStore(MemoryStore):
+    """A view of the same objects that raises KeyboardInterrupt after a number of removals."""
 
-    def __init__(self, bucket: MemoryStore, lives: int) -> None:
+    def __init__(self, bucket: MemoryStore, removals: int) -> None:
         super().__init__(bucket._clock)
         self._objects = bucket._objects
         self._keys = bucket._keys
-        self._lives = lives
+        self._removals_left = removals
 
     def remove(self, key: str) -> None:
-        if not self._lives:
+        if not self._removals_left:
             raise KeyboardInterrupt
-        self._lives -= 1
+        self._removals_left -= 1
         super().remove(key)
 
 
-@pytest.mark.parametrize("lives", range(6))
-def test_interrupted_it_goes_on_and_verify_is_never_wrong(lives: int) -> None:
+@pytest.mark.parametrize("removals", range(6))
+def test_interrupted_prune_verifies_and_resumes(removals: int) -> None:
     bucket = Federation().run().parent_bucket
     with pytest.raises(KeyboardInterrupt):
-        prune_all(Dying(bucket, lives), 2)
+        prune_all(InterruptedStore(bucket, removals), 2)
     assert "bad" not in verdicts(bucket)
     first = {round_: read_pruned(bucket, "orchard", round_) for round_ in (0, 1)}
     prune_all(bucket, 2)
@@ -191,7 +191,7 @@ def test_an_update_that_comes_after_the_record_stays() -> None:
     assert bucket.read("orchard/updates/cedar/000000.safetensors") == b"late"
 
 
-def test_a_record_can_have_nothing_removed_but_updates_of_its_round() -> None:
+def test_forged_record_cannot_remove_other_objects() -> None:
     bucket = Federation().run().parent_bucket
     models = tuple(
         RemovedUpdate(key=info.key, size=info.size, sha256="0" * 64) for info in bucket.list("orchard/public/models/")
@@ -226,16 +226,16 @@ def test_a_late_event_of_a_pruned_round_does_nothing() -> None:
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("cloud", ["gcs", "azure", "s3"])
-def test_a_clouds_bucket_is_reported_on_pruned_and_verified(cloud: str) -> None:
+def test_pruning_works_in_every_cloud(cloud: str) -> None:
     with emulators.running(cloud) as url:
         behind(url).make()
         store = open_store(url)
-        for key, data in contents(eventful().parent_bucket).items():
+        for key, data in contents(run_with_incidents().parent_bucket).items():
             store.create(key, data)
-        before = read_bucket(store, "orchard")
+        _, before = read_bucket(store, "orchard")
         prune_all(store, 2)
         assert verdicts(store) == ["pruned", "pruned", "good"]
         assert list_removable_updates(store, "orchard", 2) == {}
-        after = read_bucket(store, "orchard")
-        assert [line["bytes"] for line in after[1]] == [line["bytes"] for line in before[1]]
-        assert [line["cohort"] for line in after[1]] == [["birch", "cedar"], ["alder", "cedar"], list(CLIENTS)]
+        _, after = read_bucket(store, "orchard")
+        assert [line["bytes"] for line in after] == [line["bytes"] for line in before]
+        assert [line["cohort"] for line in after] == [["birch", "cedar"], ["alder", "cedar"], list(CLIENTS)]
