@@ -21,7 +21,7 @@ from fedbucket.ui.cli import main
 from tests.support.data.tables import NUMERIC, table_of
 from tests.support.studies.parties import DRAFT, Parties
 
-DRAFTED = "study/federation.toml"
+FEDERATION_FILE = "study/federation.toml"
 
 
 @pytest.fixture
@@ -33,14 +33,16 @@ def cli(tmp_path, monkeypatch):
     monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
 
     def run(line, status=0):
-        done = CliRunner().invoke(main, line.split())
-        assert done.exit_code == status, f"{done.output}\n{done.exception!r}"
-        return " ".join((done.stdout if "--json" in line else done.output).split())
+        result = CliRunner().invoke(main, line.split())
+        assert result.exit_code == status, f"{result.output}\n{result.exception!r}"
+        output = result.stdout if "--json" in line else result.output
+        return " ".join(output.split())
 
     return run
 
 
 def write(**frames):
+    """Write one CSV file per site, and return the `--from` option that names the files."""
     for name, frame in frames.items():
         frame.to_csv(f"{name}.csv", index=False)
     return "--from " + " ".join(f"{name}.csv" for name in frames)
@@ -53,7 +55,9 @@ def patients(seed=0, rows=400):
 
 
 def insured():
-    ward = [f"rare{row}" if row < 7 else "" if row < 10 else "ab"[row % 2] for row in range(600)]
+    ward = ["a", "b"] * 300
+    ward[:7] = [f"rare{row}" for row in range(7)]
+    ward[7:10] = [""] * 3
     return pd.DataFrame({"age": [15, 40, 55] * 200, "ward": ward, "insurer": ["public", "", "private", ""] * 150})
 
 
@@ -61,16 +65,16 @@ def insured():
 @pytest.mark.parametrize(("named", "eligible"), [("", 400), ("--target insurer", 200)])
 def test_a_count_needs_an_outcome_only_if_one_was_named(cli, named, eligible, caplog):
     cli(f"new study --include age>=18 --no-privacy {named} {write(a=insured())}")
-    found = json.loads(cli(f"statistics {DRAFTED} --counts --per-site --json"))
-    assert found["eligible"]["overall"]["value"] == eligible
-    assert ["(insurer)" in each for each in found["row_flow"]["site_warnings"]] == [True] * bool(named)
+    report = json.loads(cli(f"statistics {FEDERATION_FILE} --counts --per-site --json"))
+    assert report["eligible"]["overall"]["value"] == eligible
+    assert ["(insurer)" in warning for warning in report["row_flow"]["site_warnings"]] == [True] * bool(named)
     assert "examples are declared" not in caplog.text
 
 
 @pytest.mark.lengthy
-def test_an_exact_table_describes_all_rows_and_tells_missing_from_rare_values(cli):
+def test_exact_table_separates_missing_from_rare_values(cli):
     cli(f"new study --no-privacy {write(a=insured())}")
-    lines = json.loads(cli(f"statistics {DRAFTED} --json"))["baseline"]["lines"]
+    lines = json.loads(cli(f"statistics {FEDERATION_FILE} --json"))["baseline"]["lines"]
     counts = {(line["column"], line["level"]): line["cells"][0]["value"] for line in lines if line["level"]}
     assert counts["ward", "(other)"] == 7
     assert counts["ward", "(missing)"] == 3
@@ -79,7 +83,7 @@ def test_an_exact_table_describes_all_rows_and_tells_missing_from_rare_values(cl
 
 
 @pytest.mark.lengthy
-def test_a_per_site_count_is_proposed_from_a_masked_draft_without_an_outcome(tmp_path):
+def test_per_site_count_starts_from_a_masked_draft(tmp_path):
     parties = Parties(tmp_path)
     parties.invite()
     parties.admit("basel", "genoa", "porto")
@@ -94,31 +98,31 @@ def test_a_per_site_count_is_proposed_from_a_masked_draft_without_an_outcome(tmp
     assert required_version(read_settings(open_store(parties.url), "cardio.old")) == "0.2.0"
 
 
-def test_a_category_is_not_the_person_however_many_files_have_it(cli):
+def test_shared_category_is_not_taken_for_a_person_id(cli):
     frames = {name: patients().assign(account=["none", "low", "high", "debt"] * 100) for name in "abcd"}
     cli(f"new study --target died {write(**frames)}")
-    table = read_federation(Path(DRAFTED)).table
+    table = read_federation(Path(FEDERATION_FILE)).table
     assert table.person is None
     assert "account" in table.inputs
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("option", "meaning"), [("", "divided equally among"), ("--no-privacy", "rows, not persons")])
-def test_every_output_of_a_baseline_table_says_what_a_count_is(cli, option, meaning):
+def test_baseline_outputs_explain_what_is_counted(cli, option, meaning):
     visits = patients().assign(patient_id=np.arange(400) // 4)[["patient_id", "died", "age"]]
     cli(f"new study --target died --person patient_id {option} {write(a=visits)}")
-    assert meaning in cli(f"statistics {DRAFTED}")
+    assert meaning in cli(f"statistics {FEDERATION_FILE}")
     for file in ("baseline.csv", "statistics.html"):
         assert meaning in Path("runs/study", file).read_text(encoding="utf-8")
 
 
 @pytest.mark.lengthy
-def test_percentages_at_one_site_are_named_by_new_and_refused_there(cli):
+def test_risks_in_percent_are_refused_at_that_site(cli):
     files = write(a=patients(0), b=patients(1), c=patients(2).eval("risk = 100 * risk"))
     assert "'risk' in c.csv is no risk from 0 to 1" in cli(f"new study --validate-column risk --target died {files}")
     cli("check study/clients/a.toml")
     assert "declare `factor = 0.01`" in cli("check study/clients/c.toml", status=1)
-    assert "no risks from 0 to 1" in cli(f"run {DRAFTED}", status=1)
+    assert "no risks from 0 to 1" in cli(f"run {FEDERATION_FILE}", status=1)
     with Path("study/clients/c.toml").open("a") as file:
         file.write("\n[file.columns.risk]\nfactor = 0.01\n")
     assert "WARNING" not in cli("check study/clients/c.toml")
@@ -126,7 +130,7 @@ def test_percentages_at_one_site_are_named_by_new_and_refused_there(cli):
 
 @pytest.mark.parametrize(("outside", "is_refused"), [(0, False), (1, False), (19, False), (20, True)])
 @pytest.mark.parametrize("more", [{}, {"include": {"age": {"at_least": 89.0}}}])
-def test_under_privacy_the_schema_cannot_make_one_risk_decide_the_verdict(tmp_path, outside, is_refused, more):
+def test_one_invalid_risk_cannot_decide_the_verdict(tmp_path, outside, is_refused, more):
     frame = patients().rename(columns={"died": "y"})
     frame.loc[: outside - 1, "risk"] = 5.0
     frame.to_csv(tmp_path / "a.csv", index=False)
@@ -135,7 +139,7 @@ def test_under_privacy_the_schema_cannot_make_one_risk_decide_the_verdict(tmp_pa
     assert bool(judge_table(tmp_path / "a.csv", table).problems) == is_refused
 
 
-def test_a_scores_missing_input_and_wrong_unit_are_blamed_on_that_input_and_file(cli):
+def test_score_warnings_name_the_input_and_file(cli):
     Path("score.TOML").write_text('link = "logit"\nintercept = -4\n[coefficients]\nage = 0.03\n')
     gaps = patients(0).assign(age=lambda frame: frame.age.mask(frame.index < 30))
     files = write(a=gaps, b=patients(1, 800).assign(died=np.arange(800) % 20 // 19).eval("age = 12 * age"))
@@ -146,7 +150,7 @@ def test_a_scores_missing_input_and_wrong_unit_are_blamed_on_that_input_and_file
 
 
 @pytest.mark.lengthy
-def test_a_cox_validation_counts_and_names_a_site_with_short_follow_up(cli):
+def test_cox_validation_reports_short_follow_up(cli):
     frames = {}
     for seed, (site, end) in enumerate({"long": 36, "short": 12}.items()):
         age = patients(seed).age
@@ -156,67 +160,69 @@ def test_a_cox_validation_counts_and_names_a_site_with_short_follow_up(cli):
     cli("new cox --time months --event died --no-privacy --from long.csv")
     cli("run cox/federation.toml")
     cli(f"new study --validate cox --horizon 24 --no-privacy {files}")
-    assert "short left out 100 % of its included rows" in cli(f"run {DRAFTED}")
+    assert "short left out 100 % of its included rows" in cli(f"run {FEDERATION_FILE}")
     summary = json.loads(Path("runs/study/summary.json").read_text(encoding="utf-8"))
-    counts = {fate: round(each["value"]) for fate, each in summary["row_flow"]["counts"].items() if each["value"]}
+    counts = {fate: round(count["value"]) for fate, count in summary["row_flow"]["counts"].items() if count["value"]}
     assert counts == {"unpredicted": 400, "used": 400}
     assert summary["validation"]["sites"]["short"]["metrics"]["concordance"]["value"] > 0.6
 
 
 @pytest.mark.lengthy
-def test_a_private_validation_counts_the_rows_that_a_model_cannot_score(cli):
+def test_private_validation_counts_unscorable_rows(cli):
     cli(f"new fit --model glm --target died --input log(age) --no-privacy {write(a=patients())}")
     cli("run fit/federation.toml")
     files = write(b=patients(1), c=patients(2).assign(age=lambda frame: frame.age.mask(frame.index < 200, 0)))
     cli(f"new study --validate fit --epsilon 4 {files}")
-    flow = json.loads(cli(f"run {DRAFTED} --json"))["row_flow"]
+    flow = json.loads(cli(f"run {FEDERATION_FILE} --json"))["row_flow"]
     assert flow["counts"]["incomplete"]["value"] == pytest.approx(200, abs=15)
     assert [warning.split()[0] for warning in flow["site_warnings"]] == ["c"]
 
 
 @pytest.mark.lengthy
-def test_intervals_that_ignore_persons_are_marked_beside_the_figure_and_a_ratio_of_0_is_drawn(cli):
+def test_validation_marks_narrow_intervals_and_draws_ratio_0(cli):
     visits = patients().assign(patient_id=np.arange(400) // 4)
     files = write(a=visits, b=visits.assign(died=0))
     cli(f"new study --validate-column risk --target died --no-privacy {files}")
-    assert "(too narrow 95 % CI" in cli(f"run {DRAFTED}")
+    assert "(too narrow 95 % CI" in cli(f"run {FEDERATION_FILE}")
     assert "(0.00 to 0.09)" in Path("runs/study/report.html").read_text(encoding="utf-8")
 
 
 @pytest.mark.lengthy
-def test_the_terminal_names_a_site_whose_risks_are_far_off_and_no_site_that_is_merely_small(cli):
+def test_calibration_warning_ignores_small_sites(cli):
     files = write(a=patients(0), b=patients(1).assign(died=[1] * 3 + [0] * 397), c=patients(2, 25).assign(died=0))
     cli(f"new study --validate-column risk --target died --no-privacy {files}")
-    warning = re.search(r"far off: observed over expected was ([\d.]+) \(.*?\) at (.+?)\.", cli(f"run {DRAFTED}"))
+    warning = re.search(
+        r"far off: observed over expected was ([\d.]+) \(.*?\) at (.+?)\.", cli(f"run {FEDERATION_FILE}")
+    )
     assert float(warning[1]) == pytest.approx(3 / patients(1).risk.sum(), abs=0.005)
     assert warning[2] == "b"
 
 
 @pytest.mark.parametrize(("high", "warns"), [(100, False), (1000, True)])
-def test_new_warns_of_loose_bounds_and_keeps_that_out_of_the_draft(cli, high, warns):
+def test_loose_bounds_warning_stays_out_of_the_draft(cli, high, warns):
     printed = cli(f"new study --model glm --family gaussian --target age --bounds 0 {high} {write(a=patients())}")
     assert ("a quarter of its bounds" in printed) == warns
-    assert "quarter" not in Path(DRAFTED).read_text()
+    assert "quarter" not in Path(FEDERATION_FILE).read_text()
 
 
 @pytest.mark.lengthy
 def test_the_noised_total_of_a_count_has_its_margin(cli):
     frame = patients(rows=4000)
     cli(f"new study --model glm --family poisson --target age --input risk --bounds 0 100 {write(a=frame)}")
-    cli(f"run {DRAFTED} --no-baselines")
-    found = re.search(r"age adds up to ([\d,]+)\s±\s([\d,]+)", Path("runs/study/report.html").read_text())
-    total, margin = (int(each.replace(",", "")) for each in found.groups())
+    cli(f"run {FEDERATION_FILE} --no-baselines")
+    match = re.search(r"age adds up to ([\d,]+)\s±\s([\d,]+)", Path("runs/study/report.html").read_text())
+    total, margin = (int(number.replace(",", "")) for number in match.groups())
     assert abs(total - frame.age.sum()) < 3 * margin < frame.age.sum() / 10
 
 
 @pytest.mark.lengthy
-def test_a_withheld_level_causes_no_second_warning_about_the_intercept(cli):
+def test_withheld_level_causes_only_one_warning(cli):
     frame = patients(rows=400).assign(died=[0, 1, 1] * 133 + [0], ward=["rare"] * 21 + ["a", "b"] * 189 + ["a"])
     cli(f"new study --model glm --target died --input ward --reference ward=a --no-privacy {write(a=frame)}")
-    cli(f"run {DRAFTED} --no-baselines")
+    cli(f"run {FEDERATION_FILE} --no-baselines")
     summary = fedbucket.open("runs/study").summary
     reasons = {"(intercept)": "another term is withheld", "ward: rare": "too few rows"}  # noise would decide by chance
-    for each in summary["regression"]["coefficients"]:
-        each["withheld"] = reasons.get(each["term"])
+    for coefficient in summary["regression"]["coefficients"]:
+        coefficient["withheld"] = reasons.get(coefficient["term"])
     withheld = [notice.sentence for notice in read_result(summary).notices if notice.code == "withheld"]
     assert withheld == ["No interval for ward: rare."]

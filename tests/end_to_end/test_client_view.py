@@ -1,4 +1,4 @@
-"""What a client learns with exactly its own permissions: rejections, outcomes, failures and a short budget."""
+"""A client with only its own permissions sees rejections, outcomes, failures and an insufficient budget."""
 
 import json
 from dataclasses import replace
@@ -51,7 +51,7 @@ def test_a_client_sees_the_round_and_only_its_own_answer():
     assert not status_of(federation.parent_bucket, "orchard", None).limited
 
 
-def test_a_clients_report_does_not_mistake_hidden_rounds_for_missing_ones():
+def test_report_distinguishes_hidden_from_missing_rounds():
     summary, rounds = read_bucket(view_of(new_federation().run(), "alder"), "orchard")
     assert summary["rounds"] == 2
     assert summary["exit_status"] == 0
@@ -61,7 +61,7 @@ def test_a_clients_report_does_not_mistake_hidden_rounds_for_missing_ones():
     assert "cannot read rounds/" in html
 
 
-def test_the_python_api_opens_a_federation_with_a_clients_permissions(monkeypatch):
+def test_open_works_with_client_permissions(monkeypatch):
     federation = new_federation().run()
     monkeypatch.setattr("fedbucket.reports.runs.lookup.open_store", lambda _: view_of(federation, "alder"))
     run = fedbucket.open("s3://parent", federation="orchard")
@@ -71,7 +71,7 @@ def test_the_python_api_opens_a_federation_with_a_clients_permissions(monkeypatc
         fedbucket.open("s3://parent")
 
 
-def test_only_the_rejected_client_is_told_and_the_notice_holds_only_the_code(caplog):
+def test_only_the_rejected_client_sees_the_rejection_code(caplog):
     federation = reject(new_federation(), "alder", [0, 1]).run()
     notice = json.loads(federation.parent_bucket.read(str(keys.Rejection("orchard", "alder", 1))))
     assert notice == {"federation": "orchard", "round": 1, "client": "alder", "code": "not-safetensors"}
@@ -83,7 +83,7 @@ def test_only_the_rejected_client_is_told_and_the_notice_holds_only_the_code(cap
     assert status_of(view_of(federation, "alder"), "orchard", None).outcome.exit_status == 4
 
 
-def test_one_rejection_is_reported_but_does_not_fail_the_study_for_the_client(caplog):
+def test_single_rejection_does_not_fail_the_client(caplog):
     federation = reject(new_federation(), "alder", [0]).run()
     assert poll_once(federation, "alder") == 0
     assert "round 0 ended for alder: rejected" in caplog.text
@@ -99,13 +99,13 @@ def test_a_crash_cannot_lose_a_rejection_notice():
 
 
 @pytest.mark.parametrize("rounds", [2, 5], ids=["all-rounds-void", "ended-as-void"])
-def test_a_study_that_learned_nothing_fails_for_a_client_that_did_its_part(rounds):
+def test_study_of_void_rounds_fails_for_the_client(rounds):
     federation = new_federation(rounds=rounds)
     federation.offline |= set(federation.settings.roster) - {"alder"}
     assert poll_once(federation.run(), "alder") == 1
 
 
-def test_the_parent_repeats_a_failure_until_another_federation_starts():
+def test_parent_reports_failure_until_the_next_study():
     federation = new_federation()
     bucket = federation.parent_bucket
     request_stop(bucket, federation.settings)
@@ -116,7 +116,7 @@ def test_the_parent_repeats_a_failure_until_another_federation_starts():
     assert report_outcomes(bucket, list_finished(bucket)) == 0
 
 
-def test_a_failure_is_reported_at_every_poll_and_a_fix_takes_effect_at_once(caplog):
+def test_failure_is_reported_at_every_poll_until_fixed(caplog):
     def fail(_):
         raise TaskError("more rows than declared")
 
@@ -128,16 +128,16 @@ def test_a_failure_is_reported_at_every_poll_and_a_fix_takes_effect_at_once(capl
 
 
 @pytest.mark.parametrize("share", [1.0, 0.7])
-def test_a_short_budget_is_announced_once_with_the_number_of_rounds_that_it_pays(caplog, share):
+def test_insufficient_budget_warns_once(caplog, share):
     federation = new_federation(rounds=5, privacy=PRIVATE)
-    unchanged = federation.client
+    original_client = federation.client
 
     def client(name):
-        own = unchanged(name)
-        budget = own.settings.budget.model_copy(update={"epsilon": PRIVATE["epsilon"] * share})
+        original = original_client(name)
+        budget = original.settings.budget.model_copy(update={"epsilon": PRIVATE["epsilon"] * share})
         if name == "alder":
-            return replace(own, settings=own.settings.model_copy(update={"budget": budget}))
-        return own
+            return replace(original, settings=original.settings.model_copy(update={"budget": budget}))
+        return original
 
     federation.client = client
     federation.run()

@@ -36,7 +36,7 @@ def invoke(tmp_path, monkeypatch):
     return run
 
 
-def test_a_regression_declares_and_fits_only_the_included_rows_and_levels(invoke):
+def test_regression_uses_only_included_rows_and_levels(invoke):
     invoke(*NEW, "--no-privacy")
     assert 0 <= read_federation(Path("s/federation.toml")).client[0].examples - INCLUDED < 10
     assert json.loads(invoke("check", "s/clients/a.toml", "--json"))["rows_in_exact_sums"] == INCLUDED
@@ -45,7 +45,7 @@ def test_a_regression_declares_and_fits_only_the_included_rows_and_levels(invoke
     assert "where age ≥ 40" in Path("runs/s/report.html").read_text(encoding="utf-8")
 
 
-def test_the_baseline_table_of_a_regression_counts_all_included_rows_by_group(invoke):
+def test_baseline_table_counts_included_rows_by_group(invoke):
     invoke(*NEW)
     invoke("statistics", "s/federation.toml", "--by", "ward", "--epsilon", "3")
     with Path("runs/s/baseline.csv").open(encoding="utf-8") as file:
@@ -54,7 +54,7 @@ def test_the_baseline_table_of_a_regression_counts_all_included_rows_by_group(in
     assert float(sizes["all"]["value"]) == pytest.approx(INCLUDED, abs=6 * float(sizes["all"]["noise"]))
 
 
-def test_a_derived_study_changes_the_criteria_and_releases_an_exact_baseline_table(tmp_path, monkeypatch, caplog):
+def test_derived_study_can_change_the_criteria(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
     caplog.set_level("WARNING", "fedbucket")
     parties = Parties(tmp_path)

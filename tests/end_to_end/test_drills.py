@@ -1,4 +1,4 @@
-"""The drills of `docs/how-to/troubleshoot.md`: what went wrong, what is done, and what is to be seen afterwards."""
+"""The recovery procedures of `docs/how-to/troubleshoot.md`: each failure, its fix and the expected outcome."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -28,18 +28,20 @@ SETTINGS = federation_settings(rounds=4)
 UNDISTURBED = reference(SETTINGS, [CLIENTS] * 4)
 
 
-def until(federation: Federation, round_: int) -> Federation:
-    """Start, and go on until a round has opened."""
+def run_until_round(federation: Federation, round_: int) -> Federation:
+    """Start the federation, and deliver events until the round has opened."""
     federation.start().deliver_until(keys.Model(federation.settings.name, round_))
     return federation
 
 
-def followed_by(first: Federation, settings: FederationSettings, folder: Path) -> Private:
-    """Begin a federation from the last model of `first`, in the same buckets, as `fedbucket start --init` does."""
+def start_follow_up(first: Federation, settings: FederationSettings, folder: Path) -> Private:
+    """Start a federation from the last model of `first`, in the same buckets, as `fedbucket start --init` does."""
     last = folder / "last.safetensors"
     last.write_bytes(first.models[-1])
     second = Private(settings)
-    second.clock, second.events, second.parent_bucket = first.clock, first.events, first.parent_bucket
+    second.clock = first.clock
+    second.events = first.events
+    second.parent_bucket = first.parent_bucket
     second.states |= {client: state for client, state in first.states.items() if client in second.states}
     second.inboxes |= {client: inbox for client, inbox in first.inboxes.items() if client in second.inboxes}
     starting.start(second.parent_bucket, settings, starting.given_model(last, settings))
@@ -47,7 +49,7 @@ def followed_by(first: Federation, settings: FederationSettings, folder: Path) -
 
 
 def spent(federation: Federation, client: str) -> tuple[int, float]:
-    """Return how many rounds a client's account holds, and the ε of them all, by other means than the code's."""
+    """Return the number of charges in a client's ledger, and their total ε from an independent accountant."""
     charges = Ledger(federation.states[client], "data").read()[1]
     return len(charges), private.gaussian_epsilon([event.noise_multiplier for event in events_of(charges)])
 
@@ -57,23 +59,22 @@ def noise(federation: Private, round_: int) -> float:
     return federation.statement("alder", round_)["noise_multiplier"]
 
 
-def assert_true(federation: Federation) -> None:
-    """Hold what `verify` says of the bucket against "good"."""
+def assert_verifies(federation: Federation) -> None:
     assert {row.verdict for row in verify(federation.parent_bucket, federation.settings.name)} == {"good"}
 
 
 # A client's bucket is lost.
 
 
-def test_a_clients_bucket_that_was_lost_and_made_again_gets_the_open_rounds_ticket_by_the_timer():
-    federation = until(Federation(SETTINGS), 2)
+def test_timer_refills_a_recreated_inbox():
+    federation = run_until_round(Federation(SETTINGS), 2)
     federation.empty_inbox("birch")
     federation.sweep_parent()
     assert contents(federation.inboxes["birch"]).keys() == {str(keys.Ticket("orchard", 2))}
     assert federation.run().models == UNDISTURBED
 
 
-def test_while_a_clients_bucket_is_gone_it_takes_part_by_its_timer():
+def test_client_without_inbox_takes_part_by_timer():
     class Gone(Federation):
         def _open_inbox(self, url: str) -> Store:
             if url == "gs://birch":
@@ -93,10 +94,10 @@ def test_while_a_clients_bucket_is_gone_it_takes_part_by_its_timer():
     assert federation.models == UNDISTURBED
 
 
-def test_a_client_whose_private_state_is_lost_stays_out_until_it_is_restored_and_spends_nothing_twice():
+def test_lost_state_pauses_a_client_without_double_charge():
     federation = Private(federation_settings(rounds=4, privacy=PRIVATE))
-    until(federation, 1)
-    whole = federation.states["birch"]
+    run_until_round(federation, 1)
+    backup = federation.states["birch"]
     federation.states["birch"] = Bucket(federation.clock)
     with pytest.raises(LedgerError, match="restore the ledger: nothing is released without it"):
         federation.train("birch", 1)
@@ -106,7 +107,8 @@ def test_a_client_whose_private_state_is_lost_stays_out_until_it_is_restored_and
     federation.clock.advance(DEADLINE)
     federation.sweep_parent()
     assert federation.summary(1).absent == ("birch",)
-    federation.states["birch"], federation.offline = whole, set()
+    federation.states["birch"] = backup
+    federation.offline = set()
     federation.run()
     assert [federation.summary(round_).averaged for round_ in (2, 3)] == [CLIENTS] * 2
     assert [round_ for _, round_ in federation.charges("birch")] == [0, 2, 3]
@@ -119,18 +121,18 @@ def test_a_client_whose_private_state_is_lost_stays_out_until_it_is_restored_and
 @pytest.mark.lengthy
 @pytest.mark.parametrize("lost", [0, 1, 6], ids=lambda lost: f"without its newest {lost}")
 @pytest.mark.parametrize("cut", range(5, 50, 9))
-def test_a_parent_bucket_that_was_restored_goes_on_to_the_same_models(cut: int, lost: int):
+def test_restored_parent_bucket_gives_the_same_models(cut: int, lost: int):
     federation = Federation(SETTINGS).start()
     for _ in range(cut):
         federation.deliver(federation.events.pop(0))
-    made = list(dict.fromkeys(key for key, _ in federation.parent_bucket.attempts))
-    whole = contents(federation.parent_bucket)
-    federation.restore({key: whole[key] for key in made[: len(made) - lost]})
+    created_keys = list(dict.fromkeys(key for key, _ in federation.parent_bucket.attempts))
+    backup = contents(federation.parent_bucket)
+    federation.restore({key: backup[key] for key in created_keys[: len(created_keys) - lost]})
     assert federation.run().models == UNDISTURBED
-    assert_true(federation)
+    assert_verifies(federation)
 
 
-def test_a_parent_bucket_that_lost_a_decision_goes_on_with_another_one_and_says_so_of_the_tickets():
+def test_lost_cohort_is_redecided_and_conflict_reported():
     """Round 0 closed without birch, and its cohort and model 1 were lost; then birch answered."""
     federation = Federation(SETTINGS).start()
     federation.offline = {"birch"}
@@ -151,44 +153,44 @@ def test_a_parent_bucket_that_lost_a_decision_goes_on_with_another_one_and_says_
     for client in CLIENTS:
         federation.sweep_client(client)
     federation.events.clear()
-    federation.sweep_parent()  # which closes the round, and has no more to say of it
+    federation.sweep_parent()  # closes the round, after which the conflict is no longer reported
     assert status(federation.parent_bucket, "orchard").round == 2
-    assert_true(federation.run())
+    assert_verifies(federation.run())
 
 
-# Who takes part.
+# The set of clients changes.
 
 
-def test_a_client_that_is_stuck_is_waited_for_no_longer_than_the_deadline_and_left_out_of_the_next_federation(
+def test_stuck_client_is_left_out_of_the_next_study(
     tmp_path: Path,
 ):
     first = Federation(federation_settings(rounds=2))
     first.offline = {"birch"}
     first.run()
     assert [first.summary(round_).absent for round_ in range(2)] == [("birch",)] * 2
-    second = followed_by(first, federation_settings(("alder", "cedar"), rounds=3, name="orchard-2"), tmp_path)
-    began = second.clock.now
+    second = start_follow_up(first, federation_settings(("alder", "cedar"), rounds=3, name="orchard-2"), tmp_path)
+    started_at = second.clock.now
     second.run()
-    assert second.clock.now - began < DEADLINE  # nobody is waited for
+    assert second.clock.now - started_at < DEADLINE  # nobody is waited for
     assert [second.summary(round_).averaged for round_ in range(3)] == [("alder", "cedar")] * 3
-    assert_true(second)
+    assert_verifies(second)
 
 
-def test_a_client_is_added_by_a_new_federation_from_the_last_model(tmp_path: Path):
+def test_follow_up_study_adds_a_client(tmp_path: Path):
     first = Private(federation_settings(("alder", "birch"), rounds=2, privacy=PRIVATE))
     first.run()
-    second = followed_by(first, federation_settings(rounds=2, privacy=PRIVATE, name="orchard-2"), tmp_path)
+    second = start_follow_up(first, federation_settings(rounds=2, privacy=PRIVATE, name="orchard-2"), tmp_path)
     second.granted(2 * EPSILON, "alder", "birch")
     second.run()
     assert [second.summary(round_).averaged for round_ in range(2)] == [CLIENTS] * 2
     assert {client: spent(second, client)[0] for client in CLIENTS} == {"alder": 4, "birch": 4, "cedar": 2}
-    assert_true(second)
+    assert_verifies(second)
 
 
 # A mistake in the settings.
 
 
-def test_a_mistake_that_is_found_before_the_start_is_told_by_name(tmp_path: Path):
+def test_errors_before_the_start_name_the_setting(tmp_path: Path):
     path = tmp_path / "federation.toml"
     path.write_text('name = "orchard"\nrounds = 0\n[round]\nquorum = 3\ndeadline = "2h"\n')
     with pytest.raises(SettingsError) as caught:
@@ -202,16 +204,16 @@ def test_a_mistake_that_is_found_before_the_start_is_told_by_name(tmp_path: Path
         starting.given_model(weights, SETTINGS)
 
 
-def test_a_mistake_that_is_found_after_the_start_takes_a_new_name_and_what_nobody_agrees_to_ends_by_itself(
+def test_corrected_study_needs_a_new_name(
     tmp_path: Path,
 ):
     wrong = Federation(federation_settings(rounds=9, train={"learning_rate": 100.0})).start()
     wrong.offline = set(CLIENTS)
     wrong.deliver_all()
-    mended = federation_settings(rounds=2, train={"learning_rate": 0.1})
+    corrected = federation_settings(rounds=2, train={"learning_rate": 0.1})
     with pytest.raises(DifferentContent, match="a federation cannot be changed: give this one another name"):
-        starting.start(wrong.parent_bucket, mended, wrong.models[0])
-    second = followed_by(wrong, federation_settings(rounds=2, name="orchard-2"), tmp_path).run()
+        starting.start(wrong.parent_bucket, corrected, wrong.models[0])
+    second = start_follow_up(wrong, federation_settings(rounds=2, name="orchard-2"), tmp_path).run()
     assert [second.summary(round_).averaged for round_ in range(2)] == [CLIENTS] * 2
     wrong.run()
     assert wrong.ending().reason == "void"
@@ -222,7 +224,7 @@ def test_a_mistake_that_is_found_after_the_start_takes_a_new_name_and_what_nobod
 # Privacy.
 
 
-def test_a_budget_that_is_spent_in_round_12_withdraws_its_client_until_it_grants_more():
+def test_exhausted_budget_withdraws_a_client_until_raised():
     settings = federation_settings(rounds=15, privacy=PRIVATE)
     plan = mechanism_of(settings, "birch")
     federation = Private(settings)
@@ -238,36 +240,38 @@ def test_a_budget_that_is_spent_in_round_12_withdraws_its_client_until_it_grants
     federation.run()
     assert federation.summary(14).averaged == CLIENTS
     assert federation.ending().reason == "rounds"
-    assert_true(federation)
+    assert_verifies(federation)
 
 
-def test_a_run_is_extended_by_ten_rounds_and_its_account_is_carried_on(tmp_path: Path):
+def test_extension_continues_the_model_and_the_ledger(tmp_path: Path):
     first = Private(federation_settings(rounds=3, privacy=PRIVATE))
     first.run()
-    second = followed_by(first, federation_settings(rounds=10, privacy=PRIVATE, name="orchard-2"), tmp_path)
-    last, begun = (layout.load(federation.models[at]) for federation, at in ((first, -1), (second, 0)))
-    assert all((last[name] == begun[name]).all() for name in last)
+    second = start_follow_up(first, federation_settings(rounds=10, privacy=PRIVATE, name="orchard-2"), tmp_path)
+    final_weights = layout.load(first.models[-1])
+    initial_weights = layout.load(second.models[0])
+    assert all((final_weights[name] == initial_weights[name]).all() for name in final_weights)
     second.granted(2 * EPSILON, *CLIENTS)
     second.run()
     assert [second.summary(round_).averaged for round_ in range(10)] == [CLIENTS] * 10
-    multipliers = [noise(federation, at) for federation, rounds in ((first, 3), (second, 10)) for at in range(rounds)]
-    both = private.gaussian_epsilon(multipliers)
-    assert EPSILON < both < 1.6 * EPSILON  # less than the sum of the two
-    assert [spent(second, client) for client in CLIENTS] == [(13, pytest.approx(both))] * 3
-    assert_true(second)
+    multipliers = [noise(first, round_) for round_ in range(3)]
+    multipliers += [noise(second, round_) for round_ in range(10)]
+    total_epsilon = private.gaussian_epsilon(multipliers)
+    assert EPSILON < total_epsilon < 1.6 * EPSILON  # less than the sum of the two
+    assert [spent(second, client) for client in CLIENTS] == [(13, pytest.approx(total_epsilon))] * 3
+    assert_verifies(second)
 
 
-def test_an_extension_that_a_budget_does_not_bear_is_withdrawn_from_before_training(tmp_path: Path):
+def test_unaffordable_extension_does_not_train(tmp_path: Path):
     first = Private(federation_settings(rounds=3, privacy=PRIVATE))
     first.run()
-    second = followed_by(first, federation_settings(rounds=10, privacy=PRIVATE, name="orchard-2"), tmp_path).run()
+    second = start_follow_up(first, federation_settings(rounds=10, privacy=PRIVATE, name="orchard-2"), tmp_path).run()
     assert second.ending().reason == "void"
     assert second.ending().round == 3
     assert [spent(second, client)[0] for client in CLIENTS] == [3] * 3
     assert all(learner.calls == [] for learner in second.learners.values())
 
 
-def test_a_lost_release_is_put_back_or_its_round_closes_without_the_client():
+def test_lost_release_is_restored_or_skipped():
     federation = Private(agreed("example")).opened()
     federation.train()
     state = federation.states["alder"]

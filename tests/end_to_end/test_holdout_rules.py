@@ -27,11 +27,13 @@ BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=9, delta=1e-5
 
 def study_of(privacy=None, **table):
     content = schema({"age": NUMERIC | {"range": [0, 100]}}, **{"method": 2, "holdout": "secret"} | table)
-    return table_settings(table=content, rounds=3, **{"privacy": privacy} if privacy else {})
+    overrides = {"privacy": privacy} if privacy else {}
+    return table_settings(table=content, rounds=3, **overrides)
 
 
 def split_of(folder, lines, study, key=b"k", declared=None):
-    (path := folder / "rows.csv").write_text("\n".join(["id,age,y", *lines]))
+    path = folder / "rows.csv"
+    path.write_text("\n".join(["id,age,y", *lines]))
     return read_split(Source.of(path, declared), study.table, study.protects_persons, holdout_key=key)
 
 
@@ -41,7 +43,7 @@ def open_ledger(nonce):
     return state
 
 
-def test_the_private_key_follows_from_the_ledger_and_the_settings_alone():
+def test_key_depends_only_on_ledger_and_settings():
     client = ClientSettings(id="a", data="", budget=BUDGET)
     study = study_of()
     key = derive_holdout_key(study, client, open_ledger(b"1"))
@@ -56,7 +58,7 @@ def test_the_private_key_follows_from_the_ledger_and_the_settings_alone():
         derive_holdout_key(study, client, MemoryStore(lambda: 0.0))
 
 
-def test_without_noise_the_key_is_public_and_differs_by_site():
+def test_key_without_dp_is_public_and_differs_by_site():
     study = study_of({"mechanism": "none"})
     first, second = (derive_holdout_key(study, ClientSettings(id=name, data=""), open_ledger(b"1")) for name in "ab")
     assert first == public_holdout_key("a") != second
@@ -69,7 +71,12 @@ def test_identical_rows_are_held_out_independently_by_each_key(tmp_path):
     assert np.std(counts) == pytest.approx(4, abs=0.6)
 
 
-def test_one_more_row_changes_one_set_by_that_row_in_any_order(tmp_path):
+def count_ages(split):
+    """Return the number of rows by set (training, held-out) and age, with shape (2, 4)."""
+    return np.array([np.bincount(rows.values["age"].astype(int), minlength=4) for rows in split])
+
+
+def test_added_row_changes_exactly_one_set(tmp_path):
     study = study_of()
     generator = np.random.default_rng(0)
     lines = [f"p,{age},{y}" for age, y in generator.integers([4, 2], size=(80, 2))]
@@ -78,13 +85,13 @@ def test_one_more_row_changes_one_set_by_that_row_in_any_order(tmp_path):
     for _ in range(30):
         lines = generator.permutation([*lines, f"p,{generator.integers(4)},1"]).tolist()
         after = split_of(tmp_path, lines, study)
-        ages = [[np.bincount(rows.values["age"].astype(int), minlength=4) for rows in each] for each in (before, after)]
-        moves.add(tuple(np.abs(np.subtract(*ages)).sum(axis=1).tolist()))
+        changes_per_set = np.abs(count_ages(before) - count_ages(after)).sum(axis=1)
+        moves.add(tuple(changes_per_set.tolist()))
         before = after
     assert moves == {(1, 0), (0, 1)}
 
 
-def test_with_a_person_column_the_person_alone_decides(tmp_path):
+def test_person_column_decides_the_split(tmp_path):
     study = study_of(person="id")
     ages = [
         set(split_of(tmp_path, [f"p{n},{n},{y}" for n in range(99) for y in visits], study).held_out.values["age"])
@@ -104,9 +111,9 @@ def test_a_late_outcome_costs_no_more_than_one_total(tmp_path, person):
     state = learner.initial_state()
     cost = 0.0
     for round_, planned in enumerate(learner.plan):
-        with_, without = (
-            learner.row_sum(round_, state, each) for each in (known if planned.held_out else waiting, empty)
-        )
+        split = known if planned.held_out else waiting
+        with_ = learner.row_sum(round_, state, split)
+        without = learner.row_sum(round_, state, empty)
         squared = np.sum((with_ - without) ** 2)
         assert squared <= (0.9 if planned.held_out else 0.1)
         cost += planned.share * squared
@@ -132,7 +139,7 @@ def test_malformed_lines_move_no_private_sum(tmp_path, table):
     learner = kind_of(study).learner
     splits = [split_of(tmp_path, ["p,1,0", *["stray"] * lines], study, declared=skipping) for lines in (0, 40)]
     for round_ in range(len(learner.plan)):
-        np.testing.assert_array_equal(*(learner.row_sum(round_, learner.initial_state(), each) for each in splits))
+        np.testing.assert_array_equal(*(learner.row_sum(round_, learner.initial_state(), split) for split in splits))
 
 
 @pytest.mark.parametrize(
@@ -154,7 +161,7 @@ def test_the_statement_and_the_planned_charge_follow_the_rule(table, costs_both)
     assert ("true bound is ε = 5.99" in privacy_statement(study).guarantee) == costs_both
 
 
-def finish(grove, **table):
+def start_and_approve(grove, **table):
     study = grove.start(table=TABLE | table)
     review = text(grove.approve("alder"))
     grove.approve("birch")
@@ -165,7 +172,7 @@ def finish(grove, **table):
 @pytest.mark.parametrize(("holdout", "spent"), [("secret", 4), ("divided", BOTH_TOTALS)])
 def test_a_member_is_shown_and_charged_the_true_cost(tmp_path, holdout, spent):
     grove = MemberFolders(tmp_path, budget=9)
-    _, review = finish(grove, holdout=holdout)
+    _, review = start_and_approve(grove, holdout=holdout)
     grove.step(7)
     ledger = read_json("privacy", "ledger", grove.file("alder"))
     assert ("outdated hold-out rule" in review) == (holdout != "secret")
@@ -174,11 +181,11 @@ def test_a_member_is_shown_and_charged_the_true_cost(tmp_path, holdout, spent):
 
 
 @pytest.mark.lengthy
-def test_a_study_that_an_earlier_version_approved_keeps_its_charge_and_shows_its_bound(tmp_path, monkeypatch):
+def test_earlier_approval_keeps_its_charge_and_shows_bound(tmp_path, monkeypatch):
     grove = MemberFolders(tmp_path, budget=4.5)
     with monkeypatch.context() as earlier:
         earlier.setattr(budgets, "can_cost_both_totals", lambda _: False)
-        study, _ = finish(grove, holdout="divided")
+        study, _ = start_and_approve(grove, holdout="divided")
     grove.step(7)
     ledger = read_json("privacy", "ledger", grove.file("alder"))
     assert len(ledger["charges"]) == study.total_rounds
@@ -188,11 +195,12 @@ def test_a_study_that_an_earlier_version_approved_keeps_its_charge_and_shows_its
 
 
 @pytest.mark.lengthy
-def test_a_member_evaluates_and_checks_on_the_split_of_its_rounds(tmp_path):
+def test_evaluate_and_check_use_the_training_split(tmp_path):
     grove = MemberFolders(tmp_path, budget=1e7)
     privacy = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 1e6, "delta": 1e-5, "clip_norm": 1.0}
     study = grove.start(privacy=privacy, table=TABLE | {"method": 2})
-    grove.approve("alder"), grove.approve("birch")
+    grove.approve("alder")
+    grove.approve("birch")
     grove.step(7)
     client = grove.file("alder")
     last = study.total_rounds - 1
@@ -208,7 +216,7 @@ def test_a_member_evaluates_and_checks_on_the_split_of_its_rounds(tmp_path):
 
 
 @pytest.mark.lengthy
-def test_a_trial_is_split_by_its_seed_and_personalised_on_the_same_split(tmp_path, monkeypatch):
+def test_local_run_and_personalization_share_the_split(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     generator = np.random.default_rng(0)
     lines = [f"{'abcd'[ward]},{int(generator.random() < ward / 4)}" for ward in generator.integers(4, size=2000)]

@@ -1,4 +1,4 @@
-"""The life of a large table's blocks, at a member and in a local run."""
+"""When a large table's blocks are created, reused and deleted, at a member and in a local run."""
 
 import json
 import shutil
@@ -39,7 +39,7 @@ def list_blocks(root, study):
     return set(root.glob(f"*+{study}+*/*/*.block"))
 
 
-def test_jobs_reuse_blocks_until_the_study_ends_or_the_member_withdraws(network, root):
+def test_jobs_reuse_blocks_until_end_or_withdrawal(network, root):
     network.start("model", options="--set rounds=4")
     execute_job()
     network.approve("model")
@@ -58,7 +58,7 @@ def test_jobs_reuse_blocks_until_the_study_ends_or_the_member_withdraws(network,
     assert not list(root.rglob("*.block"))
 
 
-def test_a_function_is_not_ready_for_a_table_that_a_job_takes(network, root, monkeypatch):
+def test_large_table_needs_a_job_instead_of_a_function(network, root, monkeypatch):
     monkeypatch.setattr(parsing, "MAX_VALUES", 100)
     with pytest.raises(ExceptionGroup) as refused:
         instance().sweep("timer")
@@ -71,21 +71,21 @@ def test_a_function_is_not_ready_for_a_table_that_a_job_takes(network, root, mon
 @pytest.mark.parametrize("remaining", [900, 6])
 def test_erased_rows_leave_the_sums_and_the_disk(root, tmp_path, remaining):
     settings = table_settings(table=schema({"age": NUMERIC}))
-    own = client_with(write_parts(tmp_path / "a", visits()))
-    learn = TableSums(own, tmp_path, None, is_deployed=True)
+    client = client_with(write_parts(tmp_path / "a", visits()))
+    learn = TableSums(client, tmp_path, None, is_deployed=True)
     sum_round(learn, settings)
     blocks = list_blocks(root, "study")
     assert blocks
     write_parts(tmp_path / "a", visits()[:remaining])
-    expected = sum_round(TableSums(own, tmp_path, None, is_function=True), settings)
+    expected = sum_round(TableSums(client, tmp_path, None, is_function=True), settings)
     assert sum_round(learn, settings) == pytest.approx(expected)
     assert not blocks & list_blocks(root, "study")
 
 
 def test_blocks_do_not_outlive_a_removed_table(root, tmp_path):
     settings = table_settings(table=schema({"age": NUMERIC}))
-    own = client_with(write_parts(tmp_path / "a", visits()))
-    learn = TableSums(own, tmp_path, None, is_deployed=True)
+    client = client_with(write_parts(tmp_path / "a", visits()))
+    learn = TableSums(client, tmp_path, None, is_deployed=True)
     sum_round(learn, settings)
     shutil.rmtree(tmp_path / "a")
     with pytest.raises(TaskError):
@@ -93,22 +93,22 @@ def test_blocks_do_not_outlive_a_removed_table(root, tmp_path):
     assert not list_blocks(root, "study")
 
 
-def test_tables_that_are_large_only_together_use_blocks_in_a_shared_process(root, tmp_path, monkeypatch):
+def test_shared_process_uses_blocks_for_smaller_tables(root, tmp_path, monkeypatch):
     settings = table_settings(table=schema({"age": NUMERIC}))
-    own = client_with(write_parts(tmp_path / "a", visits()))
+    client = client_with(write_parts(tmp_path / "a", visits()))
     monkeypatch.setattr(limits, "LARGE_VALUES", 10**6)
     monkeypatch.setattr(limits, "CROWDED_VALUES", 4000)
-    assert TableSums(own, tmp_path, None).read(settings).rows.sampled_share == 1
-    assert TableSums(own, tmp_path, None, shares_memory=True).read(settings).rows.sampled_share < 1
+    assert TableSums(client, tmp_path, None).read(settings).rows.sampled_share == 1
+    assert TableSums(client, tmp_path, None, shares_memory=True).read(settings).rows.sampled_share < 1
 
 
-def test_a_run_declares_the_sample_of_its_baselines_and_leaves_no_blocks(root, tmp_path, monkeypatch):
+def test_run_reports_sampling_and_deletes_its_blocks(root, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     frames = {name: visits(seed)[["age", "ward", "y"]] for seed, name in enumerate("ab")}
     for name, frame in frames.items():
         write_parts(Path(name), frame)
-    for words in ("new study --from a b --target y --no-privacy", "run study/federation.toml --simulate --out run"):
-        result = CliRunner().invoke(main, words.split())
+    for command in ("new study --from a b --target y --no-privacy", "run study/federation.toml --simulate --out run"):
+        result = CliRunner().invoke(main, command.split())
         assert result.exit_code == 0, result.output
     assert "fitted on a sample" in " ".join(result.output.split())
     summary = json.loads(Path("run/summary.json").read_text())

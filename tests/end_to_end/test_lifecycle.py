@@ -20,7 +20,7 @@ from tests.support.stores.buckets import contents, foreign_keys
 from tests.support.studies.consortium import DAY, MASKED, Consortium
 from tests.support.studies.offline import STEPS, go_offline_at
 
-NOTHING = {client: [] for client in CLIENTS}
+NO_CHARGES = {client: [] for client in CLIENTS}
 
 
 def assert_verifies(consortium, settings):
@@ -45,7 +45,7 @@ def test_an_approved_study_gives_the_mean_of_its_clients(sections):
     consortium.assert_clean()
 
 
-def test_all_objects_of_two_studies_lie_below_the_prefixes_that_are_granted_once():
+def test_studies_stay_within_the_granted_prefixes():
     consortium = Consortium()
     for study in ("first", "models"):
         consortium.approve(consortium.start(study, **MASKED))
@@ -54,25 +54,24 @@ def test_all_objects_of_two_studies_lie_below_the_prefixes_that_are_granted_once
     assert [key for key in contents(consortium.bucket) if not key.startswith(granted)] == []
     assert [key for key in contents(consortium.inboxes["alder"]) if not key.startswith("grove/inbox/")] == []
     assert foreign_keys(consortium.bucket) == foreign_keys(consortium.states["alder"]) == []
-    assert {
-        keys.parse(info.key).federation for info in list_removable_updates(consortium.bucket, "grove.first", 9)[0]
-    } == {"grove.first"}
+    removable = list_removable_updates(consortium.bucket, "grove.first", 9)[0]
+    assert {keys.parse(info.key).federation for info in removable} == {"grove.first"}
 
 
-def test_nobody_trains_or_pays_until_the_last_client_has_approved():
+def test_training_waits_for_the_last_approval():
     consortium = Consortium()
     settings = consortium.start(**MASKED)
     consortium.approve(settings, "alder", "birch")
     consortium.settle(after=13 * DAY)
     assert newest_model(consortium.bucket, settings.name) is None
-    assert consortium.charged_rounds(settings) == NOTHING
+    assert consortium.charged_rounds(settings) == NO_CHARGES
     consortium.approve(settings, "cedar")
     consortium.settle()
     assert consortium.charged_rounds(settings) == {client: [0, 1, 2] for client in CLIENTS}
     assert exit_status(consortium, settings) == AS_INTENDED
 
 
-def test_a_decline_ends_a_masked_study_uncharged_even_if_a_quorum_is_left():
+def test_decline_ends_a_masked_study_without_charge():
     consortium = Consortium([*CLIENTS, "doug", "elm"])
     settings = consortium.start(quorum=4, **MASKED)
     consortium.approve(settings, "alder", "birch", "doug", "elm")
@@ -86,7 +85,7 @@ def test_a_decline_ends_a_masked_study_uncharged_even_if_a_quorum_is_left():
     consortium.assert_clean()
 
 
-def test_an_unmasked_study_runs_without_a_client_that_declined_and_never_waits_for_it():
+def test_unmasked_study_skips_a_client_that_declined():
     consortium = Consortium()
     settings = consortium.start(quorum=2)
     consortium.approve(settings, "alder", "birch")
@@ -111,7 +110,7 @@ def test_after_the_wait_a_study_starts_with_its_quorum_or_ends(quorum, ending):
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_masked_study_of_three_waits_days_for_a_client_and_nobody_pays_twice(step):
+def test_masked_study_waits_for_an_offline_client(step):
     consortium, settings = go_offline_at(STEPS[step])
     consortium.settle()
     consortium.settle(after=10 * DAY)
@@ -125,7 +124,7 @@ def test_a_masked_study_of_three_waits_days_for_a_client_and_nobody_pays_twice(s
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_study_that_waited_in_vain_fails_without_charging_a_further_round(step):
+def test_abandoned_study_charges_no_further_round(step):
     consortium, settings = go_offline_at(STEPS[step], rounds=5)
     consortium.settle()
     consortium.settle(after=15 * DAY)
@@ -136,7 +135,7 @@ def test_a_study_that_waited_in_vain_fails_without_charging_a_further_round(step
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_stop_does_not_wait_for_an_absent_client_and_keeps_the_last_model(step):
+def test_stop_with_an_absent_client_keeps_the_last_model(step):
     consortium, settings = go_offline_at(STEPS[step], rounds=5)
     consortium.settle()
     request_stop(consortium.bucket, settings)
@@ -161,7 +160,7 @@ def test_a_stop_before_the_approvals_ends_the_study():
 
 
 @pytest.mark.parametrize("sections", [{}, MASKED], ids=["plain", "masked"])
-def test_a_study_continues_at_once_without_a_client_that_withdraws(sections):
+def test_study_continues_after_a_withdrawal(sections):
     consortium = Consortium([*CLIENTS, "doug", "elm"])
     settings = consortium.start(quorum=4, **sections)
     consortium.approve(settings)
@@ -176,7 +175,7 @@ def test_a_study_continues_at_once_without_a_client_that_withdraws(sections):
     consortium.assert_clean()
 
 
-def test_a_withdrawal_that_breaks_the_quorum_ends_the_study_before_the_others_pay_again():
+def test_withdrawal_below_quorum_ends_the_study():
     consortium, settings = go_offline_at(keys.Model("grove.first", 1), rounds=5)
     consortium.offline = {"alder", "birch"}
     record_withdrawal(consortium.member("cedar"), settings.name, "tester")
@@ -204,7 +203,7 @@ def test_a_withdrawal_during_training_is_not_charged():
     assert consortium.charged_rounds(settings)["cedar"] == []
 
 
-def test_an_expired_approval_deletes_the_key_and_frees_the_budget_without_the_parent():
+def test_expired_approval_frees_key_and_budget():
     consortium = Consortium()
     settings = consortium.start(**MASKED)
     consortium.approve(settings, "alder", expires_at=int(consortium.clock()) + DAY)
@@ -222,11 +221,11 @@ def test_every_study_has_fresh_masking_keys():
     for settings in studies:
         consortium.approve(settings)
     consortium.settle()
-    public = [key for each in studies for key in read_opening(consortium.bucket, each.name).masking_keys.values()]
+    public = [key for study in studies for key in read_opening(consortium.bucket, study.name).masking_keys.values()]
     assert len(set(public)) == 6
 
 
-def test_a_new_member_takes_part_in_later_studies_while_an_earlier_one_finishes():
+def test_new_member_joins_only_later_studies():
     consortium = Consortium()
     first = consortium.start(**MASKED)
     consortium.join("doug")
@@ -236,10 +235,10 @@ def test_a_new_member_takes_part_in_later_studies_while_an_earlier_one_finishes(
         consortium.approve(settings)
     consortium.settle()
     assert consortium.ending(first) == consortium.ending(second) == ("rounds", 3)
-    assert [consortium.charged_rounds(each)["doug"] for each in (first, second)] == [[], [0, 1, 2]]
+    assert [consortium.charged_rounds(study)["doug"] for study in (first, second)] == [[], [0, 1, 2]]
 
 
-def test_a_member_logs_once_that_an_approval_waits_and_copies_the_result(caplog):
+def test_member_logs_events_once_and_copies_the_result(caplog):
     consortium = Consortium()
     settings = consortium.start()
     with caplog.at_level(logging.INFO):

@@ -1,4 +1,4 @@
-"""A party that is too old for a study is told so, can decline it, and serves its other studies."""
+"""A party whose version is too old for a study is asked to upgrade, can decline, and serves its other studies."""
 
 import pytest
 
@@ -19,7 +19,7 @@ from tests.support.studies.parties import Parties
 @pytest.mark.lengthy
 @pytest.mark.parametrize("client", ["alder", "birch"])
 @pytest.mark.parametrize(
-    ("is_stated", "table", "told"),
+    ("is_stated", "table", "message"),
     [
         (True, {}, "needs fedbucket 9.1.0"),
         (False, {}, "newer version"),
@@ -27,13 +27,13 @@ from tests.support.studies.parties import Parties
         (False, {"model": "later"}, "newer version"),
     ],
 )
-def test_a_member_is_told_to_upgrade_and_its_refusal_reaches_the_parent(tmp_path, client, is_stated, table, told):
+def test_outdated_member_can_decline(tmp_path, client, is_stated, table, message):
     grove = MemberFolders(tmp_path)
     first = grove.start()
     digest = publish_later(grove, first, is_stated, **table)
     refused = grove.approve(client, "later")
     assert refused.exit_code == 1
-    assert all(words in text(refused) for words in (told, "upgrade", "--decline"))
+    assert all(words in text(refused) for words in (message, "upgrade", "--decline"))
     assert run("approve", grove.file(client), "later", "--decline", "declined", "--yes").exit_code == 0
     grove.sweep(client)
     decision = find(grove.bucket, str(keys.Decision(LATER, client)), Decision)
@@ -44,7 +44,7 @@ def test_a_member_is_told_to_upgrade_and_its_refusal_reaches_the_parent(tmp_path
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("is_declined", [False, True])
-def test_the_other_studies_and_commands_go_on(tmp_path, is_declined):
+def test_newer_study_does_not_block_other_studies(tmp_path, is_declined):
     grove = MemberFolders(tmp_path)
     first = grove.start(rounds=1)
     publish_later(grove, first)
@@ -71,10 +71,10 @@ def test_a_newer_study_of_other_members_is_not_mentioned(tmp_path, caplog):
     grove = MemberFolders(tmp_path)
     publish_later(grove, grove.start(), roster=("alder",))
     assert LATER not in caplog.text
-    assert [each["federation"] for each in read_json("studies", grove.file("birch"))["studies"]] == ["grove.first"]
+    assert [study["federation"] for study in read_json("studies", grove.file("birch"))["studies"]] == ["grove.first"]
 
 
-def test_a_stated_version_binds_although_the_settings_can_be_read():
+def test_required_version_applies_to_readable_settings():
     consortium = Consortium()
     settings = consortium.settings()
     propose(consortium.bucket, settings, model_file(settings, 0, FIRST), "9.1.0")
@@ -87,9 +87,10 @@ def test_a_stated_version_binds_although_the_settings_can_be_read():
 
 
 @pytest.mark.lengthy
-def test_start_and_status_name_the_parties_that_are_too_old_or_unknown(tmp_path, monkeypatch):
+def test_start_and_status_name_outdated_parties(tmp_path, monkeypatch):
     parties = Parties(tmp_path)
-    parties.invite(), parties.admit("lyon", "genoa", "porto")
+    parties.invite()
+    parties.admit("lyon", "genoa", "porto")
     parties.run("genoa", "client run client.toml --once")
     with monkeypatch.context() as patch:
         patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.2.10")
@@ -101,7 +102,7 @@ def test_start_and_status_name_the_parties_that_are_too_old_or_unknown(tmp_path,
 
 
 @pytest.mark.lengthy
-def test_start_asks_before_it_proposes_a_new_kind_of_study_to_functions_that_may_be_too_old(tmp_path, monkeypatch):
+def test_start_asks_if_functions_may_be_outdated(tmp_path, monkeypatch):
     grove = MemberFolders(tmp_path)
     grove.start(table={name: value for name, value in TABLE.items() if name != "holdout"})
     entries = [entry.model_copy(update={"examples": 400}) for entry in grove.entries]

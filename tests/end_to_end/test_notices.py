@@ -1,4 +1,4 @@
-"""A notice of every code reaches every output, whole."""
+"""Every output shows the full text of every kind of notice."""
 
 import html
 import io
@@ -32,9 +32,11 @@ from tests.support.ui.visitor import COUNT, Visitor, finish
 
 pytestmark = pytest.mark.lengthy
 
-LONG = "and so on " * 20
+FILLER = "and so on " * 20
 NOTICES = [
-    Notice(code, f"Sentence {code} {LONG}ends.", f"Detail {code} <b> {LONG}ends.", f"Remedy {code}.", (f"fix({code})",))
+    Notice(
+        code, f"Sentence {code} {FILLER}ends.", f"Detail {code} <b> {FILLER}ends.", f"Remedy {code}.", (f"fix({code})",)
+    )
     for code in SEVERITIES
 ]
 
@@ -44,7 +46,7 @@ def flatten(text):
 
 
 def read_page(source):
-    """Return the text of a page that no fold hides."""
+    """Return the text of a page, without its collapsed sections."""
     unfolded = re.sub(r"(?s)<details.*?</details>", " ", source)
     return html.unescape(re.sub(r"<[^>]+>", " ", unfolded))
 
@@ -66,7 +68,7 @@ def outputs(grove):
     with pytest.MonkeyPatch.context() as patch:
         for module in (approve, member_pages):
             patch.setattr(module, "run_local_checks", lambda *_: LocalChecks(None, "fits", notices=NOTICES))
-        shown = {
+        texts = {
             "approve": run("approve", client, "next").stdout,
             "console": read_page(Visitor(client).post("review", "grove.next").text),
             "sheet": read_page(client.with_name("approval-grove.next.html").read_text()),
@@ -76,37 +78,39 @@ def outputs(grove):
             "compare": in_words(compare(dict.fromkeys("ab", Recorded(summary, rounds, {})))),
             "word": "\n".join(paragraph.text for paragraph in word.paragraphs),
         }
-    return {name: flatten(text) for name, text in shown.items()}
+    return {name: flatten(text) for name, text in texts.items()}
 
 
 @pytest.mark.parametrize("output", ["approve", "console", "start", "run", "report", "word"])
 def test_every_code_is_shown_whole(outputs, output):
-    assert [each.code for each in NOTICES if f"{each} {each.snippet[0]}" not in outputs[output]] == []
+    assert [notice.code for notice in NOTICES if f"{notice} {notice.snippet[0]}" not in outputs[output]] == []
 
 
 def test_a_comparison_names_the_run_of_every_notice(outputs):
-    assert [each.code for each in NOTICES if f"b: {each}" not in outputs["compare"]] == []
+    assert [notice.code for notice in NOTICES if f"b: {notice}" not in outputs["compare"]] == []
 
 
 def test_a_table_model_takes_its_warnings_as_text_too():
-    model = TableModel(None, "none", True, warnings=("Old.",), notices=(Notice("unfinished", "New."),))
+    model = TableModel(None, "none", is_fitted=True, warnings=("Old.",), notices=(Notice("unfinished", "New."),))
     assert replace(model, is_fitted=False).warnings == ("New.", "Old.")
     assert [notice.code for notice in model.notices] == ["unfinished", "recorded"]
 
 
 def test_the_sheet_folds_only_the_details_that_have_a_reason(outputs):
     sheet = outputs["sheet"]
-    assert [each.code for each in NOTICES if each.sentence not in sheet or each.remedy not in sheet] == []
-    assert {each.code for each in NOTICES if each.detail not in sheet} == set(FOLDED_ON_SHEET)
+    assert [notice.code for notice in NOTICES if notice.sentence not in sheet or notice.remedy not in sheet] == []
+    assert {notice.code for notice in NOTICES if notice.detail not in sheet} == set(FOLDED_ON_SHEET)
 
 
-def test_every_code_marks_its_study_in_both_overviews(grove, monkeypatch):
+def test_both_overviews_mark_every_notice(grove, monkeypatch):
     read_findings = overview.read_findings
-    monkeypatch.setattr(overview, "read_findings", lambda *given: replace(read_findings(*given), notices=NOTICES))
-    notes = [each.sentence.rstrip(".") for each in NOTICES if each.severity == "note"]
+    monkeypatch.setattr(
+        overview, "read_findings", lambda *arguments: replace(read_findings(*arguments), notices=NOTICES)
+    )
+    notes = [notice.sentence.rstrip(".") for notice in NOTICES if notice.severity == "note"]
     marks = [f"{len(NOTICES) - len(notes)} warnings", *notes]
-    for shown in (run("studies", grove.bucket.url).stdout, read_page(Visitor(grove.bucket.url).overview().text)):
-        assert [mark for mark in marks if mark not in flatten(shown)] == []
+    for output in (run("studies", grove.bucket.url).stdout, read_page(Visitor(grove.bucket.url).overview().text)):
+        assert [mark for mark in marks if mark not in flatten(output)] == []
     assert '<small class="warn">See ' in Visitor(grove.bucket.url).overview().text
 
 
@@ -114,7 +118,7 @@ def test_a_sound_study_has_no_notice(grove):
     assert read_result(*read_bucket(grove.bucket, "grove.first")).notices == ()
 
 
-def test_stored_notices_keep_their_type_and_those_of_other_versions_their_text():
+def test_stored_notices_load_across_versions():
     assert read_notices(store_notices(NOTICES)) == tuple(NOTICES)
     other = {"model_warnings": ["Old."], "notices": [{"code": "unheard-of", "sentence": "New."}]}
     assert [notice.line for notice in read_notices(other)] == ["warning: New.", "warning: Old."]
@@ -139,7 +143,7 @@ TERMS = {
 
 
 @pytest.mark.parametrize("code", TERMS)
-def test_what_a_review_says_about_the_terms_is_in_the_result_once(grove, code):
+def test_review_notices_appear_once_in_the_result(grove, code):
     summary, rounds = read_bucket(grove.bucket, "grove.first")
     summary["settings"] |= TERMS[code]
     summary["settings"]["client"].append({"id": "cedar", "examples": 100})
@@ -151,7 +155,7 @@ def test_what_a_review_says_about_the_terms_is_in_the_result_once(grove, code):
     assert reported.count(code) == (0 if code == "weak-fallback" else 1)  # the privacy line has that ε
 
 
-def test_noise_that_drowns_a_task_is_shown_from_its_proposal_to_its_report(tmp_path):
+def test_excessive_noise_is_flagged_at_every_stage(tmp_path):
     grove = MemberFolders(tmp_path)
     grove.start(privacy=PRIVACY | {"epsilon": 0.001}, rounds=1, table=TASK)
     assert "warning on its terms" in flatten(run("studies", grove.bucket.url).stdout)

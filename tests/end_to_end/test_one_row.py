@@ -46,7 +46,7 @@ def fits(study, path):
 @pytest.mark.parametrize("model", PRIVATE_SUM_MODELS)
 @settings(max_examples=20, deadline=None, suppress_health_check=list(HealthCheck))
 @given(data=st.data(), extra=extra_rows, seed=st.integers(0, 99))
-def test_an_accepted_study_is_answered_with_and_without_any_row(model, data, extra, seed):
+def test_one_row_cannot_prevent_an_answer(model, data, extra, seed):
     try:
         study = table_settings(examples=30, **data.draw(studies(model)))
         describe_noise_level(study, first_table_model(study))
@@ -66,7 +66,8 @@ def test_an_accepted_study_is_answered_with_and_without_any_row(model, data, ext
             assignment = Assignment(Agreement(federation="study", task="table"), study, round_, state, mechanism, None)
             without, with_ = (site.update(assignment).difference for site in sites)
             same_person = study.protects_persons and extra[4] == "p0"  # that person is replaced, not added
-            assert np.linalg.norm(with_[SUM] - without[SUM]) <= 1 + same_person
+            sensitivity = 2 if same_person else 1
+            assert np.linalg.norm(with_[SUM] - without[SUM]) <= sensitivity
             assert np.isfinite(mechanism.release(with_, generator.standard_normal)[0][SUM]).all()
 
 
@@ -81,7 +82,7 @@ def test_an_accepted_study_is_answered_with_and_without_any_row(model, data, ext
         {"kind": "date", "format": "%Q"},
     ],
 )
-def test_a_number_or_format_that_could_fail_on_a_row_is_refused(column):
+def test_unsafe_column_settings_are_refused(column):
     with pytest.raises(SettingsError, match=r"table\.columns\.x"):
         table_settings(table=schema({"x": column}))
 
@@ -89,12 +90,17 @@ def test_a_number_or_format_that_could_fail_on_a_row_is_refused(column):
 def test_a_row_that_cannot_be_computed_counts_as_zero(monkeypatch):
     learner = learner_for(Study(table_of({"age": NUMERIC}), 2, 100, 1.0))
     rows = made_up_rows(learner.study.table, 21, np.random.default_rng(0))
-    sound = learner.sum_rows
+    sum_rows = learner.sum_rows
     others = rows.take(np.arange(21) != 13)
     state = learner.initial_state()
     expected = learner.row_sum(0, state, Split(others, others))
-    spoiled = lambda own: np.nan if rows.values["age"][13] in own.values["age"] else 0  # noqa: E731
-    monkeypatch.setattr(learner, "sum_rows", lambda round_, state, own: sound(round_, state, own) + spoiled(own))
+
+    def sum_with_faulty_row(round_, state, batch):
+        has_faulty_row = rows.values["age"][13] in batch.values["age"]
+        fault = np.nan if has_faulty_row else 0
+        return sum_rows(round_, state, batch) + fault
+
+    monkeypatch.setattr(learner, "sum_rows", sum_with_faulty_row)
     np.testing.assert_allclose(learner.row_sum(0, state, Split(rows, rows)), expected)
 
 
@@ -108,27 +114,28 @@ def test_a_card_does_not_show_who_meets_the_criteria(tmp_path):
     assert declared == {30}
 
 
-def test_a_class_that_is_spelled_otherwise_is_still_refused(tmp_path):
+def test_misspelled_class_is_refused(tmp_path):
     rows = [[*row[:-1], "sick" if row[-1] else "0"] for row in ORDINARY * 3]
     assert not fits(table_settings(table=schema({"age": NUMERIC})), write_rows(tmp_path / "rows.csv", rows))
 
 
 @pytest.mark.parametrize(("holdout", "is_stable"), [("inputs", True), ("divided", False)])
-def test_a_row_keeps_its_set_while_other_rows_come_and_go(tmp_path, holdout, is_stable):
+def test_row_keeps_its_set_when_other_rows_change(tmp_path, holdout, is_stable):
     table = table_of({"age": NUMERIC}, holdout=holdout)
     generator = np.random.default_rng(0)
     sets = {age: set() for age in range(12)}
 
     def sizes(rows):
-        return np.array([*map(len, read_split(write_rows(tmp_path / "rows.csv", rows, ["age", "y"]), table))])
+        path = write_rows(tmp_path / "rows.csv", rows, ["age", "y"])
+        return np.array([len(part) for part in read_split(path, table)])
 
     for _ in range(8):
         others = generator.integers([12, 2], size=(generator.integers(60), 2)).tolist()
         without = sizes([[99, 0], *others])
-        for age, found in sets.items():
-            found.add(tuple(sizes([[99, 0], [age, generator.integers(2)], *others]) - without))
+        for age, size_changes in sets.items():
+            size_changes.add(tuple(sizes([[99, 0], [age, generator.integers(2)], *others]) - without))
     assert set().union(*sets.values()) == {(1, 0), (0, 1)}
-    assert all(len(found) == 1 for found in sets.values()) == is_stable
+    assert all(len(size_changes) == 1 for size_changes in sets.values()) == is_stable
 
 
 @pytest.mark.parametrize(
@@ -146,7 +153,7 @@ def test_no_category_is_held_out_as_a_whole(tmp_path):
 
 
 @pytest.mark.parametrize(("inputs", "is_warned"), [({"age": NUMERIC}, True), ({"age": NUMERIC, "ph": NUMERIC}, False)])
-def test_an_evaluation_on_whole_groups_of_rows_says_so(inputs, is_warned):
+def test_grouped_holdout_causes_a_warning(inputs, is_warned):
     study = table_settings(table=schema(inputs, holdout="inputs"))
     generator = np.random.default_rng(0)
     kind = kind_of(study)

@@ -31,9 +31,9 @@ def cli(tmp_path, monkeypatch):
     monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
 
     def run(*arguments, status=0):
-        done = CliRunner().invoke(main, [str(argument) for argument in arguments])
-        assert done.exit_code == status, f"{done.output}\n{done.exception!r}"
-        return done.stdout if status == 0 else done.output
+        result = CliRunner().invoke(main, [str(argument) for argument in arguments])
+        assert result.exit_code == status, f"{result.output}\n{result.exception!r}"
+        return result.stdout if status == 0 else result.output
 
     return run
 
@@ -42,7 +42,7 @@ def new(cli, frame, *options, status=0):
     return cli("new", "study", *options, "--from", *write_sites(Path(), frame), status=status)
 
 
-def test_masked_exact_sums_equal_statsmodels_with_columns_near_1e9_and_1e_minus_6(cli):
+def test_masked_fit_matches_statsmodels_at_extreme_scales(cli):
     frame = pool(simulate_sites("binomial"))
     frame = frame.assign(age=1e9 + 1e7 * frame["age"], creatinine=1e-6 * frame["creatinine"])
     assert "can reconstruct" in new(cli, frame, *GLM, "--no-privacy", "--reference", "stage=2")
@@ -51,9 +51,11 @@ def test_masked_exact_sums_equal_statsmodels_with_columns_near_1e9_and_1e_minus_
 
     rescaled = frame.assign(age=frame["age"] / 1e9, creatinine=frame["creatinine"] * 1e6)
     rescaled["stage"] = pd.Categorical(frame["stage"], ["2", "1", "3"])
-    for each in results["coefficients"]:
-        factor = {"age": 1e9, "creatinine": 1e-6}.get(each["term"], 1)
-        each.update(estimate=each["estimate"] * factor, standard_error=each["standard_error"] * factor)
+    for coefficient in results["coefficients"]:
+        factor = {"age": 1e9, "creatinine": 1e-6}.get(coefficient["term"], 1)
+        coefficient.update(
+            estimate=coefficient["estimate"] * factor, standard_error=coefficient["standard_error"] * factor
+        )
     reference = smf.glm(f"y ~ {TERMS}", rescaled, family=sm.families.Binomial()).fit(tol=1e-13)
     assert_equals_reference(results["coefficients"], reference)
     cli("verify", "runs/study")
@@ -69,8 +71,8 @@ def test_terminal_page_and_export_give_the_same_odds_ratio(cli):
     reference = smf.logit(f"y ~ {TERMS}", frame).fit(disp=False)
     ratio = np.exp(reference.params["C(stage)[T.3]"])
     interval = np.exp(reference.conf_int().loc["C(stage)[T.3]"])
-    found = [float(exported["stage: 3"][field]) for field in ("ratio", "ratio_low", "ratio_high")]
-    assert found == pytest.approx([ratio, *interval])
+    exported_values = [float(exported["stage: 3"][field]) for field in ("ratio", "ratio_low", "ratio_high")]
+    assert exported_values == pytest.approx([ratio, *interval])
     assert "Odds ratio (95" in printed
     for text in (cli(*RUN, "--verbose"), Path("runs/study/report.html").read_text(encoding="utf-8")):
         assert f"{ratio:.2f}" in text
@@ -81,7 +83,7 @@ def test_terminal_page_and_export_give_the_same_odds_ratio(cli):
     np.testing.assert_allclose(pd.read_csv("risks.csv")["probability_1"], reference.predict()[:300], atol=1e-5)
 
 
-def test_results_are_printed_before_the_page_and_survive_a_fault_in_it(cli, monkeypatch, caplog):
+def test_results_are_printed_even_if_the_report_fails(cli, monkeypatch, caplog):
     def fail(*_):
         click.echo("drawing the page")
         raise ZeroDivisionError
@@ -94,7 +96,7 @@ def test_results_are_printed_before_the_page_and_survive_a_fault_in_it(cli, monk
     assert "report.html was not written" in caplog.text
 
 
-def test_an_exact_fit_that_converges_early_gets_its_page_with_a_test_set(cli):
+def test_early_convergence_reports_test_loss(cli):
     new(cli, pool(simulate_sites("binomial")), *GLM, "--no-privacy")
     Path("study/local.toml").write_text('test = "../site0.csv"\n')
     cli(*RUN)
@@ -108,7 +110,7 @@ def test_site_effects_remove_the_confounding_by_site(cli, privacy):
     frame = pd.DataFrame({"site": site, "treated": treated, "y": (np.arange(6000) % 10 < 1 + 3 * site) * 1})
     assert "each site's size" in new(cli, frame, "--model", "glm", "--target", "y", *privacy)
     results = json.loads(cli(*RUN, "--json"))["regression"]
-    ratios = {each["term"]: each["ratio"] for each in results["coefficients"]}
+    ratios = {row["term"]: row["ratio"] for row in results["coefficients"]}
     assert 1 / 1.7 < ratios["treated: 1"] < 1.7, "unadjusted, it is 2.7"
     assert 6 / 1.7 < ratios["site: site1"] < 6 * 1.7
     assert not any("not adjusted" in note for note in results["notes"])
@@ -117,7 +119,7 @@ def test_site_effects_remove_the_confounding_by_site(cli, privacy):
     assert pd.read_csv("risks.csv")["probability_1"].mean() == pytest.approx(0.4, abs=0.06)
 
 
-def test_a_criterion_needs_no_input_and_a_logarithm_is_one(cli):
+def test_fit_with_inclusion_criterion_and_log_input(cli):
     frame = pool(simulate_sites("binomial"))
     options = ["--input", "log(weight)", "--input", "sex", "--include", "age >= 50", "--robust", "--no-privacy"]
     assert "does not adjust for site" in new(
@@ -126,8 +128,8 @@ def test_a_criterion_needs_no_input_and_a_logarithm_is_one(cli):
     results = json.loads(cli(*RUN, "--json"))["regression"]
     adults = frame.query("age >= 50").assign(logged=lambda rows: np.log(rows["weight"]))
     reference = smf.glm("y ~ logged + C(sex)", adults, family=sm.families.Binomial()).fit(cov_type="HC0", tol=1e-13)
-    found = [each | {"term": each["term"].replace("log(weight)", "logged")} for each in results["coefficients"]]
-    assert_equals_reference(found, reference)
+    coefficients = [row | {"term": row["term"].replace("log(weight)", "logged")} for row in results["coefficients"]]
+    assert_equals_reference(coefficients, reference)
     assert results["aic"] == pytest.approx(reference.aic)
     assert any("Sites are not adjusted for" in note for note in results["notes"])
     Path("new.csv").write_text("weight,sex\n80,f\n0,f\n")
@@ -155,7 +157,7 @@ def test_survival_curves_need_no_input(cli, columns, options):
 
 
 @pytest.mark.parametrize(("rows", "warns"), [(150, True), (3000, False)])
-def test_new_warns_if_the_declared_rows_are_likely_too_few_for_intervals(cli, rows, warns):
+def test_new_warns_of_too_few_rows_for_intervals(cli, rows, warns):
     printed = " ".join(new(cli, pool(simulate_sites("binomial", [rows] * 3)), *GLM, "--no-secure-aggregation").split())
     assert ("likely to be withheld with 450" in printed) == warns
     assert ("secure aggregation with all sites required" in printed) == warns
@@ -174,7 +176,7 @@ def test_new_points_out_numbers_that_may_be_codes(cli):
 
 
 @pytest.mark.parametrize("option", [["--reference", "stage=1"], ["--group", "stage"]])
-def test_a_numeric_code_that_few_patients_have_is_not_published(cli, option):
+def test_rare_numeric_code_is_not_published(cli, option):
     frame = pool(simulate_sites("survival"))
     frame.loc[7, "stage"] = "7"
     new(cli, frame, *SURVIVAL, *option)
@@ -197,7 +199,8 @@ def test_a_cox_model_predicts_risks_from_the_sites_own_baseline(cli):
     cli(*RUN)
     assert "--client" in cli("predict", "study", "site0.csv", "--horizon", 3, status=1)
     for site, rows in frame.groupby("site"):
-        client = ["--client", f"study/clients/site{site}.toml", "--out", out := f"risks{site}.csv"]
+        out = f"risks{site}.csv"
+        client = ["--client", f"study/clients/site{site}.toml", "--out", out]
         cli("predict", "study", f"site{site}.csv", "--horizon", 3, *client)
         observed = sm.SurvfuncRight(rows["years"], rows["y"])
         expected = 1 - observed.surv_prob[np.searchsorted(observed.surv_times, 3) - 1]
@@ -205,10 +208,10 @@ def test_a_cox_model_predicts_risks_from_the_sites_own_baseline(cli):
 
 
 @pytest.mark.lengthy
-def test_a_private_survival_study_gives_hazard_ratios_curves_and_risks(cli):
+def test_private_survival_gives_ratios_curves_and_risks(cli):
     new(cli, pool(simulate_sites("survival", (3000, 3000))), *SURVIVAL, "--group", "stage")
     results = json.loads(cli(*RUN, "--json"))["regression"]
-    stage = next(each for each in results["coefficients"] if each["term"] == "stage: 3")
+    stage = next(row for row in results["coefficients"] if row["term"] == "stage: 3")
     assert stage["ratio_low"] < stage["ratio"] == pytest.approx(np.exp(0.9), rel=0.6)
     assert {point["group"] for point in results["curves"]} == {"1", "2", "3"}
     assert "stage: 1" in Path("runs/study/report.html").read_text(encoding="utf-8").partition("survival without")[2]
@@ -259,7 +262,7 @@ def rare_events(rate):
     return pd.DataFrame(inputs | {"age": random.integers(18, 45, 3500), "y": (np.arange(3500) < 3500 * rate) * 1})
 
 
-def test_the_forecast_takes_the_event_rate_of_the_files_and_keeps_it_out_of_the_draft(cli):
+def test_forecast_uses_the_event_rate_without_storing_it(cli):
     printed = " ".join(new(cli, rare_events(0.012), *GLM[:4]).split())
     assert "likely to be withheld" in printed
     assert "if 1.2 % have the outcome" in printed

@@ -27,7 +27,7 @@ def study(parties, name="readmission"):
     return read_settings(parties.store, f"cardio.{name}")
 
 
-def test_a_new_study_of_an_earlier_draft_gets_the_new_method_and_a_forecast(tmp_path):
+def test_old_draft_gets_the_new_method_and_a_forecast(tmp_path):
     parties = consortium(tmp_path, PRIVATE)
     printed = parties.parent(f"{FIRST} --set privacy.epsilon=1")
     assert study(parties).table.glm.version == 2
@@ -49,7 +49,7 @@ def test_a_new_study_of_an_earlier_draft_gets_the_new_method_and_a_forecast(tmp_
     ],
     ids=["default", "unmasked", "set", "lowered in the draft"],
 )
-def test_an_exact_regression_needs_all_sites_unless_the_user_chooses_otherwise(tmp_path, draft, options, quorum):
+def test_exact_regression_needs_all_sites_by_default(tmp_path, draft, options, quorum):
     parties = consortium(tmp_path, draft)
     parties.parent(f"{FIRST} {options}")
     parties.parent("start --from readmission --name next --allow-weaker")
@@ -57,7 +57,7 @@ def test_an_exact_regression_needs_all_sites_unless_the_user_chooses_otherwise(t
     assert study(parties, "next").round.quorum == 4
 
 
-def test_start_gives_up_version_4_for_an_older_member_unless_it_is_set(tmp_path, monkeypatch):
+def test_start_downgrades_the_method_for_an_older_member(tmp_path, monkeypatch):
     parties = consortium(tmp_path, EXACT)
 
     def start(name, options=""):
@@ -77,7 +77,7 @@ def test_start_gives_up_version_4_for_an_older_member_unless_it_is_set(tmp_path,
     assert "must upgrade first: lyon (0.3.0)" in output
 
 
-def test_site_effects_follow_the_roster_and_the_review_says_what_they_reveal(tmp_path):
+def test_site_effects_follow_the_roster_and_are_disclosed(tmp_path):
     parties = consortium(tmp_path, PRIVATE)
     parties.parent(FIRST)
     derived = f"start --from readmission --name sites {SITES} --set client.lyon.examples=900"
@@ -90,7 +90,7 @@ def test_site_effects_follow_the_roster_and_the_review_says_what_they_reveal(tmp
     assert sorted(study(parties, "fewer").table.glm.site_effects) == ["basel", "genoa", "porto"]
 
 
-def test_a_federation_whose_site_effects_miss_a_client_is_refused(tmp_path):
+def test_site_effects_must_list_every_client(tmp_path):
     parties = Parties(tmp_path)
     draft = PRIVATE.replace("[table.glm]", '[table.glm]\nversion = 2\nsite_effects = ["pilot"]')
     (tmp_path / "parent" / "federation.toml").write_text(draft)

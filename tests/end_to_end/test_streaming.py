@@ -63,7 +63,7 @@ def test_new_proposes_and_warns_as_it_does_in_memory(options, monkeypatch, tmp_p
 
 
 @pytest.mark.parametrize("source", ["all.csv", "parts"])
-def test_dealing_keeps_every_row_and_each_person_at_one_site(source, frame, monkeypatch, tmp_path):
+def test_split_keeps_all_rows_and_each_person_together(source, frame, monkeypatch, tmp_path):
     scratch = use_tiny_limits(monkeypatch, tmp_path)
     invoke(new, f"study --from {source} --target y --sites 2")
     files = sorted(Path("study/data").glob("site-*"))
@@ -78,14 +78,14 @@ def test_dealing_keeps_every_row_and_each_person_at_one_site(source, frame, monk
     assert not list(scratch.iterdir())
 
 
-def test_one_negative_time_is_refused_although_the_column_is_sampled(monkeypatch, tmp_path):
+def test_sampling_does_not_miss_one_negative_time(monkeypatch, tmp_path):
     use_tiny_limits(monkeypatch, tmp_path)
     rows = np.arange(20_000)
     pd.DataFrame({"months": np.where(rows == 17_001, -1, rows / 8), "x": rows % 7, "y": rows % 2}).to_csv("times.csv")
     assert "(1 rows)" in invoke(new, f"study --from times.csv {COX}", 1)
 
 
-def test_exact_cox_warns_of_memory_and_is_refused_beyond_it(monkeypatch, tmp_path):
+def test_exact_cox_checks_the_memory_limit(monkeypatch, tmp_path):
     use_tiny_limits(monkeypatch, tmp_path)
     assert "whole table in memory" in invoke(new, f"study --from all.csv {COX}")
     assert "whole table in memory" in invoke(check, "study/clients/all.toml")
@@ -96,7 +96,7 @@ def test_exact_cox_warns_of_memory_and_is_refused_beyond_it(monkeypatch, tmp_pat
 
 
 @pytest.mark.lengthy
-def test_predictions_cover_every_row_and_personalisation_names_its_sample(frame, monkeypatch, tmp_path):
+def test_predict_streams_and_personalize_samples(frame, monkeypatch, tmp_path):
     invoke(new, "study --from all.csv --target y --no-privacy")
     invoke(run, "study/federation.toml --simulate --no-baselines")
     invoke(predict, "runs/study all.csv --out whole.csv")
@@ -109,7 +109,7 @@ def test_predictions_cover_every_row_and_personalisation_names_its_sample(frame,
 
 
 @pytest.mark.lengthy
-def test_a_member_learns_before_approval_what_its_table_is_too_large_for(monkeypatch, tmp_path):
+def test_review_reports_a_table_that_is_too_large(monkeypatch, tmp_path):
     use_tiny_limits(monkeypatch, tmp_path)
     parties = Parties(tmp_path / "parties")
     write_table(parties.root / "lyon/rows.csv", "lyon", rows=2000)

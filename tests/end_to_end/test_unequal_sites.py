@@ -44,7 +44,7 @@ def output(folder):
     return fit(folder, "default", "--target", "died")
 
 
-def test_predict_and_onnx_use_the_site_s_effect_or_say_that_they_take_the_average(folder, output):
+def test_predict_and_onnx_apply_the_site_effect(folder, output):
     model = folder / "default/out"
     rows = pd.read_csv(folder / "hill.csv")
     for client in ([], ["--client", folder / "default/clients/hill.toml"]):
@@ -52,12 +52,12 @@ def test_predict_and_onnx_use_the_site_s_effect_or_say_that_they_take_the_averag
         exported = run("export", model, "--to", "onnx", "--out", folder / "model.onnx", *client)
         risks = pd.read_csv(io.StringIO(scored.stdout)).probability_yes.to_numpy()
         assert (0.6 < risks.mean() / (rows.died == "yes").mean() < 1.6) == bool(client)
-        assert ["average site" in each.stderr for each in (scored, exported)] == [not client] * 2
+        assert ["average site" in result.stderr for result in (scored, exported)] == [not client] * 2
         inputs = {"age": rows.age.to_numpy(), "ward": rows.ward.to_numpy(object)}
         assert onnxruntime.InferenceSession(folder / "model.onnx").run(None, inputs)[1][:, 1] == pytest.approx(risks)
 
 
-def test_the_report_has_a_heat_map_and_the_sites_and_its_auc_says_that_it_includes_them(folder, output):
+def test_report_shows_interactions_and_site_effects(folder, output):
     page = lxml.html.fromstring((folder / "default/out/report.html").read_text())
     cells = page.xpath("//*[@id='interactions']//rect[title]")
     assert len(cells) >= 8
@@ -67,11 +67,11 @@ def test_the_report_has_a_heat_map_and_the_sites_and_its_auc_says_that_it_includ
     assert "including the effect of the site" in output
 
 
-def test_a_validation_at_the_same_sites_says_that_it_includes_them(folder, output):
+def test_validation_mentions_site_effects(folder, output):
     assert "includes the effect of the site" in fit(folder, "validation", "--validate", folder / "default/out")
 
 
-def test_without_site_effects_the_run_names_the_miscalibrated_sites_and_the_remedy(folder):
+def test_run_without_site_effects_names_miscalibrated_sites(folder):
     output = fit(folder, "plain", "--target", "died", "--no-pairs", "--no-site-effects")
     assert read_federation(folder / "plain/federation.toml").total_rounds == 21
     assert "miscalibrated at hill (risk of 'yes' too high) and port (risk of 'yes' too low)" in output

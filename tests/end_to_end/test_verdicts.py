@@ -1,4 +1,4 @@
-"""Under differential privacy, no row decides `join`, `approve`, "ready" or an answer, whatever the parent aims at."""
+"""Under differential privacy, no single row decides `join`, `approve` or an answer, even with a targeted schema."""
 
 import json
 from pathlib import Path
@@ -29,7 +29,7 @@ from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_settings
 from tests.support.studies.extreme_studies import HEADER, ORDINARY, PRIVATE_SUM_MODELS, extra_rows, studies, write_rows
 from tests.support.studies.member_folders import MemberFolders, text
 
-# 60 ordinary patients, of whom two live in the postcode of the person at whom the parent aims.
+# 60 ordinary patients, of whom two share a postcode with the person whom the parent targets.
 OTHERS = ["age,code,ward,name,dose,note,y"] + [
     f"{20 + n},{'rare' if n < 2 else 'ab'[n % 2]},{'ab'[n % 2]},p{n},{n},calm,{n % 2}" for n in range(60)
 ]
@@ -41,7 +41,7 @@ def category(*levels):
     return {"kind": "category", "levels": list(levels)}
 
 
-AIMS = {
+ATTACKS = {
     "a range that halves the rows": {"columns": {"age": NUMERIC | {"range": [0, 49.5]}}},
     "a class of one person": {"target": "name", "columns": {"name": category("Иван", "nobody")}},
     "a class that the person completes": {"target": "code", "columns": {"code": category("a", "rare")}},
@@ -59,14 +59,14 @@ SECTIONS = {
 PRIVATE_MODELS = [name for name, entry in MODELS.items() if entry.has_privacy]
 
 
-def aim_table(model, aim, encoder):
-    """Return a table of any kind of model with the parent's aim in it; None where the settings forbid that."""
+def attack_table(model, attack, encoder):
+    """Return the model's table settings with the attack applied, or None if the model cannot have such settings."""
     table = schema({"age": WIDE, "ward": category("a", "b")}, model=model)
-    table |= aim | {"columns": table["columns"] | aim.get("columns", {})} | SECTIONS.get(model, {})
+    table |= attack | {"columns": table["columns"] | attack.get("columns", {})} | SECTIONS.get(model, {})
     if model == "survival":
         table["survival"] = table["survival"] | {"time": "age", "event": table["columns"][table["target"]]["levels"][1]}
     if model == "linear":
-        if "target" in aim:
+        if "target" in attack:
             return None
         table |= {"task": "regression", "columns": table["columns"] | {"y": WIDE}}
     if model == "encoder":
@@ -75,7 +75,7 @@ def aim_table(model, aim, encoder):
         table["encoder"] = encoder()
     if MODELS[model].uses_sums:
         return table | {"method": 2}
-    return None if "include" in aim else table
+    return None if "include" in attack else table
 
 
 def observe(root, rows, table):
@@ -83,7 +83,13 @@ def observe(root, rows, table):
     root.mkdir()
     grove = MemberFolders(root, clients=("alder",))
     (root / "alder/rows.csv").write_bytes(b"\n".join(rows) + b"\n")
-    grove.sweep = lambda client, sweep=grove.sweep: client == "alder" and sweep(client)
+    sweep = grove.sweep
+
+    def sweep_only_alder(client):
+        if client == "alder":
+            sweep(client)
+
+    grove.sweep = sweep_only_alder
     rounds = 1 if MODELS[table["model"]].is_report else 8
     study = grove.start(table=table, rounds=rounds, client=[{"id": "alder", "examples": 70}])
     card = declare(root / "alder", study)
@@ -121,15 +127,15 @@ def text_encoder(tmp_path_factory):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("model", PRIVATE_MODELS)
-def test_the_parent_sees_the_same_with_and_without_the_person_at_whom_it_aims(tmp_path, text_encoder, model):
+def test_parent_cannot_detect_a_targeted_person(tmp_path, text_encoder, model):
     others = [line.encode() for line in OTHERS]
-    seen = {}
-    for number, (name, aim) in enumerate(AIMS.items()):
-        table = aim_table(model, aim, text_encoder)
+    observations = {}
+    for number, (name, attack) in enumerate(ATTACKS.items()):
+        table = attack_table(model, attack, text_encoder)
         if table is not None:
-            seen[name] = observe(tmp_path / f"{number}-without", others, table)
-            assert observe(tmp_path / f"{number}-with", [*others, PERSON], table) == seen[name], name
-    assert seen["a range that halves the rows"][1:] == (0, "ready", True)
+            observations[name] = observe(tmp_path / f"{number}-without", others, table)
+            assert observe(tmp_path / f"{number}-with", [*others, PERSON], table) == observations[name], name
+    assert observations["a range that halves the rows"][1:] == (0, "ready", True)
 
 
 @pytest.mark.lengthy
@@ -152,14 +158,14 @@ def judge(folder, rows, table):
     return judge_table(folder / "rows.csv", table_settings(table=table).table)
 
 
-def test_no_end_of_a_range_separates_a_file_from_its_neighbour(tmp_path):
+def test_range_cannot_distinguish_neighbouring_tables(tmp_path):
     for end in np.arange(1.5, 100, 2):
         table = schema({"age": NUMERIC | {"range": [0, float(end)]}})
         without, with_ = (judge(tmp_path, rows, table) for rows in (OTHERS, [*OTHERS, "97,a,a,q,1,calm,1"]))
         assert bool(without.problems) == bool(with_.problems) == (end < 10), end
 
 
-def test_what_one_row_could_decide_is_still_shown_as_a_warning(tmp_path):
+def test_row_dependent_problem_is_only_a_warning(tmp_path):
     verdict = judge(tmp_path, OTHERS, schema({"age": NUMERIC | {"range": [0, 30]}}))
     assert "most values lie outside 0 to 30" in verdict.warnings[0]
 
@@ -169,7 +175,7 @@ def test_what_one_row_could_decide_is_still_shown_as_a_warning(tmp_path):
     [{"y": category("0", "sick")}, {"ward": category("north", "south")}, {"note": NUMERIC}, {"absent": NUMERIC}],
     ids=["a class", "all levels", "words for numbers", "a missing column"],
 )
-def test_a_table_that_is_plainly_another_one_is_still_refused(tmp_path, columns):
+def test_clearly_different_table_is_refused(tmp_path, columns):
     table = schema({"age": NUMERIC})
     assert judge(tmp_path, OTHERS, table | {"columns": table["columns"] | columns}).problems
 
@@ -207,10 +213,8 @@ def test_approve_shows_the_warning(tmp_path):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(
-    ("model", "epochs"), [("logistic", 1), ("logistic", 3), ("mlp", 1), ("linear", 1)], ids=lambda each: str(each)
-)
-def test_a_pytorch_model_without_a_usable_row_answers_with_no_change(tmp_path, model, epochs):
+@pytest.mark.parametrize(("model", "epochs"), [("logistic", 1), ("logistic", 3), ("mlp", 1), ("linear", 1)], ids=str)
+def test_pytorch_update_is_zero_without_usable_rows(tmp_path, model, epochs):
     write_rows(tmp_path / "rows.csv", [[*row[:-1], ""] for row in ORDINARY], HEADER)
     table = schema({"age": WIDE}, 0 if model == "linear" else 2, model=model)
     if model == "linear":
@@ -226,12 +230,11 @@ def test_a_pytorch_model_without_a_usable_row_answers_with_no_change(tmp_path, m
     [{"mechanism": "dp-sgd", "sampling_probability": 0.5}, {"unit": "client", "adjacency": "replace-one"}],
     ids=["dp-sgd", "unit client"],
 )
-def test_every_mechanism_can_release_the_answer_of_a_site_without_rows(tmp_path, privacy):
+def test_every_mechanism_handles_a_site_without_rows(tmp_path, privacy):
     write_rows(tmp_path / "rows.csv", [[*row[:-1], ""] for row in ORDINARY], HEADER)
     train = {"learning_rate": 1.0}
     study = table_settings(table=schema({"age": WIDE}, model="mlp"), privacy=PRIVACY | privacy, train=train)
     site, assignment = open_site(tmp_path, study, BUILT_IN["table"])
-    released, _ = assignment.mechanism.release(
-        site.update(assignment).difference, np.random.default_rng(0).standard_normal
-    )
+    difference = site.update(assignment).difference
+    released, _ = assignment.mechanism.release(difference, np.random.default_rng(0).standard_normal)
     assert all(np.isfinite(tensor).all() for tensor in released.values())
