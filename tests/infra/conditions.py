@@ -1,6 +1,7 @@
-"""Azure's and Google's conditions on rights, evaluated: as much of both languages as `infra/` writes."""
+"""Evaluate Azure ABAC and Google IAM conditions, in the subset of each language that `infra/` uses."""
 
 import fnmatch
+import operator
 import re
 from collections.abc import Callable
 
@@ -15,31 +16,30 @@ _ABAC = re.compile(
     r"|@(?P<source>Resource|Request)\[(?P<attribute>[^\]]*)\] (?P<operator>\w+) '(?P<value>[^']*)'"
     r"|(?P<word>AND|OR|NOT|!|\(|\))"
 )
+_ABAC_OPERATORS = {"StringEquals": operator.eq, "StringStartsWith": str.startswith, "StringLike": fnmatch.fnmatchcase}
 _PYTHON = {"AND": "and", "OR": "or", "NOT": "not", "!": "not", "(": "(", ")": ")"}
 
 
 def abac_allows(condition: str, action: str, container: str, key: str, listing: bool = False) -> bool:
-    """Return whether an Azure condition lets an action on a blob pass; `key` of a listing is its prefix."""
+    """Return whether an Azure condition allows an action on a blob. For a listing, `key` is the prefix."""
+    attributes = {("Resource", BLOBS.removesuffix("/blobs") + ":name"): container}
+    if listing:
+        attributes["Request", f"{BLOBS}:prefix"] = key
+    else:
+        attributes["Resource", f"{BLOBS}:path"] = key
 
-    def term(found: re.Match[str]) -> bool:
-        if found["sub"] is not None:
-            return listing and found["sub"] == "Blob.List"
-        if found["action"] is not None:
-            return action == found["action"]
-        attributes = {
-            ("Resource", BLOBS.removesuffix("/blobs") + ":name"): container,
-            ("Request" if listing else "Resource", f"{BLOBS}:{'prefix' if listing else 'path'}"): key,
-        }
-        actual = attributes.get((found["source"], found["attribute"]))
+    def evaluate_term(match: re.Match[str]) -> bool:
+        if match["sub"] is not None:
+            return listing and match["sub"] == "Blob.List"
+        if match["action"] is not None:
+            return action == match["action"]
+        actual = attributes.get((match["source"], match["attribute"]))
         if actual is None:
             return False  # an attribute that the request does not have
-        return {
-            "StringEquals": lambda: actual == found["value"],
-            "StringStartsWith": lambda: actual.startswith(found["value"]),
-            "StringLike": lambda: fnmatch.fnmatchcase(actual, found["value"]),
-        }[found["operator"]]()
+        compare = _ABAC_OPERATORS[match["operator"]]
+        return compare(actual, match["value"])
 
-    return _evaluate(_ABAC, condition, term)
+    return _evaluate(_ABAC, condition, evaluate_term)
 
 
 _CEL = re.compile(
@@ -52,20 +52,21 @@ def iam_allows(condition: str, bucket: str, key: str) -> bool:
     """Return whether a Google condition holds for an object."""
     name = f"projects/_/buckets/{bucket}/objects/{key}"
 
-    def term(found: re.Match[str]) -> bool:
-        if found["method"] == "startsWith":
-            return name.startswith(found["value"])
-        return name.endswith(found["value"])
+    def evaluate_term(match: re.Match[str]) -> bool:
+        if match["method"] == "startsWith":
+            return name.startswith(match["value"])
+        return name.endswith(match["value"])
 
-    return _evaluate(_CEL, condition, term)
+    return _evaluate(_CEL, condition, evaluate_term)
 
 
-def _evaluate(grammar: re.Pattern[str], condition: str, term: Callable[[re.Match[str]], bool]) -> bool:
+def _evaluate(grammar: re.Pattern[str], condition: str, evaluate_term: Callable[[re.Match[str]], bool]) -> bool:
+    """Translate the condition into a Python expression of True and False, and evaluate that expression."""
     parts = []
     end = 0
-    for found in grammar.finditer(condition):
-        assert not condition[end : found.start()].strip(), f"not understood: {condition[end : found.start()]!r}"
-        parts.append(_PYTHON[found["word"]] if found["word"] else str(term(found)))
-        end = found.end()
+    for match in grammar.finditer(condition):
+        assert not condition[end : match.start()].strip(), f"not understood: {condition[end : match.start()]!r}"
+        parts.append(_PYTHON[match["word"]] if match["word"] else str(evaluate_term(match)))
+        end = match.end()
     assert not condition[end:].strip(), f"not understood: {condition[end:]!r}"
     return bool(eval(" ".join(parts), {"__builtins__": {}}))

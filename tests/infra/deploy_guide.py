@@ -8,7 +8,7 @@ DEPLOY = (INFRA.parent / "docs" / "how-to" / "deploy.md").read_text(encoding="ut
 
 
 def blocks_under(title: str) -> list[list[str]]:
-    """Return the lines of each block to type, from the heading that begins so to the next heading."""
+    """Return the lines of each command block in the section whose heading starts with `title`."""
     (text,) = re.findall(rf"^## {title}[^\n]*\n(.*?)(?=^## )", DEPLOY, re.MULTILINE | re.DOTALL)
-    shown = re.findall(r"^```text\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    return [block.splitlines() for block in shown if not block.startswith("$ ")]  # those show an output
+    blocks = re.findall(r"^```text\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    return [block.splitlines() for block in blocks if not block.startswith("$ ")]  # a prompt marks sample output

@@ -1,7 +1,7 @@
-"""Writes into every module's README what its code says: `python -m tests.infra.readmes`.
+"""Regenerate parts of each Terraform module's README from its code: `python -m tests.infra.readmes`.
 
-Between `<!-- example FILE module.NAME -->` and `<!-- /example -->` comes that block of a file under `infra/`, between
-`<!-- inputs -->`, `<!-- outputs -->` and their ends a table and a list. All else is written by hand.
+The marker `<!-- example FILE module.NAME -->` inserts that block of a file under `infra/`, `<!-- inputs -->` a table
+of variables, and `<!-- outputs -->` a list of outputs. Each has a closing marker. The rest is written by hand.
 """
 
 import re
@@ -12,57 +12,57 @@ from tests.infra.terraform import INFRA, MODULES, blocks, text_of
 
 
 def rendered(module: Path, text: str) -> str:
-    """Return the README `text` of a module with everything between marks made anew."""
+    """Return a module's README `text` with the parts between markers regenerated."""
     text = re.sub(
         r"(<!-- example (\S+) module\.(\S+) -->\n).*?(<!-- /example -->)",
-        lambda found: f"{found[1]}```hcl\n{_block(found[2], found[3])}\n```\n{found[4]}",
+        lambda match: f"{match[1]}```hcl\n{_read_module_block(match[2], match[3])}\n```\n{match[4]}",
         text,
         flags=re.DOTALL,
     )
-    for mark, rows in (("inputs", _inputs(module)), ("outputs", _outputs(module))):
+    for mark, rows in (("inputs", _format_inputs(module)), ("outputs", _format_outputs(module))):
         text = re.sub(
             rf"(<!-- {mark} -->\n).*?(<!-- /{mark} -->)",
-            lambda found, rows=rows: f"{found[1]}{rows}\n{found[2]}",
+            lambda match, rows=rows: f"{match[1]}{rows}\n{match[2]}",
             text,
             flags=re.DOTALL,
         )
     return text
 
 
-def _inputs(module: Path) -> str:
+def _format_inputs(module: Path) -> str:
     lines = ["| input | type | default | meaning |", "|---|---|---|---|"]
     variables = blocks(module, "variable")
     source = (module / "variables.tf").read_text(encoding="utf-8")
     for name, variable in variables.items():
-        default = _source(source, name, "default")
-        kind = re.sub(r"{.*}", "{…}", _source(source, name, "type") or "any")
-        shown = "required" if default is None else f"`{default}`"
-        lines.append(f"| `{name}` | `{kind}` | {shown} | {_cell(text_of(variable['description']))} |")
+        default = _attribute_source(source, name, "default")
+        kind = re.sub(r"{.*}", "{…}", _attribute_source(source, name, "type") or "any")
+        default_cell = "required" if default is None else f"`{default}`"
+        lines.append(f"| `{name}` | `{kind}` | {default_cell} | {_escape_cell(text_of(variable['description']))} |")
     return "\n".join(lines)
 
 
-def _outputs(module: Path) -> str:
+def _format_outputs(module: Path) -> str:
     outputs = blocks(module, "output")
     return "\n".join(f"- `{name}`: {text_of(output['description'])}" for name, output in outputs.items())
 
 
-def _source(text: str, variable: str, attribute: str) -> str | None:
+def _attribute_source(text: str, variable: str, attribute: str) -> str | None:
     """Return an attribute of a variable as it is written; None if it has none."""
     body = re.search(rf'^variable "{variable}" {{$(.*?)^}}$', text, re.MULTILINE | re.DOTALL)
     assert body is not None, variable
-    found = re.search(rf"^  {attribute} += (.*?)(?=\n  \w|\n$|\Z)", body[1], re.MULTILINE | re.DOTALL)
-    return " ".join(found[1].split()) if found else None
+    match = re.search(rf"^  {attribute} += (.*?)(?=\n  \w|\n$|\Z)", body[1], re.MULTILINE | re.DOTALL)
+    return " ".join(match[1].split()) if match else None
 
 
-def _cell(text: str) -> str:
+def _escape_cell(text: str) -> str:
     return text.replace("|", "\\|")
 
 
-def _block(file: str, name: str) -> str:
+def _read_module_block(file: str, name: str) -> str:
     text = (INFRA / file).read_text(encoding="utf-8")
-    found = re.search(rf'^module "{name}" {{$.*?^}}$', text, re.MULTILINE | re.DOTALL)
-    assert found is not None, f"{file} has no module {name!r}"
-    return textwrap.dedent(found[0])
+    match = re.search(rf'^module "{name}" {{$.*?^}}$', text, re.MULTILINE | re.DOTALL)
+    assert match is not None, f"{file} has no module {name!r}"
+    return textwrap.dedent(match[0])
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""What the tests of `infra/` share: its files, read as HCL, and Terraform, where there is one."""
+"""Helpers that parse the HCL files of `infra/` and run Terraform."""
 
 import json
 import os
@@ -21,29 +21,27 @@ def named(path: Path) -> str:
 
 def blocks(folder: Path, kind: str) -> dict[str, dict[str, Any]]:
     """Return the blocks of a kind (`variable`, `output`, `resource`) in a folder's .tf files, by label or labels."""
-    found: dict[str, dict[str, Any]] = {}
+    bodies: dict[str, dict[str, Any]] = {}
     for path in sorted(folder.glob("*.tf")):
-        for block in _parsed(path).get(kind, []):
+        for block in _parse_hcl(path).get(kind, []):
             labels = []
             body = block
             while "__is_block__" not in body:
                 ((label, body),) = body.items()
                 labels.append(label.strip('"'))
-            found[".".join(labels)] = body
-    return found
+            bodies[".".join(labels)] = body
+    return bodies
 
 
 @cache
-def _parsed(path: Path) -> dict[str, Any]:
-    found: dict[str, Any] = hcl2.loads(path.read_text(encoding="utf-8"))
-    return found
+def _parse_hcl(path: Path) -> dict[str, Any]:
+    return hcl2.loads(path.read_text(encoding="utf-8"))
 
 
 def text_of(value: Any) -> str:
     """Return a string literal without its quotes, anything else as an expression."""
     text = str(value)
-    quoted = text.startswith('"')
-    if quoted:
+    if text.startswith('"'):
         return json.loads(text)
     return text.removeprefix("${").removesuffix("}")
 
@@ -60,11 +58,13 @@ def apply(module: Path, folder: Path, variables: dict[str, Any]) -> dict[str, An
 
 
 def _run(folder: Path, *arguments: str) -> str:
-    # No one's own configuration: a plug-in cache or a mirror of this machine must not decide.
+    # Ignore the user's configuration, so that a local plug-in cache or mirror cannot affect the result.
     environment = os.environ | {"TF_CLI_CONFIG_FILE": os.devnull, "CHECKPOINT_DISABLE": "1", "TF_IN_AUTOMATION": "1"}
-    command = ["terraform", *arguments, *(["-no-color"] if arguments[0] != "output" else [])]
-    done = subprocess.run(
+    command = ["terraform", *arguments]
+    if arguments[0] != "output":
+        command.append("-no-color")
+    process = subprocess.run(
         command, cwd=folder, env=environment, capture_output=True, text=True, timeout=120, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert process.returncode == 0, process.stdout + process.stderr
+    return process.stdout

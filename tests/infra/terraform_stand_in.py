@@ -16,11 +16,45 @@ def identity(cloud, name):
     return {"gcp": None, "azure": None} | {cloud: google if cloud == "gcp" else azure}
 
 
-def trust(own, other):
-    if other[own]:
+def trust(cloud, partner_card):
+    """Return the federated identity by which a partner reaches `cloud`, or None if it is in that cloud already."""
+    if partner_card[cloud]:
         return None
-    none = dict.fromkeys(("tenant", "client", "provider"))
-    return none | ({"provider": PROVIDER} if own == "gcp" else {"tenant": TENANT, "client": UUID})
+    if cloud == "gcp":
+        return {"tenant": None, "client": None, "provider": PROVIDER}
+    return {"tenant": TENANT, "client": UUID, "provider": None}
+
+
+def parent_outputs(cloud, name, bucket, client_cards):
+    card = identity(cloud, name) | {"bucket": bucket, "access": None}
+    replies = {}
+    for client, client_card in client_cards.items():
+        replies[client] = card | {"client": client, "access": trust(cloud, client_card)}
+    return {"card": card, "cards": replies, "settings": f'bucket = "{bucket}"\n'}
+
+
+def client_outputs(root, cloud, name, bucket, parent_cards):
+    card = identity(cloud, name)
+    stores = ["state", "inbox", "approvals", "masking_keys"]
+    inboxes = {}
+    for parent, parent_card in parent_cards.items():
+        access = trust(cloud, parent_card) or {}
+        inboxes[parent] = {"bucket": f"{bucket}-inbox"} | access
+
+    tenant = os.environ.get("STAND_IN_TENANT", TENANT)
+    if tenant != TENANT:  # a client in another Azure tenant has no inbox
+        card["azure"]["tenant"] = tenant
+        inboxes = dict.fromkeys(parent_cards)
+        stores.remove("inbox")
+
+    store_lines = [f'{store} = "{bucket}-{store.replace("_", "-")}"' for store in stores]
+    outputs = {
+        "cards": {parent: card | {"client": name, "inbox": inbox} for parent, inbox in inboxes.items()},
+        "settings": "\n".join([*store_lines, (root / "client.toml").read_text()]),
+    }
+    if cloud == "azure":
+        outputs["operators"] = [UUID]
+    return outputs
 
 
 def compute_outputs(root):
@@ -29,25 +63,9 @@ def compute_outputs(root):
     cloud = record["cloud"]
     cards = {path.stem: json.loads(path.read_text()) for path in root.glob("cards/*.json")}
     bucket = ("gs://" if cloud == "gcp" else f"az://{os.environ['STAND_IN_ACCOUNT']}/") + name
-    own = identity(cloud, name)
     if record["side"] == "parent":
-        card = own | {"bucket": bucket, "access": None}
-        replies = {client: card | {"client": client, "access": trust(cloud, each)} for client, each in cards.items()}
-        return {"card": card, "cards": replies, "settings": f'bucket = "{bucket}"\n'}
-    stores = [
-        f'{each} = "{bucket}-{each.replace("_", "-")}"' for each in ("state", "inbox", "approvals", "masking_keys")
-    ]
-    inboxes = {parent: {"bucket": f"{bucket}-inbox"} | (trust(cloud, each) or {}) for parent, each in cards.items()}
-    tenant = os.environ.get("STAND_IN_TENANT", TENANT)
-    if tenant != TENANT:
-        own["azure"]["tenant"] = tenant
-        inboxes = dict.fromkeys(cards)
-        stores = [line for line in stores if not line.startswith("inbox")]
-    return {
-        "cards": {parent: own | {"client": name, "inbox": inbox} for parent, inbox in inboxes.items()},
-        "settings": "\n".join([*stores, (root / "client.toml").read_text()]),
-        **({"operators": [UUID]} if cloud == "azure" else {}),
-    }
+        return parent_outputs(cloud, name, bucket, cards)
+    return client_outputs(root, cloud, name, bucket, cards)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""`make terraform` (infra/check.py) on a small tree of its own: what it cannot check never counts as passed."""
+"""`make terraform` (infra/check.py) on a small tree: a folder that cannot be checked never counts as passed."""
 
 import os
 import shutil
@@ -72,12 +72,13 @@ def check(root: Path, files: dict[str, str], **environment: str) -> subprocess.C
     ids=["own tfvars", "failing test", "no test runs", "format", "lint", "invalid", "missing provider"],
 )
 def test_the_exit_status_and_the_summary_name_each_problem(tmp_path, files, status, listed):
-    done = check(tmp_path, files)
-    assert (done.returncode, listed in done.stdout) == (status, True), done.stdout
+    process = check(tmp_path, files)
+    assert process.returncode == status, process.stdout
+    assert listed in process.stdout
     assert not list(tmp_path.rglob(".terraform*"))
 
 
-def test_without_terraform_every_folder_is_listed_as_not_checked(tmp_path):
-    done = check(tmp_path, {"b/main.tf": MODULE}, PATH=str(tmp_path))
-    assert done.returncode == 2
-    assert "NOT CHECKED:\n  a\n  b\n" in done.stdout
+def test_folders_are_not_checked_without_terraform(tmp_path):
+    process = check(tmp_path, {"b/main.tf": MODULE}, PATH=str(tmp_path))
+    assert process.returncode == 2
+    assert "NOT CHECKED:\n  a\n  b\n" in process.stdout

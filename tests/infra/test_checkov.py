@@ -1,4 +1,4 @@
-"""checkov, in an environment of its own: its dependencies are many, and pinned to versions that are not ours."""
+"""Run checkov in a separate environment, because its many pinned dependencies conflict with ours."""
 
 import json
 import subprocess
@@ -22,18 +22,18 @@ def checkov(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-def test_checkov_finds_nothing_and_every_skip_is_needed_and_has_its_reason(checkov: Path):
+def test_checkov_passes_and_every_skip_is_justified(checkov: Path):
     command = [checkov, "-d", INFRA, "--framework", "terraform", "-o", "json", "--skip-download"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-    report = json.loads(done.stdout)
-    found = [f"{each['check_id']} {each['resource']}" for each in report["results"]["failed_checks"]]
-    assert found == []
+    process = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    report = json.loads(process.stdout)
+    failures = [f"{check['check_id']} {check['resource']}" for check in report["results"]["failed_checks"]]
+    assert failures == []
     assert report["summary"]["parsing_errors"] == 0
     assert report["summary"]["resource_count"] > 100
-    used = {each["check_id"] for each in report["results"]["skipped_checks"]}
-    written = [
+    skipped = {check["check_id"] for check in report["results"]["skipped_checks"]}
+    skip_comments = [
         line for path in INFRA.rglob("*.tf") for line in path.read_text().splitlines() if "checkov:skip=" in line
     ]
-    reasons = dict(line.partition("checkov:skip=")[2].split(": ", 1) for line in written)
-    assert used == reasons.keys()
+    reasons = dict(line.partition("checkov:skip=")[2].split(": ", 1) for line in skip_comments)
+    assert skipped == reasons.keys()
     assert all(len(reason) > 20 for reason in reasons.values())

@@ -1,5 +1,4 @@
-"""The contract of `infra/`, applied by Terraform itself, says of keys what protocol/keys/ says, and of logs what the
-handlers log."""
+"""Terraform's `contract` module agrees with the object keys of the protocol and with the handlers' log lines."""
 
 import re
 import shutil
@@ -35,7 +34,7 @@ IDENTITIES = [
     {"trust": "azure-to-gcp", "bucket": "gs://parent", "provider": "//iam.googleapis.com/p", "resource": "api://t/x"},
 ]
 
-# Whatever may lie in a bucket: keys of these federations, of this client and of others, and what only looks like them.
+# Object keys of every kind: for granted and other federations, for this and other clients, and near misses.
 KEYS = [
     str(key)
     for federation in (*GRANTED, "readmission-2", "read", "cardio-2.first")
@@ -108,7 +107,7 @@ KEYS += [
         keys.ReleasedTable(study),
     )
 ]
-STRAYS = [  # no keys, but below a prefix that the client may create under
+STRAYS = [  # invalid keys under a prefix where the client may create objects
     f"readmission/updates/{CLIENT}/model.pkl",
     f"readmission/updates/{CLIENT}/000007.safetensors.bak",
     f"readmission/updates/{CLIENT}/0000007.safetensors",
@@ -164,7 +163,12 @@ def is_ticket(key: str) -> bool:
     return False
 
 
-def test_the_keys_that_are_tried_are_of_every_kind():
+def gcs_allows_create(contract, kind: str, key: str, bucket: str = BUCKET) -> bool:
+    conditions = contract["gcs_create_conditions"][kind].values()
+    return any(iam_allows(condition, bucket, key) for condition in conditions)
+
+
+def test_sample_keys_cover_every_kind():
     kinds = {type(keys.parse(key)) for key in KEYS}
     assert set(get_args(keys.Key)) < kinds
     assert not any(keys.parse(key) for key in STRAYS)
@@ -178,7 +182,7 @@ def test_the_folders_are_the_prefixes_of_the_keys(contract):
     assert folders["updates"] == {name: keys.updates(name, CLIENT) for name in (*FEDERATIONS, CONSORTIUM)}
 
 
-def test_what_expires_is_checkpoints_and_nothing_else(contract):
+def test_only_working_files_expire(contract):
     folders = contract["folders"]["checkpoints"].values()
     for key in KEYS:
         parsed = keys.parse(key)
@@ -187,36 +191,34 @@ def test_what_expires_is_checkpoints_and_nothing_else(contract):
         assert any(key.startswith(folder) for folder in folders) == expires, key
 
 
-def test_a_clients_checkpoints_expire_in_private_state_and_nothing_else_does():
+def test_expiry_applies_only_to_private_state():
     folders = "values(module.contract.folders.checkpoints)"
     state = '"state/${folder}"'
-    asked = {"client-gcp": {"state": folders}, "client-azure": {"storage": f"[for folder in {folders} : {state}]"}}
+    expected = {"client-gcp": {"state": folders}, "client-azure": {"storage": f"[for folder in {folders} : {state}]"}}
     for module in MODULES:
-        found = {
-            name: text_of(each["expiring"]) for name, each in blocks(module, "module").items() if "expiring" in each
+        expiring = {
+            name: text_of(call["expiring"]) for name, call in blocks(module, "module").items() if "expiring" in call
         }
-        assert found == asked.get(module.name, {}), module.name
+        assert expiring == expected.get(module.name, {}), module.name
 
 
-def test_google_lets_a_client_create_its_own_updates_and_a_parent_tickets(contract):
-    conditions = contract["gcs_create_conditions"]
+def test_gcs_create_permissions_match_the_keys(contract):
     for kind, belongs in (("updates", is_own_update), ("inbox", is_ticket)):
         for key in KEYS:
-            allowed = any(iam_allows(each, BUCKET, key) for each in conditions[kind].values())
-            assert allowed == belongs(key), (kind, key)
-        assert not any(iam_allows(each, "another-bucket", key) for each in conditions[kind].values() for key in KEYS)
-    assert not any(iam_allows(each, BUCKET, STRAYS[0]) for each in conditions["updates"].values())
+            assert gcs_allows_create(contract, kind, key) == belongs(key), (kind, key)
+        assert not any(gcs_allows_create(contract, kind, key, bucket="another-bucket") for key in KEYS)
+    assert not gcs_allows_create(contract, "updates", STRAYS[0])
 
 
-def test_a_member_creates_its_own_heartbeats_with_the_permissions_for_its_updates(contract):
+def test_member_may_create_only_its_own_heartbeats(contract):
     for party in (CLIENT, "hospital-ab", None):
         key = keys.heartbeat(keys.heartbeats(CONSORTIUM, party), 20_000, 3)
-        google = any(iam_allows(each, BUCKET, key) for each in contract["gcs_create_conditions"]["updates"].values())
+        google = gcs_allows_create(contract, "updates", key)
         azure = abac_allows(contract["abac_conditions"]["updates"], ADD, CONTAINER, key)
         assert google == azure == (party == CLIENT), party
 
 
-def test_an_approver_creates_ledger_entries_and_nothing_else_in_private_state(contract):
+def test_approver_may_create_only_ledger_entries(contract):
     conditions = contract["ledger_conditions"]
     for key in KEYS:
         is_entry = isinstance(keys.parse(key), keys.LedgerEntry | keys.SharedNoise)  # a reservation writes both
@@ -227,16 +229,16 @@ def test_an_approver_creates_ledger_entries_and_nothing_else_in_private_state(co
 
 
 @pytest.mark.parametrize("federation", ["readmission", "cardio.probe"])
-def test_a_probe_may_be_made_where_an_answer_or_a_ticket_may_be_and_nowhere_else(contract, federation):
-    """Else `fedbucket doctor` would call a right missing that is there."""
+def test_probes_are_allowed_only_in_granted_folders(contract, federation):
+    """Otherwise `fedbucket doctor` would report a granted permission as missing."""
     updates = keys.updates(federation, CLIENT)
     inbox = keys.tickets(federation)
-    for kind, own in (("updates", updates), ("inbox", inbox)):
+    for kind, granted_folder in (("updates", updates), ("inbox", inbox)):
         for folder in ("", keys.everything(federation), keys.models(federation), updates, inbox):
             probe = keys.probe(folder, "0123456789ab-timer-right")
-            google = any(iam_allows(each, BUCKET, probe) for each in contract["gcs_create_conditions"][kind].values())
+            google = gcs_allows_create(contract, kind, probe)
             azure = abac_allows(contract["abac_conditions"][kind], ADD, CONTAINER, probe)
-            assert google == azure == (folder == own), (kind, folder)
+            assert google == azure == (folder == granted_folder), (kind, folder)
 
 
 def test_a_probe_passes_the_filters_of_events(contract):
@@ -249,7 +251,7 @@ def test_a_probe_passes_the_filters_of_events(contract):
 
 
 @pytest.mark.parametrize("action", [ADD, WRITE])
-def test_azure_lets_a_client_create_its_own_updates_and_a_parent_tickets(contract, action):
+def test_azure_create_permissions_match_the_keys(contract, action):
     for kind, belongs in (("updates", is_own_update), ("inbox", is_ticket)):
         condition = contract["abac_conditions"][kind]
         for key in KEYS + STRAYS:
@@ -257,7 +259,7 @@ def test_azure_lets_a_client_create_its_own_updates_and_a_parent_tickets(contrac
             assert not abac_allows(condition, action, "another-container", key)
 
 
-def test_azure_lets_a_client_read_public_and_its_own_updates_and_a_parent_tickets(contract):
+def test_azure_read_permissions_match_the_keys(contract):
     for kind, belongs in (("updates", lambda key: is_public(key) or is_own_update(key)), ("inbox", is_ticket)):
         condition = contract["abac_conditions"][kind]
         for key in KEYS:
@@ -265,7 +267,7 @@ def test_azure_lets_a_client_read_public_and_its_own_updates_and_a_parent_ticket
             assert not abac_allows(condition, READ, "another-container", key)
 
 
-def test_azure_lets_a_client_list_what_its_handlers_list_and_nothing_wider(contract):
+def test_azure_list_permissions_are_minimal(contract):
     condition = contract["abac_conditions"]["updates"]
     listed = [prefix for name in GRANTED for prefix in (keys.models(name), keys.updates(name, CLIENT))]
     for prefix in (*listed, keys.Proposal.prefix(consortium=CONSORTIUM), keys.Members.prefix(consortium=CONSORTIUM)):
@@ -276,7 +278,7 @@ def test_azure_lets_a_client_list_what_its_handlers_list_and_nothing_wider(contr
 
 
 @pytest.mark.parametrize("kind", ["federations", "consortiums"])
-def test_a_condition_of_as_many_federations_as_are_allowed_is_shorter_than_azure_takes(tmp_path, kind):
+def test_longest_condition_fits_the_azure_limit(tmp_path, kind):
     names = [f"{number}{'f' * 62}" for number in range(5)]
     variables = {kind: names, "client": "c" * 63, "container": "parent"}
     condition = apply(INFRA / "modules" / "contract", tmp_path, variables)["abac_conditions"]["updates"]
@@ -290,7 +292,7 @@ def test_a_condition_of_as_many_federations_as_are_allowed_is_shorter_than_azure
         ("client", (keys.Ticket, keys.UnmaskTicket)),
     ],
 )
-def test_event_grid_passes_what_wakes_a_function_and_spares_the_rest(contract, side, kinds):
+def test_event_grid_passes_only_triggering_keys(contract, side, kinds):
     filters = contract["event_filters"][side]
     passed = set()
     for key in KEYS:
@@ -301,29 +303,30 @@ def test_event_grid_passes_what_wakes_a_function_and_spares_the_rest(contract, s
             and any(word in subject for word in filters["contains"])
         )
         assert passes or not isinstance(keys.parse(key), kinds), key
-        passed |= {type(keys.parse(key))} if passes else set()
+        if passes:
+            passed.add(type(keys.parse(key)))
     assert passed - {type(None), keys.Offer} == set(kinds)  # an offer has the suffix of an answer, and is ignored
     assert not f"/blobServices/default/containers/another/blobs/{KEYS[0]}".startswith(filters["begins_with"])
 
 
-def test_the_identities_are_tables_of_the_settings(contract):
+def test_identities_are_rendered_as_toml(contract):
     assert tomllib.loads(contract["identities_toml"]) == {"identity": IDENTITIES}
 
 
-def test_every_pattern_finds_what_the_handlers_log_and_nothing_in_a_sound_run(contract, caplog):
+def test_log_patterns_match_only_failures(contract, caplog):
     Federation(federation_settings(rounds=2)).run()
-    quiet = caplog.messages.copy()
-    _reject()
-    _be_late()
-    _spend()
-    lines = [*caplog.messages, f"ConsentRefused: {_refusal()}"]  # as a runtime logs what a handler raises
+    healthy_log = caplog.messages.copy()
+    _cause_rejection()
+    _miss_deadline()
+    _exceed_budget()
+    lines = [*caplog.messages, f"ConsentRefused: {_refuse_consent()}"]  # as a runtime logs what a handler raises
     assert set(contract["log_patterns"]) == {"rejected", "late", "left_out", "budget", "refused"}
     for name, pattern in contract["log_patterns"].items():
         assert any(re.search(pattern, line) for line in lines), f"{name}: nothing that was logged has {pattern!r}"
-        assert not any(re.search(pattern, line) for line in quiet), f"{name}: a sound run has {pattern!r}"
+        assert not any(re.search(pattern, line) for line in healthy_log), f"{name}: a sound run has {pattern!r}"
 
 
-def test_the_alerts_on_studies_name_the_events_that_a_study_logs(contract, caplog):
+def test_study_alerts_match_logged_events(contract, caplog):
     caplog.set_level("INFO")
     consortium = Consortium()
     consortium.approve(consortium.start())
@@ -335,28 +338,29 @@ def test_the_alerts_on_studies_name_the_events_that_a_study_logs(contract, caplo
             assert any(f'"event_type": "{alert["event"]}"' in line for line in lines), alert
 
 
-def _reject() -> None:
+def _cause_rejection() -> None:
     federation = Federation(federation_settings(rounds=2))
     federation.instead[("birch", 0)] = lambda: federation.upload("birch", 0, b"no weights")
     federation.run()
 
 
-def _be_late() -> None:
+def _miss_deadline() -> None:
     federation = Federation(federation_settings()).start()
     federation.clock.advance(DEADLINE)
     parent_rounds.sweep(federation.parent, "a timer")
 
 
-def _spend() -> None:
+def _exceed_budget() -> None:
     settings = federation_settings(privacy=PRIVATE)
     federation = Federation(settings).start()
     client = federation.client("birch")
     assert client.settings.budget is not None
-    poor = client.settings.model_copy(update={"budget": client.settings.budget.model_copy(update={"epsilon": 1e-3})})
-    client_rounds.train(replace(client, settings=poor), settings.name, 0)
+    tiny_budget = client.settings.budget.model_copy(update={"epsilon": 1e-3})
+    client_settings = client.settings.model_copy(update={"budget": tiny_budget})
+    client_rounds.train(replace(client, settings=client_settings), settings.name, 0)
 
 
-def _refusal() -> ConsentRefused:
+def _refuse_consent() -> ConsentRefused:
     federation = Federation(federation_settings()).start()
     parent_rounds.publish(federation.parent, "orchard", 0)
     client = federation.client("birch")

@@ -21,9 +21,10 @@ LINES = [
 
 
 def values_in(lines: list[str]) -> list[str]:
-    """Return what somebody has to put in: PROJECT, and each line of a terraform.tfvars that is not asked of a tool."""
-    written = [line for line in lines if re.match(r"\w+ += ", line) and "$(az a" not in line]
-    return sorted({word for line in lines for word in re.findall(r"\b[A-Z]{4,}\b", line)}) + written
+    """Return the values that a reader must supply: placeholders such as PROJECT, and hand-written tfvars lines."""
+    assignments = [line for line in lines if re.match(r"\w+ += ", line) and "$(az a" not in line]
+    placeholders = {word for line in lines for word in re.findall(r"\b[A-Z]{4,}\b", line)}
+    return sorted(placeholders) + assignments
 
 
 def test_a_trial_takes_five_commands_and_three_values_at_most():
@@ -32,40 +33,44 @@ def test_a_trial_takes_five_commands_and_three_values_at_most():
         assert 0 < len(values_in(lines)) <= 3
 
 
-def test_three_organisations_type_at_most_25_commands_and_no_terraform():
+def test_deployment_needs_at_most_25_commands():
     steps = [[line for block in blocks_under(f"{number}[.]") for line in block] for number in range(1, 6)]
-    typed = [line for step in steps for line in step]
-    assert len(typed) <= 25
-    assert not [line for line in typed if re.match(r"terraform|cat|cp|cd", line)]
+    commands = [line for step in steps for line in step]
+    assert len(commands) <= 25
+    assert not [line for line in commands if re.match(r"terraform|cat|cp|cd", line)]
     assert [line.split()[1] for line in steps[-1]] == ["start", "approve", "approve"], "all that a further study needs"
 
 
-def test_what_is_decided_stands_in_a_file_that_every_apply_reads():
+def test_guide_passes_no_variable_on_the_command_line():
     assert not [line for line in LINES if re.search(r"terraform .*-var", line)]
 
 
 @pytest.mark.parametrize("page", ["how-to/deploy.md", "how-to/own-hardware.md"])
-def test_every_documented_installation_supports_secure_aggregation(page: str):
+def test_documented_extras_support_secure_aggregation(page: str):
     project = tomllib.loads((INFRA.parent / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 
     def requirements(extras: str) -> list[str]:
-        listed = [each for extra in extras.split(",") for each in project["optional-dependencies"][extra]]
-        nested = [found[1] for each in listed if (found := re.fullmatch(r"fedbucket\[(.*)\]", each))]
-        return listed + [each for inner in nested for each in requirements(inner)]
+        expanded = []
+        for extra in extras.split(","):
+            for requirement in project["optional-dependencies"][extra]:
+                expanded.append(requirement)
+                nested = re.fullmatch(r"fedbucket\[(.*)\]", requirement)
+                if nested:
+                    expanded += requirements(nested[1])
+        return expanded
 
     documented = re.findall(r"pip install '\.\[([\w,]+)\]'", (HOW_TO.parent / page).read_text(encoding="utf-8"))
     assert documented
     for extras in documented:
-        as_parent = extras.removeprefix("client,")  # which `start --init` does not need
-        assert any(each.startswith("cryptography") for each in project["dependencies"] + requirements(as_parent)), (
-            extras
-        )
+        parent_extras = extras.removeprefix("client,")  # `start --init` does not need the client extra
+        installed = project["dependencies"] + requirements(parent_extras)
+        assert any(requirement.startswith("cryptography") for requirement in installed), extras
 
 
-def test_every_fedbucket_command_has_the_options_that_are_typed():
-    typed = [shlex.split(line)[1:] for line in LINES if line.startswith("fedbucket ")]
-    assert len(typed) >= 6
-    for name, *arguments in typed:
+def test_documented_options_exist():
+    commands = [shlex.split(line)[1:] for line in LINES if line.startswith("fedbucket ")]
+    assert len(commands) >= 6
+    for name, *arguments in commands:
         command = main.get_command(click.Context(main), name)
         known = {option for parameter in command.params for option in parameter.opts}
         known |= {word for parameter in command.params for word in re.findall(r"--\w+", parameter.metavar or "")}
@@ -78,14 +83,10 @@ def test_the_libraries_are_for_the_python_that_azure_runs():
     assert f"--python-version {text_of(runtime['version'])} " in LIBRARIES
 
 
-def test_all_that_is_alerted_on_is_listed():
+def test_every_alert_is_documented():
     text = " ".join(path.read_text(encoding="utf-8") for path in INFRA.glob("modules/*/*.tf"))
-    titles = set(re.findall(r'title += "([^"]+)"', text)) - {
-        "one bucket",
-        "tickets",
-        "updates and withdrawals",
-        "ledger entries",
-    }
+    iam_condition_titles = {"one bucket", "tickets", "updates and withdrawals", "ledger entries"}
+    titles = set(re.findall(r'title += "([^"]+)"', text)) - iam_condition_titles
     listed = re.search(r"## Alerts\n(.*?)\n## ", (HOW_TO / "operate.md").read_text(encoding="utf-8"), re.DOTALL)
     assert listed is not None
     for title in titles:

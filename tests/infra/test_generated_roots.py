@@ -60,7 +60,7 @@ def variables(parties, party):
 
 @pytest.fixture(scope="module")
 def parties(tmp_path_factory):
-    """The parent and lyon in Google Cloud, genoa in Azure; lyon applies by hand, the others with the flag."""
+    """The parent and lyon in Google Cloud, and genoa in Azure. Only lyon runs `terraform apply` by hand."""
     folder = tmp_path_factory.mktemp("clouds")
     (folder / "libraries").mkdir()
     (folder / "libraries" / "numpy.py").touch()
@@ -70,8 +70,8 @@ def parties(tmp_path_factory):
     (folder / "az").write_text("""#!/bin/sh\nprintf '{"azure-cli": "%s"}' "${AZ_VERSION:-2.87.0}"\n""")
     (folder / "az").chmod(0o755)
     with emulation.gcs() as google, emulation.azure() as azure, pytest.MonkeyPatch.context() as patch:
-        own = {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "STAND_IN_ACCOUNT": emulation.ACCOUNT}
-        for name, value in {**google, **azure, **own}.items():
+        stand_ins = {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "STAND_IN_ACCOUNT": emulation.ACCOUNT}
+        for name, value in {**google, **azure, **stand_ins}.items():
             patch.setenv(name, value)
         make_bucket("gs://parent")
         for client, bucket in BUCKETS.items():
@@ -84,11 +84,11 @@ def parties(tmp_path_factory):
         printed = join(
             parties, "lyon", f"{GCP} --approver group:dpo@lyon.example --examples 140 --job a.example/client"
         )
-        finishing = re.search(r"fedbucket (join \S+ --client \S+ --finish)", printed)[1]
-        assert "is not applied yet" in parties.run("lyon", finishing, 1)
+        finish_command = re.search(r"fedbucket (join \S+ --client \S+ --finish)", printed)[1]
+        assert "is not applied yet" in parties.run("lyon", finish_command, 1)
         assert not list(open_store("gs://lyon-state").list(""))
         Root(parties.root / "lyon/cloud").apply(auto_approve=True)
-        parties.run("lyon", finishing)
+        parties.run("lyon", finish_command)
         libraries = f"--libraries {folder / 'libraries'}"
         assert "will send a reply" in join(parties, "genoa", f"{AZURE} {libraries} {AZURE_JOB} --auto-approve")
         parties.run("parent", f"admit {parties.card('lyon')} {parties.card('genoa')} --auto-approve")
@@ -97,20 +97,22 @@ def parties(tmp_path_factory):
         yield parties
 
 
-def test_both_members_have_a_ledger_and_are_admitted_with_their_inboxes(parties):
+def test_members_have_ledgers_and_inboxes(parties):
     members = read_members(open_store("gs://parent"), "cardio").members
-    assert {each.id: each.inbox for each in members} == {client: f"{url}-inbox" for client, url in BUCKETS.items()}
+    assert {member.id: member.inbox for member in members} == {
+        client: f"{url}-inbox" for client, url in BUCKETS.items()
+    }
     assert members[1].examples == 140
     for client in BUCKETS:
-        own = read_client(parties.root / client / "client.toml")
-        assert own.membership_of("cardio").relayed
-        assert Ledger(open_store(own.state), own.dataset).chain().genesis.unit == "example"
+        settings = read_client(parties.root / client / "client.toml")
+        assert settings.membership_of("cardio").relayed
+        assert Ledger(open_store(settings.state), settings.dataset).chain().genesis.unit == "example"
         assert Root(parties.root / "parent/cloud").read_card(client) == check_client_card(
             read_card(parties.card(client))
         )
 
 
-def test_only_the_member_in_the_other_cloud_gets_a_reply_and_the_invitation_does_not_undo_it(parties):
+def test_cross_cloud_member_gets_and_keeps_a_reply(parties):
     assert [path.name for path in parties.root.glob("parent/*.reply.json")] == ["genoa.reply.json"]
     before = variables(parties, "genoa")
     parties.run("genoa", f"join {parties.invitation} --libraries ../../libraries")
@@ -122,17 +124,18 @@ def test_only_the_member_in_the_other_cloud_gets_a_reply_and_the_invitation_does
 @pytest.mark.parametrize("party", ["parent", "azure-parent", "lyon", "genoa"])
 def test_a_root_is_complete_and_sets_only_declared_variables(parties, party):
     root = parties.root / party / "cloud"
-    given = variables(parties, party)
+    values = variables(parties, party)
     declared = blocks(root, "variable")
-    assert {name for name, each in declared.items() if "default" not in each} <= given.keys() <= declared.keys()
-    assert (root / given["package"]).is_file()
+    required = {name for name, variable in declared.items() if "default" not in variable}
+    assert required <= values.keys() <= declared.keys()
+    assert (root / values["package"]).is_file()
     for folder in (root, *root.glob("modules/*")):
         for call in blocks(folder, "module").values():
             assert (folder / text_of(call["source"]) / "main.tf").resolve().is_relative_to(root)
             assert (folder / text_of(call["source"]) / "main.tf").is_file()
 
 
-def test_a_new_task_changes_the_package_and_no_permission_and_keeps_its_earlier_version(parties, tmp_path):
+def test_new_task_changes_only_the_package(parties, tmp_path):
     before = variables(parties, "lyon")
     sources = [b"# version 1\n", b"# version 2\n"]
     for source in sources:
@@ -188,7 +191,7 @@ def read_packaged_requirements(parties, folder, cloud="gcp"):
         return package.read("requirements.txt").decode()
 
 
-def test_a_task_whose_requirements_conflict_is_refused_and_does_not_block_the_next_join(parties, tmp_path):
+def test_conflicting_requirements_change_nothing(parties, tmp_path):
     (tmp_path / "task.py").write_text("import torch\n")
     (tmp_path / "requirements.txt").write_text("numpy<2\n")
     join(parties, "lyon", GCP, folder="conflict")
@@ -198,7 +201,7 @@ def test_a_task_whose_requirements_conflict_is_refused_and_does_not_block_the_ne
     join(parties, "lyon", "", folder="conflict")
 
 
-def test_encoders_are_added_to_a_deployment_with_pinned_libraries_and_survive_new_requirements(parties, tmp_path):
+def test_encoder_libraries_stay_pinned_across_joins(parties, tmp_path):
     join(parties, "lyon", GCP, folder="encoders")
     assert "transformers" not in read_packaged_requirements(parties, "encoders")
     (tmp_path / "more.txt").write_text("einops\n")
@@ -208,14 +211,14 @@ def test_encoders_are_added_to_a_deployment_with_pinned_libraries_and_survive_ne
         assert {"torch", "transformers", "tokenizers", "huggingface-hub", "pillow"} <= set(pinned)
 
 
-def test_an_encoder_must_lie_in_the_bucket_that_the_functions_read(parties):
+def test_encoder_must_be_in_the_data_bucket(parties):
     assert "gs://lyon-data" in join(parties, "lyon", f"{GCP} --encoder gs://elsewhere/models", 1, "own-encoder")
     join(parties, "lyon", f"{GCP} --encoder gs://lyon-data/models", folder="own-encoder")
     assert read_client(parties.root / "own-encoder/cloud/client.toml").encoder == "gs://lyon-data/models"
     assert "transformers==" in read_packaged_requirements(parties, "own-encoder")
 
 
-def test_a_package_that_is_too_large_for_azure_is_refused_unless_a_job_trains(parties, tmp_path, monkeypatch):
+def test_oversized_azure_package_needs_a_job(parties, tmp_path, monkeypatch):
     for name in ("torch", "transformers", "PIL"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "library.so").write_bytes(bytes(4 * 10**6))
@@ -265,37 +268,43 @@ def test_the_guides_rehearsal_ends_with_a_report(parties, cloud, tmp_path):
     lines = [line for block in (first, google if cloud == "gcp" else azure, *rest) for line in block]
     prefix = "gs://" if cloud == "gcp" else f"az://{emulation.ACCOUNT}/"
     # The stand-in names buckets after the parties' folders, and the module's other tests have a parent and a lyon.
-    alone = Parties(tmp_path)
+    rehearsal = Parties(tmp_path)
     party = "office"
     parent = f"{prefix}office"
     data = f"{prefix}my-project-data" if cloud == "gcp" else f"{prefix}data"
-    for url in (parent, data, *(f"{prefix}metz-{each}" for each in ("state", "inbox", "approvals", "masking-keys"))):
+    for url in (parent, data, *(f"{prefix}metz-{store}" for store in ("state", "inbox", "approvals", "masking-keys"))):
         make_bucket(url)
     samples = INFRA.parent / "examples/diabetes/data"
     open_store(data).create("rows.csv", (samples / "lyon.csv").read_bytes())
     values = {"project": "my-project", "email": "me@example.org", "account": emulation.ACCOUNT, "parent": parent}
     for line in lines:
-        typed = Template(line).safe_substitute(values, subscription=terraform_stand_in.UUID)
-        typed = typed.replace("lyon", "metz").replace("../parent", "../office").replace("--apply", "--auto-approve")
-        if typed.startswith("cd ../"):
-            party = typed.removeprefix("cd ../")
-        if not typed.startswith("fedbucket "):
+        shell_line = Template(line).safe_substitute(values, subscription=terraform_stand_in.UUID)
+        shell_line = (
+            shell_line.replace("lyon", "metz").replace("../parent", "../office").replace("--apply", "--auto-approve")
+        )
+        if shell_line.startswith("cd ../"):
+            party = shell_line.removeprefix("cd ../")
+        if not shell_line.startswith("fedbucket "):
             continue
-        command = typed.removeprefix("fedbucket ").replace("pilot.csv", str(samples / "basel.csv"))
+        command = shell_line.removeprefix("fedbucket ").replace("pilot.csv", str(samples / "basel.csv"))
         if command.startswith(("invite", "join")) and cloud == "azure":
             command += f" --libraries {parties.root.parent / 'libraries'}"
         if command.startswith("approve"):
             command += f" --yes --fingerprint {read_members(open_store(parent), 'rehearsal').fingerprint}"
-        alone.run(party, command + (" --set rounds=3" if command.startswith("start") else ""))
-        for _ in range({"admit": 1, "start": 1, "approve": 12}.get(command.split()[0], 0)):
+        if command.startswith("start"):
+            command += " --set rounds=3"
+        rehearsal.run(party, command)
+
+        polls = {"admit": 1, "start": 1, "approve": 12}.get(command.split()[0], 0)
+        for _ in range(polls):
             settings = {"FEDBUCKET_CLIENT": (tmp_path / "metz/client.toml").read_text()}
             side(settings, tmp_path / "metz", tmp_path / "copies").sweep("timer")
-            alone.run("office", f"parent run --parent {parent} --once")
-    assert "finished" in alone.run("office", f"status --parent {parent} --study pilot")
+            rehearsal.run("office", f"parent run --parent {parent} --once")
+    assert "finished" in rehearsal.run("office", f"status --parent {parent} --study pilot")
     assert (tmp_path / "metz/report.html").exists()
 
 
-def test_named_operators_and_whoever_applied_stay_operators(parties):
+def test_operators_are_kept_across_commands(parties):
     first, second = (f"{digit * 8}-0000-4000-8000-000000000000" for digit in "ab")
     parties.run("operators", f"invite --name renal {AZURE} {LIBRARIES} --operator {first}")
     parties.run("operators", f"invite --name renal {LIBRARIES} --operator {second.upper()}")
@@ -308,15 +317,16 @@ def test_a_cancelled_apply_fails_and_writes_no_card(parties):
     assert not parties.card("lyon", "cancelled").exists()
 
 
-def test_a_backend_may_be_prepared_but_another_configuration_is_not_overwritten(parties):
+def test_existing_terraform_files_are_not_overwritten(parties):
     for name, status in (("backend.tf", 0), ("main.tf", 1)):
-        (root := parties.root / name / "cloud").mkdir(parents=True)
+        root = parties.root / name / "cloud"
+        root.mkdir(parents=True)
         (root / name).write_text("# mine\n")
         parties.run(name, f"invite --name renal {GCP}", status)
         assert (root / name).read_text() == "# mine\n"
 
 
-def test_settings_of_a_machine_are_not_replaced(parties):
+def test_self_hosted_settings_are_not_replaced(parties):
     parties.join("basel")
     assert "without its privacy ledger" in parties.run("basel", f"join {parties.invitation} {GCP}", 1)
 
@@ -350,18 +360,15 @@ def test_removing_a_member_deletes_its_terraform_card(parties):
     parties.run("parent", f"admit {parties.card('lyon')}")
 
 
-def test_the_doctor_checks_a_members_further_buckets_and_its_admission(parties):
+def test_doctor_checks_member_buckets_and_admission(parties):
     findings = json.loads(parties.run("genoa", "doctor client.toml --here --json", 1))
-    verdicts = {each["check"]: each["sound"] for each in findings}
+    verdicts = {finding["check"]: finding["sound"] for finding in findings}
     bucket = BUCKETS["genoa"]
     assert verdicts["membership of cardio"] is True
     assert verdicts["listing of the studies of cardio by a partial name"] is True
     assert verdicts["a missing object of cardio is reported as missing"] is True
-    assert (
-        verdicts[f"may delete from {bucket}-masking-keys/"]
-        is verdicts[f"final deletion in {bucket}-masking-keys"]
-        is True
-    )
+    assert verdicts[f"may delete from {bucket}-masking-keys/"] is True
+    assert verdicts[f"final deletion in {bucket}-masking-keys"] is True
     assert verdicts[f"must not create in {bucket}-approvals/"] is False, "the emulator grants everything"
 
 
@@ -383,16 +390,16 @@ def test_terraform_plans_a_generated_root_with_mock_providers(parties, party, tm
     check = f'assert {{\ncondition = {condition}\nerror_message = "Unexpected plan."\n}}'
     run = f'run "plan" {{\ncommand = plan\n{overrides}\n{check}\n}}\n'
     (root / "root.tftest.hcl").write_text(f"{mocks}\n{run}")
-    plugins = [f"-plugin-dir={each}" for each in os.environ.get("FEDBUCKET_TF_PLUGINS", "").split(os.pathsep) if each]
+    plugins = [f"-plugin-dir={path}" for path in os.environ.get("FEDBUCKET_TF_PLUGINS", "").split(os.pathsep) if path]
     for step in (["init", "-backend=false", *plugins], ["test"]):
-        done = subprocess.run([TERRAFORM, *step, "-no-color"], cwd=root, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
-    assert "1 passed, 0 failed" in done.stdout
+        process = subprocess.run([TERRAFORM, *step, "-no-color"], cwd=root, capture_output=True, text=True, check=False)
+        assert process.returncode == 0, process.stdout + process.stderr
+    assert "1 passed, 0 failed" in process.stdout
 
 
 _ACCOUNT = "/subscriptions/0/resourceGroups/data/providers/Microsoft.Storage/storageAccounts/data"
 _IS_MEMBER = 'strcontains(output.settings, file("client.toml")) && strcontains(output.settings, "masking_keys = ")'
-PLANS = {  # by party: what the mocks lack, and what the plan must show
+PLANS = {  # for each party: the data that the mocks lack, and the condition that the plan must meet
     "parent": ("", 'keys(output.cards) == ["genoa", "lyon"] && output.cards.lyon.access == null'),
     "azure-parent": ("", "length(azurerm_role_assignment.operators) == 1"),
     "lyon": (
@@ -424,7 +431,7 @@ def test_a_job_keeps_its_scratch_disk_until_it_is_removed(parties):
 
 
 @pytest.mark.parametrize(("region", "warns"), [("europe-north1", True), ("europe-west3", False)])
-def test_a_timer_region_that_may_lack_cloud_scheduler_gets_a_warning(parties, caplog, region, warns):
+def test_unknown_timer_region_causes_a_warning(parties, caplog, region, warns):
     parties.run(f"timer-{region}", f"invite --name renal {GCP} --region europe-north1 --timer-region {region}")
     assert ("not known to have Cloud Scheduler" in caplog.text) == warns
 
@@ -437,7 +444,7 @@ def test_an_azure_parent_needs_no_remote_build(parties):
     assert (root / "modules/functions-azure/register.sh").is_file()
 
 
-def test_a_member_of_another_tenant_joins_without_an_inbox_or_a_reply(parties, monkeypatch):
+def test_member_of_another_tenant_needs_no_inbox(parties, monkeypatch):
     account = f"az://{emulation.ACCOUNT}"
     for name in ("hub", "turin-state", "turin-approvals", "turin-masking-keys", "turin-data"):
         make_bucket(f"{account}/{name}")

@@ -1,4 +1,4 @@
-"""What holds of every module and example under `infra/`, read without Terraform."""
+"""Static checks of every module and example under `infra/`, without running Terraform."""
 
 import re
 from pathlib import Path
@@ -10,17 +10,17 @@ from tests.infra.terraform import EXAMPLES, INFRA, MODULES, blocks, named, text_
 
 SOURCES = sorted(path for path in INFRA.rglob("*.tf") if ".terraform" not in path.parts)
 ROOTS = [*MODULES, *EXAMPLES]
-# What grants, wakes or warns: none of it may go without an assertion.
-ASSERTED = re.compile(
+# Permissions, triggers and alerts: each such resource needs an assertion in its module's Terraform tests.
+NEEDS_ASSERTION = re.compile(
     r"azapi|iam_member|role_assignment|role_definition|federated|pool_provider|event_subscription|scheduler_job"
     r"|cloudfunctions2|function_app|pubsub_|storage_notification|time_sleep|alert|immutability|management_policy"
 )
 # Roles that overwrite or delete, or reach further than one bucket or function.
-BROAD = re.compile(
+BROAD_ROLES = re.compile(
     r"roles/(owner|editor|viewer|storage\.(admin|objectAdmin|objectUser|folderAdmin|legacy\w+)|iam\.(?!serviceAccountTokenCreator)\w+)"
     r"|\"(Owner|Contributor|Reader|Storage Account Contributor|Storage Queue Data Contributor)\""
 )
-KEYS = re.compile(
+STATIC_CREDENTIALS = re.compile(
     r"google_service_account_key|google_storage_hmac_key|azuread_\w*password|_sas\"|access_key +=|connection_string +="
     r"|(primary|secondary)_\w*(access_key|connection_string)|storage_access_key"
 )
@@ -30,17 +30,20 @@ def assertions_of(folder: Path) -> str:
     return "\n".join(path.read_text(encoding="utf-8") for path in sorted(folder.glob("tests/*.tftest.hcl")))
 
 
-def test_the_modules_and_examples_are_seen():
+def test_modules_and_examples_are_discovered():
     assert len(MODULES) >= 11
     assert len(EXAMPLES) == 6
 
 
 @pytest.mark.parametrize("module", MODULES, ids=named)
-def test_the_readme_of_a_module_says_what_its_code_says(module: Path):
+def test_module_readme_is_up_to_date(module: Path):
     text = (module / "README.md").read_text(encoding="utf-8")
     assert rendered(module, text) == text, "run: python -m tests.infra.readmes"
     is_applied_by_users = (module.parents[1] / "examples" / module.name).is_dir()
-    for mark in ("example ", "inputs", "outputs") if is_applied_by_users else ("inputs", "outputs"):
+    marks = ["inputs", "outputs"]
+    if is_applied_by_users:
+        marks.insert(0, "example ")
+    for mark in marks:
         assert text.count(f"<!-- {mark}") == text.count(f"<!-- /{mark.strip()}") == 1, mark
 
 
@@ -53,16 +56,16 @@ def test_every_variable_and_output_is_described_and_typed(folder: Path):
 
 
 @pytest.mark.parametrize("module", MODULES, ids=named)
-def test_every_validation_has_a_test_that_it_refuses(module: Path):
+def test_every_validation_has_a_failing_case(module: Path):
     refused = re.findall(r"expect_failures = \[var\.(\w+)\]", assertions_of(module))
     for name, variable in blocks(module, "variable").items():
         assert refused.count(name) >= len(variable.get("validation", [])), name
 
 
 @pytest.mark.parametrize("module", MODULES, ids=named)
-def test_whatever_grants_or_wakes_or_warns_is_asserted(module: Path):
+def test_permissions_triggers_and_alerts_have_assertions(module: Path):
     text = assertions_of(module)
-    resources = {name for name in blocks(module, "resource") if ASSERTED.search(name)}
+    resources = {name for name in blocks(module, "resource") if NEEDS_ASSERTION.search(name)}
     assert {name for name in resources if name not in text} == set()
 
 
@@ -75,54 +78,56 @@ def test_every_folder_is_tested_under_mock_providers_only(folder: Path):
     assert "command = apply" not in text
 
 
-def test_nothing_is_granted_that_overwrites_or_deletes_or_is_broad():
-    found = [
-        f"{named(path)}: {role[0]}" for path in SOURCES for role in BROAD.finditer(path.read_text(encoding="utf-8"))
+def test_no_broad_or_destructive_role_is_granted():
+    grants = [
+        f"{named(path)}: {role[0]}"
+        for path in SOURCES
+        for role in BROAD_ROLES.finditer(path.read_text(encoding="utf-8"))
     ]
-    assert found == ["modules/client-gcp/studies.tf: roles/storage.objectUser"], "only masking keys are deleted"
+    assert grants == ["modules/client-gcp/studies.tf: roles/storage.objectUser"], "only masking keys are deleted"
 
 
-def test_rights_on_a_whole_project_are_granted_in_one_place():
+def test_project_roles_are_granted_in_one_module():
     places = {named(path) for path in SOURCES if "google_project_iam" in path.read_text(encoding="utf-8")}
     assert places == {"modules/functions-gcp/identities.tf", "modules/functions-gcp/main.tf"}
 
 
-def test_nobody_may_act_as_any_account_of_a_project():
-    """The role that lets somebody do so is given on one account, which has no rights but to call a function."""
-    given = {
-        name: each["service_account_id"]
+def test_impersonation_is_limited_to_the_trigger_account():
+    """The token creator role is granted on one service account, whose only permission is to call a function."""
+    accounts = {
+        name: resource["service_account_id"]
         for module in MODULES
-        for name, each in blocks(module, "resource").items()
-        if "serviceAccountTokenCreator" in str(each)
+        for name, resource in blocks(module, "resource").items()
+        if "serviceAccountTokenCreator" in str(resource)
     }
-    assert {name: text_of(each) for name, each in given.items()} == {
+    assert {name: text_of(account) for name, account in accounts.items()} == {
         "google_service_account_iam_member.token": 'google_service_account.this["trigger"].name'
     }
 
 
-def test_a_function_that_is_made_anew_may_be_called_again():
-    """A plan cannot show it: with the function its bindings go, and Terraform would take them for there."""
+def test_replaced_function_gets_its_invoker_binding():
+    """Replacing a function deletes its IAM bindings, which Terraform does not notice and a plan cannot show."""
     invoker = blocks(INFRA / "modules" / "functions-gcp", "resource")["google_cloud_run_service_iam_member.invoker"]
-    (made_anew,) = invoker["lifecycle"][0]["replace_triggered_by"]
-    assert text_of(made_anew) == "google_cloudfunctions2_function.this[each.key].id"
+    (trigger,) = invoker["lifecycle"][0]["replace_triggered_by"]
+    assert text_of(trigger) == "google_cloudfunctions2_function.this[each.key].id"
 
 
-def test_no_alert_waits_for_a_metric_of_the_log():
+def test_no_alert_uses_a_log_based_metric():
     assert [named(path) for path in SOURCES if "google_logging_metric" in path.read_text(encoding="utf-8")] == []
 
 
-def test_bindings_add_a_member_and_never_replace_what_others_granted():
-    found = [named(path) for path in SOURCES if re.search(r'"google_\w+_iam_(binding|policy)"', path.read_text())]
-    assert found == []
+def test_iam_bindings_are_additive():
+    offenders = [named(path) for path in SOURCES if re.search(r'"google_\w+_iam_(binding|policy)"', path.read_text())]
+    assert offenders == []
 
 
-def test_there_are_no_keys_anywhere():
+def test_no_static_credentials_are_used():
     for path in SOURCES:
-        found = KEYS.search(path.read_text(encoding="utf-8"))
-        assert not found, f"{named(path)}: {found}"
+        credential = STATIC_CREDENTIALS.search(path.read_text(encoding="utf-8"))
+        assert not credential, f"{named(path)}: {credential}"
 
 
-def test_no_data_source_copies_the_keys_of_a_storage_account_into_the_state():
+def test_storage_keys_stay_out_of_the_state():
     assert [named(folder) for folder in ROOTS for name in blocks(folder, "data") if "storage_account." in name] == []
 
 
@@ -138,20 +143,21 @@ def test_the_examples_for_real_data_keep_their_default_region():
 
 
 @pytest.mark.parametrize("root", sorted(INFRA.glob("compatibility/*/*/")), ids=named)
-def test_a_copy_of_an_earlier_example_still_fits_the_modules(root: Path):
+def test_earlier_examples_still_fit_the_modules(root: Path):
     """`make terraform` also validates these roots with the real providers."""
     ((name, call),) = blocks(root, "module").items()
     module = root / text_of(call["source"])
     variables = blocks(module, "variable")
-    given = {argument for argument in call if not argument.startswith("__")} - {"source"}
-    assert {each for each, variable in variables.items() if "default" not in variable} <= given <= variables.keys()
+    arguments = {argument for argument in call if not argument.startswith("__")} - {"source"}
+    required = {label for label, variable in variables.items() if "default" not in variable}
+    assert required <= arguments <= variables.keys()
     used = set(re.findall(rf"module\.{name}\.(\w+)", (root / "main.tf").read_text(encoding="utf-8")))
     assert used
     assert used <= blocks(module, "output").keys()
 
 
-def test_nothing_writes_to_an_azure_app_behind_the_back_of_its_plan():
-    """What does makes every apply a change, and every change of the app replaces its instances."""
+def test_azure_app_is_not_changed_outside_its_plan():
+    """Otherwise every apply would change the app, and every change replaces its instances."""
     sources = "\n".join(path.read_text(encoding="utf-8") for path in INFRA.glob("modules/*azure*/*.tf"))
     assert "azurerm_function_app" not in sources
     assert "appsettings" not in sources
@@ -161,36 +167,33 @@ def test_nothing_writes_to_an_azure_app_behind_the_back_of_its_plan():
 
 
 def test_all_folders_ask_for_the_same_versions():
-    wanted = {
-        (name, re.search(rf'{name} = {{[^}}]*version = "([^"]*)"', path.read_text())[1])
-        for path in SOURCES
-        for name in re.findall(r'source +=\s+"hashicorp/(\w+)"', path.read_text())
-    }
-    assert len(wanted) == len({name for name, _ in wanted}) == 5
-    assert (
-        len(
-            {
-                re.search(r'required_version = "(.*)"', path.read_text())[1]
-                for path in SOURCES
-                if "required_version" in path.read_text()
-            }
-        )
-        == 1
-    )
+    provider_versions = set()
+    terraform_versions = set()
+    for path in SOURCES:
+        source = path.read_text()
+        for name in re.findall(r'source +=\s+"hashicorp/(\w+)"', source):
+            version = re.search(rf'{name} = {{[^}}]*version = "([^"]*)"', source)[1]
+            provider_versions.add((name, version))
+        if "required_version" in source:
+            terraform_versions.add(re.search(r'required_version = "(.*)"', source)[1])
+
+    providers = {name for name, _ in provider_versions}
+    assert len(provider_versions) == len(providers) == 5
+    assert len(terraform_versions) == 1
 
 
 @pytest.mark.parametrize("module", MODULES, ids=named)
-def test_keys_logs_networks_and_the_timers_region_reach_every_module_that_takes_them(module: Path):
+def test_shared_inputs_reach_every_submodule(module: Path):
     inputs = {"kms_key", "kms_repository", "customer_managed_key", "access_logs"}
     inputs |= {"vpc_connector", "subnet_id", "timer_region"}
     for name, call in blocks(module, "module").items():
-        for taken in inputs & blocks((module / text_of(call["source"])).resolve(), "variable").keys():
-            assert text_of(call[taken]) in (f"var.{taken}", f"module.functions.{taken}"), name
+        for variable in inputs & blocks((module / text_of(call["source"])).resolve(), "variable").keys():
+            assert text_of(call[variable]) in (f"var.{variable}", f"module.functions.{variable}"), name
 
 
 def test_a_key_does_not_replace_an_existing_image_repository():
     images = blocks(INFRA / "modules" / "functions-gcp", "resource")["google_artifact_registry_repository.images"]
-    assert [text_of(each) for each in images["lifecycle"][0]["ignore_changes"]] == ["kms_key_name"]
+    assert [text_of(attribute) for attribute in images["lifecycle"][0]["ignore_changes"]] == ["kms_key_name"]
 
 
 def test_the_client_module_leaves_the_default_hours_to_its_job():

@@ -23,27 +23,27 @@ def register(folder, functions="on_object on_timer", refusal=""):
         (folder / name).chmod(0o755)
     environment = {"PATH": f"{folder}:{os.defpath}", "APP_ID": "/sites/app", "FUNCTIONS": functions, "REFUSAL": refusal}
     command = ["sh", INFRA / "modules/functions-azure/register.sh"]
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    return done, len((folder / "syncs").read_text())
+    process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    return process, len((folder / "syncs").read_text())
 
 
-def test_triggers_are_synchronised_until_both_functions_are_listed(tmp_path):
-    done, syncs = register(tmp_path)
-    assert done.returncode == 0
+def test_sync_repeats_until_both_functions_are_listed(tmp_path):
+    process, syncs = register(tmp_path)
+    assert process.returncode == 0
     assert syncs == 3
 
 
 @pytest.mark.parametrize(("listed", "missing"), [("on_object", "on_timer"), ("on_timer", "on_object")])
 def test_a_missing_function_fails_with_the_hosts_error(tmp_path, listed, missing):
-    done, _ = register(tmp_path, listed)
-    assert done.returncode == 1
-    assert f"lacks {missing}" in done.stderr
-    assert "No module named numpy" in done.stderr
+    process, _ = register(tmp_path, listed)
+    assert process.returncode == 1
+    assert f"lacks {missing}" in process.stderr
+    assert "No module named numpy" in process.stderr
 
 
 @pytest.mark.parametrize(("refusal", "attempts"), [("ServiceUnavailable", 20), ("AuthorizationFailed", 1)])
-def test_a_refused_synchronisation_fails_although_functions_are_listed(tmp_path, refusal, attempts):
-    done, syncs = register(tmp_path, refusal=refusal)
-    assert done.returncode == 1
-    assert refusal in done.stderr
+def test_refused_sync_fails(tmp_path, refusal, attempts):
+    process, syncs = register(tmp_path, refusal=refusal)
+    assert process.returncode == 1
+    assert refusal in process.stderr
     assert syncs == attempts

@@ -1,1 +1,1 @@
-"""What people type to deploy: the scripts, and the commands of the documents."""
+"""Tests of the deployment scripts and of the cloud commands in the docs."""

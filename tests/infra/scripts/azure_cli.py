@@ -1,6 +1,7 @@
-"""Parses commands as `az` does, and runs none: JSON lists of words come in, an error or an empty text each goes out.
+"""Parse commands with the Azure CLI's parser, without running them.
 
-The Azure CLI is an environment of its own (`make typed`), whose Python runs this file.
+Reads a JSON list of argument lists from stdin, and prints a JSON list with one error message per command.
+The interpreter of the Azure CLI's separate environment (`make typed`) runs this file.
 """
 
 import io
@@ -14,7 +15,7 @@ from knack.util import CLIError
 
 
 class Parsed(Exception):
-    """The command line is sound: here `az` would begin to work."""
+    """Stops `az` after it has parsed a valid command line."""
 
 
 def stop(*_arguments: object, **_more: object) -> None:
@@ -22,27 +23,28 @@ def stop(*_arguments: object, **_more: object) -> None:
 
 
 def error_in(words: list[str]) -> str:
-    """Return what `az` says of these arguments; nothing if they are sound."""
-    if "--subscription" in words:  # which every command takes, and some look up at once, where nobody is logged in
-        at = words.index("--subscription")
-        words = words[:at] + words[at + 2 :]
+    """Return the error that `az` reports for these arguments, or an empty string if they are valid."""
+    # Every command accepts this option, but some look it up while parsing, which needs a login.
+    if "--subscription" in words:
+        index = words.index("--subscription")
+        words = words[:index] + words[index + 2 :]
     cli = get_default_cli()
     cli.register_event(EVENT_INVOKER_POST_PARSE_ARGS, stop)
     cli.invocation = cli.invocation_cls(
         cli_ctx=cli, parser_cls=cli.parser_cls, commands_loader_cls=cli.commands_loader_cls, help_cls=cli.help_cls
     )
-    said = io.StringIO()
+    stderr = io.StringIO()
     try:
-        with redirect_stderr(said):
+        with redirect_stderr(stderr):
             cli.invocation.execute(words)
     except Parsed:
         return ""
     except CLIError as error:
         return str(error)
     except SystemExit:
-        pass  # argparse has said what is wrong
-    first = said.getvalue().strip().partition("\n")[0]
-    return first or "no command"
+        pass  # argparse has printed the error
+    first_line = stderr.getvalue().strip().partition("\n")[0]
+    return first_line or "no command"
 
 
 print(json.dumps([error_in(words) for words in json.load(sys.stdin)]))

@@ -1,4 +1,4 @@
-"""Plays the cloud for a trial in folders: `play.py WORK/client.toml` fires both timers until all is done."""
+"""Stand in for the cloud in a trial on local folders: `play.py WORK/client.toml` fires both timers for all rounds."""
 
 import os
 import subprocess

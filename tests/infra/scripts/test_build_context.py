@@ -44,7 +44,7 @@ def git(*arguments: str) -> list[str]:
 
 @pytest.mark.lengthy
 @pytest.mark.skipif(shutil.which("gcloud") is None, reason="gcloud is not installed")
-def test_gcloud_uploads_everything_that_the_image_needs_and_nothing_else(tmp_path):
+def test_gcloud_uploads_exactly_the_build_inputs(tmp_path):
     """If this fails for a new kind of package data, add it to .gcloudignore."""
     checkout = tmp_path / "checkout"
     tracked = git("ls-files", *PACKAGES)
@@ -63,8 +63,10 @@ def test_gcloud_uploads_everything_that_the_image_needs_and_nothing_else(tmp_pat
         "CLOUDSDK_COMPONENT_MANAGER_DISABLE_UPDATE_CHECK": "true",
     }
     command = ["gcloud", "meta", "list-files-for-upload"]
-    done = subprocess.run(command, cwd=checkout, env=os.environ | offline, capture_output=True, text=True, check=True)
-    assert set(done.stdout.splitlines()) == needed
+    process = subprocess.run(
+        command, cwd=checkout, env=os.environ | offline, capture_output=True, text=True, check=True
+    )
+    assert set(process.stdout.splitlines()) == needed
 
 
 def test_git_ignores_private_keys():

@@ -100,26 +100,28 @@ def parties(minio):
 def test_minio_passes_the_store_conformance_suite(minio):
     minio.mc("mb", "--with-versioning", "store/conformance")
     command = [sys.executable, "-m", "tests.protocol.stores.conformance", "s3://conformance"]
-    done = subprocess.run(command, cwd=ROOT, env=os.environ | minio.environment(), capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout[-5000:] + done.stderr
-    assert int(re.search(r"(\d+) of \1 promises kept", done.stdout)[1]) > 30
+    process = subprocess.run(command, cwd=ROOT, env=os.environ | minio.environment(), capture_output=True, text=True)
+    assert process.returncode == 0, process.stdout[-5000:] + process.stderr
+    assert int(re.search(r"(\d+) of \1 promises kept", process.stdout)[1]) > 30
 
 
-def test_a_client_cannot_read_list_write_or_delete_the_updates_of_another(parties):
+def test_client_cannot_access_updates_of_another(parties):
     lyon = parties["lyon"]
-    theirs = "study/updates/lyon-2/000000.safetensors"
-    assert parties["lyon-2"].get_object(Bucket="fenced", Key=theirs)["Body"].read() == b"first"
-    assert is_denied(lyon.get_object, Bucket="fenced", Key=theirs)
-    assert is_denied(lyon.delete_object, Bucket="fenced", Key=theirs)
-    for key in (theirs, "study/updates/lyon-2/000001.safetensors"):
+    foreign_key = "study/updates/lyon-2/000000.safetensors"
+    assert parties["lyon-2"].get_object(Bucket="fenced", Key=foreign_key)["Body"].read() == b"first"
+    assert is_denied(lyon.get_object, Bucket="fenced", Key=foreign_key)
+    assert is_denied(lyon.delete_object, Bucket="fenced", Key=foreign_key)
+    for key in (foreign_key, "study/updates/lyon-2/000001.safetensors"):
         assert is_denied(lyon.put_object, Bucket="fenced", Key=key, Body=b"other")
         assert is_denied(lyon.create_multipart_upload, Bucket="fenced", Key=key)
-    assert is_denied(lyon.copy_object, Bucket="fenced", Key="study/updates/lyon/copy", CopySource=f"fenced/{theirs}")
+    assert is_denied(
+        lyon.copy_object, Bucket="fenced", Key="study/updates/lyon/copy", CopySource=f"fenced/{foreign_key}"
+    )
     for prefix in ("", "study/updates/", "study/updates/lyon", "study/updates/lyon-2/", "study/rounds/"):
         assert is_denied(lyon.list_objects_v2, Bucket="fenced", Prefix=prefix), prefix
 
 
-def test_only_the_parent_publishes_and_it_cannot_write_an_update(parties):
+def test_parent_publishes_but_cannot_write_updates(parties):
     for key in ("study/public/models/000000.safetensors", "study/rounds/000000/cohort.json"):
         assert is_denied(parties["lyon"].put_object, Bucket="fenced", Key=key, Body=b"")
         assert not is_denied(parties["parent"].put_object, Bucket="fenced", Key=key, Body=b"")
@@ -130,18 +132,16 @@ def test_only_the_parent_publishes_and_it_cannot_write_an_update(parties):
     )
 
 
-def test_the_policy_cannot_stop_a_client_from_replacing_its_own_update_but_versioning_keeps_the_original(
-    minio, parties
-):
-    own = {"Bucket": "fenced", "Key": "study/updates/lyon/000005.safetensors"}
-    first = parties["lyon"].put_object(**own, Body=b"first")["VersionId"]
-    assert not is_denied(parties["lyon"].put_object, **own, Body=b"second")
-    assert is_denied(parties["lyon"].delete_object, **own, VersionId=first)
-    assert connect(minio.environment()).get_object(**own, VersionId=first)["Body"].read() == b"first"
+def test_versioning_keeps_an_overwritten_update(minio, parties):
+    update = {"Bucket": "fenced", "Key": "study/updates/lyon/000005.safetensors"}
+    first_version = parties["lyon"].put_object(**update, Body=b"first")["VersionId"]
+    assert not is_denied(parties["lyon"].put_object, **update, Body=b"second")
+    assert is_denied(parties["lyon"].delete_object, **update, VersionId=first_version)
+    assert connect(minio.environment()).get_object(**update, VersionId=first_version)["Body"].read() == b"first"
 
 
 @pytest.mark.slow
-def test_a_masked_private_federation_finishes_with_one_key_per_party(minio, tmp_path):
+def test_masked_study_finishes_with_scoped_credentials(minio, tmp_path):
     minio.mc("mb", "--with-versioning", "store/masked")
     variables = {name: minio.add_party("client", name, "masked", "study") for name in CLIENTS}
     variables["parent"] = minio.add_party("parent", "parent", "masked", "study")
@@ -167,13 +167,15 @@ def test_a_masked_private_federation_finishes_with_one_key_per_party(minio, tmp_
     digest = re.search("[0-9a-f]{64}", started)[0]
     for seed, name in enumerate(CLIENTS):
         days = random.Random(seed).choices(range(31), k=240)
-        rows = "".join(f"{each},{'yes' if each > 12 else 'no'}\n" for each in days)
+        rows = "".join(f"{stay},{'yes' if stay > 12 else 'no'}\n" for stay in days)
         (tmp_path / name / "rows.csv").write_text("days,readmitted\n" + rows)
         state = (tmp_path / name / "state").as_uri()
         (tmp_path / name / "client.toml").write_text(CLIENT.format(name=name, state=state, digest=digest))
         run(name, "privacy open client.toml")
 
-    findings = {each["check"]: each["sound"] for each in json.loads(run("lyon", "doctor client.toml --here --json"))}
+    findings = {
+        finding["check"]: finding["sound"] for finding in json.loads(run("lyon", "doctor client.toml --here --json"))
+    }
     assert findings["conditional writes in s3://masked"] is findings["masking key for study"] is True
 
     for _ in range(2 * 2):  # in each round the clients upload, and then unmask
@@ -187,6 +189,6 @@ def test_a_masked_private_federation_finishes_with_one_key_per_party(minio, tmp_
     assert json.loads(run("lyon", "report s3://masked --federation study --json"))["summary"]["exit_status"] == 0
     assert "2 rounds, 0 bad" in run("parent", "verify s3://masked")
     listed = connect(variables["parent"]).list_objects_v2(Bucket="masked", Prefix="study/updates/")["Contents"]
-    assert sum(bool(re.search(r"/\d{6}\.unmask\.json$", each["Key"])) for each in listed) >= 2 * 2
+    assert sum(bool(re.search(r"/\d{6}\.unmask\.json$", entry["Key"])) for entry in listed) >= 2 * 2
     (tmp_path / "parent" / "parent.toml").write_text('bucket = "s3://masked"\n')
     run("parent", "doctor parent.toml --here")

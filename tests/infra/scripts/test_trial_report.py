@@ -1,4 +1,4 @@
-"""The Markdown file with which a trial ends, with stand-ins for the tools."""
+"""The Markdown report that the try-it scripts write, tested with stand-ins for the cloud tools."""
 
 import re
 
@@ -79,9 +79,9 @@ def fail_at(trial, step):
 @pytest.mark.parametrize("script", STEPS)
 def test_a_successful_trial_reports_everything(script, tmp_path):
     trial = Trial(tmp_path, script)
-    done = trial.run(LOGGED="on_timer failed once")
+    process = trial.run(LOGGED="on_timer failed once")
     (file,) = tmp_path.glob("runs/*.md")
-    assert str(file) in done.stdout
+    assert str(file) in process.stdout
     assert read_steps(trial.report) == [(step, "ok") for step in STEPS[script]]
     assert trial.report.count("timer trigger") == 2
     for fact in ("**succeeded**", __version__, "Terraform v1.15.5", "round 1: 42 s", "on_timer failed once"):

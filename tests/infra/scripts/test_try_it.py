@@ -1,4 +1,4 @@
-"""`deploy/try-it.sh` and `deploy/try-it-azure.sh`, without an account: what they call and say, in what order."""
+"""The calls and messages of `deploy/try-it.sh` and `deploy/try-it-azure.sh`, tested without a cloud account."""
 
 import shlex
 import sys
@@ -8,7 +8,7 @@ import pytest
 
 from tests.infra.scripts.trials import Trial
 
-SCRIPTS = pytest.mark.parametrize("script", ["try-it.sh", "try-it-azure.sh"])
+for_both_scripts = pytest.mark.parametrize("script", ["try-it.sh", "try-it-azure.sh"])
 STEPS = (
     " -m venv ",
     "fedbucket new WORK/made-up",
@@ -27,44 +27,46 @@ STEPS = (
 
 
 def in_order(calls: list[str], parts: tuple[str, ...]) -> bool:
-    left = iter(calls)
-    return all(any(part in call for call in left) for part in parts)
+    """Return whether each part occurs in a later call than the previous part."""
+    remaining = iter(calls)
+    return all(any(part in call for call in remaining) for part in parts)
 
 
-@SCRIPTS
-def test_a_trial_deploys_begins_waits_and_checks(script: str, tmp_path: Path) -> None:
+@for_both_scripts
+def test_trial_runs_its_steps_in_order(script: str, tmp_path: Path) -> None:
     trial = Trial(tmp_path, script)
-    done = trial.run()
-    assert done.returncode == 0, done.stderr
+    process = trial.run()
+    assert process.returncode == 0, process.stderr
     assert in_order(trial.calls, STEPS), "\n".join(trial.calls)
-    assert f"deploy/{script} my-project destroy" in done.stdout
+    assert f"deploy/{script} my-project destroy" in process.stdout
     assert 'settings_sha256 = "5e77"' in (trial.work / "client.toml").read_text()
     assert (trial.work / "federation.toml").read_text() == 'rounds = 3\n\n[metrics]\nshare = "open"\n'
 
 
-@SCRIPTS
-def test_what_is_destroyed_leaves_nothing_on_this_machine(script: str, tmp_path: Path) -> None:
+@for_both_scripts
+def test_destroy_removes_the_local_files(script: str, tmp_path: Path) -> None:
     trial = Trial(tmp_path, script)
     trial.run()
     assert trial.run("destroy").returncode == 0
     assert any(" destroy " in call for call in trial.calls)
     assert not trial.work.exists()
     again = trial.run("destroy")
-    assert (again.returncode, "There is nothing to remove" in again.stderr) == (1, True)
+    assert again.returncode == 1
+    assert "There is nothing to remove" in again.stderr
 
 
-def test_an_apply_that_fails_for_a_new_right_is_tried_again(tmp_path: Path) -> None:
+def test_failed_apply_is_retried(tmp_path: Path) -> None:
     trial = Trial(tmp_path)
     assert trial.run(FAILS=" apply :2").returncode == 0
     assert [call for call in trial.calls if call.startswith("sleep")] == ["sleep 30", "sleep 60"]
 
 
-def test_a_trial_that_fails_says_what_is_left_and_the_same_command_goes_on(tmp_path: Path) -> None:
+def test_failed_trial_can_be_resumed(tmp_path: Path) -> None:
     trial = Trial(tmp_path)
-    done = trial.run(FAILS=" apply ")
-    assert done.returncode == 1
-    assert "to go on:         deploy/try-it.sh my-project\n" in done.stderr
-    assert "to remove it all: deploy/try-it.sh my-project destroy\n" in done.stderr
+    process = trial.run(FAILS=" apply ")
+    assert process.returncode == 1
+    assert "to go on:         deploy/try-it.sh my-project\n" in process.stderr
+    assert "to remove it all: deploy/try-it.sh my-project destroy\n" in process.stderr
     suffix = (trial.work / "suffix").read_text()
     assert trial.run().returncode == 0
     assert (trial.work / "suffix").read_text() == suffix
@@ -72,7 +74,7 @@ def test_a_trial_that_fails_says_what_is_left_and_the_same_command_goes_on(tmp_p
 
 
 @pytest.mark.parametrize(
-    ("script", "settings", "said"),
+    ("script", "settings", "message"),
     [
         ("try-it.sh", {"FAILS": "auth application-default"}, "Type: gcloud auth login --update-adc"),
         ("try-it.sh", {"FAILS": "projects describe"}, "You see no project of the id my-project."),
@@ -83,14 +85,14 @@ def test_a_trial_that_fails_says_what_is_left_and_the_same_command_goes_on(tmp_p
         ("try-it-azure.sh", {"FAILS": "account show"}, "You see no subscription my-project."),
     ],
 )
-def test_what_is_missing_is_said_in_a_sentence_before_anything_is_made(
-    script: str, settings: dict[str, str], said: str, tmp_path: Path
+def test_missing_prerequisite_is_reported_first(
+    script: str, settings: dict[str, str], message: str, tmp_path: Path
 ) -> None:
     trial = Trial(tmp_path, script)
-    done = trial.run(**settings)
-    assert done.returncode == 1
-    assert said in done.stderr
-    assert len(done.stderr.strip().splitlines()) == 1
+    process = trial.run(**settings)
+    assert process.returncode == 1
+    assert message in process.stderr
+    assert len(process.stderr.strip().splitlines()) == 1
     assert not any(" init " in call for call in trial.calls)
     assert not trial.work.exists()
 
@@ -98,27 +100,26 @@ def test_what_is_missing_is_said_in_a_sentence_before_anything_is_made(
 def test_a_tool_that_is_not_installed_is_named(tmp_path: Path) -> None:
     trial = Trial(tmp_path)
     trial.run(FAILS="gcloud")
-    (tmp_path / "deploy" / "try-it.sh").write_text(
-        (tmp_path / "deploy" / "try-it.sh").read_text().replace("need gcloud", "need no-such-tool")
-    )
+    script = tmp_path / "deploy" / "try-it.sh"
+    script.write_text(script.read_text().replace("need gcloud", "need no-such-tool"))
     assert "no-such-tool is missing." in trial.run().stderr
 
 
 @pytest.mark.slow
-def test_a_trial_in_folders_trains_three_rounds_and_every_model_is_good(tmp_path: Path) -> None:
+def test_local_trial_trains_and_verifies_three_rounds(tmp_path: Path) -> None:
     """`fedbucket` is the real one here, and the timers of both sides stand in for the functions."""
     trial = Trial(tmp_path)
     data = trial.work / "made-up" / "data" / "hospital-a.csv"
-    done = trial.run(
+    process = trial.run(
         PARENT=(tmp_path / "parent").as_uri(),
         DATA=str(data),
         FEDBUCKET=str(Path(sys.executable).with_name("fedbucket")),
         PYTHON=sys.executable,
         PLAY=str(Path(__file__).with_name("play.py")),
     )
-    assert done.returncode == 0, done.stderr
-    assert "finished after 3 rounds" in done.stdout
-    assert "3 rounds, 0 bad" in done.stdout
+    assert process.returncode == 0, process.stderr
+    assert "finished after 3 rounds" in process.stdout
+    assert "3 rounds, 0 bad" in process.stdout
     assert "round 3: " in trial.report
     assert "accuracy" in (trial.work / "report.html").read_text()
 
@@ -129,22 +130,23 @@ def test_a_trial_has_a_default_region(script: str, region: str, tmp_path: Path) 
     assert set((tmp_path / "tools" / "region").read_text().split()) == {region}
 
 
-@SCRIPTS
-def test_a_trial_keeps_the_region_it_was_given_until_it_is_destroyed(script: str, tmp_path: Path) -> None:
+@for_both_scripts
+def test_trial_keeps_its_region_until_destroyed(script: str, tmp_path: Path) -> None:
     trial = Trial(tmp_path, script)
     applied = tmp_path / "tools" / "region"
     for arguments in (["north1"], []):
         assert trial.run(*arguments).returncode == 0
         assert set(applied.read_text().split()) == {"north1"}
     moved = trial.run("south2")
-    assert (moved.returncode, "north1" in moved.stderr) == (1, True)
+    assert moved.returncode == 1
+    assert "north1" in moved.stderr
     assert not any(" init " in call for call in trial.calls)
     assert trial.run("destroy").returncode == 0
     assert set(applied.read_text().split()) == {"north1"}
     assert trial.run("south2").returncode == 0
 
 
-def test_a_trial_of_an_earlier_version_stays_in_the_region_of_its_state(tmp_path: Path) -> None:
+def test_older_trial_takes_its_region_from_the_state(tmp_path: Path) -> None:
     trial = Trial(tmp_path, "try-it-azure.sh")
     trial.work.mkdir(parents=True)
     (trial.work / "terraform.tfstate").write_text('{\n  "location": "westeurope",\n}')
@@ -154,36 +156,36 @@ def test_a_trial_of_an_earlier_version_stays_in_the_region_of_its_state(tmp_path
 
 def test_a_refused_region_is_named_and_not_retried(tmp_path: Path) -> None:
     trial = Trial(tmp_path, "try-it-azure.sh")
-    done = trial.run("westeurope", FAILS=" apply ", SAYS="403 RequestDisallowedByAzure: not accepting new customers")
-    assert done.returncode == 1
-    assert "RequestDisallowedByAzure" in done.stderr
-    assert "region westeurope" in done.stderr
+    process = trial.run("westeurope", FAILS=" apply ", SAYS="403 RequestDisallowedByAzure: not accepting new customers")
+    assert process.returncode == 1
+    assert "RequestDisallowedByAzure" in process.stderr
+    assert "region westeurope" in process.stderr
     assert not any(call.startswith("sleep") for call in trial.calls)
 
 
-def test_a_login_without_a_second_factor_is_not_blamed_on_the_region(tmp_path: Path) -> None:
+def test_missing_mfa_is_not_blamed_on_the_region(tmp_path: Path) -> None:
     trial = Trial(tmp_path, "try-it-azure.sh")
-    done = trial.run(FAILS=" apply ", SAYS="401 RequestDisallowedByAzure: authenticate through MFA")
-    assert done.returncode == 1
-    assert "az login" in done.stderr
-    assert "another region" not in done.stderr
+    process = trial.run(FAILS=" apply ", SAYS="401 RequestDisallowedByAzure: authenticate through MFA")
+    assert process.returncode == 1
+    assert "az login" in process.stderr
+    assert "another region" not in process.stderr
     assert not any(call.startswith("sleep") for call in trial.calls)
 
 
-def test_text_that_is_no_region_is_refused_before_anything_is_created(tmp_path: Path) -> None:
+def test_invalid_region_creates_nothing(tmp_path: Path) -> None:
     trial = Trial(tmp_path, "try-it-azure.sh")
     assert trial.run("West Europe").returncode == 1
     assert not trial.work.exists()
 
 
-def test_the_service_agent_of_pubsub_is_created_before_terraform_grants_it_roles(tmp_path: Path) -> None:
+def test_pubsub_agent_is_created_before_apply(tmp_path: Path) -> None:
     trial = Trial(tmp_path)
     trial.run()
-    created = next(at for at, call in enumerate(trial.calls) if "identity create --service pubsub" in call)
-    assert created < min(at for at, call in enumerate(trial.calls) if " apply " in call)
+    created = next(index for index, call in enumerate(trial.calls) if "identity create --service pubsub" in call)
+    assert created < min(index for index, call in enumerate(trial.calls) if " apply " in call)
 
 
-def test_a_region_without_cloud_scheduler_needs_another_for_the_timer(tmp_path):
+def test_region_without_scheduler_needs_a_timer_region(tmp_path):
     trial = Trial(tmp_path)
     assert "no Cloud Scheduler" in trial.run("europe-north1").stderr
     assert not trial.work.exists()
@@ -197,7 +199,7 @@ def test_a_region_without_cloud_scheduler_needs_another_for_the_timer(tmp_path):
         ("RedundancyConfigurationNotAvailableInRegion", "no availability zones"),
     ],
 )
-def test_a_free_trial_or_a_region_without_zones_is_named_and_not_retried(error, remedy, tmp_path):
+def test_permanent_azure_errors_are_not_retried(error, remedy, tmp_path):
     trial = Trial(tmp_path, "try-it-azure.sh")
     assert remedy in trial.run(FAILS=" apply ", SAYS=error).stderr
     assert "sleep 30" not in trial.calls
@@ -210,13 +212,13 @@ def test_a_free_trial_or_a_region_without_zones_is_named_and_not_retried(error, 
 )
 def test_domain_restricted_sharing_is_named_and_not_retried(call, error, tmp_path):
     trial = Trial(tmp_path)
-    done = trial.run(FAILS=call, SAYS=error)
-    assert done.returncode == 1
-    assert "iam.allowedPolicyMemberDomains" in done.stderr
+    process = trial.run(FAILS=call, SAYS=error)
+    assert process.returncode == 1
+    assert "iam.allowedPolicyMemberDomains" in process.stderr
     assert "sleep 30" not in trial.calls
 
 
-def test_the_commands_after_a_failure_quote_a_subscriptions_name(tmp_path):
-    done = Trial(tmp_path, "try-it-azure.sh", "St Mary's subscription").run(FAILS="fedbucket verify")
-    command = done.stderr.partition("to remove it all:")[2].splitlines()[0]
+def test_suggested_commands_quote_the_subscription(tmp_path):
+    process = Trial(tmp_path, "try-it-azure.sh", "St Mary's subscription").run(FAILS="fedbucket verify")
+    command = process.stderr.partition("to remove it all:")[2].splitlines()[0]
     assert shlex.split(command) == ["deploy/try-it-azure.sh", "St Mary's subscription", "destroy"]

@@ -1,4 +1,4 @@
-"""The commands of the clouds' tools that people are told to type, and that scripts and modules type for them."""
+"""Extract the `gcloud`, `az` and `terraform` commands from the docs, scripts and Terraform modules."""
 
 import re
 import shlex
@@ -12,9 +12,9 @@ DOCUMENTS = sorted(path for under in (".", "docs/**", "infra/**") for path in RO
 SCRIPTS = sorted([*ROOT.glob("deploy/*.sh"), *ROOT.glob("infra/modules/*/*.sh")])
 MODULES = sorted(ROOT.glob("infra/modules/*/*.tf"))
 
-_BEFORE = {"do", "then", "else", "!", "{", "again", "||", "&&", "|", ";", "(", "&"}
-_SPOKEN = re.compile(rf"(?:Type: |by: |logs=\")((?:{'|'.join(TOOLS)}) [^\"\n]*)")
-_INNERMOST = re.compile(r"\$\(((?:[^()]|(?<!\$)\([^()]*\))*)\)")
+_TOKENS_BEFORE_COMMAND = {"do", "then", "else", "!", "{", "again", "||", "&&", "|", ";", "(", "&"}
+_COMMAND_IN_MESSAGE = re.compile(rf"(?:Type: |by: |logs=\")((?:{'|'.join(TOOLS)}) [^\"\n]*)")
+_INNERMOST_SUBSTITUTION = re.compile(r"\$\(((?:[^()]|(?<!\$)\([^()]*\))*)\)")
 
 
 @dataclass(frozen=True)
@@ -22,14 +22,14 @@ class Command:
     """One call of a tool.
 
     Attributes:
-        words: the tool and its arguments; x stands for whatever the shell would put in.
-        where: the file.
-        whole: whether all arguments are there; a text may name a command without them.
+        words: the tool and its arguments, with "x" in place of each shell expansion.
+        where: the path of the file that contains the command.
+        is_complete: False for a command that prose mentions, possibly without its required arguments.
     """
 
     words: tuple[str, ...]
     where: str
-    whole: bool = True
+    is_complete: bool = True
 
 
 def commands() -> Iterator[Command]:
@@ -37,41 +37,52 @@ def commands() -> Iterator[Command]:
     for path in DOCUMENTS:
         text = path.read_text(encoding="utf-8")
         for block in re.findall(r"^```(?:text|sh)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
-            yield from _in_shell(block, path)
+            yield from _find_commands(block, path)
         prose = re.sub(r"^```.*?^```$", "", text, flags=re.MULTILINE | re.DOTALL)
         for span in re.findall(rf"`((?:{'|'.join(TOOLS)}) [^`…]+)`", prose):
-            yield from _in_shell(" ".join(span.split()), path, whole=False)
+            yield from _find_commands(" ".join(span.split()), path, is_complete=False)
     for path in SCRIPTS:
         text = path.read_text(encoding="utf-8")
-        yield from _in_shell(text, path)
-        for said in _SPOKEN.findall(text):
-            yield from _in_shell(said, path)
+        yield from _find_commands(text, path)
+        for suggestion in _COMMAND_IN_MESSAGE.findall(text):
+            yield from _find_commands(suggestion, path)
     for path in MODULES:
         for literal in re.findall(r'command = "((?:[^"\\]|\\.)*)"', path.read_text(encoding="utf-8")):
-            yield from _in_shell(literal.replace('\\"', '"'), path)
+            yield from _find_commands(literal.replace('\\"', '"'), path)
 
 
-def _in_shell(text: str, path: Path, *, whole: bool = True) -> Iterator[Command]:
+def _find_commands(text: str, path: Path, *, is_complete: bool = True) -> Iterator[Command]:
     text = text.replace("\\\n", " ").replace("terraform {", "")  # a block of a file that the commands write
-    while inner := _INNERMOST.search(text):  # the innermost first
-        yield from _in_shell(inner[1], path, whole=whole)
+    while inner := _INNERMOST_SUBSTITUTION.search(text):  # the innermost first
+        yield from _find_commands(inner[1], path, is_complete=is_complete)
         text = text[: inner.start()] + "x" + text[inner.end() :]
     text = re.sub(r"\$\{[^}]*\}|\$[\w@?]+", "x", text)
     for line in text.splitlines():
-        for words in _simple(line):
-            yield Command(words, path.relative_to(ROOT).as_posix(), whole)
+        for words in _find_calls(line):
+            yield Command(words, path.relative_to(ROOT).as_posix(), is_complete)
 
 
-def _simple(line: str) -> Iterator[tuple[str, ...]]:
+def _find_calls(line: str) -> Iterator[tuple[str, ...]]:
     """Yield the calls of a tool in a line without expansions."""
     lexer = shlex.shlex(line, posix=True, punctuation_chars=True)
     lexer.whitespace_split = True
     try:
         words = list(lexer)
     except ValueError:
-        return  # a quote that ends in another line: text
+        return  # the line belongs to a multi-line string
     for start, word in enumerate(words):
-        if word in TOOLS and (start == 0 or words[start - 1] in _BEFORE):
-            end = next((at for at in range(start, len(words)) if re.fullmatch(r"[();<>|&]+", words[at])), len(words))
-            redirected = end < len(words) and words[end].startswith(">") and words[end - 1] in ("1", "2")
-            yield tuple(words[start : end - redirected])
+        starts_command = start == 0 or words[start - 1] in _TOKENS_BEFORE_COMMAND
+        if word in TOOLS and starts_command:
+            yield tuple(_cut_at_operator(words[start:]))
+
+
+def _cut_at_operator(words: list[str]) -> list[str]:
+    """Return the words before the first shell operator or redirection."""
+    for index, word in enumerate(words):
+        if not re.fullmatch(r"[();<>|&]+", word):
+            continue
+        has_file_descriptor = word.startswith(">") and words[index - 1] in ("1", "2")
+        if has_file_descriptor:
+            return words[: index - 1]
+        return words[:index]
+    return words
