@@ -16,7 +16,8 @@ NOT_SOURCE = {"build", "dist", "runs"}
 
 INSTALLED = {module.name for module in iter_modules([str(ROOT / "fedbucket")])}
 UNINSTALLED = ("emulation", "examples", "benchmarks", "tests")  # each may import those before it
-HOUSE = {"fedbucket", *INSTALLED, *UNINSTALLED}
+FIRST_PARTY = {"fedbucket", *INSTALLED, *UNINSTALLED}
+_IMPORT_FUNCTIONS = ("__import__", "importlib.import_module", "import_module")
 
 
 @dataclass(frozen=True)
@@ -24,8 +25,8 @@ class Import:
     """One import of one file.
 
     Attributes:
-        module: in full, `fedbucket.client.privacy`.
-        lazy: whether it stands inside a function.
+        module: the imported module's full name, such as `fedbucket.client.privacy`.
+        lazy: whether the import is inside a function.
         typing: whether only type checkers see it.
     """
 
@@ -37,7 +38,7 @@ class Import:
 
     @property
     def top(self) -> str:
-        """The layer or library that it belongs to: of `fedbucket.client.privacy`, client."""
+        """The imported layer or library, such as `client` for `fedbucket.client.privacy`."""
         first, _, rest = self.module.partition(".")
         second = rest.partition(".")[0]
         if first == "fedbucket" and second in INSTALLED:
@@ -50,8 +51,15 @@ class Import:
 
 def sources() -> list[Path]:
     """Return every Python file of the repository, whether tracked or not."""
-    tops = [top for top in ROOT.iterdir() if top.name[0] != "." and top.name not in NOT_SOURCE]
-    return sorted(file for top in tops for file in ([top] if top.suffix == ".py" else top.rglob("*.py")))
+    files = []
+    for path in ROOT.iterdir():
+        if path.name.startswith(".") or path.name in NOT_SOURCE:
+            continue
+        if path.suffix == ".py":
+            files.append(path)
+        else:
+            files.extend(path.rglob("*.py"))
+    return sorted(files)
 
 
 def production() -> list[Path]:
@@ -60,7 +68,7 @@ def production() -> list[Path]:
 
 
 def module_of(path: Path) -> str:
-    """Return what a file of production code is imported as."""
+    """Return the module name of a production file."""
     relative = path.relative_to(ROOT).with_suffix("")
     if relative.parts[0] == "fedbucket":
         parts = relative.parts
@@ -72,7 +80,7 @@ def module_of(path: Path) -> str:
 @cache
 def imports() -> list[Import]:
     """Return all imports of all files, also those inside functions."""
-    return [found for path in sources() for found in _imports_of(path)]
+    return [entry for path in sources() for entry in _imports_of(path)]
 
 
 def _imports_of(path: Path) -> Iterator[Import]:
@@ -80,35 +88,31 @@ def _imports_of(path: Path) -> Iterator[Import]:
     tree = ast.parse(path.read_bytes())
     pending = [(tree, False, False)]
     for node, lazy, typing in pending:
-        for module in _modules(node):
+        for module in _imported_modules(node):
             yield Import(name, node.lineno, module, lazy, typing)
         lazy = lazy or isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
         typing = typing or _is_typing_block(node)
         pending.extend((child, lazy, typing) for child in ast.iter_child_nodes(node))
 
 
-def _modules(node: ast.AST) -> list[str]:
+def _imported_modules(node: ast.AST) -> list[str]:
     if isinstance(node, ast.Import):
         return [alias.name for alias in node.names]
     if isinstance(node, ast.ImportFrom):
         assert not node.level, "imports are absolute"
-        return [
-            f"{node.module}.{alias.name}" if _is_package(node.module or "") else str(node.module)
-            for alias in node.names
-        ]
-    if isinstance(node, ast.Call) and ast.unparse(node.func) in (
-        "__import__",
-        "importlib.import_module",
-        "import_module",
-    ):
-        return [str(argument.value) for argument in node.args[:1] if isinstance(argument, ast.Constant)]
+        if _is_package(node.module):
+            return [f"{node.module}.{alias.name}" for alias in node.names]
+        return [node.module] * len(node.names)
+    is_dynamic_import = isinstance(node, ast.Call) and ast.unparse(node.func) in _IMPORT_FUNCTIONS
+    if is_dynamic_import and node.args and isinstance(node.args[0], ast.Constant):
+        return [str(node.args[0].value)]
     return []
 
 
 @cache
 def _is_package(module: str) -> bool:
-    """Return whether a name imported from it may be a module: it is a folder of ours."""
-    if module.partition(".")[0] not in HOUSE:
+    """Return whether the module is a first-party package, so that a name imported from it may be a submodule."""
+    if module.partition(".")[0] not in FIRST_PARTY:
         return False
     return (ROOT / module.replace(".", "/") / "__init__.py").exists()
 
@@ -123,25 +127,27 @@ def package_of(path: str) -> str:
 
 
 def graph(lazy: bool = False) -> dict[str, set[str]]:
-    """Return, by module of production, those that it imports when it is imported, or with `lazy` at any time."""
+    """Return the production modules that each production module imports. `lazy` includes imports in functions."""
     modules = {module_of(path) for path in production()}
-    found: dict[str, set[str]] = {module: set() for module in modules}
-    for each in imports():
-        if each.path.partition("/")[0] in PACKAGES and (lazy or not each.lazy) and not each.typing:
-            if each.module in modules:
-                target = each.module
-            else:
-                target = each.module.rpartition(".")[0]
-            own = module_of(ROOT / each.path)
-            if target in modules and target != own:
-                found[own].add(target)
-    return found
+    edges: dict[str, set[str]] = {module: set() for module in modules}
+    for entry in imports():
+        if entry.path.partition("/")[0] not in PACKAGES or entry.typing:
+            continue
+        if entry.lazy and not lazy:
+            continue
+        target = entry.module
+        if target not in modules:  # a name that a package's `__init__` defines
+            target = target.rpartition(".")[0]
+        importer = module_of(ROOT / entry.path)
+        if target in modules and target != importer:
+            edges[importer].add(target)
+    return edges
 
 
-def circles(modules: dict[str, set[str]] | None = None) -> list[list[str]]:
-    """Return a circle of modules that import each other; empty if there is none.
+def find_cycles(modules: dict[str, set[str]] | None = None) -> list[list[str]]:
+    """Return a list with the first import cycle, or an empty list.
 
-    A package's `__init__` that imports its own modules, which import the package's other modules, is none.
+    It is not a cycle if a package's `__init__` imports submodules that import their siblings.
     """
     try:
         TopologicalSorter(modules or graph()).prepare()

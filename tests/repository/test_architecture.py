@@ -18,9 +18,9 @@ from fedbucket.learners.sums.kind import SumKind
 from fedbucket.protocol import errors
 from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.ui.cli import COMMANDS, load_command
-from tests.repository import imports as house
+from tests.repository import imports as import_graph
 from tests.repository.imports import (
-    HOUSE,
+    FIRST_PARTY,
     INSTALLED,
     PACKAGES,
     ROOT,
@@ -33,9 +33,9 @@ from tests.repository.imports import (
     sources,
 )
 
-# Rooms: an import of one of these belongs below one of those paths, and nowhere else.
-CLOUDS = {"google", "azure", "boto3", "botocore", "requests", "urllib3", "functions_framework", "cloudevents"}
-CLOUD_ROOMS = (
+# Restricted libraries, and the only paths that may import them.
+CLOUD_SDKS = {"google", "azure", "boto3", "botocore", "requests", "urllib3", "functions_framework", "cloudevents"}
+MAY_IMPORT_CLOUD_SDKS = (
     "fedbucket/protocol/stores/",
     "gcp_function/",
     "azure_function/",
@@ -44,7 +44,7 @@ CLOUD_ROOMS = (
     "tests/",
 )
 TORCH = {"torch"}
-TORCH_ROOMS = (
+MAY_IMPORT_TORCH = (
     "fedbucket/learners/neural/",
     "fedbucket/learners/encoder/network.py",
     "fedbucket/learners/encoder/kind.py",  # sets the number of threads, on demand
@@ -54,7 +54,7 @@ TORCH_ROOMS = (
     "benchmarks/",
     "tests/",
     "fedbucket/client/device.py",  # asks torch on demand whether a GPU exists
-    "fedbucket/studies/create/task.py",  # the file that an organisation begins with, and its kin
+    "fedbucket/studies/create/task.py",  # the task templates
     "fedbucket/studies/create/image_task.py",
     "fedbucket/studies/create/text_task.py",
     "fedbucket/studies/create/lora_text_task.py",
@@ -62,7 +62,7 @@ TORCH_ROOMS = (
 )
 PICKLES = {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "joblib", "marshal", "shelve"}
 
-# Where a module is not called as its distribution.
+# Modules whose distribution has a different name.
 DISTRIBUTIONS = {
     "mlflow": "mlflow-skinny",
     "PIL": "pillow",
@@ -74,26 +74,28 @@ DISTRIBUTIONS = {
 }
 
 
-def outside(rooms: tuple[str, ...], modules: set[str], typing: bool = True) -> list[str]:
+def find_misplaced_imports(allowed_paths: tuple[str, ...], modules: set[str], typing: bool = True) -> list[str]:
     return [
-        str(found)
-        for found in imports()
-        if found.top in modules and not found.path.startswith(rooms) and (typing or not found.typing)
+        str(entry)
+        for entry in imports()
+        if entry.top in modules and not entry.path.startswith(allowed_paths) and (typing or not entry.typing)
     ]
 
 
-def test_the_imports_are_seen() -> None:
-    """Of this very test: a parser that sees nothing would pass everything."""
+def test_parser_finds_imports() -> None:
+    """A parser that missed all imports would pass every other test in this file."""
     assert len(imports()) > 200
-    assert {"protocol", "aggregator", "client", "torch", "numpy", "pydantic"} <= {found.top for found in imports()}
+    assert {"protocol", "aggregator", "client", "torch", "numpy", "pydantic"} <= {entry.top for entry in imports()}
     assert any(
-        found.path == "aggregator/rounds.py" and found.module == "fedbucket.protocol.triggers.events"
-        for found in imports()
+        entry.path == "aggregator/rounds.py" and entry.module == "fedbucket.protocol.triggers.events"
+        for entry in imports()
     )
 
 
 def test_every_python_file_belongs_to_a_known_package() -> None:
-    strays = [path for path in sources() if path.relative_to(ROOT).parts[0] not in HOUSE | {"deploy", "docs", "infra"}]
+    strays = [
+        path for path in sources() if path.relative_to(ROOT).parts[0] not in FIRST_PARTY | {"deploy", "docs", "infra"}
+    ]
     assert not strays
 
 
@@ -111,7 +113,7 @@ def test_uninstalled_folders_are_imported_only_from_later_ones():
 
 
 KIND_FOLDERS = {name.partition(".")[0] for name in KINDS.values()}
-# Code that exists for one kind alone, with that kind's folder.
+# Modules that serve only one kind of model, with that kind's folder.
 FOR_ONE_KIND = {
     "fedbucket/learners/kinds.py": "arrays",  # tells a NumPy task from a PyTorch task
     "fedbucket/deployment/connect/pytorch.py": "neural",  # `round.train`
@@ -124,36 +126,36 @@ FOR_ONE_KIND = {
 
 def test_only_its_own_folder_imports_a_kind_of_model() -> None:
     strays = set()
-    for found in imports():
-        folder = found.module.partition("fedbucket.learners.")[2].partition(".")[0]
-        is_outside = not found.path.startswith((f"fedbucket/learners/{folder}/", "fedbucket/learners/superseded/"))
-        if found.path.startswith("fedbucket/learners/stacking/") and folder in ("additive", "trees"):
+    for entry in imports():
+        folder = entry.module.partition("fedbucket.learners.")[2].partition(".")[0]
+        is_outside = not entry.path.startswith((f"fedbucket/learners/{folder}/", "fedbucket/learners/superseded/"))
+        if entry.path.startswith("fedbucket/learners/stacking/") and folder in ("additive", "trees"):
             continue  # it combines these two
-        if folder in KIND_FOLDERS and is_outside and package_of(found.path) not in UNINSTALLED:
-            strays.add((found.path, folder))
+        if folder in KIND_FOLDERS and is_outside and package_of(entry.path) not in UNINSTALLED:
+            strays.add((entry.path, folder))
     assert strays == set(FOR_ONE_KIND.items())
 
 
-def test_every_table_model_has_a_kind_and_an_unknown_one_is_refused() -> None:
+def test_every_table_model_has_a_kind() -> None:
     for name, entry in MODELS.items():
         assert issubclass(kind_named(name), SumKind) == entry.uses_sums
     with pytest.raises(errors.SettingsError, match="'forest'"):
         kind_named("forest")
 
 
-def test_no_modules_import_each_other() -> None:
+def test_there_is_no_import_cycle() -> None:
     assert "fedbucket.protocol.keys" in graph()["fedbucket.aggregator.rounds"]
-    assert house.circles() == []
+    assert import_graph.find_cycles() == []
 
 
-def test_no_files_of_the_learners_import_each_other_even_inside_functions() -> None:
+def test_learners_have_no_lazy_import_cycle() -> None:
     modules = {name: targets for name, targets in graph(lazy=True).items() if name.startswith("fedbucket.learners")}
     assert "fedbucket.learners.sums.site" in modules["fedbucket.learners.sums.kind"]
-    assert house.circles(modules) == []
+    assert import_graph.find_cycles(modules) == []
 
 
-def test_only_the_modules_that_select_a_method_import_superseded_ones() -> None:
-    paths = {found.path for found in imports() if found.module.startswith("fedbucket.learners.superseded")}
+def test_only_method_selectors_import_superseded_code() -> None:
+    paths = {entry.path for entry in imports() if entry.module.startswith("fedbucket.learners.superseded")}
     current = {path for path in paths if not path.startswith(("fedbucket/learners/superseded/", "tests/"))}
     assert current == {f"fedbucket/learners/{kind}/methods.py" for kind in ("additive", "regression", "statistics")}
 
@@ -164,12 +166,15 @@ ALSO_FOR_OLDER_VERSIONS = ("tests/compatibility/", "tests/reference/")
 def test_every_internal_import_names_a_path_in_the_checkout() -> None:
     """Editors and type checkers resolve an import by its path. This also rules out the released aliases."""
     paths = {
-        str(found): ROOT / found.module.replace(".", "/")
-        for found in imports()
-        if found.module.startswith("fedbucket.") and not found.path.startswith(ALSO_FOR_OLDER_VERSIONS)
+        str(entry): ROOT / entry.module.replace(".", "/")
+        for entry in imports()
+        if entry.module.startswith("fedbucket.") and not entry.path.startswith(ALSO_FOR_OLDER_VERSIONS)
     }
-    exists = lambda path: path.is_dir() or path.with_suffix(".py").exists()  # noqa: E731
-    assert [name for name, path in paths.items() if not exists(path) and not is_defined_in_package(path)] == []
+    assert [name for name, path in paths.items() if not is_module(path) and not is_defined_in_package(path)] == []
+
+
+def is_module(path) -> bool:
+    return path.is_dir() or path.with_suffix(".py").exists()
 
 
 def is_defined_in_package(path) -> bool:
@@ -180,16 +185,16 @@ def is_defined_in_package(path) -> bool:
     return any(re.search(rf"\b{path.name}\b", file.read_text()) for file in (init, *starred))
 
 
-def test_a_circle_of_imports_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    back = house.Import("fedbucket/protocol/keys.py", 1, "fedbucket.aggregator.rounds", lazy=False, typing=False)
-    found = [*imports(), back]
-    monkeypatch.setattr(house, "imports", lambda: found)
-    assert house.circles()
+def test_import_cycle_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    back = import_graph.Import("fedbucket/protocol/keys.py", 1, "fedbucket.aggregator.rounds", lazy=False, typing=False)
+    with_cycle = [*imports(), back]
+    monkeypatch.setattr(import_graph, "imports", lambda: with_cycle)
+    assert import_graph.find_cycles()
 
 
-def test_nothing_is_imported_by_the_name_of_its_folder() -> None:
-    """Where `client` can be imported, a user's own client.py was meant."""
-    bare = [str(found) for found in imports() if found.module.partition(".")[0] in INSTALLED]
+def test_subpackages_are_imported_by_full_name() -> None:
+    """A bare `import client` would load a user's own client.py."""
+    bare = [str(entry) for entry in imports() if entry.module.partition(".")[0] in INSTALLED]
     assert bare == []
 
 
@@ -199,35 +204,34 @@ def test_the_wheels_packages_are_the_folders_that_exist() -> None:
 
 
 def test_cloud_sdks_stay_with_the_stores_and_the_functions() -> None:
-    assert outside(CLOUD_ROOMS, CLOUDS) == []
+    assert find_misplaced_imports(MAY_IMPORT_CLOUD_SDKS, CLOUD_SDKS) == []
 
 
 def test_torch_stays_with_the_clients() -> None:
-    assert outside(TORCH_ROOMS, TORCH, typing=False) == []
+    assert find_misplaced_imports(MAY_IMPORT_TORCH, TORCH, typing=False) == []
 
 
 def test_the_client_imports_torch_only_to_check_a_device() -> None:
     """Lazy imports and imports for type checkers count too."""
-    paths = {found.path for found in imports() if found.path.startswith("fedbucket/client/") and found.top == "torch"}
+    paths = {entry.path for entry in imports() if entry.path.startswith("fedbucket/client/") and entry.top == "torch"}
     assert paths == {"fedbucket/client/device.py"}
 
 
 def test_nothing_is_ever_pickled() -> None:
-    assert outside(("tests/compatibility/", "tests/ui/notebook/"), PICKLES) == []  # users pickle estimators
+    assert (
+        find_misplaced_imports(("tests/compatibility/", "tests/ui/notebook/"), PICKLES) == []
+    )  # users pickle estimators
 
 
-def test_nothing_but_the_retention_command_removes_an_object() -> None:
-    """And the stores, which are asked to; conformance clears the prefix that it made by the SDKs.
-
-    A run's own bucket removes what a loss of power has cut.
-    """
-    rooms = (
+def test_only_listed_modules_remove_objects() -> None:
+    """Besides retention, stores implement removal, and a local run removes files that a power loss truncated."""
+    allowed_paths = (
         "fedbucket/protocol/stores/",
         "fedbucket/deployment/self_hosted/retention.py",
         "fedbucket/reports/runs/bucket.py",
         "tests/",
     )
-    rooms += ("fedbucket/client/consortium/relay.py",)  # masking keys, in a store of their own
+    allowed_paths += ("fedbucket/client/consortium/relay.py",)  # masking keys, in a store of their own
     calls = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in sources()
@@ -238,7 +242,7 @@ def test_nothing_but_the_retention_command_removes_an_object() -> None:
     assert any(call.startswith("fedbucket/deployment/self_hosted/retention.py") for call in calls), (
         "a parser that sees nothing passes all"
     )
-    assert [call for call in calls if not call.startswith(rooms)] == []
+    assert [call for call in calls if not call.startswith(allowed_paths)] == []
 
 
 HEAVY = [
@@ -255,41 +259,41 @@ HEAVY = [
 
 
 def modules_of(*packages: str) -> list[str]:
-    """All modules below these packages, but for the stores, which import a cloud's SDK when they are opened."""
+    """Return the modules of these packages, except the stores, which import a cloud SDK when they are opened."""
     names = [module_of(path) for path in production() if module_of(path).partition(".")[2].startswith(packages)]
     return [name for name in names if not name.startswith("fedbucket.protocol.stores.")]
 
 
 def loaded_by(modules: list[str]) -> list[str]:
-    """Which of HEAVY a new process holds that has imported `modules`."""
+    """Return the libraries in HEAVY that importing `modules` loads in a new process."""
     code = f"import sys, {', '.join(modules)}; print(*[name for name in {HEAVY} if name in sys.modules])"
-    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.split()
+    process = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr
+    return process.stdout.split()
 
 
-def test_the_parents_side_starts_without_what_only_clients_need() -> None:
+def test_parent_loads_no_heavy_library() -> None:
     modules = modules_of("protocol", "aggregator")
     assert {"fedbucket.aggregator.rounds", "fedbucket.protocol.stores"} <= set(modules)
     assert loaded_by(modules) == []
 
 
-def test_the_command_line_and_the_help_of_each_command_load_no_library_of_a_role() -> None:
+def test_commands_load_no_heavy_library() -> None:
     modules = [load_command(name).callback.__module__ for name in COMMANDS]
     assert len(set(modules)) == len(COMMANDS)
     assert loaded_by(modules) == []
 
 
-def test_what_is_loaded_is_seen() -> None:
+def test_loaded_library_is_detected() -> None:
     assert loaded_by(["jinja2"]) == ["jinja2"]
 
 
-# What is installed
+# Dependencies
 
 
 @cache
 def read_pyproject() -> dict[str, list[Requirement]]:
-    """Requirements by extra; those of everybody under ''."""
+    """Return the requirements by extra, with the base dependencies under the empty name."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = {"": project["dependencies"], **project["optional-dependencies"]}
     return {extra: [Requirement(text) for text in texts] for extra, texts in extras.items()}
@@ -318,7 +322,7 @@ def test_every_dependency_has_a_pin_that_it_allows() -> None:
                 assert requirement.specifier.contains(pins[name]), f"{requirement} does not allow {pins[name]}"
 
 
-# By role, the extra that it installs, and where its modules stand; the longest name that fits a module counts.
+# The modules that each extra must make importable. A module belongs to the role with the longest matching prefix.
 ROLES: dict[str, tuple[str, ...]] = {
     "": (
         "fedbucket",
@@ -398,85 +402,86 @@ ROLES: dict[str, tuple[str, ...]] = {
     "gcp-function": ("fedbucket.gcp_function.parent", "fedbucket.gcp_function.client"),
     "azure-function": ("fedbucket.azure_function.parent", "fedbucket.azure_function.client"),
 }
-FREE = sys.stdlib_module_names | CLOUDS | {"fedbucket"}  # the clouds' SDKs have rooms of their own
+NEEDS_NO_ROLE = sys.stdlib_module_names | CLOUD_SDKS | {"fedbucket"}  # a separate test checks the cloud SDKs
 
 
 def role_of(module: str) -> str:
-    places = [(place, role) for role, found in ROLES.items() for place in found if f"{module}.".startswith(f"{place}.")]
-    return max(places, key=lambda place: len(place[0]))[1]
+    role_by_prefix = {}
+    for role, prefixes in ROLES.items():
+        for prefix in prefixes:
+            if f"{module}.".startswith(f"{prefix}."):
+                role_by_prefix.setdefault(prefix, role)
+    return role_by_prefix[max(role_by_prefix, key=len)]
 
 
 def installed_with(extra: str) -> set[str]:
-    """The distributions that an extra declares, with those of the extras in it and of everybody."""
-    found = declared("")
-    for requirement in read_pyproject()[extra] if extra else ():
+    """Return the distributions that an extra installs, including nested extras and the base dependencies."""
+    names = declared("")
+    for requirement in read_pyproject()[extra]:
         if requirement.name == "fedbucket":
-            found |= {name for inner in requirement.extras for name in installed_with(inner)}
+            names |= {name for inner in requirement.extras for name in installed_with(inner)}
         else:
-            found.add(canonicalize_name(requirement.name))
-    return found
+            names.add(canonicalize_name(requirement.name))
+    return names
 
 
-def reached(module: str, modules: dict[str, set[str]]) -> set[str]:
-    """All modules of ours that are imported with a module, itself among them."""
-    found = set()
-    new = {module}
-    while new:
-        found |= new
-        new = {target for each in new for target in modules[each]} - found
-    return found
+def transitive_imports(module: str, modules: dict[str, set[str]]) -> set[str]:
+    """Return the module and all first-party modules that it imports, directly or indirectly."""
+    visited = set()
+    frontier = {module}
+    while frontier:
+        visited |= frontier
+        frontier = {target for importer in frontier for target in modules[importer]} - visited
+    return visited
 
 
-def distribution(found: house.Import) -> str | None:
-    """What is to be installed for an import of production code; None where that is nothing, or a cloud's SDK."""
-    if found.path.partition("/")[0] not in PACKAGES or found.typing or found.top in FREE | HOUSE:
+def distribution(entry: import_graph.Import) -> str | None:
+    """Return the distribution that an import in production code needs, or None for no library or a cloud SDK."""
+    is_production = entry.path.partition("/")[0] in PACKAGES
+    if not is_production or entry.typing or entry.top in NEEDS_NO_ROLE | FIRST_PARTY:
         return None
-    return canonicalize_name(DISTRIBUTIONS.get(found.top, found.top))
+    return canonicalize_name(DISTRIBUTIONS.get(entry.top, entry.top))
 
 
 def libraries() -> dict[str, set[str]]:
-    """By module of ours, the distributions that it imports when it is imported."""
-    found: dict[str, set[str]] = {}
-    for each in imports():
-        if not each.lazy and (name := distribution(each)) is not None:
-            found.setdefault(module_of(ROOT / each.path), set()).add(name)
-    return found
+    """Return the distributions that each first-party module imports at its top level."""
+    by_module: dict[str, set[str]] = {}
+    for entry in imports():
+        name = distribution(entry)
+        if name is not None and not entry.lazy:
+            by_module.setdefault(module_of(ROOT / entry.path), set()).add(name)
+    return by_module
 
 
-def test_every_module_starts_with_what_its_own_role_installs() -> None:
-    """Also whatever it imports in its turn: `pip install .` must start the command line."""
+def test_every_module_imports_with_its_extra() -> None:
+    """Indirect imports count too: the command line must start after a plain `pip install .`."""
     needed = libraries()
     modules = dict(graph())
-    for copied in (
-        "lora_text_task",
-        "flower_task",
-        "flower_numpy_task",
-        "sklearn_task",
-    ):  # not imported here; its user has what it needs
-        del modules[f"fedbucket.studies.create.{copied}"]
-    wrong = {
-        module: sorted(missing)
-        for module in modules
-        if (
-            missing := {name for each in reached(module, modules) for name in needed.get(each, ())}
-            - installed_with(role_of(module))
-        )
-    }
-    assert wrong == {}
+    # These templates are only copied. Their users install the libraries.
+    for template in ("lora_text_task", "flower_task", "flower_numpy_task", "sklearn_task"):
+        del modules[f"fedbucket.studies.create.{template}"]
+
+    missing_by_module = {}
+    for module in modules:
+        required = {name for imported in transitive_imports(module, modules) for name in needed.get(imported, ())}
+        missing = required - installed_with(role_of(module))
+        if missing:
+            missing_by_module[module] = sorted(missing)
+    assert missing_by_module == {}
 
 
-def test_every_library_that_is_imported_later_is_installed_with_some_role() -> None:
-    every = {name for role in ROLES for name in installed_with(role)}
-    lazy = {name for each in imports() if each.lazy and (name := distribution(each)) is not None}
+def test_every_lazy_import_has_an_extra() -> None:
+    installable = {name for role in ROLES for name in installed_with(role)}
+    lazy = {distribution(entry) for entry in imports() if entry.lazy} - {None}
     assert {"torch", "scipy", "dp-accounting"} <= lazy
-    assert lazy - {"psycopg", "psycopg2"} <= every  # a driver is imported only after it has connected
+    assert lazy - {"psycopg", "psycopg2"} <= installable  # a driver is imported only after it has connected
 
 
 # The exceptions
 
 
 def drawn_tree() -> dict[str, str]:
-    """Child → parent, as drawn in the docstring of protocol/errors.py."""
+    """Return each exception's base class, as drawn in the docstring of protocol/errors.py."""
     path: list[str] = []
     parents = {}
     for line in (errors.__doc__ or "").splitlines():
@@ -493,14 +498,14 @@ def drawn_tree() -> dict[str, str]:
 EXCEPTIONS = [value for value in vars(errors).values() if isinstance(value, type) and issubclass(value, Exception)]
 
 
-def test_the_tree_of_exceptions_is_drawn_as_it_is() -> None:
+def test_documented_exception_tree_is_correct() -> None:
     bases = {kind.__name__: kind.__base__.__name__ for kind in EXCEPTIONS if kind.__base__ is not None}
     assert bases.pop("FedbucketError") == "Exception"
     assert drawn_tree() == bases
 
 
 def test_every_exception_is_defined_in_the_tree() -> None:
-    """So that what fedbucket raises on purpose can be caught as one."""
+    """A caller can then catch every deliberate error as `FedbucketError`."""
     names = {kind.__name__ for kind in EXCEPTIONS}
     strays = [
         f"{path.relative_to(ROOT)}:{node.lineno} {node.name}"
@@ -514,7 +519,7 @@ def test_every_exception_is_defined_in_the_tree() -> None:
     assert not strays
 
 
-def test_no_function_escapes_ruffs_ban_on_temporary_files_and_only_commands_handle_signals():
+def test_no_lazy_tempfile_import_or_stray_signal_handler():
     sources = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
     handler = re.compile(r"signal\.signal\((?!.*SIG_IGN)")
     assert [path for path in sources if re.search(r"(?m)^ +(import|from) tempfile", path.read_text())] == []

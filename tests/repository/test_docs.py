@@ -1,5 +1,4 @@
-"""The documents hold what they say: their commands run, their links lead somewhere, and what they say of keys, fields,
-codes, settings and bytes is what the code says.
+"""The docs match the product: commands run, links resolve, and keys, fields, codes and settings agree with the code.
 
 Blocks marked `sh` are run, line by line, in a copy of the project; blocks marked `text` are not.
 """
@@ -53,9 +52,9 @@ SETTINGS = (ROOT / "docs" / "reference" / "settings.md").read_text(encoding="utf
 
 # These would run this test again, change the environment that it runs in, or fetch the project.
 NOT_RUN = re.compile(r"make (test|dev|lint|installation|clean)|\.ci/run|git clone |cd fedbucket$|(\S*/)?pip install ")
-# minutes in all; `make test-all` runs them
+# These take minutes, so only `make test-all` runs them.
 SLOW = ("make breast-cancer", "make loans", "make cnn", "python -m examples")
-PROGRAMS = ("README.md", "csv-to-predictions.md")  # whose Python is run, too
+PROGRAMS = ("README.md", "csv-to-predictions.md")  # the pages whose Python blocks are run too
 
 RECORDS: Mapping[str, type[Document]] = {
     kind.__name__: kind
@@ -71,8 +70,8 @@ def named(path: Path) -> str:
 
 def blocks(text: str, *languages: str) -> list[tuple[str, str]]:
     """Return the fenced blocks in these languages, in order: (language, content)."""
-    found = re.findall(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    return [(language, content) for language, content in found if language in languages]
+    fenced = re.findall(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    return [(language, content) for language, content in fenced if language in languages]
 
 
 def prose(text: str) -> str:
@@ -85,15 +84,15 @@ def headings(text: str) -> list[str]:
 
 
 def section(text: str, title: str) -> str:
-    """Return what stands under the one heading that is `title`, or begins so before a colon, up to the next heading."""
+    """Return the text up to the next heading, under the only heading that is `title` or starts with `title:`."""
     parts = re.split(r"^#+ (.*)$", text, flags=re.MULTILINE)
-    found = [body for head, body in zip(parts[1::2], parts[2::2], strict=True) if title in (head, head.split(":")[0])]
-    assert len(found) == 1, f"{len(found)} sections are called {title!r}"
-    return found[0]
+    bodies = [body for head, body in zip(parts[1::2], parts[2::2], strict=True) if title in (head, head.split(":")[0])]
+    assert len(bodies) == 1, f"{len(bodies)} sections are called {title!r}"
+    return bodies[0]
 
 
 def table(text: str) -> dict[str, list[str]]:
-    """Return the rows of a section's table: what stands in code in the first column → the other columns."""
+    """Return a Markdown table as a mapping from the code in its first column to the other cells."""
     rows = [re.split(r"(?<!\\)\|", line.strip("|\n")) for line in re.findall(r"^\|.*\|$", text, re.MULTILINE)]
     cells = [[cell.strip() for cell in row] for row in rows]
     return {row[0].strip("`"): row[1:] for row in cells if row[0].startswith("`")}
@@ -109,18 +108,19 @@ def listed(text: str) -> list[str]:
 
 
 def steps(path: Path) -> list[tuple[str, str]]:
-    """Return what a document says to run, in order: shell commands one by one, Python blocks whole."""
-    found: list[tuple[str, str]] = []
+    """Return a page's runnable steps as (language, code): single shell commands, and whole Python blocks."""
+    all_steps: list[tuple[str, str]] = []
     for language, content in blocks(path.read_text(encoding="utf-8"), "sh", "python"):
         if language == "sh":
-            found += [("sh", line) for line in content.splitlines() if line]
+            all_steps += [("sh", line) for line in content.splitlines() if line]
         elif path.name in PROGRAMS:
-            found.append((language, content))
-    return [step for step in found if not NOT_RUN.match(step[1])]
+            all_steps.append((language, content))
+    return [step for step in all_steps if not NOT_RUN.match(step[1])]
 
 
 def is_slow(step: tuple[str, str]) -> bool:
-    return step[0] == "sh" and any(part in step[1] for part in SLOW)
+    language, code = step
+    return language == "sh" and any(part in code for part in SLOW)
 
 
 WITH_STEPS = [path for path in DOCUMENTS if steps(path)]
@@ -134,32 +134,33 @@ def copy(tmp_path: Path) -> Path:
     return target
 
 
-def failure(step: tuple[str, str], folder: Path) -> str | None:
-    """Run a step in a folder, and return what it said if it failed."""
+def run_step(step: tuple[str, str], folder: Path) -> str | None:
+    """Run a step in a folder. Return its output if it fails, and None if it succeeds."""
     language, content = step
     if language == "python":
         command = [".venv/bin/python", "-c", content]
     else:
         installed = "".join(f" --old-file=.venv/{stamp}" for stamp in ("python", "examples", "dev"))
         command = ["bash", "-ec", re.sub(r"^make\b", f"make{installed}", content)]
-    ours = ("MAKE", "MFLAGS", "PYTEST")  # what this test was itself started by
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(ours)}
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=PATIENCE)
-    if done.returncode:
-        return f"{content}\n{done.stdout[-2000:]}\n{done.stderr[-2000:]}"
+    inherited = ("MAKE", "MFLAGS", "PYTEST")  # variables of the make and pytest processes that run this test
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(inherited)}
+    process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=PATIENCE)
+    if process.returncode:
+        return f"{content}\n{process.stdout[-2000:]}\n{process.stderr[-2000:]}"
     return None
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("path", WITH_STEPS, ids=named)
-def test_the_commands_of_a_document_run_in_their_order(path: Path, copy: Path) -> None:
+def test_documented_commands_run(path: Path, copy: Path) -> None:
     shorten_examples(copy)
     for step in steps(path):
-        assert is_slow(step) or failure(step, copy) is None
+        if not is_slow(step):
+            assert run_step(step, copy) is None
 
 
 def shorten_examples(copy: Path) -> None:
-    """Let the examples run two rounds, without baselines: whether a command runs does not hang on the rest."""
+    """Limit the examples to two rounds without baselines, which is enough to show that a command works."""
     for settings in copy.glob("examples/*/*.toml"):
         settings.write_text(re.sub(r"^rounds = \d+", "rounds = 2", settings.read_text(), flags=re.MULTILINE))
     prepare = copy / "examples" / "prepare.py"
@@ -174,10 +175,10 @@ def shorten_examples(copy: Path) -> None:
     "command", ["make demo", *(step[1] for path in WITH_STEPS for step in steps(path) if is_slow(step))]
 )
 def test_a_long_command_runs_in_full(command: str, copy: Path) -> None:
-    assert failure(("sh", command), copy) is None
+    assert run_step(("sh", command), copy) is None
 
 
-def test_the_commands_that_are_shown_with_their_output_exist() -> None:
+def test_commands_in_sample_output_exist() -> None:
     text = "\n".join(path.read_text(encoding="utf-8") for path in DOCUMENTS)
     lines = re.findall(r"^\$ fedbucket (\w.*)$", text, re.MULTILINE)
     assert lines
@@ -196,7 +197,7 @@ def test_no_page_installs_the_project_by_its_name(path: Path) -> None:
     assert not re.findall(r"pip install .*(?<!/)\bfedbucket\b.*", path.read_text(encoding="utf-8")), "it is not on PyPI"
 
 
-def test_the_example_schema_is_valid_and_selects_the_current_methods() -> None:
+def test_example_schema_selects_current_methods() -> None:
     (_, schema), *_ = blocks((ROOT / "docs/how-to/tables.md").read_text(encoding="utf-8"), "toml")
     assert warn_of_superseded(table_settings(table=tomllib.loads(schema)["table"])) == []
 
@@ -214,29 +215,33 @@ def anchor(heading: str) -> str:
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=named)
-def test_every_relative_link_leads_somewhere(path: Path) -> None:
+def test_relative_links_resolve(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
     for link in links(text):
         if re.match(r"[a-z]+:", link):
             continue
         target, _, fragment = unquote(link).partition("#")
-        found = (path.parent / target).resolve() if target else path
-        assert found.is_relative_to(ROOT), f"{link}: outside the project"
-        assert found.exists(), f"{link}: no such file"
+        linked_file = (path.parent / target).resolve() if target else path
+        assert linked_file.is_relative_to(ROOT), f"{link}: outside the project"
+        assert linked_file.exists(), f"{link}: no such file"
         if fragment:
-            assert fragment in map(anchor, headings(found.read_text(encoding="utf-8"))), f"{link}: no such heading"
+            assert fragment in map(anchor, headings(linked_file.read_text(encoding="utf-8"))), (
+                f"{link}: no such heading"
+            )
 
 
-def test_every_page_is_in_the_navigation_or_linked_from_a_page_that_is() -> None:
+def test_every_page_is_reachable_from_the_navigation() -> None:
     navigation = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:")[2]
-    found = set()
-    new = [ROOT / name for name in re.findall(r"[\w./-]+\.md", navigation)]
-    while new:
-        path = new.pop()
-        found.add(path)
+    reachable = set()
+    pending = [ROOT / name for name in re.findall(r"[\w./-]+\.md", navigation)]
+    while pending:
+        path = pending.pop()
+        reachable.add(path)
         targets = [(path.parent / link.partition("#")[0]).resolve() for link in links(path.read_text(encoding="utf-8"))]
-        new += [target for target in targets if target.suffix == ".md" and target.is_file() and target not in found]
-    assert set(DOCUMENTS) - found == set()
+        pending += [
+            target for target in targets if target.suffix == ".md" and target.is_file() and target not in reachable
+        ]
+    assert set(DOCUMENTS) - reachable == set()
 
 
 @pytest.mark.parametrize("path", [path for path in DOCUMENTS if path.name != "CHANGELOG.md"], ids=named)
@@ -253,51 +258,51 @@ def all_keys() -> Iterator[str]:
     """One key of every kind, with the values that the documents use."""
     values = {"federation": "readmission", "client": "hospital-a", "round": 7, "dataset": "admissions-2024"}
     values |= {"consortium": "cardio", "study": "readmission", "name": "readmission", "table": "births"}
+    values |= {"settings_sha256": "5e" * 32}
     kinds = get_args(keys.Key)
     for kind in kinds:
-        if kinds.index(kind) > kinds.index(keys.LedgerEntry):
-            of_study = {"federation": "cardio.readmission"}
-        else:
-            of_study = {}
-        number = {"number": 3 if kind in (keys.Attempt, keys.Checkpoint) else 12}
-        names = [field.name for field in fields(kind) if field.name != "withdrawn"]
-        arguments = {name: (values | of_study | number | {"settings_sha256": "5e" * 32})[name] for name in names}
+        examples = values | {"number": 3 if kind in (keys.Attempt, keys.Checkpoint) else 12}
+        is_consortium_key = kinds.index(kind) > kinds.index(keys.LedgerEntry)
+        if is_consortium_key:
+            examples["federation"] = "cardio.readmission"
+        names = [field.name for field in fields(kind)]
+        arguments = {name: examples[name] for name in names if name != "withdrawn"}
         yield str(kind(**arguments))
-        if "withdrawn" in {field.name for field in fields(kind)}:
+        if "withdrawn" in names:
             yield str(kind(**arguments, withdrawn=True))
 
 
-def test_the_format_names_every_key_and_no_other() -> None:
-    found = set(listed(section(FORMAT, "Keys")))
-    assert found == set(all_keys())
-    assert all(keys.parse(key) is not None for key in found)
+def test_format_lists_exactly_the_keys() -> None:
+    documented = set(listed(section(FORMAT, "Keys")))
+    assert documented == set(all_keys())
+    assert all(keys.parse(key) is not None for key in documented)
 
 
 @pytest.mark.parametrize("name", RECORDS)
-def test_the_format_names_every_field_of_a_record_and_no_other(name: str) -> None:
+def test_format_lists_exactly_the_record_fields(name: str) -> None:
     text = section(FORMAT, name)
     stored = {field for field, info in RECORDS[name].model_fields.items() if not info.exclude}
     assert set(listed(text)) == stored
     for field in RECORDS[name].model_fields.values():
-        for word in words_of(field.annotation):
+        for word in literal_values(field.annotation):
             assert f"`{word}`" in text, f"{name}: {word}"
 
 
-def words_of(annotation: Any) -> list[str]:
-    """Return the words that a field of a closed list of words may hold."""
+def literal_values(annotation: Any) -> list[str]:
+    """Return the values of every `Literal` in a type annotation."""
     if get_origin(annotation) is Literal:
         return list(get_args(annotation))
-    return [word for part in get_args(annotation) for word in words_of(part)]
+    return [word for part in get_args(annotation) for word in literal_values(part)]
 
 
 @pytest.mark.parametrize("name", ["Settings", *RECORDS])
-def test_the_examples_in_the_format_are_sound_to_the_byte(name: str) -> None:
+def test_format_examples_round_trip(name: str) -> None:
     kind = RECORDS.get(name, FederationSettings)
     for _, content in blocks(section(FORMAT, name), "json"):
         assert kind.from_bytes(content.encode(), "docs/specification/format.md").to_bytes() == content.encode()
 
 
-def test_the_examples_in_the_format_are_of_one_run() -> None:
+def test_format_examples_are_consistent() -> None:
     settings, ticket, finished, receipt, cohort, summary, pruned = (
         blocks(section(FORMAT, name), "json")[0][1].encode()
         for name in ("Settings", "Ticket", "Finished", "Receipt", "Cohort", "Summary", "Pruned")
@@ -306,12 +311,12 @@ def test_the_examples_in_the_format_are_of_one_run() -> None:
     assert digests == {sha256(settings)}
     assert json.loads(receipt)["update"] in json.loads(cohort)["members"]
     assert json.loads(summary)["rejected"] == json.loads(cohort)["rejected"]
-    removed = {each["key"]: (each["size"], each["sha256"]) for each in json.loads(pruned)["removed"]}
-    members = {each["key"]: (each["size"], each["sha256"]) for each in json.loads(cohort)["members"]}
+    removed = {update["key"]: (update["size"], update["sha256"]) for update in json.loads(pruned)["removed"]}
+    members = {update["key"]: (update["size"], update["sha256"]) for update in json.loads(cohort)["members"]}
     assert members.items() <= removed.items()
 
 
-def test_the_format_gives_every_rejection_code_and_no_other() -> None:
+def test_format_lists_exactly_the_rejection_codes() -> None:
     assert sorted(listed(section(FORMAT, "Admission"))) == sorted(records.RejectionCode)
 
 
@@ -320,7 +325,7 @@ def test_the_format_names_every_dtype() -> None:
     assert all(f"`{dtype}`" in text for dtype in layout.NUMPY_DTYPES)
 
 
-def test_the_format_names_all_that_an_update_says_of_its_privacy() -> None:
+def test_format_lists_the_privacy_metadata() -> None:
     text = section(FORMAT, "Weight files")
     noise = {"epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0}
     for privacy in (
@@ -333,14 +338,14 @@ def test_the_format_names_all_that_an_update_says_of_its_privacy() -> None:
         assert all(f"`{name}`" in text for name in statement), statement
 
 
-def test_the_program_in_the_format_makes_the_same_bytes(tmp_path: Path) -> None:
+def test_format_program_reproduces_the_models(tmp_path: Path) -> None:
     settings = federation_settings(rounds=2)
-    bucket = _averaged(tmp_path, settings)
+    bucket = _run_rounds(tmp_path, settings)
     (program,) = (content for _, content in blocks(FORMAT, "python") if "def next_model" in content)
     (tmp_path / "check.py").write_text(program, encoding="utf-8")
     command = [sys.executable, str(tmp_path / "check.py"), str(bucket.root), settings.name]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
-    assert done.stdout.splitlines() == ["000001.safetensors good", "000002.safetensors good"], done.stderr
+    process = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    assert process.stdout.splitlines() == ["000001.safetensors good", "000002.safetensors good"], process.stderr
 
 
 def test_an_update_written_as_the_format_says_is_accepted(tmp_path: Path) -> None:
@@ -370,22 +375,22 @@ def _model(settings: FederationSettings) -> bytes:
     return layout.dump(arrays, {"federation": settings.name, "round": "0"})
 
 
-def _bfloat16(data: bytes, name: str) -> bytes:
-    """Return a weight file with one tensor more, in a dtype that NumPy lacks."""
-    laid_out = layout.layout_of(data)
-    shapes = {tensor.name: (tensor.dtype, tensor.shape) for tensor in laid_out.tensors.values()} | {
-        name: ("BF16", (5,))
-    }
-    inside = data[laid_out.data_begin :]
-    parts = {tensor.name: inside[tensor.begin : tensor.end] for tensor in laid_out.tensors.values()}
+def _add_bfloat16_tensor(data: bytes, name: str) -> bytes:
+    """Return the weight file with an added tensor of dtype BF16, which NumPy lacks."""
+    header = layout.layout_of(data)
+    shapes = {tensor.name: (tensor.dtype, tensor.shape) for tensor in header.tensors.values()}
+    shapes[name] = ("BF16", (5,))
+    body = data[header.data_begin :]
+    parts = {tensor.name: body[tensor.begin : tensor.end] for tensor in header.tensors.values()}
     parts[name] = layout.encode("BF16", np.linspace(1, 1.1, 5) * len(data)).tobytes()
-    return layout.encode_header(shapes, laid_out.metadata) + b"".join(parts[each] for each in layout.file_order(shapes))
+    new_body = b"".join(parts[tensor_name] for tensor_name in layout.file_order(shapes))
+    return layout.encode_header(shapes, header.metadata) + new_body
 
 
-def _averaged(folder: Path, settings: FederationSettings) -> FileStore:
-    """Return the parent bucket of two rounds: all floating dtypes, updates in other dtypes, the second one the last."""
+def _run_rounds(folder: Path, settings: FederationSettings) -> FileStore:
+    """Return the parent bucket of a finished run whose model has every floating dtype, and updates in other dtypes."""
     bucket = FileStore(folder / "bucket")
-    start(bucket, settings, _bfloat16(_model(settings), "brain"))
+    start(bucket, settings, _add_bfloat16_tensor(_model(settings), "brain"))
     for round_ in range(settings.rounds):
         for number, client in enumerate(settings.roster):
             rng = np.random.default_rng([round_, number])
@@ -416,9 +421,7 @@ def _receipt(bucket: FileStore, settings: FederationSettings, client: str, round
 # --- the log format --------------------------------------------------------------------------------------------------
 
 
-def test_the_docs_name_every_field_of_a_log_line_and_no_other(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_docs_list_exactly_the_log_fields(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     caplog.set_level(logging.INFO)
     monkeypatch.setattr(caplog.handler, "formatter", logs.JsonLines())  # the handler serves later tests, too
     withdrawal = ObjectCreated("parent", "readmission/updates/hospital-a/000007.withdrawn.json", "an event")
@@ -448,15 +451,17 @@ def _log_error(_: ObjectCreated) -> None:
 
 
 def sections(kind: type[Document], heading: str, inside: str = "") -> Iterator[tuple[str, type[Document]]]:
-    """Yield (heading, settings) of all tables in a settings file; those of a table in a table bear both names."""
+    """Yield (heading, settings class) for each TOML table of a settings file. A nested table has a dotted name."""
     yield heading, kind
+    if inside == "tables.":
+        return  # a named table has the sections of the default one
     for name, field in kind.model_fields.items():
-        found = documents(field.annotation)
+        variants = documents(field.annotation)
         repeated = get_origin(field.annotation) is tuple
-        for part in found if inside != "tables." else ():  # a named table has the sections of the default one
+        for part in variants:
             title = f"`[[{inside}{name}]]`" if repeated else f"`[{inside}{name}]`"
-            if len(found) > 1:
-                form, tag = next(iter(part.model_fields.items()))  # what tells one form of a table from the others
+            if len(variants) > 1:
+                form, tag = next(iter(part.model_fields.items()))  # the first field distinguishes the variants
                 title += f" with {form} = " + " or ".join(f'"{word}"' for word in get_args(tag.annotation))
             yield from sections(part, title, f"{inside}{name}.")
 
@@ -476,7 +481,7 @@ ALL_SETTINGS = [
 
 
 def documented_settings(heading: str) -> dict[str, list[str]]:
-    """Return name → [default, meaning] of a section, with the setting in its heading and those of other sections."""
+    """Return [default, meaning] for each setting of a section, including its heading's and the inherited ones."""
     text = section(SETTINGS, heading)
     items = re.findall(r"^- `(\w+)`(?: \((required|`.*?`)\))?: (.*)$", text, re.MULTILINE)
     rows = {name: [shown or "none", meaning] for name, shown, meaning in items}
@@ -484,31 +489,24 @@ def documented_settings(heading: str) -> dict[str, list[str]]:
     if form:
         rows.setdefault(form[1], ["required", form[2]])
     for names, target in re.findall(r"takes (`[^.]*`)\s+as in \[.*?\]\(#([\w-]+)\)", text):
-        (source,) = (each for each in headings(SETTINGS) if anchor(each) == target)
+        (source,) = (title for title in headings(SETTINGS) if anchor(title) == target)
         inherited = documented_settings(source)
         rows |= {name: inherited[name] for name in re.findall(r"`(\w+)`", names)}
     return rows
 
 
 @pytest.mark.parametrize(("heading", "kind"), ALL_SETTINGS, ids=[heading for heading, _ in ALL_SETTINGS])
-def test_the_settings_name_every_setting_with_its_default_and_no_other(heading: str, kind: type[Document]) -> None:
-    found = {name: row[0].strip("`") for name, row in documented_settings(heading).items()}
-    assert found == {
-        name: default(field) for name, field in kind.model_fields.items() if not documents(field.annotation)
-    }
+def test_reference_lists_each_setting_and_default(heading: str, kind: type[Document]) -> None:
+    documented = {name: row[0].strip("`") for name, row in documented_settings(heading).items()}
+    actual = {name: default(field) for name, field in kind.model_fields.items() if not documents(field.annotation)}
+    assert documented == actual
 
 
 @pytest.mark.parametrize(("heading", "kind"), ALL_SETTINGS, ids=[heading for heading, _ in ALL_SETTINGS])
-def test_the_settings_name_every_word_that_a_setting_can_be(heading: str, kind: type[Document]) -> None:
+def test_reference_lists_each_allowed_value(heading: str, kind: type[Document]) -> None:
     for name, row in documented_settings(heading).items():
-        allowed = words(kind.model_fields[name].annotation)
+        allowed = literal_values(kind.model_fields[name].annotation)
         assert not [word for word in allowed if json.dumps(word) not in " ".join(row)], name
-
-
-def words(annotation: Any) -> list[str]:
-    if get_origin(annotation) is Literal:
-        return [*get_args(annotation)]
-    return [word for part in get_args(annotation) for word in words(part)]
 
 
 def default(field: Any) -> str:
@@ -519,7 +517,7 @@ def default(field: Any) -> str:
     return json.dumps(field.default)
 
 
-def test_the_documented_task_has_the_functions_that_a_task_may_have() -> None:
+def test_documented_task_has_every_task_function() -> None:
     (_, source), *_ = blocks((ROOT / "docs/how-to/pytorch-task.md").read_text(encoding="utf-8"), "python")
     functions = {node.name for node in ast.parse(source).body if isinstance(node, ast.FunctionDef)}
     task = (ROOT / "fedbucket/learners/neural/task.py").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The suite's noise repeats, and the product's does not."""
+"""Privacy noise is reproducible in the test suite, and never outside it."""
 
 import os
 import subprocess
@@ -28,7 +28,7 @@ def test_a_child_process_continues_the_stream():
 
 
 @pytest.mark.lengthy
-def test_the_product_alone_ignores_the_seed():
+def test_seed_has_no_effect_outside_the_suite():
     with seed_noise("stream"):
         first = draw_in_child(PYTHONPATH="")
     with seed_noise("stream"):

@@ -1,1 +1,1 @@
-"""The recipes of the developer's guide, performed."""
+"""Apply each recipe of the developer's guide to a copy of the package, and check that it works."""

@@ -1,4 +1,4 @@
-"""A copy of the installed packages, to which a recipe is applied file by file, and in which a program then runs."""
+"""A temporary copy of the package, which a recipe edits and then runs."""
 
 import os
 import shutil
@@ -7,11 +7,11 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-_LEFT = shutil.ignore_patterns("*.pyc.*")  # bytecode is copied, except what another test is just writing
+_IGNORED = shutil.ignore_patterns("*.pyc.*")  # bytecode is copied, except what another test is just writing
 
 
 class Copy:
-    """The packages as they are when they are installed, below `folder`.
+    """A copy of the package below `folder`, in its installed layout.
 
     Attributes:
         touched: the files that a recipe has changed or added, as their paths in the repository.
@@ -20,17 +20,17 @@ class Copy:
     def __init__(self, folder: Path) -> None:
         self.touched: set[str] = set()
         self._folder = folder
-        shutil.copytree(ROOT / "fedbucket", folder / "fedbucket", ignore=_LEFT)
+        shutil.copytree(ROOT / "fedbucket", folder / "fedbucket", ignore=_IGNORED)
 
     def add(self, path: str, content: str) -> None:
-        """Write a file that was not there."""
+        """Write a new file."""
         file = self._file(path)
         assert not file.exists(), path
         file.parent.mkdir(exist_ok=True)
         file.write_text(content, encoding="utf-8")
 
     def edit(self, path: str, *changes: tuple[str, str]) -> None:
-        """Replace pieces of a file, each of which stands there once."""
+        """Apply (old, new) replacements to a file. Each old text must occur exactly once."""
         file = self._file(path)
         text = file.read_text(encoding="utf-8")
         for old, new in changes:
@@ -39,9 +39,9 @@ class Copy:
         file.write_text(text, encoding="utf-8")
 
     def run(self, program: str) -> str:
-        """Run a program of Python in the copy, with the tests' own support; return what it prints."""
+        """Run Python code that can import the copy and tests/support, and return its output."""
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(self._folder), str(ROOT)))}
-        done = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-W", "error", "-c", program],
             cwd=self._folder,
             env=environment,
@@ -49,8 +49,8 @@ class Copy:
             text=True,
             check=False,
         )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        assert process.returncode == 0, process.stderr
+        return process.stdout
 
     def _file(self, path: str) -> Path:
         self.touched.add(path)

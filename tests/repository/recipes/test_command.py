@@ -34,11 +34,11 @@ for arguments in (["--help"], ["count", "nowhere"]):
 """
 
 
-def test_a_command_is_two_files_and_the_command_line_finds_it(tmp_path: Path) -> None:
+def test_new_command_needs_two_files(tmp_path: Path) -> None:
     copy = Copy(tmp_path)
     copy.add(MODULE, COMMAND)
     copy.edit(TABLE, ('"Use the results": {', '"Use the results": {"count": "Count the objects of a parent bucket.",'))
     assert copy.touched == {MODULE, TABLE}
-    said = copy.run(PROGRAM)
-    assert re.search(r"\bcount +Count the objects of a parent bucket\.", said)
-    assert "1 Error: nowhere: 1 mistake" in said
+    output = copy.run(PROGRAM)
+    assert re.search(r"\bcount +Count the objects of a parent bucket\.", output)
+    assert "1 Error: nowhere: 1 mistake" in output

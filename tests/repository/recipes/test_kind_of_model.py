@@ -167,7 +167,7 @@ print(json.dumps([local, consortium]))
 
 
 @pytest.mark.lengthy
-def test_a_kind_of_model_is_one_folder_and_its_table_entries(tmp_path):
+def test_new_model_needs_one_folder_and_two_edits(tmp_path):
     copy = Copy(tmp_path)
     copy.add(f"{FOLDER}/__init__.py", "")
     copy.add(f"{FOLDER}/kind.py", KIND)

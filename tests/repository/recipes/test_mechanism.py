@@ -1,4 +1,4 @@
-"""The recipe for a privacy mechanism: three files, and the rest of the house finds it."""
+"""The recipe for a privacy mechanism: a settings class, a module, and an entry in the table of mechanisms."""
 
 import json
 from pathlib import Path
@@ -97,7 +97,7 @@ print(json.dumps({
 
 
 @pytest.mark.lengthy
-def test_a_mechanism_is_three_files_and_everything_else_finds_it(
+def test_new_mechanism_needs_three_files(
     tmp_path: Path,
 ) -> None:
     copy = Copy(tmp_path)
@@ -118,12 +118,12 @@ def test_a_mechanism_is_three_files_and_everything_else_finds_it(
         ("    DpSgdPrivacy: make_dp_sgd,\n", "    DpSgdPrivacy: make_dp_sgd,\n    GaussianPrivacy: make_gaussian,\n"),
     )
     assert copy.touched == {SETTINGS, MODULE, TABLE}
-    found = json.loads(copy.run(PROGRAM))
-    assert found["statement"]["mechanism"] == "gaussian"
-    assert found["statement"]["epsilon_federation"] <= 8.0
-    assert found["charges"] == [["orchard", 0], ["orchard", 1]]
-    assert found["models"] == 3
-    assert found["verdicts"] == ["good", "good"]
-    assert "the noise in the average of all 3 clients" in found["noise"]
-    assert "Gaussian noise, clip norm 1" in found["page"]
-    assert "not with gaussian" in found["refused"]
+    report = json.loads(copy.run(PROGRAM))
+    assert report["statement"]["mechanism"] == "gaussian"
+    assert report["statement"]["epsilon_federation"] <= 8.0
+    assert report["charges"] == [["orchard", 0], ["orchard", 1]]
+    assert report["models"] == 3
+    assert report["verdicts"] == ["good", "good"]
+    assert "the noise in the average of all 3 clients" in report["noise"]
+    assert "Gaussian noise, clip norm 1" in report["page"]
+    assert "not with gaussian" in report["refused"]

@@ -1,4 +1,4 @@
-"""The recipe for a rejection code: its place in the closed list, and the check that gives it."""
+"""The recipe for a rejection code: a member of `RejectionCode`, and the check that raises it."""
 
 import json
 from pathlib import Path
@@ -7,7 +7,7 @@ import pytest
 
 from tests.repository.recipes.copies import Copy
 
-LIST = "fedbucket/protocol/records.py"
+RECORDS = "fedbucket/protocol/records.py"
 CHECKS = "aggregator/receipts.py"
 
 PROGRAM = """
@@ -25,9 +25,9 @@ print(json.dumps([receipt.outcome, receipt.code, receipt.detail, federation.coho
 
 
 @pytest.mark.lengthy
-def test_a_rejection_code_is_two_files_and_everything_else_finds_it(tmp_path: Path) -> None:
+def test_new_rejection_code_needs_two_files(tmp_path: Path) -> None:
     copy = Copy(tmp_path)
-    copy.edit(LIST, ('    NORM = "norm"\n', '    NORM = "norm"\n    TOO_SMALL = "too-small"\n'))
+    copy.edit(RECORDS, ('    NORM = "norm"\n', '    NORM = "norm"\n    TOO_SMALL = "too-small"\n'))
     copy.edit(
         CHECKS,
         (
@@ -37,6 +37,6 @@ def test_a_rejection_code_is_two_files_and_everything_else_finds_it(tmp_path: Pa
             "    return StoredUpdate(\n",
         ),
     )
-    assert copy.touched == {LIST, CHECKS}
+    assert copy.touched == {RECORDS, CHECKS}
     expected = ["rejected", "too-small", "7 examples, expected 10", {"cedar": "too-small"}, ["good"]]
     assert json.loads(copy.run(PROGRAM)) == expected

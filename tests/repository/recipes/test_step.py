@@ -1,4 +1,4 @@
-"""The recipe for a step: its key, its record, and its row in the table of its side."""
+"""The recipe for a protocol step: a key, a record, and an entry in `STEPS`."""
 
 from pathlib import Path
 
@@ -59,7 +59,7 @@ print(federation.parent_bucket.read("orchard/answers/0").decode())
 
 
 @pytest.mark.lengthy
-def test_a_step_is_three_files_and_a_clouds_event_wakes_it(tmp_path: Path) -> None:
+def test_new_step_needs_three_files(tmp_path: Path) -> None:
     copy = Copy(tmp_path)
     copy.edit(
         KEYS, ("FederationKey = (\n    Settings\n", f"{KEY_CLASS}FederationKey = (\n    Question\n    | Settings\n")

@@ -68,7 +68,7 @@ except SettingsError as error:
 
 
 @pytest.mark.lengthy
-def test_a_store_is_two_files_and_everything_else_finds_it(tmp_path: Path) -> None:
+def test_new_store_needs_two_files(tmp_path: Path) -> None:
     copy = Copy(tmp_path)
     copy.add(MODULE, STORE)
     copy.edit(

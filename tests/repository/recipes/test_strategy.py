@@ -1,4 +1,4 @@
-"""The recipe for a strategy: its settings, and the module of its name."""
+"""The recipe for a strategy: a settings class, and a module with the strategy's name."""
 
 import json
 from pathlib import Path
@@ -59,7 +59,7 @@ print(json.dumps({
 
 
 @pytest.mark.lengthy
-def test_a_strategy_is_two_files_and_everything_else_finds_it(tmp_path: Path) -> None:
+def test_new_strategy_needs_two_files(tmp_path: Path) -> None:
     copy = Copy(tmp_path)
     copy.edit(
         SETTINGS,
@@ -68,8 +68,8 @@ def test_a_strategy_is_two_files_and_everything_else_finds_it(tmp_path: Path) ->
     )
     copy.add(MODULE, STRATEGY)
     assert copy.touched == {SETTINGS, MODULE}
-    found = json.loads(copy.run(PROGRAM))
-    assert found["same"]
-    assert found["left out"] == ["birch", "cedar"]
-    assert found["verdicts"] == ["good", "good"]
-    assert "first-only expects at least 2" in found["refused"]
+    report = json.loads(copy.run(PROGRAM))
+    assert report["same"]
+    assert report["left out"] == ["birch", "cedar"]
+    assert report["verdicts"] == ["good", "good"]
+    assert "first-only expects at least 2" in report["refused"]
