@@ -1,1 +1,1 @@
-"""What an earlier version left behind is read, and gone on with."""
+"""Data and programs from earlier releases still work, and their unfinished studies can be resumed."""

@@ -2,8 +2,13 @@
 
 
 def field_names(value, path=""):
+    """Return the path of every field, such as ".rounds[].verdict"."""
+    names = set()
     if isinstance(value, list):
-        return {name for item in value for name in field_names(item, f"{path}[]")}
-    if isinstance(value, dict):
-        return {name for key, item in value.items() for name in {f"{path}.{key}", *field_names(item, f"{path}.{key}")}}
-    return set()
+        for element in value:
+            names |= field_names(element, f"{path}[]")
+    elif isinstance(value, dict):
+        for key, child in value.items():
+            names.add(f"{path}.{key}")
+            names |= field_names(child, f"{path}.{key}")
+    return names

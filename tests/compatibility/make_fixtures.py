@@ -100,9 +100,13 @@ class Version:
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, path)), "OMP_NUM_THREADS": "1"}
         environment["KILL_AT"] = f"rounds/{killed_in_round:06d}/cohort.json"
         command = [sys.executable, *arguments]
-        done = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, start_new_session=True)
-        assert done.returncode == (-signal.SIGKILL if interrupted else 0), f"{arguments}: {done.stdout}{done.stderr}"
-        return done.stdout
+        process = subprocess.run(
+            command, cwd=cwd, env=environment, capture_output=True, text=True, start_new_session=True
+        )
+        assert process.returncode == (-signal.SIGKILL if interrupted else 0), (
+            f"{arguments}: {process.stdout}{process.stderr}"
+        )
+        return process.stdout
 
     def fedbucket(self, cwd, *arguments, interrupted=False):
         return self.python(cwd, self.site / "bin/fedbucket", *arguments, interrupted=interrupted)
@@ -158,9 +162,13 @@ def write_study(old, folder, settings):
         table.write_text("".join(table.read_text().splitlines(keepends=True)[:61]))
     agreement = {"federation": "study", "task": "../task.py", "mechanisms": [settings["privacy"]["mechanism"]]}
     for client in CLIENTS:
-        own = {"id": client, "data": f"../data/{client}.csv", "agreement": [agreement | {"max_epsilon": EPSILON}]}
-        own["budget"] = {"unit": "example", "adjacency": "add-or-remove"} | GUARANTEE
-        (study / f"clients/{client}.toml").write_text(tomli_w.dumps(own))
+        client_settings = {
+            "id": client,
+            "data": f"../data/{client}.csv",
+            "agreement": [agreement | {"max_epsilon": EPSILON}],
+            "budget": {"unit": "example", "adjacency": "add-or-remove"} | GUARANTEE,
+        }
+        (study / f"clients/{client}.toml").write_text(tomli_w.dumps(client_settings))
 
 
 def write_masked_study(old, folder):
@@ -170,10 +178,10 @@ def write_masked_study(old, folder):
     for client in CLIENTS:
         doses = random.integers(5, 50, 120)
         groups = random.choice(["oral", "injected"], 120)
-        rows = [
-            f"{dose},{group},{'ill' if dose > random.normal(28, 6) else 'well'}\n"
-            for dose, group in zip(doses, groups, strict=True)
-        ]
+        rows = []
+        for dose, group in zip(doses, groups, strict=True):
+            outcome = "ill" if dose > random.normal(28, 6) else "well"
+            rows.append(f"{dose},{group},{outcome}\n")
         (folder / f"{client}.csv").write_text("dose,route,outcome\n" + "".join(rows))
     old.fedbucket(folder, "new", "study", "--from", *(f"{client}.csv" for client in CLIENTS))
     (study / "local.toml").write_text("baselines = false\n")
@@ -186,9 +194,9 @@ def add_masking(old, study):
     for entry in settings["client"]:
         entry |= tomllib.loads(old.fedbucket(study, "keygen", f"clients/{entry['id']}.key"))
         path = study / f"clients/{entry['id']}.toml"
-        own = tomllib.loads(path.read_text())
-        own["agreement"][0]["key"] = f"{entry['id']}.key"
-        path.write_text(tomli_w.dumps(own))
+        client_settings = tomllib.loads(path.read_text())
+        client_settings["agreement"][0]["key"] = f"{entry['id']}.key"
+        path.write_text(tomli_w.dumps(client_settings))
     (study / "federation.toml").write_text(tomli_w.dumps(settings))
 
 
@@ -196,9 +204,9 @@ def record_run(old, folder, archive, interrupted):
     """Pin the settings, run the study, and archive the folder with the JSON that the version prints about it."""
     (digest,) = old.digests([(folder / "study/federation.toml").read_text()])
     for path in folder.glob("study/clients/*.toml"):
-        own = tomllib.loads(path.read_text())
-        own["agreement"][0]["settings_sha256"] = digest
-        path.write_text(tomli_w.dumps(own))
+        client_settings = tomllib.loads(path.read_text())
+        client_settings["agreement"][0]["settings_sha256"] = digest
+        path.write_text(tomli_w.dumps(client_settings))
     old.fedbucket(folder, "run", "study/federation.toml", "--out", "run", interrupted=interrupted)
     printed = {name: json.loads(old.fedbucket(folder, *words)) for name, words in READERS.items()}
     (folder / "printed.json").write_text(json.dumps(printed, indent=1))
@@ -307,6 +315,6 @@ def record_task_runs(old, folder, out, has_masking):
 
 
 if __name__ == "__main__":
-    for each in sys.argv[1:] or COMMITS:
+    for commit in sys.argv[1:] or COMMITS:
         with tempfile.TemporaryDirectory() as temporary:
-            make_fixtures(each, Path(temporary).resolve())
+            make_fixtures(commit, Path(temporary).resolve())

@@ -1,8 +1,8 @@
-"""Print the JSON Schema of the settings of whichever fedbucket is importable, without what constrains nothing.
+"""Print the JSON Schema of the settings of whichever fedbucket is importable, without annotation keywords.
 
 For a release, run this in its checkout:
 
-    python tests/compatibility/released_schema.py > fedbucket/exchange/settings/schemas/VERSION.json
+    python tests/compatibility/released_schema.py > fedbucket/protocol/settings/schemas/VERSION.json
 """
 
 import json
@@ -17,13 +17,13 @@ def strip(schema):
         return list(map(strip, schema))
     if not isinstance(schema, dict):
         return schema
-    return {
-        keyword: {name: strip(each) for name, each in value.items()}
-        if keyword in ("properties", "$defs")
-        else strip(value)
-        for keyword, value in schema.items()
-        if keyword not in ANNOTATIONS
-    }
+    stripped = {}
+    for keyword, value in schema.items():
+        if keyword in ("properties", "$defs"):  # their keys are names, not keywords
+            stripped[keyword] = {name: strip(subschema) for name, subschema in value.items()}
+        elif keyword not in ANNOTATIONS:
+            stripped[keyword] = strip(value)
+    return stripped
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What users' scripts leave behind, with whichever fedbucket is importable: an unfinished own loop, and a pickle.
+"""Write an unfinished custom-loop study or a pickled estimator, with whichever fedbucket is importable.
 
 `python script_studies.py own-loop|estimator` works in the current directory. It imports nothing of the tests, because
 `make_fixtures` runs it under earlier versions.
@@ -81,4 +81,5 @@ def write_estimator():
 
 
 if __name__ == "__main__":
-    {"own-loop": write_own_loop, "estimator": write_estimator}[sys.argv[1]]()
+    writers = {"own-loop": write_own_loop, "estimator": write_estimator}
+    writers[sys.argv[1]]()

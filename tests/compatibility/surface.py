@@ -25,15 +25,15 @@ def project(source):
 def commands(command, path="fedbucket"):
     """Yield (name, whether it is required) of each command, flag, choice and positional argument."""
     yield path, False
-    arguments = [each for each in command.params if isinstance(each, click.Argument)]
-    for each in command.params:
-        if each in arguments:
-            names = [f"#{arguments.index(each)}"]
+    arguments = [parameter for parameter in command.params if isinstance(parameter, click.Argument)]
+    for parameter in command.params:
+        if parameter in arguments:
+            names = [f"#{arguments.index(parameter)}"]
         else:
-            names = [*each.opts, *each.secondary_opts]
+            names = [*parameter.opts, *parameter.secondary_opts]
         for name in names:
-            yield f"{path}/{name}", each.required
-            yield from ((f"{path}/{name}/{choice}", False) for choice in getattr(each.type, "choices", ()))
+            yield f"{path}/{name}", parameter.required
+            yield from ((f"{path}/{name}/{choice}", False) for choice in getattr(parameter.type, "choices", ()))
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
@@ -61,8 +61,9 @@ def terraform(source):
         for kind in ("variable", "output"):
             for block in content.get(kind, ()):
                 for name, body in block.items():
-                    bare = name.strip('"')
-                    yield f"{file.parent.name}/{kind} {bare}", kind == "variable" and "default" not in body
+                    label = name.strip('"')
+                    is_required = kind == "variable" and "default" not in body
+                    yield f"{file.parent.name}/{kind} {label}", is_required
 
 
 def documented_names(source):
@@ -84,11 +85,12 @@ def python_api(names):
             continue
         yield name
         if inspect.isfunction(value):
-            for position, each in enumerate(inspect.signature(value).parameters.values()):
-                yield f"{name} ({'keyword' if each.kind == each.KEYWORD_ONLY else position}: {each.name})"
+            for index, parameter in enumerate(inspect.signature(value).parameters.values()):
+                position = "keyword" if parameter.kind == parameter.KEYWORD_ONLY else index
+                yield f"{name} ({position}: {parameter.name})"
         elif inspect.isclass(value):
-            own = (kind for kind in value.__mro__ if kind.__module__.startswith("fedbucket"))
-            members = {member for kind in own for member in (*vars(kind), *inspect.get_annotations(kind))}
+            bases = (kind for kind in value.__mro__ if kind.__module__.startswith("fedbucket"))
+            members = {member for kind in bases for member in (*vars(kind), *inspect.get_annotations(kind))}
             yield from (f"{name} .{member}" for member in members if not member.startswith("_"))
 
 
@@ -105,7 +107,7 @@ def describe(source, settings_module="fedbucket.exchange.settings"):
     return {
         "commands": dict(sorted(commands(resolve_name(project(source)["scripts"]["fedbucket"])))),
         "terraform": dict(sorted(terraform(source))),
-        "settings": sorted({each for name, kind in kinds.items() for each in settings(kind, name.lower())}),
+        "settings": sorted({path for name, kind in kinds.items() for path in settings(kind, name.lower())}),
         "extras": sorted(project(source)["optional-dependencies"]),
         "make targets": sorted(set(re.findall(r"^([a-z][\w-]*):", (source / "Makefile").read_text(), re.MULTILINE))),
         "examples": sorted(file.parent.name for file in source.glob("examples/*/__main__.py")),

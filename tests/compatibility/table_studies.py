@@ -1,4 +1,4 @@
-"""Table studies as a user runs them, and what the commands print about them, with whichever fedbucket is importable.
+"""Run table studies as a user would and record the commands' output, with whichever fedbucket is importable.
 
 `python table_studies.py write|record NAME finished|unfinished` works in the current directory. It imports nothing of
 the tests, because `make_fixtures` runs it under earlier versions.
@@ -82,7 +82,8 @@ def write_tables():
         follow_up = random.uniform(50, 200, 500)
         days = np.ceil(np.minimum(onsets, follow_up))
         outcomes = np.where(onsets < follow_up, "ill", "well")
-        rows = [f"{row[0]},{row[1]},{row[2]:.0f},{row[3]}\n" for row in zip(doses, routes, days, outcomes, strict=True)]
+        records = zip(doses, routes, days, outcomes, strict=True)
+        rows = [f"{dose},{route},{day:.0f},{outcome}\n" for dose, route, day, outcome in records]
         Path(f"{site}.csv").write_text("dose,route,days,outcome\n" + "".join(rows))
     Path("new.csv").write_text("dose,route,days\n8,oral,150\n20,injected,90\n33,oral,60\n47,injected,15\n")
 
@@ -93,7 +94,7 @@ def add_notes():
     for path in (*(Path(f"{site}.csv") for site in SITES), Path("new.csv")):
         header, *rows = path.read_text().splitlines()
         words = [NOTES.get(row.rpartition(",")[2], NOTES["ill"]).split() for row in rows]
-        noted = [f"{' '.join(random.choice(own, 6))},{row}" for own, row in zip(words, rows, strict=True)]
+        noted = [f"{' '.join(random.choice(vocabulary, 6))},{row}" for vocabulary, row in zip(words, rows, strict=True)]
         path.write_text("\n".join([f"note,{header}", *noted]))
 
 
@@ -113,6 +114,11 @@ def write_draft(name):
     elif name.startswith("validation"):
         Path("score.toml").write_text(SCORE)
     fedbucket("new", "study", *options, "--from", *(f"{site}.csv" for site in SITES))
+    adjust_draft(name)
+
+
+def adjust_draft(name):
+    """Edit the settings that `new` wrote, to make the study short and its archive small and portable."""
     Path("study/local.toml").write_text("baselines = false\n")
     if name in ("additive", "pairs", "trees-exact", "encoder", *CONSORTIUMS):
         replace_in(Path("study/federation.toml"), r"^rounds = \d+", "rounds = 3")
@@ -183,7 +189,10 @@ def finish(name):
     """Run or resume a study, and return the JSON that the command prints."""
     if name in CONSORTIUMS:
         return advance_consortium("finished.json")
-    return json.loads(fedbucket(*STATISTICS, *COUNTING[name][0]) if name in COUNTING else fedbucket(*RUN))
+    if name in COUNTING:
+        options, _ = COUNTING[name]
+        return json.loads(fedbucket(*STATISTICS, *options))
+    return json.loads(fedbucket(*RUN))
 
 
 def read_state(name):
@@ -244,7 +253,9 @@ def write(name, finished):
 
 
 def record(name, finished):
-    printed = read_state(name) | ({"results": read_results(name)} if finished else {})
+    printed = read_state(name)
+    if finished:
+        printed["results"] = read_results(name)
     Path("printed.json").write_text(json.dumps(printed, indent=1).replace(Path.cwd().as_uri(), HERE))
     relocate_members(Path.cwd().as_uri(), HERE)
     Path("grove.invitation.json").unlink(missing_ok=True)
@@ -252,4 +263,5 @@ def record(name, finished):
 
 if __name__ == "__main__":
     action, study, state = sys.argv[1:]
-    {"write": write, "record": record}[action](study, state == "finished")
+    actions = {"write": write, "record": record}
+    actions[action](study, finished=state == "finished")

@@ -1,4 +1,4 @@
-"""A run that version 0.1.0 made before the packages were renamed: read by every command, and gone on with.
+"""Every command reads a run of version 0.1.0, from before the packages were renamed, and the run can be resumed.
 
 run_of_0.1.0.zip holds a federation's folder (`old`) and its run (`run`): three clients, four rounds, noise at unit
 example, releases weighed by precision.
@@ -29,9 +29,9 @@ def earlier(tmp_path: Path) -> Path:
 
 def fedbucket(folder: Path, *arguments: str) -> str:
     command = [sys.executable, "-m", "fedbucket", *arguments]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    process = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr
+    return process.stdout
 
 
 @pytest.mark.parametrize("where", ["run", "file://{}/run/buckets/parent"])
@@ -46,20 +46,23 @@ def test_every_command_reads_an_earlier_run(earlier: Path, where: str) -> None:
 
 
 @pytest.mark.lengthy
-def test_a_federation_that_was_under_way_is_finished(earlier: Path) -> None:
-    """Private state and parent's bucket are as they were before round 2; the account goes on in the same chain."""
+def test_unfinished_run_resumes(earlier: Path) -> None:
+    """Rewind the private state and the parent's bucket to before round 2. The ledger must continue its chain."""
     (earlier / PARENT / "public/finished.json").unlink()
-    for gone in (2, 3):
-        (earlier / PARENT / f"public/models/00000{gone + 1}.safetensors").unlink()
-        shutil.rmtree(earlier / PARENT / f"rounds/00000{gone}")
+    for round_ in (2, 3):
+        (earlier / PARENT / f"public/models/00000{round_ + 1}.safetensors").unlink()
+        shutil.rmtree(earlier / PARENT / f"rounds/00000{round_}")
         for file in [
-            *earlier.glob(f"{PARENT}/updates/*/00000{gone}.*"),
-            *earlier.glob(f"run/private/*/old/*/00000{gone}*"),
-            *earlier.glob(f"run/private/*/ledger/data/00000{gone + 1}.json"),
+            *earlier.glob(f"{PARENT}/updates/*/00000{round_}.*"),
+            *earlier.glob(f"run/private/*/old/*/00000{round_}*"),
+            *earlier.glob(f"run/private/*/ledger/data/00000{round_ + 1}.json"),
         ]:
-            shutil.rmtree(file) if file.is_dir() else file.unlink()
-    for left in ("summary.json", "baselines.json", "model.safetensors"):
-        (earlier / "run" / left).unlink()
+            if file.is_dir():
+                shutil.rmtree(file)
+            else:
+                file.unlink()
+    for name in ("summary.json", "baselines.json", "model.safetensors"):
+        (earlier / "run" / name).unlink()
     lines = (earlier / "run/rounds.jsonl").read_text().splitlines(keepends=True)
     (earlier / "run/rounds.jsonl").write_text("".join(lines[:2]))
 
@@ -67,6 +70,6 @@ def test_a_federation_that_was_under_way_is_finished(earlier: Path) -> None:
 
     assert fedbucket(earlier, "verify", "run").splitlines()[-1] == "4 rounds, 0 bad"
     for client in ("hospital-a", "hospital-b", "hospital-c"):
-        account = Ledger(FileStore(earlier / "run/private" / client), "data").chain()
-        assert [charge.round for charge in account.charges.values()] == [0, 1, 2, 3]
-        assert list(account.released) == list(account.charges)[2:]
+        chain = Ledger(FileStore(earlier / "run/private" / client), "data").chain()
+        assert [charge.round for charge in chain.charges.values()] == [0, 1, 2, 3]
+        assert list(chain.released) == list(chain.charges)[2:]

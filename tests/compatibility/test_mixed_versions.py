@@ -51,8 +51,8 @@ class MixedConsortium:
         parent(root, "invite", "pilot/federation.toml", "--parent", self.url, "--name", "grove")
         for site, member in self.members.items():
             (root / site).mkdir()
-            own = ("--id", site, "--data", f"../{site}.csv", "--budget", 30)
-            member(root / site, "join", "../grove.invitation.json", *own)
+            options = ("--id", site, "--data", f"../{site}.csv", "--budget", 30)
+            member(root / site, "join", "../grove.invitation.json", *options)
         admitted = parent(root, "admit", *(f"{site}/{site}.card.json" for site in SITES), "--parent", self.url)
         (self.fingerprint,) = re.findall(r"fingerprint: (\S+)", admitted)
 
@@ -105,7 +105,7 @@ def consortium(request, tmp_path_factory):
         yield MixedConsortium(root, *parties, released, version)
 
 
-def test_a_private_masked_model_is_fitted_and_every_member_predicts_the_same(consortium):
+def test_private_masked_model_is_the_same_at_every_member(consortium):
     replace_in(consortium.root / "pilot/federation.toml", r"^rounds = \d+", "rounds = 3")
     consortium.run_study("model", "pilot/federation.toml")
     consortium.assert_complete("model")
@@ -136,17 +136,20 @@ def test_both_versions_read_the_same_baseline_table(consortium):
     assert first["columns"] == second["columns"]
 
 
-def test_the_release_works_beside_heartbeats_and_stated_versions(consortium):
-    """The studies above have run beside these objects. Here the release's remaining readers meet them."""
+def test_release_tolerates_heartbeats_and_version_files(consortium):
+    """The tests above cover running a study. This one covers the release's other commands that read the bucket."""
     consortium.run_study("beside", "pilot/federation.toml", "--statistics")
     is_current_parent = consortium.parent is not consortium.released
     bucket = consortium.root / "parent/grove"
     senders = {path.parts[-3] for path in bucket.rglob("_heartbeats/*")}
     current = {site for site, member in consortium.members.items() if member is not consortium.released}
     stated = [json.loads(path.read_text())["version"] for path in bucket.glob("public/beside/version.json")]
-    if consortium.version == "0.2.0":  # it writes neither
-        assert senders == current | ({"public"} if is_current_parent else set())
-        assert stated == ["0.2.0"] * is_current_parent
+    if consortium.version == "0.2.0" and is_current_parent:  # 0.2.0 writes neither heartbeats nor version.json
+        assert senders == current | {"public"}
+        assert stated == ["0.2.0"]
+    elif consortium.version == "0.2.0":
+        assert senders == current
+        assert stated == []
     else:
         assert senders == {*SITES, "public"}
         assert stated in (["0.2.0"], ["0.3.0"], [consortium.version])
@@ -159,7 +162,7 @@ def test_the_release_works_beside_heartbeats_and_stated_versions(consortium):
     assert {path.parts[-3] for path in bucket.rglob("_heartbeats/*")} == senders
 
 
-def test_a_study_of_0_3_0_runs_with_that_release_and_needs_a_confirmation_with_an_earlier_one(consortium):
+def test_study_of_0_3_0_runs_or_needs_confirmation(consortium):
     """This comes last: `approve` of 0.2.0 fails once its consortium has a study that it cannot read."""
     if consortium.version == "0.2.0":
         assert_confirmation_is_needed(consortium)

@@ -86,7 +86,7 @@ def test_a_new_setting_or_value_needs_a_later_version(table):
         ("study", {"wait": 0}),
     ],
 )
-def test_a_value_that_nobody_has_registered_needs_this_version(section, change):
+def test_unknown_value_needs_the_current_version(section, change):
     plain = settings_with()
     later = plain.model_copy(update={section: getattr(plain, section).model_copy(update=change)})
     assert required_version(later) == fedbucket.__version__
@@ -102,8 +102,8 @@ def list_keywords(schema):
             yield keyword
             yield from list_keywords(list(value.values()) if keyword in ("properties", "$defs") else value)
     elif isinstance(schema, list):
-        for each in schema:
-            yield from list_keywords(each)
+        for subschema in schema:
+            yield from list_keywords(subschema)
 
 
 def test_every_keyword_of_the_schemas_is_evaluated():
@@ -144,7 +144,7 @@ def list_features():
 
 
 def list_combinations():
-    """Yield the settings that today's version accepts, of every three features."""
+    """Yield the valid settings among all combinations of up to three features."""
     columns = TABLE["columns"] | {"days": {"kind": "numeric", "range": [0, 30]}}
     for features in combinations_with_replacement(list_features(), 3):
         tables, others = zip(*features, strict=True)
@@ -160,14 +160,14 @@ def list_combinations():
 
 @pytest.fixture(scope="module")
 def combinations():
-    return list({each.to_bytes(): each for each in list_combinations()}.values())
+    return list({settings.to_bytes(): settings for settings in list_combinations()}.values())
 
 
 @pytest.mark.lengthy
-def test_the_release_reads_exactly_the_settings_that_need_no_later_version(released, version, combinations):
+def test_required_version_agrees_with_each_release(released, version, combinations):
     """If this fails, a rule between settings was relaxed: add it to `RELAXED_RULES`."""
-    assert {each.privacy.mechanism for each in combinations} >= {"none", "dp-sgd", "ornstein-uhlenbeck"}
-    texts = [each.to_bytes().decode() for each in combinations]
+    assert {study.privacy.mechanism for study in combinations} >= {"none", "dp-sgd", "ornstein-uhlenbeck"}
+    texts = [study.to_bytes().decode() for study in combinations]
     verdicts = run_released(released, "-c", READER, given=json.dumps(texts)).split()
     assert "True" in verdicts
     assert "False" in verdicts or version == list(RELEASES)[-1]

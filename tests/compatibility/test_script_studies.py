@@ -1,4 +1,4 @@
-"""An own loop of 0.4.0 resumes, and an estimator that it pickled predicts the same."""
+"""A custom training loop that 0.4.0 started resumes, and an estimator that 0.4.0 pickled predicts the same."""
 
 import json
 import pickle

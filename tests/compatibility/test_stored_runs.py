@@ -39,9 +39,9 @@ def printed(*words):
 
 def run():
     command = [sys.executable, "-m", "fedbucket", "run", "study/federation.toml", "--out", "run", "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
+    process = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    assert process.returncode == 0, process.stderr
+    return json.loads(process.stdout)
 
 
 def objects():
@@ -61,7 +61,7 @@ def assert_finished_with_one_charge_per_round():
 
 
 @pytest.mark.parametrize("stored", FINISHED + INTERRUPTED, indirect=True)
-def test_status_verify_and_ledger_print_what_the_earlier_version_printed(stored):
+def test_json_outputs_match_the_earlier_version(stored):
     earlier = json.loads(Path("printed.json").read_text())
     current = {name: printed(*words) for name, words in READERS.items()}
     assert field_names(earlier) - field_names(current) == set()
@@ -88,7 +88,7 @@ def test_a_finished_run_gives_its_report_and_its_model(stored):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("stored", FINISHED, indirect=True)
-def test_rerunning_a_finished_run_changes_no_object_and_keeps_the_summarys_fields(stored):
+def test_rerun_keeps_objects_and_summary_fields(stored):
     before = objects()
     summary = json.loads(Path("run/summary.json").read_text())
     assert field_names(summary) - field_names(run()) == set()
@@ -108,7 +108,7 @@ def test_an_interrupted_run_resumes(stored):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("stored", [NOISED[0], NOISED[-1]], indirect=True)
-def test_a_release_whose_upload_was_lost_is_sent_again_without_new_noise(stored):
+def test_lost_upload_is_resent_without_new_noise(stored):
     update = BUCKET / "updates/hospital-a/000001.safetensors"
     content = update.read_bytes()
     update.unlink()

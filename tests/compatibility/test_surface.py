@@ -50,7 +50,7 @@ def current():
 
 
 @pytest.mark.parametrize("part", ["commands", "settings", "terraform", "extras", "make targets", "examples"])
-def test_nothing_is_gone(earlier, current, part):
+def test_released_interfaces_still_exist(earlier, current, part):
     assert earlier[part]
     assert set(earlier[part]) - set(current[part]) == set()
 
@@ -61,7 +61,7 @@ def test_an_existing_command_or_module_requires_nothing_new(earlier, current, pa
     assert {name for name in required if not earlier[part].get(name)} == set()
 
 
-def test_documented_python_names_keep_their_parameters_and_attributes(earlier):
+def test_python_api_keeps_parameters_and_attributes(earlier):
     names = {entry.split()[0] for entry in earlier["python"]}
     assert set(earlier["python"]) - set(python_api(names)) == set()
 

@@ -13,7 +13,7 @@ from tests.compatibility.table_studies import HERE, STUDIES, finish, read_result
 pytestmark = pytest.mark.parametrize(
     ("commit", "name"),
     [
-        pytest.param(commit, name, marks=[pytest.mark.lengthy] * (name == "encoder"))
+        pytest.param(commit, name, marks=pytest.mark.lengthy if name == "encoder" else ())
         for commit, names in STUDIES.items()
         for name in names
     ],
@@ -60,11 +60,12 @@ def assert_contains(current, earlier, path=""):
 def without_corrected_figures(statistics):
     """Return the counts of a statistics study. Its means, quantiles and errors ignored misplaced bins."""
     columns = {name: {"counts": column["counts"]} for name, column in statistics["columns"].items()}
-    lines = [
-        {key: line[key] for key in ("column", "statistic", "level")}
-        | ({"cells": [{"value": max(cell["value"], 0.0)} for cell in line["cells"]]} if line["level"] else {})
-        for line in statistics["baseline"]["lines"]
-    ]
+    lines = []
+    for line in statistics["baseline"]["lines"]:
+        reduced = {key: line[key] for key in ("column", "statistic", "level")}
+        if line["level"]:
+            reduced["cells"] = [{"value": max(cell["value"], 0.0)} for cell in line["cells"]]
+        lines.append(reduced)
     return statistics | {"columns": columns, "baseline": statistics["baseline"] | {"lines": lines}}
 
 
@@ -74,14 +75,14 @@ def without_corrected_intervals(results):
         return results
 
     def select(part):
-        metrics = {name: {"value": each["value"]} for name, each in part["metrics"].items()}
+        metrics = {name: {"value": entry["value"]} for name, entry in part["metrics"].items()}
         if part["rows"]["error"]:  # under noise, few events are now counted in other cells
             metrics.pop("observed_over_expected", None)
         return {"rows": part["rows"], "metrics": metrics}
 
-    found = results["validation"]
-    parts = {kind: {name: select(part) for name, part in found[kind].items()} for kind in ("sites", "groups")}
-    return results | {"validation": {"overall": select(found["overall"]), **parts}}
+    validation = results["validation"]
+    parts = {kind: {name: select(part) for name, part in validation[kind].items()} for kind in ("sites", "groups")}
+    return results | {"validation": {"overall": select(validation["overall"]), **parts}}
 
 
 def without_adjusted_counts(earlier, current):
@@ -112,16 +113,16 @@ def test_a_finished_study_verifies_and_gives_the_same_figures(commit, name, unpa
     assert field_names({key: earlier[key] for key in state}) - field_names(state) == set()
     is_corrected = (commit, name) == ("d0f592f", "statistics")
     if is_corrected:
-        kept = without_corrected_figures(earlier["results"])
+        expected = without_corrected_figures(earlier["results"])
     else:
-        kept = earlier["results"]
+        expected = earlier["results"]
     results = read_results(name)
-    assert_contains(results, without_adjusted_counts(without_corrected_intervals(kept), results))
+    assert_contains(results, without_adjusted_counts(without_corrected_intervals(expected), results))
     assert before.items() <= stored_objects().items()
 
 
 @pytest.mark.lengthy
-def test_an_unfinished_study_resumes_and_ends_like_the_finished_one(commit, name, unpack):
+def test_unfinished_study_resumes_to_the_same_result(commit, name, unpack):
     earlier = unpack("unfinished")
     before = stored_objects()
     assert earlier["status"]["finished"] is None
@@ -139,5 +140,5 @@ def test_an_unfinished_study_resumes_and_ends_like_the_finished_one(commit, name
     if name.endswith("-exact"):
         assert_contains(results, without_corrected_intervals(finished["results"]))
     else:
-        rounds = [[charge["round"] for charge in each["ledger"]["charges"]] for each in (state, finished)]
+        rounds = [[charge["round"] for charge in entry["ledger"]["charges"]] for entry in (state, finished)]
         assert rounds[0] == rounds[1]
