@@ -1,1 +1,1 @@
-"""What a user gets who installs the wheel."""
+"""Tests of the package as pip installs it."""

@@ -16,12 +16,12 @@ from tests.support.checkout import copy_checkout
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel of this checkout."""
     folder = tmp_path_factory.mktemp("wheel")
-    # Of a copy: setuptools would leave a build/ behind, and the next wheel would hold what was removed since.
+    # Build from a copy: setuptools leaves a build/ folder, from which deleted files would enter the next wheel.
     source = copy_checkout(folder / "source")
     command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", folder, source]
     subprocess.run(command, check=True)
-    (found,) = folder.glob("*.whl")
-    return found
+    (wheel_file,) = folder.glob("*.whl")
+    return wheel_file
 
 
 @pytest.fixture(scope="session")

@@ -20,7 +20,7 @@ class Installed:
     folder: Path
 
     def fedbucket(self, *arguments: object, fails: bool = False, **variables: str) -> str:
-        """Run the installed command, and return what it says on both outputs."""
+        """Run the installed command, and return its stdout and stderr."""
         return self._run([self.environment / "bin/fedbucket", *arguments], fails, variables)
 
     def python(self, *arguments: object, fails: bool = False, **variables: str) -> str:
@@ -43,7 +43,7 @@ class Installed:
 
     def _run(self, command: list[object], fails: bool, variables: dict[str, str]) -> str:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-        done = subprocess.run(
+        process = subprocess.run(
             list(map(str, command)),
             cwd=self.folder,
             env=inherited | variables,
@@ -51,10 +51,10 @@ class Installed:
             text=True,
             check=False,
         )
-        said = done.stdout + done.stderr
-        assert (done.returncode != 0) == fails, f"{command}: {done.returncode}\n{said}"
-        assert "Traceback" not in said, said
-        return said
+        output = process.stdout + process.stderr
+        assert (process.returncode != 0) == fails, f"{command}: {process.returncode}\n{output}"
+        assert "Traceback" not in output, output
+        return output
 
 
 def install_into(folder: Path, requirement: str, libraries_of: Installed | None = None) -> Installed:

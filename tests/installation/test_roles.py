@@ -1,4 +1,4 @@
-"""Each role's installation, from the wheel, in an environment of its own: commands work or say what is missing."""
+"""Install each extra from the wheel in a clean environment. Commands must work or name the missing extra."""
 
 import subprocess
 import sys
@@ -51,22 +51,22 @@ delta = 1e-5
 """
 
 
-def begun(installed: Installed, bucket: str, **variables: str) -> str:
-    """Begin a federation in a bucket, as a parent does, and return what `status` says of it."""
+def start_federation(installed: Installed, bucket: str, **variables: str) -> str:
+    """Start a federation in a bucket, as a parent does, and return the output of `status`."""
     (installed.folder / "federation.toml").write_text(SETTINGS)
     weights = layout.dump({"weight": np.zeros((2, 8), np.float32)}, {})
     (installed.folder / "weights.safetensors").write_bytes(weights)
     assert '"name": "trial"' in installed.fedbucket("settings", "federation.toml", **variables)
-    given = ("--parent", bucket, "--init", "weights.safetensors", "--verbose")
-    said = installed.fedbucket("start", "federation.toml", *given, **variables)
-    assert "the noise in the average" in " ".join(said.split()), "a parent is told how loud the noise will be"
+    options = ("--parent", bucket, "--init", "weights.safetensors", "--verbose")
+    output = installed.fedbucket("start", "federation.toml", *options, **variables)
+    assert "the noise in the average" in " ".join(output.split()), "a parent is told how loud the noise will be"
     assert "0 rounds, 0 bad" in installed.fedbucket("verify", bucket, **variables)
     pruned = installed.fedbucket("prune", bucket, "--federation", "trial", "--before", "1", "--yes", **variables)
     assert "nothing to remove" in pruned
     return installed.fedbucket("status", bucket, **variables)
 
 
-def test_the_wheel_holds_fedbucket_alone(wheel: Path) -> None:
+def test_wheel_contains_only_fedbucket(wheel: Path) -> None:
     with ZipFile(wheel) as content:
         names = content.namelist()
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {"fedbucket"}
@@ -74,22 +74,22 @@ def test_the_wheel_holds_fedbucket_alone(wheel: Path) -> None:
     assert {name for name in names if "test" in name.lower()} == {"fedbucket/local/common_test_set.py"}
 
 
-def test_without_an_extra_a_parent_has_all_that_folders_need(install: Install) -> None:
+def test_base_install_runs_a_parent_on_a_folder(install: Install) -> None:
     base = install("")
     assert "fedbucket, version" in base.fedbucket("--version")
     assert "version" in base.python("-m", "fedbucket", "--version")
     for command in COMMANDS:
         assert "Usage: fedbucket" in base.fedbucket(*command.split(), "--help")
     base.fedbucket("new", "fresh")
-    assert "hospital-a  waiting" in begun(base, f"file://{base.folder}/parent")
+    assert "hospital-a  waiting" in start_federation(base, f"file://{base.folder}/parent")
     assert "gcp-parent.zip" in base.fedbucket("package", "gcp", "--out", "dist")
     assert "azure-client.zip" in base.fedbucket("package", "azure", "--out", "dist", "--task", "fresh/task.py")
 
 
-def test_without_an_extra_the_other_roles_commands_say_what_they_lack(install: Install) -> None:
+def test_base_install_names_each_missing_extra(install: Install) -> None:
     base = install("")
     parent = f"file://{base.folder}/other"
-    begun(base, parent)
+    start_federation(base, parent)
     agreement = '[[agreement]]\nfederation = "trial"\ntask = "task.py"\n'
     (base.folder / "client.toml").write_text(CLIENT.format(state=base.folder / "state") + agreement)
     base.fedbucket("new", "lacking")
@@ -102,30 +102,32 @@ def test_without_an_extra_the_other_roles_commands_say_what_they_lack(install: I
         "s3": ("status", "s3://bucket"),
     }
     for extra, command in lacking.items():
-        said = base.fedbucket(*command, fails=True)
-        assert f"is missing: pip install 'fedbucket[{extra}]'" in said
-        assert len(said.splitlines()) <= 2, said
+        output = base.fedbucket(*command, fails=True)
+        assert f"is missing: pip install 'fedbucket[{extra}]'" in output
+        assert len(output.splitlines()) <= 2, output
     task = ("--parent", parent, "--task", "lacking/task.py")
     assert "pip install 'fedbucket[client]'" in base.fedbucket("start", "federation.toml", *task, fails=True)
 
 
 @pytest.mark.parametrize("cloud", BUCKETS)
-def test_with_a_clouds_extra_a_parent_has_the_same_on_a_bucket_there(cloud: str, install: Install) -> None:
+def test_cloud_extra_runs_a_parent_on_a_bucket(cloud: str, install: Install) -> None:
     with emulators.running(BUCKETS[cloud]) as bucket:
         make_bucket(bucket)
-        assert "hospital-a  waiting" in begun(install(cloud), bucket, **emulators.environment(BUCKETS[cloud]))
+        assert "hospital-a  waiting" in start_federation(
+            install(cloud), bucket, **emulators.environment(BUCKETS[cloud])
+        )
 
 
-def test_with_the_report_extra_a_parent_makes_its_page_without_a_clients_libraries(install: Install) -> None:
+def test_report_extra_needs_no_client_library(install: Install) -> None:
     parent = install("report")
     bucket = f"file://{parent.folder}/parent"
-    begun(parent, bucket)
+    start_federation(parent, bucket)
     parent.fedbucket("report", bucket, "--out", "page.html")
     assert "ε = 4" in (parent.folder / "page.html").read_text()
     assert "None" in parent.python("-c", "from importlib.util import find_spec; print(find_spec('scipy'))")
 
 
-def test_the_tables_extra_serves_a_whole_table_study_without_torch(install: Install) -> None:
+def test_tables_extra_runs_a_study_without_torch(install: Install) -> None:
     tables = install("tables")
     assert "None" in tables.python("-c", "from importlib.util import find_spec; print(find_spec('torch'))")
     for seed, name in enumerate("ab"):
@@ -148,15 +150,15 @@ def local(install: Install) -> Installed:
     return install("local")
 
 
-def test_a_client_opens_its_account_and_takes_part(local: Installed) -> None:
+def test_client_opens_its_ledger_and_takes_part(local: Installed) -> None:
     local.fedbucket("new", "clinic")
     folder = local.folder / "clinic"
     parent = f"file://{local.folder}/clinic-parent"
     (folder / "federation.toml").write_text(SETTINGS)
     local.fedbucket("start", folder / "federation.toml", "--parent", parent, "--task", folder / "task.py")
     pin = local.fedbucket("settings", folder / "federation.toml").splitlines()[-1]
-    own = CLIENT.format(state=local.folder / "clinic-state").replace("hospital-a.csv", "../data/hospital-a.csv")
-    agreed = f"""
+    settings = CLIENT.format(state=local.folder / "clinic-state").replace("hospital-a.csv", "../data/hospital-a.csv")
+    agreement = f"""
         [[agreement]]
         federation = "trial"
         task = "../task.py"
@@ -166,7 +168,7 @@ def test_a_client_opens_its_account_and_takes_part(local: Installed) -> None:
         max_epsilon = 4.0
     """
     client = folder / "clients/hospital-a.toml"
-    client.write_text(own + agreed)
+    client.write_text(settings + agreement)
     local.fedbucket("privacy", "open", client)
     assert "update uploaded" in local.fedbucket("client", "run", client, "--once")
     assert "1 round of trial" in local.fedbucket("privacy", "ledger", client)
@@ -175,7 +177,7 @@ def test_a_client_opens_its_account_and_takes_part(local: Installed) -> None:
     assert "the claim stands" in local.fedbucket("privacy", "audit", folder / "federation.toml", "--trials", 200)
 
 
-def test_a_federation_runs_beside_modules_of_the_users_that_bear_our_names(local: Installed) -> None:
+def test_user_modules_do_not_shadow_the_package(local: Installed) -> None:
     for name in ("client", "protocol", "aggregator", "emulation", "tests"):
         (local.folder / f"{name}.py").write_text("raise AssertionError('the user\\'s own module was imported')\n")
     local.fedbucket("new", "beside", PYTHONPATH=str(local.folder))
@@ -188,13 +190,13 @@ def test_a_template_runs_as_it_is(template: str, install: Install) -> None:
     """The last one fetches its encoder from Hugging Face."""
     local = install("local,lora" if template == "lora-text" else "local")
     local.fedbucket("new", template, "--template", template)
-    said = local.fedbucket("run", f"{template}/federation.toml", "--rounds", 1, "--no-baselines")
-    assert "three sites, one round" in " ".join(said.split())
+    output = local.fedbucket("run", f"{template}/federation.toml", "--rounds", 1, "--no-baselines")
+    assert "three sites, one round" in " ".join(output.split())
 
 
-def test_an_editable_installation_works_from_the_root_and_from_elsewhere(tmp_path: Path) -> None:
-    """That of the environment which runs this test."""
+def test_editable_install_works_from_any_folder(tmp_path: Path) -> None:
+    """Uses the editable installation that runs this test."""
     for folder in (ROOT, tmp_path):
         for command in ([sys.executable, "-m", "fedbucket"], [Path(sys.executable).with_name("fedbucket")]):
-            done = subprocess.run([*command, "status", "--help"], cwd=folder, capture_output=True, text=True)
-            assert done.returncode == 0, done.stderr
+            process = subprocess.run([*command, "status", "--help"], cwd=folder, capture_output=True, text=True)
+            assert process.returncode == 0, process.stderr

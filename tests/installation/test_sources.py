@@ -70,7 +70,7 @@ def test_the_wheel_holds_every_file_of_the_packages(install):
 
 
 @pytest.mark.parametrize("source", SOURCES)
-def test_another_source_gives_the_wheels_files_and_function_zips(source, install, tmp_path):
+def test_every_source_installs_the_same_files(source, install, tmp_path):
     from_wheel = install("")
     installed = install_into(tmp_path, SOURCES[source](tmp_path), libraries_of=from_wheel)
     assert read_metadata(installed) == read_metadata(from_wheel)
@@ -80,7 +80,7 @@ def test_another_source_gives_the_wheels_files_and_function_zips(source, install
 
 @pytest.mark.parametrize("cloud", ["gcp", "azure"])
 @pytest.mark.parametrize("side", ["parent", "client"])
-def test_a_function_zip_imports_its_handlers_from_its_own_files(cloud, side, install, tmp_path):
+def test_function_zip_is_self_contained(cloud, side, install, tmp_path):
     """Libraries come from the tests' environment. With -S its editable fedbucket is out of reach."""
     function_zips(install(""))
     with ZipFile(install("").folder / f"zips/{cloud}-{side}.zip") as content:
@@ -93,14 +93,14 @@ def test_a_function_zip_imports_its_handlers_from_its_own_files(cloud, side, ins
     entry = "main" if cloud == "gcp" else "function_app"
     code = f"import sys; sys.path += {libraries!r}; import {entry}, {handlers} as handlers; print(handlers.__file__)"
     variables = {"FEDBUCKET_QUEUE": "objects", "FEDBUCKET_TIMER": "0 */5 * * * *"}
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-S", "-c", code], cwd=tmp_path, env=variables, capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith(str(tmp_path.resolve()))
+    assert process.returncode == 0, process.stderr
+    assert process.stdout.startswith(str(tmp_path.resolve()))
 
 
-def test_an_installed_package_explains_that_the_emulators_need_their_extra(install):
+def test_error_names_the_emulators_extra(install):
     base = install("")
     base.fedbucket("new", "emulated")
     assert "fedbucket[emulators]" in base.fedbucket("run", "emulated/federation.toml", "--emulators", fails=True)

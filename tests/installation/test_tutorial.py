@@ -44,8 +44,8 @@ def test_the_tutorial_prints_what_it_shows(installed, cloud, tmp_path, tmp_path_
     if cloud == "azure":
         install_azure_tools(installed, cache)
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    own = {"PATH": f"{installed.environment / 'bin'}{os.pathsep}{os.environ['PATH']}", "XDG_CACHE_HOME": cache}
-    with Reader(tmp_path, inherited | own, cloud) as reader:
+    overrides = {"PATH": f"{installed.environment / 'bin'}{os.pathsep}{os.environ['PATH']}", "XDG_CACHE_HOME": cache}
+    with Reader(tmp_path, inherited | overrides, cloud) as reader:
         reader.follow(is_short=cloud == "azure")
     accuracies = re.findall(r"test accuracy: (\d\.\d\d)", reader.output)
     assert len(accuracies) == 3
