@@ -42,7 +42,7 @@ def render_page() -> str:
 def _find_shared_options() -> list[str]:
     """Return the lines of the options that several commands have with the same meaning."""
     commands = [load_command(name) for names in ROLES.values() for name in names]
-    lines = Counter(line for each in commands for line in _format_options(each.params, click.Context(each)))
+    lines = Counter(line for command in commands for line in _format_options(command.params, click.Context(command)))
     flags = Counter(_flag_of(line) for line in lines if lines[line] > 1)
     return sorted(line for line in lines if lines[line] > 1 and flags[_flag_of(line)] == 1)
 
@@ -51,7 +51,8 @@ def _describe_command(name: str, shared: Collection[str]) -> Iterator[str]:
     command = load_command(name)
     context = click.Context(command)
     yield f"### {name}"
-    yield f"`{' '.join(['fedbucket', name, *command.collect_usage_pieces(context)[1:]])}`"
+    usage = " ".join(["fedbucket", name, *command.collect_usage_pieces(context)[1:]])
+    yield f"`{usage}`"
     yield _strip_shared_arguments(inspect.cleandoc(command.help or ""))
     if not isinstance(command, SectionedCommand):
         yield from _list_options(command.params, context, shared)
@@ -69,17 +70,24 @@ def _strip_shared_arguments(text: str) -> str:
 
 def _list_options(options: Sequence[click.Parameter], context: click.Context, shared: Collection[str]) -> Iterator[str]:
     lines = _format_options(options, context)
-    own = [line for line in lines if line not in shared]
+    bullets = [line for line in lines if line not in shared]
     flags = [f"`{_flag_of(line)}`" for line in lines if line in shared]
     if flags:
-        own.append(f"- {', '.join(flags)}: [shared](#options-of-several-commands)")
-    if own:
-        yield "\n".join(own)
+        bullets.append(f"- {', '.join(flags)}: [shared](#options-of-several-commands)")
+    if bullets:
+        yield "\n".join(bullets)
 
 
 def _format_options(options: Sequence[click.Parameter], context: click.Context) -> list[str]:
-    records = [each.get_help_record(context) for each in options if isinstance(each, click.Option)]
-    return [f"- `{flag.removesuffix(' RANGE')}`: {' '.join(text.split())}" for flag, text in filter(None, records)]
+    records = [option.get_help_record(context) for option in options if isinstance(option, click.Option)]
+    lines = []
+    for record in records:
+        if record is None:  # a hidden option
+            continue
+        flag, help_text = record
+        description = " ".join(help_text.split())
+        lines.append(f"- `{flag.removesuffix(' RANGE')}`: {description}")
+    return lines
 
 
 def _flag_of(line: str) -> str:

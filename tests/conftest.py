@@ -51,7 +51,7 @@ settings.register_profile("repeatable", derandomize=True, deadline=None)
 settings.register_profile("explore", max_examples=2000, deadline=None)
 settings.load_profile("repeatable")
 
-# Other schedules on every run, the same in all of its processes.
+# The simulation gets a new seed on every run, which all processes of that run share.
 SEED = os.environ.setdefault("FEDBUCKET_SIMULATION_SEED", str(secrets.randbelow(2**40)))
 
 
@@ -91,8 +91,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Spare the garbage collector the modules and tests, which live until the end."""
+    """Exclude the modules and tests from garbage collection, because they live until the end."""
     gc.freeze()
+
+
+def _fail_skipped(report: pytest.TestReport | pytest.CollectReport) -> None:
+    report.outcome = "failed"
+    report.longrepr = f"skipped, under FEDBUCKET_NO_SKIPS: {report.longrepr}"
 
 
 @pytest.hookimpl(wrapper=True)
@@ -101,7 +106,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     report = yield
     excused = hasattr(report, "wasxfail") or "gpu" in report.keywords
     if report.skipped and "FEDBUCKET_NO_SKIPS" in os.environ and not excused:
-        report.outcome, report.longrepr = "failed", f"skipped, under FEDBUCKET_NO_SKIPS: {report.longrepr}"
+        _fail_skipped(report)
     return report
 
 
@@ -110,7 +115,7 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
     """Under FEDBUCKET_NO_SKIPS a module that is skipped as a whole fails, too."""
     report = yield
     if report.skipped and "FEDBUCKET_NO_SKIPS" in os.environ:
-        report.outcome, report.longrepr = "failed", f"skipped, under FEDBUCKET_NO_SKIPS: {report.longrepr}"
+        _fail_skipped(report)
     return report
 
 
@@ -121,5 +126,5 @@ def generator():
 
 @pytest.fixture
 def normals(generator):
-    """A source that repeats itself; production has none."""
+    """A seeded source of standard normal noise. Production code never uses one."""
     return generator.standard_normal

@@ -18,57 +18,53 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # more threads than cores would wait for each other in circles
-from tests.support.neural.position_search import (
-    CONTROL,
-    Compared,
-    search,
-    timed,
-)  # it imports torch, which reads the above
+# Set before torch is imported: with more threads than cores, active waiting wastes the CPU.
+os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+from tests.support.neural.position_search import CONTROL, Compared, search, timed
 
-CLAIMED = 1.001  # in C: what one row may move a sum by, and room for what the comparison itself rounds
+CLAIMED = 1.001  # the most that one row may move a sum, in clip norms, with a margin for the comparison's rounding
 
 
 def main() -> int:
-    """Print what was found; return 0 if the assumption held, and if the search would have seen that it did not."""
+    """Print the findings. Return 0 if the assumption held and the positive control was detected."""
     parser = argparse.ArgumentParser(prog="python -m tests.places", description=__doc__)
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--json", type=Path, help="where to write what was found")
     parser.add_argument("--device", default="cpu", help="cpu, cuda, cuda:1, …")
     parser.add_argument("--seed", type=int, default=secrets.randbelow(2**32))
     options = parser.parse_args()
-    warnings.filterwarnings("ignore", "There is a performance drop")  # of LSTM, which is slow, and right
+    warnings.filterwarnings("ignore", "There is a performance drop")  # LSTM is slow but correct
     print(f"seed {options.seed}, on {options.device}", flush=True)
     comparisons = search(options.seed, options.device)
-    found = tallied(timed(60 * options.minutes, comparisons, time.monotonic))
-    text = json.dumps(found, indent=2)
+    summary = tallied(timed(60 * options.minutes, comparisons, time.monotonic))
+    text = json.dumps(summary, indent=2)
     print(text)
     if options.json:
         options.json.write_text(text + "\n")
-    return int(not sound(found))
+    return 0 if sound(summary) else 1
 
 
 def tallied(comparisons: Iterable[Compared]) -> dict[str, Any]:
-    """Return the worst of all comparisons, and by kind of layer."""
-    of: dict[str, list[Compared]] = {}
-    for compared in comparisons:
-        of.setdefault(compared.layer, []).append(compared)
-    everything = [compared for some in of.values() for compared in some]
-    return _worst(everything) | {"by_layer": {layer: _worst(some) for layer, some in of.items()}}
+    """Return the worst values of the comparisons, overall and by kind of layer."""
+    by_layer: dict[str, list[Compared]] = {}
+    for comparison in comparisons:
+        by_layer.setdefault(comparison.layer, []).append(comparison)
+    all_cases = [case for cases in by_layer.values() for case in cases]
+    return _worst(all_cases) | {"by_layer": {layer: _worst(cases) for layer, cases in by_layer.items()}}
 
 
-def sound(found: dict[str, Any]) -> bool:
-    """Return whether no row moved more than it may, and the control did."""
-    kept = found["worst_movement"] <= CLAIMED and found["worst_count"] <= 1
-    return bool(kept and found["control_movement"] > CONTROL)
+def sound(summary: dict[str, Any]) -> bool:
+    """Return whether every row stayed within the bound, while the positive control exceeded it."""
+    is_within_bound = summary["worst_movement"] <= CLAIMED and summary["worst_count"] <= 1
+    return bool(is_within_bound and summary["control_movement"] > CONTROL)
 
 
-def _worst(some: list[Compared]) -> dict[str, float]:
+def _worst(cases: list[Compared]) -> dict[str, float]:
     return {
-        "cases": len(some),
-        "worst_movement": max((each.movement for each in some), default=0.0),
-        "worst_count": max((each.count for each in some), default=0),
-        "control_movement": max((each.control for each in some), default=0.0),
+        "cases": len(cases),
+        "worst_movement": max((case.movement for case in cases), default=0.0),
+        "worst_count": max((case.count for case in cases), default=0),
+        "control_movement": max((case.control for case in cases), default=0.0),
     }
 
 

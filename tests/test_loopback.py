@@ -32,7 +32,7 @@ def test_the_live_report_is_silent_when_a_browser_disconnects(capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_the_storage_emulator_is_silent_when_a_script_ends_with_an_open_connection(capfd):
+def test_emulator_is_silent_on_a_connection_reset(capfd):
     with emulation.gcs_emulator() as emulator:
         connection = HTTPConnection(emulator.environment["STORAGE_EMULATOR_HOST"].removeprefix("http://"))
         connection.request("GET", "/emulator/served")
@@ -40,8 +40,8 @@ def test_the_storage_emulator_is_silent_when_a_script_ends_with_an_open_connecti
         threads = Path(f"/proc/{emulator.pid}/task")
         handler = max(threads.iterdir(), key=lambda thread: int(thread.name))
         reset(connection.sock)
-        until = time.monotonic() + PATIENCE
-        while handler.exists() and time.monotonic() < until:
+        deadline = time.monotonic() + PATIENCE
+        while handler.exists() and time.monotonic() < deadline:
             time.sleep(0.01)
     assert capfd.readouterr().err == ""
 

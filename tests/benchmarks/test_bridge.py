@@ -1,4 +1,4 @@
-"""Flower's own quickstart as a client's task. Flower is installed for it: slow."""
+"""Flower's quickstart runs as a client's task. These tests are slow because they install Flower."""
 
 import json
 import os
@@ -34,14 +34,14 @@ app = ClientApp(lambda context: Site().to_client())
 
 @pytest.mark.slow
 @pytest.mark.alone  # Ray gives up when its agent starts slowly
-def test_flowers_quickstart_learns_here_what_it_learns_in_flowers_simulation(tmp_path: Path) -> None:
-    found = accuracies(tmp_path, ROOT / ".cache" / "benchmarks", rounds=6)
-    assert found["fedbucket"] > 0.9
-    assert found["fedbucket"] == pytest.approx(found["flower"], abs=0.05)
+def test_quickstart_matches_flowers_simulation(tmp_path: Path) -> None:
+    accuracy = accuracies(tmp_path, ROOT / ".cache" / "benchmarks", rounds=6)
+    assert accuracy["fedbucket"] > 0.9
+    assert accuracy["fedbucket"] == pytest.approx(accuracy["flower"], abs=0.05)
 
 
 @pytest.mark.slow
-def test_a_numpy_client_trains_with_the_servers_config_and_keeps_its_order(tmp_path, monkeypatch):
+def test_numpy_client_gets_the_config_and_keeps_array_order(tmp_path, monkeypatch):
     if find_spec("flwr"):
         python = sys.executable
     else:
@@ -57,4 +57,4 @@ def test_a_numpy_client_trains_with_the_servers_config_and_keeps_its_order(tmp_p
     weights = layout.load(Path("run/model.safetensors").read_bytes())
     assert [weights[f"arr_{index}"][0] - index for index in range(12)] == pytest.approx([1.5] * 12)
     clients = json.loads(Path("run/summary.json").read_text())["by_client"].values()
-    assert [each["metrics"]["federated"] for each in clients] == [{"loss": pytest.approx(11.5)}] * CLIENTS
+    assert [client["metrics"]["federated"] for client in clients] == [{"loss": pytest.approx(11.5)}] * CLIENTS

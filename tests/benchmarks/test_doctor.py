@@ -1,4 +1,4 @@
-"""The doctor in a deployment: real functions, rights that are enforced, and faults that are planted."""
+"""`doctor` in an emulated deployment, with real functions, enforced permissions and planted faults."""
 
 import json
 import os
@@ -10,12 +10,15 @@ import pytest
 
 
 @pytest.mark.lengthy
-def test_planted_faults_are_found_and_a_sound_deployment_is_called_sound(tmp_path: Path) -> None:
+def test_planted_faults_are_found_without_false_alarms(tmp_path: Path) -> None:
     out = tmp_path / "found.json"
     planted = ("a client may delete updates", "wrong audience", "lost private state")
     options = [word for name in planted for word in ("--plant", name)]
     command = [sys.executable, "-m", "benchmarks.clouds.doctor", "--json", str(out), *options]
     environment = os.environ | {"NO_GCE_CHECK": "false"}  # the benchmark has an emulated metadata server
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
-    found = json.loads(out.read_text())
-    assert (done.returncode, found["planted"], found["found"], found["alarms"]) == (0, 3, 3, []), found
+    process = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
+    report = json.loads(out.read_text())
+    assert process.returncode == 0, report
+    assert report["planted"] == 3
+    assert report["found"] == 3, report
+    assert report["alarms"] == []

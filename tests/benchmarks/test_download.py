@@ -1,4 +1,4 @@
-"""The benchmark of downloads: it runs, and names all that it compares."""
+"""The download benchmark runs and reports every store and SDK."""
 
 import json
 import subprocess
@@ -11,15 +11,15 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.lengthy
-def test_downloads_and_the_mean_over_them_are_measured_beside_the_sdks(tmp_path: Path) -> None:
+def test_every_store_and_sdk_is_measured(tmp_path: Path) -> None:
     out = tmp_path / "figures.json"
     options = ("--megabytes", "1", "--members", "2", "--repeats", "1", "--json", str(out))
     subprocess.run([sys.executable, "-m", "benchmarks.clouds.download", *options], cwd=ROOT, check=True)
     figures = json.loads(out.read_text())
     assert figures["conditions"]["bytes"] == 1_000_000
-    ours = ["gs://", "az://", "s3://"]
-    theirs = ["google-cloud-storage", "azure-storage-blob", "boto3", "http.client"]
-    assert [row["name"] for row in figures["downloads"]] == ours + theirs
+    stores = ["gs://", "az://", "s3://"]
+    sdks = ["google-cloud-storage", "azure-storage-blob", "boto3", "http.client"]
+    assert [row["name"] for row in figures["downloads"]] == stores + sdks
     assert [(row["name"], row["workers"]) for row in figures["mean"]] == [
         (name, workers) for workers in (1, 2) for name in ("fetch", "fetch and fold")
     ]

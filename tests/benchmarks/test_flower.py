@@ -1,4 +1,4 @@
-"""Our strategies against Flower's own implementations, on the same numbers. Flower is installed for it: slow."""
+"""The strategies agree with Flower's on the same inputs. These tests are slow because they install Flower."""
 
 import subprocess
 from pathlib import Path
@@ -71,15 +71,13 @@ def flowers(numbers: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -
     python = flower_python(ROOT / ".cache" / "benchmarks")
     command = [python, "-m", "benchmarks.aggregation.flower_rules", folder / "in.npz", folder / "out.npz"]
     subprocess.run(command, cwd=ROOT, check=True)
-    with np.load(folder / "out.npz") as found:
-        return dict(found)
+    with np.load(folder / "out.npz") as archive:
+        return dict(archive)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_a_strategy_makes_the_models_that_flowers_makes(
-    name: str, numbers: dict[str, Any], flowers: dict[str, Any]
-) -> None:
-    ours = models_of(STRATEGIES[name], numbers["model"], numbers["updates"])
-    for mine, theirs in zip(ours, flowers[name], strict=True):
-        np.testing.assert_allclose(mine, theirs, rtol=2e-5, atol=2e-6)  # theirs adds up in float32
+def test_strategy_matches_flower(name: str, numbers: dict[str, Any], flowers: dict[str, Any]) -> None:
+    models = models_of(STRATEGIES[name], numbers["model"], numbers["updates"])
+    for model, expected in zip(models, flowers[name], strict=True):
+        np.testing.assert_allclose(model, expected, rtol=2e-5, atol=2e-6)  # Flower sums in float32

@@ -1,4 +1,4 @@
-"""A flood at the parent: what comes of it, whatever time that takes."""
+"""The parent handles a flood of events correctly. Nothing is timed."""
 
 import json
 import subprocess
@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-FLAT = 16  # MiB; what the garbage collector has yet to look at, and no more
+ALLOWED_GROWTH = 16  # MiB, for garbage that has not been collected yet
 
 
 @pytest.mark.slow
-def test_a_thousand_events_in_ten_seconds_are_acknowledged_and_make_one_model_in_flat_memory(tmp_path: Path) -> None:
+def test_event_flood_makes_one_model_in_constant_memory(tmp_path: Path) -> None:
     out = tmp_path / "figures.json"
     subprocess.run([sys.executable, "-m", "benchmarks.clouds.load", "--json", str(out)], cwd=ROOT, check=True)
     figures = json.loads(out.read_text())
@@ -22,4 +22,4 @@ def test_a_thousand_events_in_ten_seconds_are_acknowledged_and_make_one_model_in
     assert figures["aggregations_begun"] == figures["models_made"] == 1
     assert figures["model"] == figures["model_of_a_parent_told_once"]
     memory = figures["mib_of_a_function_process"]
-    assert memory["peak"] < memory["warm"] + FLAT
+    assert memory["peak"] < memory["warm"] + ALLOWED_GROWTH

@@ -13,17 +13,17 @@ from fedbucket.protocol.masking.binding import Binding
 from fedbucket.protocol.weights import layout
 from tests.support.federations.masked import FIVE, key_of, masked_settings
 
-PARENT = 100  # MiB, of which Python, NumPy and cryptography take 55
+PARENT_MEMORY_LIMIT = 100  # MiB, of which Python, NumPy and cryptography take 55
 
 
 @pytest.mark.slow
-def test_the_parent_asks_and_unmasks_in_memory_that_the_model_does_not_grow() -> None:
-    found = measure(clients=20, absent=1, megabytes=20)
-    assert {step for step, figures in found.items() if figures["peak_mib"] > PARENT} == set()
+def test_parent_unmasks_in_bounded_memory() -> None:
+    by_step = measure(clients=20, absent=1, megabytes=20)
+    assert {step for step, figures in by_step.items() if figures["peak_mib"] > PARENT_MEMORY_LIMIT} == set()
 
 
-def test_a_client_masks_in_no_more_memory_than_the_words_and_the_file_take() -> None:
-    """Four masks and the numbers on the way would be six arrays as large as the model."""
+def test_client_masks_in_bounded_memory() -> None:
+    """Holding all four masks and the intermediate values would take six arrays of the model's size."""
     elements = 2**20
     model = layout.dump({"layer": np.zeros(elements, np.float32)}, {})
     difference = {"layer": np.ones(elements)}

@@ -35,15 +35,15 @@ def test_a_short_name_is_unambiguous():
 
 
 def test_a_short_name_runs():
-    done = python("-m", "benchmarks.aggregate", "--help")
-    assert done.returncode == 0, done.stderr
-    assert "--clients" in done.stdout
+    process = python("-m", "benchmarks.aggregate", "--help")
+    assert process.returncode == 0, process.stderr
+    assert "--clients" in process.stdout
 
 
 @pytest.mark.parametrize(("name", "library"), [("round", "moto"), ("clouds.load", "boto3"), ("aggregate", "torch")])
-def test_a_missing_library_is_named_with_the_command_that_installs_it(name, library):
+def test_missing_library_error_names_the_fix(name, library):
     hide = f"import runpy, sys; sys.modules[{library!r}] = None"
-    done = python("-c", f"{hide}; runpy.run_module('benchmarks.{name}', run_name='__main__')")
-    assert done.returncode == 1
-    assert f"needs {library}. Run `make dev`" in done.stderr
-    assert "Traceback" not in done.stderr
+    process = python("-c", f"{hide}; runpy.run_module('benchmarks.{name}', run_name='__main__')")
+    assert process.returncode == 1
+    assert f"needs {library}. Run `make dev`" in process.stderr
+    assert "Traceback" not in process.stderr

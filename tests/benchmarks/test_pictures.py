@@ -16,54 +16,53 @@ from examples.poisoned import __main__ as poisoned
 
 ROOT = Path(__file__).parents[2]
 IMAGES = ROOT / "docs" / "images"
-DRAWN: dict[str, Callable[[dict[str, Any]], str]] = {
+RENDERERS: dict[str, Callable[[dict[str, Any]], str]] = {
     "privacy-price": privacy_price.draw,
     "deep-price": deep_price.draw,
     "cnn-opacus": cnn_picture.draw,
     "poisoned": poison_picture.draw,
 }
-PRIVATE = [name for name in DRAWN if name != "poisoned"]  # those that show an ε
+PRIVATE = [name for name in RENDERERS if name != "poisoned"]  # those that show an ε
 
 
 def figures(name: str) -> dict[str, Any]:
     return json.loads((IMAGES / f"{name}.json").read_text(encoding="utf-8"))
 
 
-@pytest.mark.parametrize("name", DRAWN)
+@pytest.mark.parametrize("name", RENDERERS)
 def test_a_picture_is_drawn_from_the_figures_beside_it(name: str) -> None:
-    assert (IMAGES / f"{name}.svg").read_text(encoding="utf-8") == DRAWN[name](figures(name))
+    assert (IMAGES / f"{name}.svg").read_text(encoding="utf-8") == RENDERERS[name](figures(name))
 
 
-@pytest.mark.parametrize("name", DRAWN)
-def test_a_picture_is_self_contained_and_says_what_it_shows(name: str) -> None:
+@pytest.mark.parametrize("name", RENDERERS)
+def test_picture_is_self_contained_and_described(name: str) -> None:
     picture = ElementTree.parse(IMAGES / f"{name}.svg").getroot()
-    space = "{http://www.w3.org/2000/svg}"
-    assert picture.findtext(f"{space}title")
-    assert len(picture.findtext(f"{space}desc") or "") > 100
+    namespace = "{http://www.w3.org/2000/svg}"
+    assert picture.findtext(f"{namespace}title")
+    assert len(picture.findtext(f"{namespace}desc") or "") > 100
     assert "python -m benchmarks." in " ".join(picture.itertext())
     assert not re.search(r"https?://(?!www\.w3\.org/2000/svg)|url\(|@import", (IMAGES / f"{name}.svg").read_text())
 
 
 @pytest.mark.parametrize("name", PRIVATE)
-def test_a_picture_that_shows_a_guarantee_shows_all_of_it(name: str) -> None:
+def test_picture_with_epsilon_states_delta_and_unit(name: str) -> None:
     picture = ElementTree.parse(IMAGES / f"{name}.svg").getroot()
     assert "δ = 1e-5" in (picture.findtext("{http://www.w3.org/2000/svg}desc") or "")
     assert "unit" in " ".join(picture.itertext())
 
 
 @pytest.mark.lengthy
-def test_the_example_of_a_liar_runs(tmp_path: Path) -> None:
-    dealt = deal(poisoned.EXAMPLE, 0, tmp_path)
-    honest, spoilt, robust = (
-        poisoned.accuracy(dealt, lie, strategy, rounds=3)
-        for lie, strategy in (("nobody lies", "mean"), ("scaled by 100", "mean"), ("scaled by 100", "multi-Krum"))
-    )
-    assert spoilt < honest - 0.2
+def test_byzantine_example_runs(tmp_path: Path) -> None:
+    sites = deal(poisoned.EXAMPLE, 0, tmp_path)
+    honest = poisoned.accuracy(sites, "nobody lies", "mean", rounds=3)
+    attacked = poisoned.accuracy(sites, "scaled by 100", "mean", rounds=3)
+    robust = poisoned.accuracy(sites, "scaled by 100", "multi-Krum", rounds=3)
+    assert attacked < honest - 0.2
     assert robust > honest - 0.1
 
 
 @pytest.mark.lengthy
-def test_a_price_is_measured_with_the_guarantee_beside_each_figure() -> None:
+def test_privacy_benchmark_reports_each_guarantee() -> None:
     cancer = {"breast cancer": privacy_price.EXAMPLES["breast cancer"]}
     points = list(privacy_price.measure(cancer, range(1), {"example": (8.0,), "client": (32.0,)}, rounds=2))
     rows = privacy_price.table(points)

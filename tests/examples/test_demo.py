@@ -9,17 +9,18 @@ from examples.demo import __main__ as demo
 def test_each_site_is_scored_on_test_images_in_its_own_class_mix():
     sites, test = demo.deal(0)
     assert len(sites) == 20
-    assert round(np.mean([len(own) for own in sites.values()])) == 67
-    for own in sites.values():
-        held_out = demo.match_class_mix(test, own)
-        shares = [np.bincount(part.targets, minlength=10) / len(part) for part in (own, held_out)]
+    assert round(np.mean([len(site) for site in sites.values()])) == 67
+    for site in sites.values():
+        held_out = demo.match_class_mix(test, site)
+        shares = [np.bincount(part.targets, minlength=10) / len(part) for part in (site, held_out)]
         assert np.abs(shares[0] - shares[1]).max() < 0.02
         assert len(np.unique(held_out.inputs, axis=0)) == len(held_out)
 
 
-def test_another_example_s_run_is_left_as_it_is(tmp_path):
+def test_demo_does_not_overwrite_another_run(tmp_path):
     (tmp_path / "federation/clients").mkdir(parents=True)
     (tmp_path / "federation/clients/client-01.toml").touch()
     result = CliRunner().invoke(demo.main, ["--out", str(tmp_path)])
-    assert (result.exit_code, "--out" in result.output) == (1, True)
+    assert result.exit_code == 1
+    assert "--out" in result.output
     assert [path.name for path in tmp_path.rglob("*.*")] == ["client-01.toml"]

@@ -1,4 +1,4 @@
-"""examples/notebook.ipynb, in a new folder and with two rounds: whether it runs does not hang on the rest."""
+"""The example notebooks run in an empty folder. Two rounds are enough to show that."""
 
 import json
 import os
@@ -14,33 +14,34 @@ NOTEBOOK = Path(__file__).parents[2] / "examples" / "notebook.ipynb"
 
 
 def program(notebook: Path) -> str:
-    """Return the notebook's code, its commands called as Jupyter calls them."""
-    cells = [
-        "".join(cell["source"]) for cell in json.loads(notebook.read_text())["cells"] if cell["cell_type"] == "code"
-    ]
-    lines = "\n".join(cells).splitlines()
-    called = [
-        f"import subprocess; subprocess.run({line[1:]!r}, shell=True, check=True)" for line in lines if line[:1] == "!"
-    ]
-    return "\n".join(called.pop(0) if line[:1] == "!" else line for line in lines)
+    """Return the notebook's code as one script, with each `!command` line replaced by a shell call."""
+    cells = json.loads(notebook.read_text())["cells"]
+    code = "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+    lines = []
+    for line in code.splitlines():
+        if line.startswith("!"):
+            lines.append(f"import subprocess; subprocess.run({line[1:]!r}, shell=True, check=True)")
+        else:
+            lines.append(line)
+    return "\n".join(lines)
 
 
 @pytest.mark.slow
 def test_the_notebook_runs_in_an_empty_folder(tmp_path: Path) -> None:
     source = program(NOTEBOOK)
     assert source.count('"rounds": 30') == 2
-    # It is no file of its own, like a cell: what worker processes could import of it is nothing.
+    # With -c, as in a notebook, there is no source file that worker processes could import.
     command = [sys.executable, "-c", source.replace('"rounds": 30', '"rounds": 2')]
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = os.environ | {"PATH": path, "MPLBACKEND": "agg"}
-    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=PATIENCE)
-    assert done.returncode == 0, done.stderr
+    process = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=PATIENCE)
+    assert process.returncode == 0, process.stderr
     assert (tmp_path / "runs" / "own" / "report.html").exists()
 
 
 @pytest.mark.lengthy
 def test_the_notebook_of_a_data_frame_runs_without_pytorch(tmp_path: Path) -> None:
     source = program(NOTEBOOK.with_name("data-frame.ipynb")) + "\nimport sys; assert 'torch' not in sys.modules"
-    done = subprocess.run([sys.executable, "-c", source], cwd=tmp_path, capture_output=True, timeout=PATIENCE)
-    assert done.returncode == 0, done.stderr.decode()
+    process = subprocess.run([sys.executable, "-c", source], cwd=tmp_path, capture_output=True, timeout=PATIENCE)
+    assert process.returncode == 0, process.stderr.decode()
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["draft", "federation.toml", "paper.docx"]

@@ -44,12 +44,12 @@ def assert_equals_pooled_extracts(folder):
 
 
 def test_one_command_on_sqlite_gives_the_pooled_results(tmp_path):
-    done = CliRunner().invoke(omop.main, ["--no-privacy", "--out", str(tmp_path / "omop")])
-    assert done.exit_code == 0, done.output
+    result = CliRunner().invoke(omop.main, ["--no-privacy", "--out", str(tmp_path / "omop")])
+    assert result.exit_code == 0, result.output
     assert_equals_pooled_extracts(tmp_path / "omop")
 
 
-def test_postgresql_gives_the_pooled_results_and_the_query_selects_the_intended_persons(tmp_path):
+def test_postgresql_gives_the_pooled_results_and_cohort(tmp_path):
     urls = {site: ScratchDatabase.create("postgresql", tmp_path).url for site in omop.PERSONS}
     omop.perform(tmp_path, urls, is_private=False)
     assert_equals_pooled_extracts(tmp_path)

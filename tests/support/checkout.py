@@ -4,14 +4,19 @@ import shutil
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-_ANYWHERE = shutil.ignore_patterns(".git", ".venv", ".*cache", ".hypothesis", ".terraform", "__pycache__", "*.egg-info")
-_AT_THE_TOP = {"build", "dist", "runs"}  # fedbucket/reports/runs is source
+_IGNORED_ANYWHERE = shutil.ignore_patterns(
+    ".git", ".venv", ".*cache", ".hypothesis", ".terraform", "__pycache__", "*.egg-info"
+)
+_IGNORED_AT_ROOT = {"build", "dist", "runs"}  # fedbucket/reports/runs is source
 
 
 def copy_checkout(target: Path) -> Path:
     """Copy the working tree to `target` without environments, caches or outputs. Symbolic links stay links."""
 
     def ignore(folder, names):
-        return _ANYWHERE(folder, names) | (_AT_THE_TOP if Path(folder) == ROOT else set())
+        ignored = _IGNORED_ANYWHERE(folder, names)
+        if Path(folder) == ROOT:
+            ignored |= _IGNORED_AT_ROOT
+        return ignored
 
     return shutil.copytree(ROOT, target, symlinks=True, ignore=ignore)

@@ -1,13 +1,13 @@
-"""How long a test waits for what must happen."""
+"""The suite's timeout, and a helper that waits for a condition."""
 
 import time
 from collections.abc import Callable
 
-PATIENCE = 600.0  # seconds; a busy machine takes a part of it, and only a test that is broken waits so long
+PATIENCE = 600.0  # seconds; long enough for a busy machine, so that only a broken test reaches it
 
 
-def until(true: Callable[[], object]) -> None:
-    end = time.monotonic() + PATIENCE
-    while not true():
-        assert time.monotonic() < end, "it did not happen"
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
+        assert time.monotonic() < deadline, "it did not happen"
         time.sleep(0.01)

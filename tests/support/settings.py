@@ -5,7 +5,7 @@ from typing import Any
 
 from fedbucket.protocol.settings import Agreement, Budget, ClientSettings, FederationSettings, NoPrivacy, validate
 
-EXAMPLES = {"alder": 100, "birch": 50, "cedar": 7}  # no two weights alike: a mean that mixes them up is another one
+EXAMPLES = {"alder": 100, "birch": 50, "cedar": 7}  # all different, so that swapped weights change the mean
 CLIENTS = tuple(EXAMPLES)
 DEADLINE = 100  # seconds
 PRIVATE = {
@@ -27,34 +27,40 @@ def federation_settings(
     """Return the settings of the federation "orchard".
 
     Args:
-        inboxes: whether clients have inboxes, or which.
-        sections: go over what is here, table by table.
+        inboxes: whether all clients have an inbox, or the clients that have one.
+        sections: overrides of the defaults. A mapping is merged into the section of its name.
     """
     if not isinstance(inboxes, bool):
         with_inbox = inboxes
     else:
         with_inbox = clients if inboxes else ()
+    roster = []
+    for client in clients:
+        entry = {"id": client, "examples": EXAMPLES.get(client, 10)}
+        if client in with_inbox:
+            entry["inbox"] = f"gs://{client}"
+        roster.append(entry)
+
     content: dict[str, Any] = {
         "name": "orchard",
         "rounds": rounds,
         "round": {"quorum": quorum, "deadline": DEADLINE},
         "train": {"learning_rate": 0.1},
         "privacy": {"mechanism": "none"},
-        "client": [
-            {"id": client, "examples": EXAMPLES.get(client, 10)}
-            | ({"inbox": f"gs://{client}"} if client in with_inbox else {})
-            for client in clients
-        ],
+        "client": roster,
     }
     for name, value in sections.items():
-        content[name] = content.get(name, {}) | value if isinstance(value, Mapping) else value
+        if isinstance(value, Mapping):
+            content[name] = content.get(name, {}) | value
+        else:
+            content[name] = value
     return validate(FederationSettings, content, "test")
 
 
 def client_settings(client: str, settings: FederationSettings, **agreement: Any) -> ClientSettings:
-    """Return the settings of a client that agrees to `settings`; `agreement` goes over its agreement."""
+    """Return the settings of a client that agrees to `settings`. `agreement` overrides fields of its agreement."""
     privacy = settings.privacy
-    agreed: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "federation": settings.name,
         "task": "task.py",
         "settings_sha256": settings.sha256,
@@ -63,10 +69,10 @@ def client_settings(client: str, settings: FederationSettings, **agreement: Any)
     }
     budget = None
     if not isinstance(privacy, NoPrivacy):
-        agreed["max_epsilon"] = privacy.epsilon
+        defaults["max_epsilon"] = privacy.epsilon
         budget = Budget(
             unit=privacy.unit, adjacency=privacy.adjacency, epsilon=privacy.epsilon * 1.001, delta=privacy.delta
         )
     return ClientSettings(
-        id=client, data="data", budget=budget, agreement=(Agreement.model_validate(agreed | agreement),)
+        id=client, data="data", budget=budget, agreement=(Agreement.model_validate(defaults | agreement),)
     )

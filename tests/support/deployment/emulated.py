@@ -13,7 +13,7 @@ needs_azurite = pytest.mark.skipif(emulation.find_azurite() is None, reason="Azu
 
 
 def federation(folder: Path, rounds: int) -> Path:
-    """Three hospitals, without noise and without baselines: one in each place."""
+    """Write a federation of three hospitals without DP or baselines, and return its settings file."""
     new_federation(folder / "trial")
     settings = folder / "trial" / "federation.toml"
     local = folder / "trial" / "local.toml"

@@ -13,10 +13,12 @@ def deploy(run, folder):
     shutil.copytree(run / "buckets/parent", folder / "parent")
     shutil.copytree(run / "private/a", folder / "state")
     shutil.copy(study / "clients/a.csv", folder)
-    pin = read_federation(study / "federation.toml").sha256
-    own = (study / "clients/a.toml").read_text()
-    state, parent = ((folder / name).as_uri() for name in ("state", "parent"))
-    (folder / "client.toml").write_text(f'state = "{state}"\n{own}parent = "{parent}"\nsettings_sha256 = "{pin}"\n')
+    digest = read_federation(study / "federation.toml").sha256
+    settings = (study / "clients/a.toml").read_text()
+    state = (folder / "state").as_uri()
+    parent = (folder / "parent").as_uri()
+    pins = f'parent = "{parent}"\nsettings_sha256 = "{digest}"\n'
+    (folder / "client.toml").write_text(f'state = "{state}"\n{settings}{pins}')
     return folder / "client.toml"
 
 

@@ -21,7 +21,7 @@ from tests.support.patience import PATIENCE
 from tests.support.settings import federation_settings
 
 STEPS = 20
-# A task whose steps take time: with the saves of a second, and without any for reference.
+# A task whose steps can be slowed down, so that a round lasts long enough to save checkpoints.
 SLOW = """
     import os, time
 
@@ -77,24 +77,27 @@ class Own:
     def running(self, *options: str, seconds_a_step: float = 0) -> Iterator[subprocess.Popen[str]]:
         command = [sys.executable, "-m", "fedbucket", "client", "run", str(self.toml), *options]
         environment = {**os.environ, "SECONDS_A_STEP": str(seconds_a_step), "PYTHONUNBUFFERED": "1"}
-        # In the background of a script Ctrl-C is ignored, and what is ignored is inherited.
-        heed: Callable[[], object] = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)
-        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment, preexec_fn=heed) as process:
+        # A script's background job ignores SIGINT, and its child processes would inherit that.
+        restore_sigint: Callable[[], object] = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)
+        with subprocess.Popen(
+            command, stderr=subprocess.PIPE, text=True, env=environment, preexec_fn=restore_sigint
+        ) as process:
             try:
                 yield process
             finally:
                 process.kill()
 
     def run(self, *options: str) -> tuple[int, str]:
-        """Return the exit status, and what it said."""
+        """Run the client, and return its exit status and stderr."""
         with self.running(*options) as process:
-            said = process.communicate(timeout=PATIENCE)[1]
-            return process.returncode, said
+            stderr = process.communicate(timeout=PATIENCE)[1]
+            return process.returncode, stderr
 
 
-def await_that(found: Callable[[], bool], process: subprocess.Popen[str] | None = None) -> None:
-    until = time.monotonic() + PATIENCE
-    while not found():
+def await_that(condition: Callable[[], bool], process: subprocess.Popen[str] | None = None) -> None:
+    """Wait until the condition holds. Fail if `process` exits first."""
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
         assert process is None or process.poll() is None, process.stderr.read()
-        assert time.monotonic() < until
+        assert time.monotonic() < deadline
         time.sleep(0.2)

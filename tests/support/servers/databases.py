@@ -19,7 +19,7 @@ atexit.register(_running.close)
 
 @cache
 def postgres() -> Postgres:
-    """Start the server at the first need."""
+    """Start the server on first use."""
     programs = find_programs()
     if programs is None:
         pytest.skip("PostgreSQL is not installed: `make tools`")
@@ -28,7 +28,7 @@ def postgres() -> Postgres:
 
 @cache
 def mariadb() -> MariaDb:
-    """Start the server at the first need."""
+    """Start the server on first use."""
     program = find_mariadb()
     if program is None:
         pytest.skip("MariaDB is not installed: `apt install mariadb-server-core mariadb-client-core`")

@@ -1,4 +1,4 @@
-"""`fedbucket emulate` in a process of its own."""
+"""Run `fedbucket emulate` in a subprocess."""
 
 import os
 import signal
@@ -20,9 +20,11 @@ class Emulating:
         self._log = folder / f"{self._mark}.log"
         with self._log.open("w") as log:
             environment = {**environment, "EMULATING": self._mark}
-            heed = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)  # a script's background job ignores it
+            restore_sigint = partial(
+                signal.signal, signal.SIGINT, signal.SIG_DFL
+            )  # a script's background job ignores it
             self.process = subprocess.Popen(
-                command, cwd=folder, env=environment, stdout=log, stderr=log, preexec_fn=heed
+                command, cwd=folder, env=environment, stdout=log, stderr=log, preexec_fn=restore_sigint
             )
 
     def __enter__(self):
@@ -36,11 +38,11 @@ class Emulating:
     def output(self):
         return self._log.read_text()
 
-    def wait_until(self, holds):
-        end = time.monotonic() + PATIENCE
-        while self.process.poll() is None and time.monotonic() < end and not holds(self.output):
+    def wait_until(self, condition):
+        deadline = time.monotonic() + PATIENCE
+        while self.process.poll() is None and time.monotonic() < deadline and not condition(self.output):
             time.sleep(0.1)
-        assert holds(self.output), self.output
+        assert condition(self.output), self.output
 
     def wait_for(self, text):
         self.wait_until(lambda output: text in output)
@@ -49,8 +51,8 @@ class Emulating:
         """Return the exit status, once no process is left."""
         self.process.send_signal(number)
         status = self.process.wait(PATIENCE)
-        end = time.monotonic() + 30
-        while self.list_processes() and time.monotonic() < end:
+        deadline = time.monotonic() + 30
+        while self.list_processes() and time.monotonic() < deadline:
             time.sleep(0.1)
         assert self.list_processes() == []
         assert "Traceback" not in self.output, self.output

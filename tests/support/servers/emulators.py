@@ -1,4 +1,4 @@
-"""Emulators for tests: one process a cloud, started at the first need and shared by all tests of this process."""
+"""Storage emulators: one process per cloud, started on first use and shared by all tests of this process."""
 
 import atexit
 import sys
@@ -18,33 +18,29 @@ atexit.register(_running.close)
 
 @cache
 def environment(cloud: str) -> Mapping[str, str]:
-    """Start the emulator of a cloud; return the variables by which it is found."""
+    """Start a cloud's emulator, and return the environment variables that point to it."""
     start = {"gcs": emulation.gcs, "azure": emulation.azure, "s3": emulation.s3, "sizeless": _sizeless}[cloud]
     return _running.enter_context(start())
 
 
 @contextmanager
 def _sizeless() -> Iterator[Mapping[str, str]]:
-    """Have Cloud Storage as `tests.support.servers.sizeless` has it."""
+    """Run the Cloud Storage emulator of `tests.support.servers.sizeless`."""
     port = free_port()
     command = [sys.executable, "-m", "tests.support.servers.sizeless", str(port)]
-    found = {"STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}"}
-    with emulation.Emulator("gcs", command, port, found, lambda line: None) as emulator:
+    variables = {"STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}"}
+    with emulation.Emulator("gcs", command, port, variables, lambda line: None) as emulator:
         yield emulator.environment
 
 
 @contextmanager
 def running(cloud: str) -> Iterator[str]:
-    """Let this process and its children find the emulator; yield the URL of a bucket that is yet to be made."""
+    """Point this process and its children to the emulator, and yield the URL of a bucket that does not exist yet."""
     if cloud == "azure" and emulation.find_azurite() is None:
         pytest.skip("Azurite is not installed: make azurite (it needs Node)")
     name = f"test-{uuid.uuid4().hex[:12]}"
+    prefixes = {"gcs": "gs://", "sizeless": "gs://", "azure": f"az://{emulation.ACCOUNT}/", "s3": "s3://"}
     with pytest.MonkeyPatch.context() as patch:
         for variable, value in environment(cloud).items():
             patch.setenv(variable, value)
-        yield {
-            "gcs": f"gs://{name}",
-            "sizeless": f"gs://{name}",
-            "azure": f"az://{emulation.ACCOUNT}/{name}",
-            "s3": f"s3://{name}",
-        }[cloud]
+        yield prefixes[cloud] + name

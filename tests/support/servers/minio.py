@@ -25,9 +25,10 @@ class Minio:
         """Run `mc` as the administrator, with the alias `store`."""
         alias = {"MC_HOST_store": f"http://admin:{self.password}@127.0.0.1:{self.port}", "MC_UPDATE": "off"}
         command = ["mc", "--config-dir", str(self.folder / "mc"), *arguments]
-        done = subprocess.run(command, env=os.environ | alias, capture_output=True, text=True, check=False)
-        assert not (check and done.returncode), done.stdout + done.stderr
-        return done.returncode == 0
+        process = subprocess.run(command, env=os.environ | alias, capture_output=True, text=True, check=False)
+        if check:
+            assert process.returncode == 0, process.stdout + process.stderr
+        return process.returncode == 0
 
     def environment(self, user: str = "admin", secret: str | None = None) -> dict[str, str]:
         """Return the variables with which a party reaches the server."""
@@ -64,11 +65,11 @@ def running_minio(folder: Path) -> Iterator[Minio]:
     minio = Minio(free_port(), secrets.token_hex(16), folder)
     settings = {"MINIO_ROOT_USER": "admin", "MINIO_ROOT_PASSWORD": minio.password}
     offline = {"MINIO_UPDATE": "off", "MINIO_CALLHOME_ENABLE": "off", "MINIO_BROWSER": "off"}
-    places = ["--address", f"127.0.0.1:{minio.port}", "--certs-dir", str(folder / "certs"), str(folder / "data")]
+    arguments = ["--address", f"127.0.0.1:{minio.port}", "--certs-dir", str(folder / "certs"), str(folder / "data")]
     with (
         (folder / "minio.log").open("w") as log,
         subprocess.Popen(
-            ["minio", "server", *places], env=os.environ | settings | offline, stdout=log, stderr=log
+            ["minio", "server", *arguments], env=os.environ | settings | offline, stdout=log, stderr=log
         ) as server,
     ):
         try:

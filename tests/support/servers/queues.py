@@ -1,4 +1,4 @@
-"""A storage queue in Azurite, and what starts a job by it."""
+"""An Azure storage queue in Azurite, like the one that triggers a client's job."""
 
 import base64
 from collections.abc import Iterator
@@ -23,10 +23,10 @@ _KEY = base64.b64encode(bytes(32)).decode()
 
 @dataclass(frozen=True)
 class Queue:
-    """A queue.
+    """A client of one queue.
 
     Attributes:
-        environment: the variables by which a process gets in.
+        environment: the variables that give a process access to the queue.
     """
 
     url: str
@@ -39,34 +39,35 @@ class Queue:
 
     @property
     def length(self) -> int:
-        """How many messages there are, hidden ones too: by this the azure-queue scaler goes."""
+        """The number of messages, including hidden ones, as the azure-queue scaler counts them."""
         return int(self.ask("GET", "?comp=metadata").headers["x-ms-approximate-messages-count"])
 
     def ask(self, method: str, path: str, body: str = "") -> Any:
-        """Send a request, signed."""
-        signed: Any = BlobServiceClient.from_connection_string(
-            self.environment["AZURE_STORAGE_CONNECTION_STRING"]
-        ).credential
+        """Send a signed request, and return the response."""
+        connection_string = self.environment["AZURE_STORAGE_CONNECTION_STRING"]
+        credential = BlobServiceClient.from_connection_string(connection_string).credential
         headers = {"x-ms-version": "2021-12-02", "x-ms-date": formatdate(usegmt=True), "Content-Type": "text/xml"}
         request = HttpRequest(method, self.url + path, headers, data=body or None)
         request.headers["Content-Length"] = str(len(body))
-        answer = Pipeline(RequestsTransport(), [signed]).run(request).http_response
-        assert answer.status_code < 300, answer.text()
-        return answer
+        response = Pipeline(RequestsTransport(), [credential]).run(request).http_response
+        assert response.status_code < 300, response.text()
+        return response
 
 
 @contextmanager
 def queue(log: Path) -> Iterator[Queue]:
-    """Have an empty queue, whose emulator writes into `log`; skip the test where Azurite is not installed."""
-    blobs = emulation.find_azurite()
-    if blobs is None:
+    """Yield an empty queue, whose emulator logs to `log`. Skip the test if Azurite is not installed."""
+    blob_server = emulation.find_azurite()
+    if blob_server is None:
         pytest.skip("Azurite is not installed: make azurite (it needs Node)")
     port = free_port()
     account = emulation.ACCOUNT
     flags = ("--queuePort", str(port), "--disableTelemetry", "--skipApiVersionCheck", "--inMemoryPersistence")
-    command = ["node", str(processes.TELLING_AZURITE), str(blobs.parents[1] / "queue/main.js"), *flags]
-    text = f"AccountName={account};AccountKey={_KEY};BlobEndpoint=http://127.0.0.1:1/{account}"
+    command = ["node", str(processes.TELLING_AZURITE), str(blob_server.parents[1] / "queue/main.js"), *flags]
+    connection_string = f"AccountName={account};AccountKey={_KEY};BlobEndpoint=http://127.0.0.1:1/{account}"
     with Process("Azurite's queues", command, {"AZURITE_ACCOUNTS": f"{account}:{_KEY}"}, port, log=log):
-        made = Queue(f"http://127.0.0.1:{port}/{account}/objects", {"AZURE_STORAGE_CONNECTION_STRING": text})
-        made.ask("PUT", "")
-        yield made
+        new_queue = Queue(
+            f"http://127.0.0.1:{port}/{account}/objects", {"AZURE_STORAGE_CONNECTION_STRING": connection_string}
+        )
+        new_queue.ask("PUT", "")
+        yield new_queue

@@ -1,4 +1,7 @@
-"""The emulator of Cloud Storage, telling no size of an empty object, as Google's own test server does: `… PORT`."""
+"""A Cloud Storage emulator that omits the size of an empty object, as Google's test server does.
+
+Usage: `python -m tests.support.servers.sizeless PORT`.
+"""
 
 from typing import Any
 

@@ -10,7 +10,8 @@ import pytest
 from benchmarks.report.page import CHROMIUM
 from tests.support.patience import PATIENCE
 
-PHONE, LAPTOP = 360, 1440  # px
+PHONE = 360  # screen widths in pixels
+LAPTOP = 1440
 Open = Callable[..., Any]
 
 
@@ -25,21 +26,21 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture
 def show(browser: Any) -> Iterator[Open]:
-    """Opens an address; the console must have stayed empty at the end."""
-    said: list[str] = []
+    """A function that opens a URL. The test fails if anything is logged to the browser's console."""
+    messages: list[str] = []
 
     def show(address: str, width: int = LAPTOP, scheme: str = "light") -> Any:
         page = browser.new_page(viewport={"width": width, "height": 800}, color_scheme=scheme)
         page.set_default_timeout(1000 * PATIENCE)
-        page.on("console", lambda message: said.append(message.text))
-        page.on("pageerror", lambda error: said.append(str(error)))
+        page.on("console", lambda message: messages.append(message.text))
+        page.on("pageerror", lambda error: messages.append(str(error)))
         page.goto(address)
         return page
 
     yield show
     for context in browser.contexts:
         context.close()
-    assert said == []
+    assert messages == []
 
 
 def open_all(page: Any) -> None:

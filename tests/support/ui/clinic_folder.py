@@ -26,16 +26,16 @@ def clinic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def said(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Said:
-    """Runs a command and returns all that it says, on one line."""
+    """A function that runs a command and returns its log and output on one line."""
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
 
     def run(*arguments: object, status: int = 1) -> str:
         caplog.clear()
-        done = CliRunner().invoke(main, [str(argument) for argument in arguments])
-        told = f"{caplog.text}\n{done.output}"
-        assert done.exit_code == status, f"status {done.exit_code}\n{told}\n{done.exception!r}"
-        return re.sub(r"\s+", " ", told)
+        result = CliRunner().invoke(main, [str(argument) for argument in arguments])
+        output = f"{caplog.text}\n{result.output}"
+        assert result.exit_code == status, f"status {result.exit_code}\n{output}\n{result.exception!r}"
+        return re.sub(r"\s+", " ", output)
 
     return run
 

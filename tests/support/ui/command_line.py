@@ -17,14 +17,14 @@ def fedbucket(*arguments: object, cwd: Path, status: int = 0) -> subprocess.Comp
     """Run the command line in `cwd` and check its exit status. Only `run`, which starts workers, gets a process."""
     command = [sys.executable, "-m", "fedbucket", *map(str, arguments)]
     if arguments[0] == "run":
-        done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=PATIENCE, check=False)
+        process = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=PATIENCE, check=False)
     else:
         with chdir(cwd):
             result = CliRunner().invoke(main, command[3:], prog_name="fedbucket", catch_exceptions=False)
-        done = subprocess.CompletedProcess(command, result.exit_code, result.stdout, result.stderr)
-    assert done.returncode == status, f"status {done.returncode}\n{done.stdout}\n{done.stderr}"
-    assert "Traceback" not in done.stderr, done.stderr
-    return done
+        process = subprocess.CompletedProcess(command, result.exit_code, result.stdout, result.stderr)
+    assert process.returncode == status, f"status {process.returncode}\n{process.stdout}\n{process.stderr}"
+    assert "Traceback" not in process.stderr, process.stderr
+    return process
 
 
 def new_federation(folder: Path, **changes: str) -> Path:

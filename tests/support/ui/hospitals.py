@@ -43,7 +43,7 @@ examples = 77
 id = "pilot-2"
 examples = 77
 """
-AGE, DIED, KIDNEY, MONTHS, READMITTED = "01234"  # their places in a form
+AGE, DIED, KIDNEY, MONTHS, READMITTED = "01234"  # the columns' indices in a console form
 
 
 def write_admissions(path, seed, rows):
@@ -52,8 +52,8 @@ def write_admissions(path, seed, rows):
     kidney = random.random(rows) < 0.3
     readmitted = random.random(rows) < 1 / (1 + np.exp(1.8 - 0.04 * (age - 70) - 0.9 * kidney))
     months = random.exponential(np.where(kidney, 40, 80))
-    word = np.array(["no", "yes"])
-    flags = (word[each.astype(int)] for each in (months < 48, kidney, readmitted))
+    labels = np.array(["no", "yes"])
+    flags = (labels[flag.astype(int)] for flag in (months < 48, kidney, readmitted))
     cells = zip(age.round(), months.clip(0, 48).round(1), *flags, strict=True)
     path.parent.mkdir()
     lines = ["age,months,died,kidney_disease,readmitted", *(",".join(map(str, row)) for row in cells)]
@@ -87,5 +87,5 @@ class Hospitals(Parties):
 
     def _open(self, client):
         folder = self.root / client
-        own = deployed(read_client(self.file(client)), folder, folder / "cache", "test", is_function=False)
-        return member_of(own, folder, "test")
+        runtime = deployed(read_client(self.file(client)), folder, folder / "cache", "test", is_function=False)
+        return member_of(runtime, folder, "test")

@@ -17,16 +17,16 @@ HEADER = "patient_id,months,purpose,since,comment,outcome"
 
 @pytest.fixture
 def said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Said]:
-    """Runs a command in an empty folder, and returns what it says."""
+    """A function that runs a command in an empty folder and returns its output."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.statistics.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
 
     def run(*arguments: object, status: int = 0) -> str:
-        done = CliRunner().invoke(main, [str(argument) for argument in arguments])
-        assert done.exit_code == status, f"status {done.exit_code}\n{done.output}\n{done.exception!r}"
-        return done.stdout if status == 0 else done.output
+        result = CliRunner().invoke(main, [str(argument) for argument in arguments])
+        assert result.exit_code == status, f"status {result.exit_code}\n{result.output}\n{result.exception!r}"
+        return result.stdout if status == 0 else result.output
 
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
@@ -35,7 +35,7 @@ def said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Said]:
 
 
 def write(name: str, rows: int, seed: int = 0) -> Path:
-    """Write a table of loans: the longer, and for a house, the worse."""
+    """Write a table of loans, in which long loans and loans for a house go bad more often."""
     draw = random.Random(seed)
     lines = [HEADER]
     for row in range(rows):

@@ -12,11 +12,11 @@ from typing import TextIO
 
 @contextmanager
 def terminal(columns: int) -> Iterator[tuple[TextIO, int]]:
-    """A terminal so wide: what a program writes to, and where a person looks."""
-    looking, written = pty.openpty()
-    fcntl.ioctl(written, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
+    """Yield the terminal's output stream, and the file descriptor from which its display can be read."""
+    read_end, write_end = pty.openpty()
+    fcntl.ioctl(write_end, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
     try:
-        with os.fdopen(written, "w") as out:
-            yield out, looking
+        with os.fdopen(write_end, "w") as out:
+            yield out, read_end
     finally:
-        os.close(looking)
+        os.close(read_end)

@@ -36,7 +36,7 @@ def list_missing(shown, output):
 
 
 class Reader(ExitStack):
-    """`text` blocks continue the output of the running emulator, and `^C` stops it."""
+    """Follows the tutorial. A `text` block continues the running emulator's output, and `^C` stops the emulator."""
 
     def __init__(self, folder, environment, cloud):
         super().__init__()
@@ -50,8 +50,9 @@ class Reader(ExitStack):
         page = (ROOT / "docs/tutorial/the-loop-by-hand.md").read_text()
         if is_short:
             page = shorten_studies(page)
-        for old, new in IN_AZURE.items() if self.cloud == "azure" else ():
-            page = page.replace(old, new)
+        if self.cloud == "azure":
+            for old, new in IN_AZURE.items():
+                page = page.replace(old, new)
         for language, content in re.findall(r"^```(\w+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
             if language == "python" and (self.cloud == "azure" or "for Azure" not in content):
                 (self.folder / re.match(r"# (\w+\.py)", content)[1]).write_text(content)
@@ -75,10 +76,11 @@ class Reader(ExitStack):
             self.watch(shown)
         else:
             script = ["bash", "-ec", f"exec 2>&1; {self.sourced}; {command}"]
-            done = subprocess.run(
+            process = subprocess.run(
                 script, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=PATIENCE
             )
-            self.output += done.stdout
-            assert done.returncode == 0, f"{command}\n{done.stdout}"
-            assert "Traceback" not in done.stdout, done.stdout
-            assert list_missing(shown, done.stdout) == [], f"{list_missing(shown, done.stdout)} not in\n{done.stdout}"
+            self.output += process.stdout
+            assert process.returncode == 0, f"{command}\n{process.stdout}"
+            assert "Traceback" not in process.stdout, process.stdout
+            missing = list_missing(shown, process.stdout)
+            assert missing == [], f"{missing} not in\n{process.stdout}"

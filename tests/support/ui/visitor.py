@@ -1,4 +1,4 @@
-"""A person at a console that runs in this process."""
+"""A signed-in test client of a console that runs in this process."""
 
 import html
 import re
