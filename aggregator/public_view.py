@@ -86,7 +86,7 @@ def public_outcome(
 
     An update that was late, or left out by a robust strategy, is not seen here: only the parent records that.
     """
-    causes = {client: _why_never_averaged(store, settings, client, rounds, reason) for client in clients}
+    causes = {client: _explain_never_averaged(store, settings, client, rounds, reason) for client in clients}
     never_averaged = {client: cause for client, cause in causes.items() if cause}
     kind = find_kind(settings)
     fitted = kind.is_fitted(store, rounds)
@@ -117,7 +117,7 @@ def _read_answer(store: Store, settings: FederationSettings, client: str, round_
     return AnswerStatus(client, "waiting", detail)
 
 
-def _why_never_averaged(
+def _explain_never_averaged(
     store: Store, settings: FederationSettings, client: str, rounds: int, reason: str
 ) -> str | None:
     """Return how the client's last answer ended if none can have been averaged; otherwise None."""

@@ -45,7 +45,7 @@ class Postgres:
         return name
 
 
-def _unprivileged() -> dict[str, Any]:
+def _unprivileged_options() -> dict[str, Any]:
     """Return the arguments of `subprocess` that drop root's privileges, because PostgreSQL refuses to run as root."""
     if os.geteuid() != 0:
         return {}
@@ -61,7 +61,7 @@ def find_programs() -> Path | None:
         candidates.insert(0, Path(on_path).resolve())
     for initdb in candidates:
         with suppress(OSError, subprocess.CalledProcessError):
-            subprocess.run([initdb, "--version"], cwd="/", check=True, capture_output=True, **_unprivileged())
+            subprocess.run([initdb, "--version"], cwd="/", check=True, capture_output=True, **_unprivileged_options())
             return initdb.parent
     return None
 
@@ -73,7 +73,7 @@ def running_postgres(programs: Path) -> Iterator[Postgres]:
     with tempfile.TemporaryDirectory(prefix="postgres-") as name:
         folder = Path(name)
         (folder / "password").write_text(server.password)
-        account = _unprivileged()
+        account = _unprivileged_options()
         if account:
             for path in (folder, folder / "password"):
                 os.chown(path, account["user"], account["group"])

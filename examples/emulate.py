@@ -29,7 +29,7 @@ def main() -> None:
     """Run all five and print their results. The exit status is 1 if a model differs that should not."""
     summaries = {out: _run(out, options) for out, options in RUNS.items()}
     for out, summary in summaries.items():
-        print(f"{out}: {_in_words(summary)}")
+        print(f"{out}: {_describe_summary(summary)}")
     plain = median(summaries[PLAIN]["last_upload_to_model_seconds"])
     masked = median(summaries[MASKED]["last_upload_to_model_seconds"])
     print(f"last upload to model: {plain:.2f} s without secure aggregation, {masked:.2f} s with it (medians)")
@@ -46,7 +46,7 @@ def _run(out: str, options: list[str]) -> dict[str, Any]:
     return summary | {"took": time.monotonic() - start}
 
 
-def _in_words(summary: dict[str, Any]) -> str:
+def _describe_summary(summary: dict[str, Any]) -> str:
     wait = median(summary["last_upload_to_model_seconds"])
     if summary["same_model_as_embedded"] is None:
         relation = "noise of its own, beside"

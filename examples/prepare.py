@@ -92,7 +92,7 @@ def federate(
     (folder / "clients").mkdir(parents=True, exist_ok=True)
     shutil.copy(example / "task.py", folder / "task.py")
     (folder / "federation.toml").write_text(settings_toml(example, name, seed, epsilon, clients))
-    write_data(folder / "data", clients, held_back or _of_own_classes(clients, test))
+    write_data(folder / "data", clients, held_back or _select_own_classes(clients, test))
     np.savez(folder / "data" / "test.npz", test_inputs=test.inputs, test_targets=test.targets)
     privacy = read_federation(folder / "federation.toml").privacy
     for client in clients:
@@ -109,7 +109,7 @@ def federate(
         emulated([*arguments, "--parent", emulators])
 
 
-def _of_own_classes(clients: Mapping[str, Data], test: Data) -> dict[str, Data]:
+def _select_own_classes(clients: Mapping[str, Data], test: Data) -> dict[str, Data]:
     """Return the test examples of each client's own classes."""
     held_out = {}
     for client, part in clients.items():

@@ -17,7 +17,7 @@ from sklearn.metrics import roc_auc_score
 
 _FILES = ("site-a", "site-b", "site-c", "test")
 _COLUMNS = 10  # the mean measurements of the cell nuclei
-_LEAST_AUC = 0.85
+_MIN_AUC = 0.85
 
 
 @click.command()
@@ -35,7 +35,7 @@ def main(out: Path, emulators: str | None) -> None:
     with (out / "risks.csv").open(encoding="utf-8-sig", newline="") as file:
         auc = roc_auc_score(malignant, [float(row["probability_malignant"]) for row in csv.DictReader(file)])
     click.echo(f"AUC on the {len(malignant)} test rows: {auc:.3f}")
-    if auc < _LEAST_AUC:
+    if auc < _MIN_AUC:
         raise SystemExit(1)
 
 

@@ -146,7 +146,7 @@ def size(amount: float) -> str:
 
 def _scale_bytes(amount: float) -> tuple[float, str]:
     for unit in ("B", "kB", "MB", "GB"):
-        if amount < 999.5:
+        if amount < 999.5:  # a larger amount would round to 1000
             return amount, unit
         amount /= 1000
     return amount, "TB"
@@ -156,8 +156,8 @@ def duration(seconds: float | None) -> str:
     """Format a duration: 110 → 1 min 50 s."""
     if seconds is None:
         return DASH
-    if seconds < 99.5:
-        digits = 2 if seconds < 9.95 else 3
+    if seconds < 99.5:  # a longer time would round to 100 s
+        digits = 2 if seconds < 9.95 else 3  # from 9.95 on, it rounds to 10
         return f"{significant(seconds, digits)}{SPACE}s"
     minutes, rest = divmod(round(seconds), 60)
     if minutes < 60:

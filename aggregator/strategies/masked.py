@@ -21,7 +21,7 @@ _STRIPE_ELEMENTS = 2**19
 
 def unmasked_mean(inputs: Inputs) -> Rule:
     """Return the weighted mean of a cohort with masked updates, as a rule."""
-    offsets = {}  # of each tensor in the flat array of masked words
+    offsets = {}  # the start of each tensor in the flat array of masked words
     num_elements = 0
     for tensor in in_order(inputs.model):
         if tensor.floating:

@@ -24,8 +24,8 @@ from fedbucket.aggregator.strategies.stripes import Values, in_order, run_in_ord
 from fedbucket.protocol.settings import MultiKrum
 from fedbucket.protocol.weights.file import Piece, WeightFile, read_all, stripes
 
-_BITS = 18  # magnitude bits of a rounded difference
-_LARGEST_DIFFERENCE = float(2**_BITS)
+_DIFFERENCE_BITS = 18  # magnitude bits of a rounded difference
+_LARGEST_DIFFERENCE = float(2**_DIFFERENCE_BITS)
 _MAX_DOT_LENGTH = 2**16  # elements per dot product: each term is at most 2³⁶, and their sum at most 2⁵²
 _BLOCK = 2**19  # values per matrix product, over all updates: 4 MiB of float64
 _HEADROOM_BITS = 2  # above the cohort's median norm, which bounds each honest element; larger ones are clipped
@@ -68,7 +68,7 @@ def nearest(
         byzantine: f; there must be at least 2f + 3 members.
     """
     _, median_exponent = frexp(median_low(norms))
-    exponent = _BITS - _HEADROOM_BITS - median_exponent
+    exponent = _DIFFERENCE_BITS - _HEADROOM_BITS - median_exponent
     scale = 2.0 ** max(-_MAX_EXPONENT, min(exponent, _MAX_EXPONENT))
     gram = _products(model, members, scale, workers)
     squared_norms = np.diagonal(gram)

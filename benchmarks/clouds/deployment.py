@@ -34,7 +34,7 @@ NAME = "readmission"
 CLIENT = "hospital-a"
 ANSWERS = (".safetensors", ".withdrawn.json", ".unmask.json")  # what `infra/modules/contract` lets a client create
 _AUDIENCE = "https://storage.googleapis.com"
-_TIMER = 0.5  # seconds between two firings
+_TIMER_SECONDS = 0.5  # seconds between two firings
 _CLIENT_PRINCIPAL = "principal:system-assigned"  # the client, as the parent's cloud knows it
 
 
@@ -149,7 +149,7 @@ class Deployment:
     def _run_timer(self, party: str) -> None:
         """Call a party's timer, as Cloud Scheduler does."""
         _, timer_host = self._hosts[party]
-        while not self._shutdown.wait(_TIMER):
+        while not self._shutdown.wait(_TIMER_SECONDS):
             if party not in self.stopped:
                 try:
                     urlopen(f"http://127.0.0.1:{timer_host.port}/", data=b"{}", timeout=60).close()

@@ -26,7 +26,7 @@ from fedbucket.protocol.stores import gcs, open_store
 from fedbucket.ui.cli import main as fedbucket
 
 _PATIENCE = 60  # seconds to wait for functions that will answer: they may have to start, on a busy machine
-_SILENCE = 6  # seconds to wait for functions that will not answer
+_SILENCE_TIMEOUT = 6  # seconds to wait for functions that will not answer
 
 
 class Fault(NamedTuple):
@@ -94,7 +94,7 @@ def _without_versions(name: str, deployment: Deployment) -> Iterator[None]:
 def _wrong_audience(deployment: Deployment) -> Iterator[None]:
     original = deployment.sts.audience
     deployment.sts.audience = "api://another"
-    deployment.restart("client")  # which forgets its token
+    deployment.restart("client")  # a new process has no cached token
     yield
     deployment.sts.audience = original
     deployment.restart("client")
@@ -126,7 +126,7 @@ def _lost_state(deployment: Deployment) -> Iterator[None]:
     backup = {blob.name: blob.download_as_bytes() for blob in bucket.list_blobs(prefix="ledger/")}
     for name in backup:
         bucket.blob(name).delete()
-    deployment.restart("client")  # which forgets what it has read
+    deployment.restart("client")  # a new process has no cached objects
     yield
     for name, data in backup.items():
         open_store("gs://state").create(name, data)
@@ -145,17 +145,19 @@ FAULTS = {
     "a client reads others' updates": Fault(
         "client", _PATIENCE, "must not list .*/updates/", partial(_toggled_grants, READS_ALL)
     ),
-    "no event at the parent": Fault("parent", _SILENCE, "event trigger.* no notification", partial(_silent, "parent")),
-    "queue missing at the client": Fault(
-        "client", _SILENCE, "event trigger.* no subscription", partial(_unsubscribed, "inbox")
+    "no event at the parent": Fault(
+        "parent", _SILENCE_TIMEOUT, "event trigger.* no notification", partial(_silent, "parent")
     ),
-    "no timer": Fault("parent", _SILENCE, "timer trigger", partial(_without_timer, "parent")),
+    "queue missing at the client": Fault(
+        "client", _SILENCE_TIMEOUT, "event trigger.* no subscription", partial(_unsubscribed, "inbox")
+    ),
+    "no timer": Fault("parent", _SILENCE_TIMEOUT, "timer trigger", partial(_without_timer, "parent")),
     "clock 10 min off": Fault("parent", _PATIENCE, "clock of this machine", _skewed_clock),
     "versions off": Fault("client", _PATIENCE, "versioning in gs://state", partial(_without_versions, "state")),
     "wrong audience": Fault("client", _PATIENCE, "open gs://parent.*invalid_grant", _wrong_audience),
     "wrong bucket": Fault(
         "parent",
-        _SILENCE,
+        _SILENCE_TIMEOUT,
         "event trigger.* serves another bucket",
         partial(_other_settings, "parent", {"bucket": "gs://state"}),
     ),

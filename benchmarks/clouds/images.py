@@ -37,8 +37,8 @@ from fedbucket.ui.cli import main as fedbucket
 
 require_modules("transformers", "transformers", "PIL")
 
-_PILOT = 100  # images from which the study is drafted
-_SIDE = 32  # pixels
+_PILOT_IMAGES = 100  # images from which the study is drafted
+_IMAGE_SIDE = 32  # pixels
 
 
 def save_encoder(folder: Path) -> None:
@@ -51,7 +51,7 @@ def save_encoder(folder: Path) -> None:
         "num_attention_heads": 2,
         "intermediate_size": 16,
     }
-    transformers.ViTModel(transformers.ViTConfig(image_size=_SIDE, patch_size=8, **sizes)).save_pretrained(folder)
+    transformers.ViTModel(transformers.ViTConfig(image_size=_IMAGE_SIDE, patch_size=8, **sizes)).save_pretrained(folder)
     (folder / "preprocessor_config.json").write_text("{}")
 
 
@@ -61,7 +61,7 @@ def upload_images(bucket: Store, images: int, pilot: Path) -> None:
 
     generator = np.random.default_rng(0)
     for number in range(images):
-        pixels = generator.integers(0, 128, (_SIDE, _SIDE, 3))
+        pixels = generator.integers(0, 128, (_IMAGE_SIDE, _IMAGE_SIDE, 3))
         if number % 2:
             name = f"light/{number}.png"
             pixels += 127
@@ -70,7 +70,7 @@ def upload_images(bucket: Store, images: int, pilot: Path) -> None:
         file = io.BytesIO()
         Image.fromarray(pixels.astype(np.uint8)).save(file, "png")
         bucket.create(f"skin/{name}", file.getvalue())
-        if number < _PILOT:
+        if number < _PILOT_IMAGES:
             (pilot / name).parent.mkdir(parents=True, exist_ok=True)
             (pilot / name).write_bytes(file.getvalue())
 

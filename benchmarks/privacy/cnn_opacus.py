@@ -49,7 +49,7 @@ def work(seed: int) -> dict[str, list[float]]:
         dealt = deal(EXAMPLE, seed, Path(folder))
         plan = plan_of(dealt)
         ours = [dealt.accuracy_of(model) for model in dealt.models(plan.settings)]
-        torch.manual_seed(seed)  # of Opacus's samples and noise
+        torch.manual_seed(seed)  # seeds Opacus's samples and noise
         theirs = [dealt.accuracy(model) for model in federated(dealt, plan)]
         together = [dealt.accuracy(model) for model in pooled(dealt, plan)]
     return dict(zip(WAYS, (ours, theirs, together), strict=True))

@@ -8,22 +8,22 @@ from benchmarks.pictures import Plot, picture, power, share
 from fedbucket.reports.figures.svg import spread, text
 
 _HEIGHT = 520
-_LOWEST = 0.4  # the bottom of the y axis, which is about the accuracy after one round
+_LOWEST_ACCURACY = 0.4  # the bottom of the y axis, which is about the accuracy after one round
 _TITLE = "The same DP-SGD, here and with Opacus: a small CNN on digits"
-_CLASSES = ("first", "second", "third")
-_MEANING = ("noise in each client", "noise in each client", "noise once, by one trusted party")
+_CSS_CLASSES = ("first", "second", "third")
+_CURVE_NOTES = ("noise in each client", "noise in each client", "noise once, by one trusted party")
 
 
 def draw(measurements: dict[str, Any]) -> str:
     """Return the SVG of the output of `cnn_opacus`."""
     conditions = measurements["conditions"]
     rows = measurements["rows"]
-    plot = Plot(left=62, top=124, width=660, height=270, across=(1, conditions["rounds"]), up=(_LOWEST, 1.0))
+    plot = Plot(left=62, top=124, width=660, height=270, across=(1, conditions["rounds"]), up=(_LOWEST_ACCURACY, 1.0))
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
-    parts += plot.levels([level / 10 for level in range(round(10 * _LOWEST), 11)])
+    parts += plot.levels([level / 10 for level in range(round(10 * _LOWEST_ACCURACY), 11)])
     parts += plot.marks([(round_, f"{round_}") for round_ in (1, *range(5, conditions["rounds"] + 1, 5))])
     parts.append(text("round", class_="dim", x=plot.left + plot.width + 22, y=plot.top + plot.height + 20))
-    for row, class_ in reversed(list(zip(rows, _CLASSES, strict=True))):
+    for row, class_ in reversed(list(zip(rows, _CSS_CLASSES, strict=True))):
         points = list(enumerate(row["by_round"]))
         parts.append(plot.curve(points[1:], class_))  # without the initial model
         parts += plot.spread(conditions["rounds"], row["accuracies"], row["mean"], class_, number=False)
@@ -46,7 +46,7 @@ def _labels(plot: Plot, rows: list[dict[str, Any]]) -> list[Markup]:
     x = plot.left + plot.width + 14
     parts = []
     label_ys = spread([plot.y(row["mean"]) for row in rows], 38)
-    for row, y, class_, meaning in zip(rows, label_ys, _CLASSES, _MEANING, strict=True):
+    for row, y, class_, meaning in zip(rows, label_ys, _CSS_CLASSES, _CURVE_NOTES, strict=True):
         parts.append(text(f"{share(row['mean'], 3)} {row['name']}", class_=f"strong {class_}", x=x, y=round(y, 1)))
         parts.append(text(meaning, class_="small dim", x=x, y=round(y + 16, 1)))
     return parts

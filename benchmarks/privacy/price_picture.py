@@ -11,7 +11,7 @@ from fedbucket.reports.figures.svg import spread, text
 
 _MARGINS = 180  # the total height above and below the panels
 _ROW_HEIGHT = 410
-_WEAK = 10  # fedbucket warns of a larger ε
+_WEAK_EPSILON = 10  # fedbucket warns of a larger ε
 # For each unit: its CSS class, its label, and its adjacency in words.
 _UNITS = {
     "example": ("first", "one example", "added or removed"),
@@ -52,8 +52,8 @@ def _subtitle(conditions: dict[str, Any], rows: list[_Row]) -> list[Markup]:
         f"Dots: means over {len(conditions['seeds'])} seeds; bars: from the lowest to the highest. "
         "A curve is named by its unit of privacy.",
     ]
-    if any(row["epsilon"] is not None and row["epsilon"] > _WEAK for row in rows):
-        lines[-1] += f" Tinted: ε above {_WEAK}."
+    if any(row["epsilon"] is not None and row["epsilon"] > _WEAK_EPSILON for row in rows):
+        lines[-1] += f" Tinted: ε above {_WEAK_EPSILON}."
     return [text(line, class_="dim", x=28, y=64 + 20 * number) for number, line in enumerate(lines)]
 
 
@@ -65,8 +65,8 @@ def _panel(left: float, top: float, name: str, about: dict[str, Any], rows: list
     head = f"{name[0].upper()}{name[1:]}: {about['clients']} clients, {about['training_examples']:,} examples"
     parts = [text(head, class_="head", x=left, y=top)]
     parts += [text(f"{about['weights']:,} weights, {about['rounds']} rounds", class_="small dim", x=left, y=top + 20)]
-    if budgets[-1] > _WEAK:
-        parts += plot.band(log2(_WEAK), "a weak promise")
+    if budgets[-1] > _WEAK_EPSILON:
+        parts += plot.band(log2(_WEAK_EPSILON), "a weak promise")
     tenths_per_line = 1 if lowest else 2
     parts += plot.levels([tenths / 10 for tenths in range(round(10 * lowest), 11, tenths_per_line)])
     parts += plot.marks([(log2(budget), f"{budget:g}".removeprefix("0")) for budget in budgets])

@@ -55,8 +55,8 @@ SETTINGS: dict[str, Any] = {
     },
     "secure_aggregation": {"colluding": 1},
 }
-_TIMED = 3  # clients whose seconds are counted
-_FEW = 10  # a round with up to this many clients is repeated
+_TIMED_CLIENTS = 3  # clients whose seconds are counted
+_FEW_CLIENTS = 10  # a round with up to this many clients is repeated
 _REPEATS = 9
 
 
@@ -76,7 +76,7 @@ def cost_rows(tasks: list[Task], cache: Path) -> list[dict[str, Any]]:
     for task in tasks:
         our_runs = []
         flower_runs = []
-        for _ in range(_REPEATS if task.clients <= _FEW else 1):
+        for _ in range(_REPEATS if task.clients <= _FEW_CLIENTS else 1):
             our_runs.append(ours(task))
             flower_runs.append(_measure_flower(task, cache))
         rows += [_row("fedbucket", task, our_runs), _row("flower", task, flower_runs)]
@@ -109,8 +109,8 @@ def ours(task: Task) -> dict[str, float]:
     server_seconds += _seconds(round_.aggregate)
     round_.check()
     return {
-        "client_s": float(np.mean(masking_seconds[:_TIMED]) + np.mean(answer_seconds[:_TIMED])),
-        "noise_s": float(np.mean(round_.noise_seconds[:_TIMED])),
+        "client_s": float(np.mean(masking_seconds[:_TIMED_CLIENTS]) + np.mean(answer_seconds[:_TIMED_CLIENTS])),
+        "noise_s": float(np.mean(round_.noise_seconds[:_TIMED_CLIENTS])),
         "server_s": server_seconds,
         "upload_bytes": round_.store.stat(str(keys.Answer(NAME, round_.present[0], 0))).size,
     }

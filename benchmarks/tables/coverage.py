@@ -37,7 +37,7 @@ from fedbucket.studies.create.trial import federation_from
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
 from fedbucket.tables.rows.encoding import Floats
 
-_EXCLUDED = 0.85  # share of the rows below the bound of a narrow criterion
+_EXCLUDED_SHARE = 0.85  # share of the rows below the bound of a narrow criterion
 _EVALUATIONS_PER_FIT = 10
 _QUARTILES = {"lower quartile": 0.25, "median": 0.5, "upper quartile": 0.75}
 
@@ -63,7 +63,7 @@ def judge(kind: str, estimate: Estimate | None, exact: float, unit: float = 1.0)
 def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -> Iterator[Trial]:
     """Yield the trials of an evaluation of these predictions."""
     exact = {name: value for name, value in measure(outputs, targets).items() if name in ("auc", "log_loss", "r2")}
-    if outputs.shape[1] == 2 and targets.any():
+    if outputs.shape[1] == 2 and targets.any():  # `outputs` has one column per class, or a single one for a regression
         exact["predicted_over_observed"] = outputs[:, 1].sum() / targets.sum()
     yield from (judge(name, evaluation.metrics.get(name), value) for name, value in exact.items())
     yield judge("held-out rows", evaluation.row_count, len(targets), unit=max(len(targets), 1))
@@ -74,7 +74,7 @@ def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -
             yield Trial("calibration plot", covers=True, error=0.0)
         else:
             yield Trial("calibration plot")
-    first_class = 1 if classes == 2 else 0  # of two classes, only the event is plotted
+    first_class = 1 if classes == 2 else 0  # with two classes, only the second (the event) is plotted
     risks = outputs[:, first_class:]
     happened = targets[:, None] == np.arange(first_class, classes)
     for group in evaluation.calibration:
@@ -100,6 +100,7 @@ def judge_baseline(baseline: dict[str, Any], table: Table, rows: Columns) -> Ite
 
 def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: Columns) -> Iterator[Trial]:
     def read(name: str = "value") -> Estimate | None:
+        """Return one of the cell's figures with its interval; None if the figure is withheld."""
         prefix = "" if name == "value" else f"{name}_"
         ends = {end: cell.get(prefix + end) for end in ("low", "high")}
         if name in cell:
@@ -217,7 +218,7 @@ def list_studies(
     numbers = [name for name, column in table.features.items() if isinstance(column, Numeric)]
     if numbers:
         name = max(numbers, key=lambda name: len(np.unique(values[name])))
-        criterion = Criterion(at_least=float(np.nanquantile(values[name], _EXCLUDED)))
+        criterion = Criterion(at_least=float(np.nanquantile(values[name], _EXCLUDED_SHARE)))
         narrow = table.model_copy(update={"include": {name: criterion}})
         splits["narrow"] = narrow, read_sites(files, narrow)
     for criteria, (schema, split) in splits.items():

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import click
 import pandas as pd
 
-_MOST_ROWS = 20_000
+_MAX_ROWS = 20_000
 _SITES = "abcde"
 
 
@@ -74,7 +74,7 @@ def read_table(table: PublicTable) -> pd.DataFrame:
     if table.target == "late":
         frame = frame.dropna(subset="arr_delay")
         frame = frame.assign(late=frame.arr_delay > 15)
-    return frame.dropna(subset=table.target).sample(frac=1, random_state=1).head(_MOST_ROWS)
+    return frame.dropna(subset=table.target).sample(frac=1, random_state=1).head(_MAX_ROWS)
 
 
 def write_sites(table: PublicTable, folder: Path) -> None:

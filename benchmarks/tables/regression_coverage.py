@@ -38,8 +38,8 @@ _GROUPS = {
     "skewed-development": SKEWED_DEVELOPMENT,
     "skewed-held-out": SKEWED_HELD_OUT,
 }
-_LARGE = 2000  # tables with more rows are also summarised separately
-_OFTEN = 0.25  # a term's own coverage is reported if it gets an interval in this share of the studies
+_LARGE_TABLE_ROWS = 2000  # tables with more rows are also summarised separately
+_MIN_INTERVAL_SHARE = 0.25  # a term's own coverage is reported if it gets an interval in this share of the studies
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,9 @@ class Coverage:
         """Return the coverage of each term that often gets an interval."""
         counts = zip(self.terms, self.covers.sum(axis=0), self.is_given.sum(axis=0), strict=True)
         return {
-            term: float(hits / intervals) for term, hits, intervals in counts if intervals >= _OFTEN * len(self.widths)
+            term: float(hits / intervals)
+            for term, hits, intervals in counts
+            if intervals >= _MIN_INTERVAL_SHARE * len(self.widths)
         }
 
 
@@ -227,7 +229,9 @@ def main(names: tuple[str, ...], studies: int, epsilon: float, masked: bool, out
     parts = {
         "all": list(slopes.values()),
         "held-out": [coverage for name, coverage in slopes.items() if name in HELD_OUT],
-        f"above {_LARGE} rows": [coverage for coverage in slopes.values() if coverage.rows > _LARGE],
+        f"above {_LARGE_TABLE_ROWS} rows": [
+            coverage for coverage in slopes.values() if coverage.rows > _LARGE_TABLE_ROWS
+        ],
         "intercepts and site effects": [coverage.select(intercepts=True) for coverage in measured.values()],
     }
     publish(by_model | {name: summarise(coverages) for name, coverages in parts.items() if coverages}, out)

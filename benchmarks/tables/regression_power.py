@@ -27,8 +27,8 @@ from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns, join_columns
 
-_FEWEST_ROWS = 600
-_MOST_ROWS = 6000
+_MIN_ROWS = 600
+_MAX_ROWS = 6000
 
 
 def find_sign(term: Coefficient) -> int:
@@ -80,7 +80,7 @@ def main(studies: int, epsilon: float, out: Path | None) -> None:
     for name, model in (DEVELOPMENT | HELD_OUT).items():
         with tempfile.TemporaryDirectory() as folder:
             table, sites = load_model(model, Path(folder))
-        if not _FEWEST_ROWS <= sum(map(len, sites)) <= _MOST_ROWS:
+        if not _MIN_ROWS <= sum(map(len, sites)) <= _MAX_ROWS:
             continue
         noise_sd = total_noise(epsilon, masked=False, clients=len(sites))
         detected, widths = measure_power(table, sites, noise_sd, studies)

@@ -48,12 +48,12 @@ def _survival(source: str, sites: str | int, formula: str, **more: Any) -> RealM
 
 
 def numbers(low: float, high: float) -> dict[str, Any]:
-    """Return the options for a number within these bounds."""
+    """Return the options of a linear regression whose target lies within these bounds."""
     return {"family": "gaussian", "bounds": (low, high)}
 
 
 def counts(most: float) -> dict[str, Any]:
-    """Return the options for a count with this bound."""
+    """Return the options of a Poisson regression whose target is at most `most`."""
     return {"family": "poisson", "bounds": (0.0, most)}
 
 

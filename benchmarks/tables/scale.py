@@ -28,7 +28,7 @@ from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSet
 from fedbucket.protocol.sums import SUM, Total
 
 _SMALL_SITE = 10_000
-_PART = 250_000  # rows that are generated at once
+_PART_ROWS = 250_000  # rows that are generated at once
 _COMMANDS = {
     "new": "new study --from large.csv small.csv --target target",
     "check": "check study/clients/large.toml",
@@ -49,8 +49,8 @@ def write_sites(folder: Path, rows: int) -> None:
     """Write large.csv and small.csv, without a repeated row."""
     write_table(folder / "small.csv", _SMALL_SITE)
     with (folder / "large.csv").open("wb") as whole:
-        for start in range(_SMALL_SITE, rows, _PART):
-            write_table(folder / "part.csv", min(_PART, rows - start), seed=start)
+        for start in range(_SMALL_SITE, rows, _PART_ROWS):
+            write_table(folder / "part.csv", min(_PART_ROWS, rows - start), seed=start)
             with (folder / "part.csv").open("rb") as part:
                 if whole.tell():
                     part.readline()  # only the first part keeps its header

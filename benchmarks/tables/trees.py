@@ -21,18 +21,18 @@ from fedbucket.tables.rows.columns import join_columns, read_split
 from fedbucket.tables.schema.proposal import propose
 
 _SITES = 3
-_NUMBERS = 20
-_CATEGORIES = 10
+_NUMERIC_COLUMNS = 20
+_CATEGORY_COLUMNS = 10
 
 
 def write_sites(folder: Path, rows: int) -> list[Path]:
     """Write the sites' files, with a target that has interactions."""
     random = np.random.default_rng(0)
-    numbers = random.normal(size=(rows, _NUMBERS)).round(3)
-    levels = random.integers(8, size=(rows, _CATEGORIES))
+    numbers = random.normal(size=(rows, _NUMERIC_COLUMNS)).round(3)
+    levels = random.integers(8, size=(rows, _CATEGORY_COLUMNS))
     signal = numbers[:, :5].sum(axis=1) + numbers[:, 5] * numbers[:, 6] + (levels[:, 0] % 2) * numbers[:, 7]
     labels = np.where(signal + random.logistic(size=rows) > 0, "yes", "no")
-    head = [*(f"x{n}" for n in range(_NUMBERS)), *(f"c{n}" for n in range(_CATEGORIES)), "target"]
+    head = [*(f"x{n}" for n in range(_NUMERIC_COLUMNS)), *(f"c{n}" for n in range(_CATEGORY_COLUMNS)), "target"]
     cells = np.column_stack([numbers.astype(str), np.array(list("abcdefgh"))[levels], labels])
     files = [folder / f"site-{site}.csv" for site in range(_SITES)]
     for site, path in enumerate(files):

@@ -37,7 +37,7 @@ from fedbucket.protocol.sums import Total
 from fedbucket.tables.rows.columns import Columns, Split, join_columns
 
 ALL = "all"
-_FEWEST_INTERVALS = 20  # a table with fewer intervals of a kind cannot be named as the worst
+_MIN_INTERVALS = 20  # a table with fewer intervals of a kind cannot be named as the worst
 
 
 def make_table(is_class: bool, **section: Any) -> Table:
@@ -235,7 +235,7 @@ def _summarize(by_table: Mapping[str, list[bool | None]]) -> dict[str, Any]:
     for name, trials in by_table.items():
         released = [covers for covers in trials if covers is not None]
         all_released += released
-        if len(released) >= _FEWEST_INTERVALS:
+        if len(released) >= _MIN_INTERVALS:
             coverages.append((float(np.mean(released)), name))
     worst, worst_table = min(coverages, default=(1.0, ""))
     return {

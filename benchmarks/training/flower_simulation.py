@@ -34,11 +34,11 @@ class Trainer(NumPyClient):  # type: ignore[misc]
     def fit(self, parameters: Arrays, config: dict[str, Any]) -> tuple[Arrays, int, dict[str, Any]]:
         """Train for one epoch."""
         names = begin(self._name)  # also limits torch to one thread
-        weights = trained(self._name, self._client, _named(names, parameters))
+        weights = trained(self._name, self._client, _name_arrays(names, parameters))
         return [tensor.numpy() for tensor in weights.values()], TRAININGS[self._name].rows, {}
 
 
-def _named(names: Weights, arrays: Arrays) -> Weights:
+def _name_arrays(names: Weights, arrays: Arrays) -> Weights:
     return {name: torch.from_numpy(np.array(array)) for name, array in zip(names, arrays, strict=True)}
 
 
@@ -53,7 +53,7 @@ def main() -> None:
     accuracies = []
 
     def evaluate(round_: int, parameters: Arrays, config: dict[str, Any]) -> tuple[float, dict[str, Any]]:
-        accuracies.append(accuracy_of(name, _named(initial_weights, parameters)))
+        accuracies.append(accuracy_of(name, _name_arrays(initial_weights, parameters)))
         round_ends.append(time.perf_counter())
         return 0.0, {}
 

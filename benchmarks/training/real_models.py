@@ -71,7 +71,7 @@ def fedbucket(name: str, folder: Path, options: Sequence[str] = ()) -> dict[str,
     for line in lines:
         ends.append(max(end for kind, _, _, end, *_ in line["spans"] if kind == "aggregate"))
     update = next((folder / "run/buckets/parent" / name / "updates").rglob("*.safetensors"), None)
-    return usage | {  # of the command alone: this process has imported torch to write the data
+    return usage | {  # the usage of the command alone: this process has imported torch to write the data
         "round_s": statistics.median(np.diff(ends)),
         "accuracy": summary["federated_accuracy"],
         "left_mb": sum(file.stat().st_size for file in (folder / "run").rglob("*") if file.is_file()) / 1e6,

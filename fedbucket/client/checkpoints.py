@@ -24,8 +24,8 @@ from fedbucket.protocol.weights.file import open_weights
 
 log = logging.getLogger(__name__)
 
-_SAVE_EVERY = 1 / 4  # of the time limit; a killed function loses at most this much work, plus its current step
-_STOP_AFTER = 3 / 4  # of the time limit; the last quarter covers a cold start, the current step and the save
+_SAVE_EVERY = 1 / 4  # a share of the time limit; a killed function loses at most this much work, plus its current step
+_STOP_AFTER = 3 / 4  # a share of the time limit; the last quarter covers a cold start, the current step and the save
 _FORMAT_VERSION = "2"  # the checkpoint format; a version of fedbucket with another format must not resume from it
 _PLACE = "place"  # metadata that holds `Checkpoint.place` as JSON
 _ENDED = "ended"  # metadata that marks the last checkpoint of a process that was asked to shut down

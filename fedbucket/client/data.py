@@ -25,7 +25,8 @@ from fedbucket.tables.formats.stale_parts import LOG_FOLDERS, VERSIONED
 log = logging.getLogger(__name__)
 
 _PARQUET = ".parquet"
-_HUDI_MARKERS = (".hoodie/hoodie.properties", ".hoodie_partition_metadata")  # the reader of tables must see them
+# The table reader must see these hidden files to recognise a Hudi table.
+_HUDI_MARKERS = (".hoodie/hoodie.properties", ".hoodie_partition_metadata")
 _BLOCK = 2**24  # bytes per request: a compromise between the number of requests and memory
 _MAX_NAME_BYTES = 255  # of one file name
 

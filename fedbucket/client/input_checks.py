@@ -28,7 +28,7 @@ def check_data(settings: ClientSettings, folder: Path) -> Finding:
     try:
         has_content = _read_data(settings, folder)
     except (FedbucketError, OSError, ValueError) as error:
-        return Finding(check=check, sound=False, came=_one_line(error), todo=_FIX_DATA)
+        return Finding(check=check, sound=False, came=_format_one_line(error), todo=_FIX_DATA)
     if has_content is None:
         return Finding(check=check, sound=None, came="not checked: neither a file nor a bucket; the task interprets it")
     if not has_content:
@@ -96,7 +96,7 @@ def _check_key(client: Client, agreement: Agreement, published: FederationSettin
     except ModuleNotFoundError as error:
         return Finding(check=check, sound=False, came=str(error), todo="pip install 'fedbucket[secure]'")
     except (FedbucketError, OSError) as error:
-        return Finding(check=check, sound=False, came=_one_line(error), todo=_FIX_KEY)
+        return Finding(check=check, sound=False, came=_format_one_line(error), todo=_FIX_KEY)
 
     if published is None:
         return Finding(check=check, sound=None, came="readable; not compared: the federation's settings were not found")
@@ -110,7 +110,7 @@ def _check_key(client: Client, agreement: Agreement, published: FederationSettin
     return Finding(check=check, sound=True, came="matches the public key in the federation's settings")
 
 
-def _one_line(error: Exception) -> str:
+def _format_one_line(error: Exception) -> str:
     if isinstance(error, SettingsError):
         return "; ".join(error.problems)
     return str(error)

@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 _FOLDER_MODE = 0o700
 _FILE_MODE = 0o600
-_OTHERS = 0o077  # the permission bits of group and others
+_GROUP_AND_OTHER_BITS = 0o077  # the permission bits of group and others
 
 
 def open_state(url: str, identities: Sequence[Identity] = ()) -> PrunableStore:
@@ -39,7 +39,7 @@ def open_state(url: str, identities: Sequence[Identity] = ()) -> PrunableStore:
 
 def _require_owner_only(folder: Path) -> None:
     mode = folder.stat().st_mode & 0o777
-    if mode & _OTHERS:
+    if mode & _GROUP_AND_OTHER_BITS:
         command = f"chmod -R go= {shlex.quote(str(folder))}"
         problem = f"{folder}: expected a folder that only its owner can access, got mode {mode:o}: {command}"
         raise SettingsError("state", [problem])
@@ -66,7 +66,7 @@ def _restrict_to_owner(folder: Path) -> None:
     """
     status = folder.stat()
     mode = stat.S_IMODE(status.st_mode)
-    is_private = not mode & _OTHERS
+    is_private = not mode & _GROUP_AND_OTHER_BITS
     is_world_writable = mode & stat.S_IWOTH
     if is_private or is_world_writable or status.st_uid != os.geteuid():
         return

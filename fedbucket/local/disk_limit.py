@@ -8,7 +8,7 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.wording import size
 
-_COPIES = 2  # each update is stored twice: in the parent's bucket, and as the client's release
+_COPIES_PER_UPDATE = 2  # each update is stored twice: in the parent's bucket, and as the client's release
 _SIMULATION_LIMIT = 2**28  # the limit of a simulation, in bytes; its updates are discarded when it ends anyway
 
 
@@ -56,7 +56,7 @@ class DiskLimit:
         )
 
     def _count_allowed_rounds(self, model_bytes: int) -> int:
-        bytes_per_round = _COPIES * model_bytes * len(self._clients)
+        bytes_per_round = _COPIES_PER_UPDATE * model_bytes * len(self._clients)
         return max(1, self._keep_bytes // bytes_per_round)
 
     def _prune_below(self, first: int) -> None:

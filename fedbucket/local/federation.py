@@ -44,7 +44,7 @@ _PARENT = "parent"  # the name of the parent bucket in events; a client's bucket
 _MAX_DEATHS = 20  # consecutive jobs lost to dead workers; one death fails all pending jobs of its pool
 _PARALLEL_TICKETS = 8  # inboxes that are written concurrently: a disk syncs this many files as fast as one
 _MAX_THREADS = 4  # for aggregation; a single further thread hashes or writes all their output
-_TIMER_SECONDS = 0.5  # between sweeps while the run is idle
+_TIMER_SECONDS = 0.5  # the pause between sweeps while the run is idle
 
 
 class LocalFederation:
@@ -83,7 +83,7 @@ class LocalFederation:
         self._evaluation_jobs: dict[Future[Outcome], int] = {}
         self._answers: defaultdict[int, set[str]] = defaultdict(set)
         self._timer_due = 0.0
-        self._timer_failures: Counter[str] = Counter()  # in a row
+        self._timer_failures: Counter[str] = Counter()  # consecutive failures
         self._deaths = 0
 
     def run(self, init: bytes | None) -> None:
@@ -396,4 +396,4 @@ def create_ledgers(clients: Mapping[str, ClientSettings], state: Callable[[str],
         if settings.budget is not None:
             with suppress(LedgerError):  # an earlier process created it, and died before the first model
                 ledger = Ledger(state(client), settings.dataset)
-                ledger.open(settings.budget.unit, settings.budget.adjacency, os.urandom(32))
+                ledger.open(settings.budget.unit, settings.budget.adjacency, nonce=os.urandom(32))

@@ -52,7 +52,7 @@ def ask_for_huge_pages() -> None:
 
     After each fork, the first write to a page causes a page fault.
     """
-    if Path("/sys/kernel/mm/transparent_hugepage").exists():  # torch warns where Linux has none
+    if Path("/sys/kernel/mm/transparent_hugepage").exists():  # torch warns if the kernel has no huge pages
         os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
 
 

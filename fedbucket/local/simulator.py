@@ -96,7 +96,8 @@ class Simulator(Executor):
     def _divide(self, jobs: list[Job]) -> list[list[Job]]:
         """Return the jobs of this process, and then those of each fork."""
         is_short = len(jobs) * self._seconds_per_client[0] < _MIN_FORK_SECONDS
-        has_threads = self._learner.kind.get_threads() > 1  # the task asked for them, and they use the cores
+        # The task has asked for threads, which already use the cores.
+        has_threads = self._learner.kind.get_threads() > 1
         if is_short or has_threads:
             return [jobs]
         parts = [part for part in _split_by_client(jobs, self._processes) if part]

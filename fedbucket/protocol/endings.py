@@ -41,7 +41,7 @@ _CAUSES: Mapping[str, str] = {
     "left out": "by the strategy",
     "void": "too few others were accepted",
 }
-_MOST_NAMED = 5  # clients named in a sentence; `status` and summary.json list all of them
+_MAX_NAMED = 5  # clients named in a sentence; `status` and summary.json list all of them
 
 
 @dataclass(frozen=True)
@@ -161,7 +161,7 @@ def _explain_cause(cause: str) -> str:
 
 
 def _list_clients(clients: Sequence[str]) -> str:
-    names = ", ".join(clients[:_MOST_NAMED])
-    if len(clients) > _MOST_NAMED:
-        names += f" and {len(clients) - _MOST_NAMED} more"
+    names = ", ".join(clients[:_MAX_NAMED])
+    if len(clients) > _MAX_NAMED:
+        names += f" and {len(clients) - _MAX_NAMED} more"
     return names

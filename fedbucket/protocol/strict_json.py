@@ -20,15 +20,15 @@ def loads(data: bytes) -> Any:
             deep nesting.
     """
     text = data.decode()
-    return _checked(text, partial(json.loads, text, **_HOOKS))
+    return _parse_strictly(text, partial(json.loads, text, **_HOOKS))
 
 
 def first(text: str, start: int) -> tuple[Any, int]:
     """Parse the value at `start`, and return it and its end. What follows is ignored. Raises as `loads`."""
-    return _checked(text, partial(json.JSONDecoder(**_HOOKS).raw_decode, text, start))
+    return _parse_strictly(text, partial(json.JSONDecoder(**_HOOKS).raw_decode, text, start))
 
 
-def _checked(text: str, read: Callable[[], _T]) -> _T:
+def _parse_strictly(text: str, read: Callable[[], _T]) -> _T:
     try:
         value = read()
         if "\\u" in text:  # only an escape can produce a lone surrogate, which cannot be encoded again

@@ -130,7 +130,7 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
     """Return a study's effect on a ledger, or on a new one if `ledger` is None. Nothing is written."""
     chain = ledger.chain() if ledger else None
     charges = []
-    reserved = []  # for other studies
+    reserved = []  # the charges reserved for other studies
     if chain:
         charges = list(chain.charges.values())
         reserved = [charge for charge in chain.reserved_charges() if charge.settings_sha256 != settings.sha256]

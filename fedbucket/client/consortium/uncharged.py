@@ -111,7 +111,8 @@ def _record_if_uncharged(
     has_copy = exists(client.state, settings_key)
     settings = read_settings(client.state if has_copy else parent, study)
     if uploaded and settings.guarantee is None and settings.name == study:
-        record_without_dp(client.state, _find_ledger(client, settings), settings)  # a backup may lack that, too
+        # A restored backup may lack this record too.
+        record_without_dp(client.state, _find_ledger(client, settings), settings)
 
     uncharged = _examine(client, parent, settings, study, uploaded)
     if uncharged is None:

@@ -12,7 +12,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.stores.versions import Listing, list_versions
 
 _PARALLEL_FROM = 32  # read in parallel from this many entries: 500 sequential reads take half a minute
-_READERS = 8
+_PARALLEL_READS = 8
 
 Folder = dict[str, bytes]
 """The content of each object in one ledger's folder, by key and in order. It is replaced, and never changed."""
@@ -117,7 +117,7 @@ class Entries:
             for entry in unknown:
                 self._read(entry)
         else:
-            with ThreadPoolExecutor(_READERS) as pool:
+            with ThreadPoolExecutor(_PARALLEL_READS) as pool:
                 list(pool.map(self._read, unknown))
 
         if added:

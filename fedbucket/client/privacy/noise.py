@@ -10,7 +10,9 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-_RARE = 2.0**-10  # the tail beyond 3.1 standard deviations; without extra bits, gaps reach the lattice step at 5.4
+_TAIL_PROBABILITY = (
+    2.0**-10
+)  # the tail beyond 3.1 standard deviations; without extra bits, gaps reach the lattice step at 5.4
 LARGEST_NORMAL = 12.0  # an upper bound on the magnitude of `system_normals`
 _SPARE_BITS = 11  # of a 64-bit word, beyond the 53 that a float64 holds
 
@@ -34,7 +36,7 @@ def system_normals(count: int, /) -> NDArray[np.float64]:
 
     centred = _centred_uniforms(count)
     tail = 0.5 - np.abs(centred)
-    rare = np.flatnonzero(tail < _RARE)
+    rare = np.flatnonzero(tail < _TAIL_PROBABILITY)
     jitter = system_uniforms(len(rare)) + (2.0**-54 - 0.5)  # uniform on (−½, ½)
     tail[rare] += jitter * 2.0**-53
     ndtri(tail, out=tail)

@@ -14,6 +14,7 @@ from fedbucket.reports.content.recorded import Recorded
 
 CloudName = Literal["gcp", "azure"]
 Dollars = Annotated[float, Field(ge=0)]
+Quantity = Annotated[float, Field(ge=0)]
 Counts = Mapping[str, float]
 
 ROUND: Counts = {"create": 3, "list": 2, "read": 8}
@@ -35,7 +36,7 @@ class Requests:
     own: Counts
 
 
-REQUESTS: Mapping[tuple[bool, bool], Requests] = {
+REQUESTS: Mapping[tuple[bool, bool], Requests] = {  # by (is_private, is_masked)
     (False, False): Requests(ROUND, ANSWER, OWN),
     (True, False): Requests(
         round={"create": 3, "list": 2, "read": 7},
@@ -77,19 +78,19 @@ LEFT_OUT = (
 class Party(Document):
     """Memory of a party's functions in GiB, and the dollars that it pays in any month."""
 
-    gib: Dollars
+    gib: Quantity
     month: Dollars
 
 
 class JobPrices(Document):
     """Size and prices of a client's container job; prices.toml explains each field."""
 
-    vcpu: Dollars
-    gib: Dollars
+    vcpu: Quantity
+    gib: Quantity
     vcpu_second: Dollars
     gib_second: Dollars
     gpu_second: Dollars | None = None
-    idle_seconds: Dollars
+    idle_seconds: Quantity
     every_minutes: Annotated[int, Field(ge=1)]
 
 
@@ -109,7 +110,7 @@ class Cloud(Document):
     egress: Dollars
     vcpu_second: Dollars
     gib_second: Dollars
-    firing: Dollars
+    firing: Quantity
     parent: Party
     client: Party
     job: JobPrices | None = None

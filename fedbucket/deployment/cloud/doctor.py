@@ -100,7 +100,8 @@ def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[st
     _check_deployed(responder.home)
     visit = Visit(responder.home, list_triggers(), responder.package, wait)
     findings = list(examine(visit, announce))
-    if content.get("masking_keys", "").startswith("gs:"):  # its settings are visible to administrators, not functions
+    # Only administrators can see this bucket's settings, so the functions cannot check them.
+    if content.get("masking_keys", "").startswith("gs:"):
         from fedbucket.client.doctor_probe import check_final_deletion
 
         checked = {finding.check for finding in findings}

@@ -103,7 +103,8 @@ def build_package(
         imported = folder / "requirements.txt"
         declared.insert(0, imported)
     variant = choose_variant(tasks, encoders=has_encoders(folder))
-    constraints = folder.with_name("constraints.txt")  # the Dockerfile's, in the checkout in which a job is built
+    # The Dockerfile uses this file, in the checkout in which a job is built.
+    constraints = folder.with_name("constraints.txt")
     if not (has_job and constraints.is_file()):
         constraints = pin_file(cloud, variant)
     refuse_conflicts(cloud, constraints, declared)

@@ -38,7 +38,7 @@ _LEFT_OUT = {
     "client": ("fedbucket/tables/sql/",),
 }
 _EPOCH = (1980, 1, 1, 0, 0, 0)  # the earliest date that a zip can store
-_MODE = 0o644 << 16  # a zip keeps Unix permissions in the high 16 bits
+_ZIP_FILE_MODE = 0o644 << 16  # a zip keeps Unix permissions in the high 16 bits
 
 _Entry = tuple[str, Path | bytes]  # a name in the zip, and its file or content
 
@@ -199,7 +199,7 @@ def _write(path: Path, files: list[_Entry], extra_requirements: bytes) -> None:
     with ZipFile(path, "w") as zip_:
         for name, file in sorted(files, key=lambda entry: entry[0]):
             info = ZipInfo(name, _EPOCH)
-            info.external_attr = _MODE
+            info.external_attr = _ZIP_FILE_MODE
             if isinstance(file, bytes):
                 content = file
             else:

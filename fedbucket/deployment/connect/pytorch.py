@@ -33,7 +33,8 @@ class ModuleTrainer:
         """Copy the first module that the script shows, before any global weights are loaded into it."""
         from fedbucket.learners.neural.keras_models import has_keras_layers
 
-        if self._model is None and not has_keras_layers(model):  # those are trained from their function
+        # A Keras model is trained from the function that builds it.
+        if self._model is None and not has_keras_layers(model):
             self._adopt(model)
 
     def train(self, model: Any, dataset: Any, loss: Any, collate: Any, assignment: Assignment) -> Learned:

@@ -46,14 +46,14 @@ def _check_table(
     client: ClientSettings, folder: Path, cache: Path, settings: FederationSettings, table: Table, is_function: bool
 ) -> None:
     if table.encoder is not None and table.encoder.reads == "image":
-        source = locate_images(folder, client, cache, DigestCache(None, settings.name), lambda *_: None)
+        source = locate_images(folder, client, cache, DigestCache(None, settings.name), after_download=lambda *_: None)
         if Path(source).is_dir() and find_manifest(Path(source)) is None:
             return  # there is no header, and each file is a row
     else:
         source = client_source(folder, client, cache)
     has_own_task = settings.study is not None and settings.study.task_sha256 is not None
     if has_own_task and not os.path.exists(source):  # noqa: PTH110 - it accepts text that is too long for a path
-        return  # the task may interpret any text
+        return  # for a custom task, `data` need not be a path
     if table.version != 1:
         require_header(source, table.read_columns)
         if settings.uses_sums:

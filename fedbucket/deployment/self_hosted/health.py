@@ -23,7 +23,7 @@ from fedbucket.protocol.settings import ClientSettings
 log = logging.getLogger(__name__)
 
 _NAME_DIGITS = 16
-_MOST_CHILDREN = 1000
+_MAX_CHILDREN = 1000
 _Stamps = list[tuple[int, int, int] | None]
 
 
@@ -186,10 +186,10 @@ def list_watched_files(client: ClientSettings, folder: Path) -> list[Path]:
 def _list_children(path: Path) -> list[Path]:
     """Return the shards or tasks in a folder; none if there are too many to check every second, as with images."""
     try:
-        children = list(islice(path.iterdir(), _MOST_CHILDREN + 1))
+        children = list(islice(path.iterdir(), _MAX_CHILDREN + 1))
     except (OSError, ValueError):
         return []
-    if len(children) <= _MOST_CHILDREN:
+    if len(children) <= _MAX_CHILDREN:
         return sorted(children)
     return []
 

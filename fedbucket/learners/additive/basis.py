@@ -84,6 +84,7 @@ def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_
     matrix = np.zeros((block.term.size, block.features.stop - block.features.start))
     if term.is_offset:
         return matrix
+    # The small constant ignores rounding error if there is no noise.
     uses_last_node = mass[-1] > _SIGNIFICANT_SDS * noise_sd + 0.01
     if isinstance(term.column, Category):
         levels = term.size if uses_last_node else term.size - 1

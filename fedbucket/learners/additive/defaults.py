@@ -68,7 +68,7 @@ def _divide_without_pairs(study: Study) -> Budget:
 
     needed_share = _PREPARATION_PER_NOISE * math.sqrt(numeric_columns) * study.noise_sd / study.rows
     preparation = min(max(needed_share, least), most)
-    # The marginal counts get half of it, falling to a fifth if all columns need a range.
+    # The marginal counts get half of that share, falling to a fifth if all columns need a range.
     marginals = preparation * (0.5 - 0.3 * numeric_columns / len(columns))
     return Budget(ranges=preparation - marginals, marginals=marginals, fit=1 - preparation)
 
@@ -100,6 +100,7 @@ def refuse_too_wide(table: Table) -> None:
 def choose_waves(study: Study) -> int:
     """Return how many cosines a numeric column gets: more where rows are many and noise is low."""
     table = study.table
+    # The offset keeps the ratio finite without noise.
     rows_per_noise = study.rows / (study.noise_sd + 0.3) / len(table.columns)
     supported_waves = int(1.5 * math.log2(max(rows_per_noise, 1)) - 2)  # three more for four times the rows
     for waves in range(min(_MAX_WAVES, supported_waves), _MIN_WAVES, -1):

@@ -11,8 +11,8 @@ from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.encoding import Floats
 
 _HEAT_MAP_QUANTILES = 10  # the most points of a numeric column in a pair's heat map
-_HEAT_MAP_LEVELS = 16  # the most levels of a category there
-_TAIL = 0.01  # the share of the rows that is left out at each end of a curve
+_HEAT_MAP_LEVELS = 16  # the most levels of a category in that heat map
+_TAIL_SHARE = 0.01  # the share of the rows that is left out at each end of a curve
 _DOUBTFUL_ROWS = 400  # this many rows at either end of a column may be noise
 _TUKEY_FENCE = 1.5  # interquartile ranges beyond a quartile
 
@@ -42,7 +42,7 @@ def _pair_effect(model: AdditiveModel, pair: Pair) -> PairEffect:
         columns=(pair.first.name, pair.second.name),
         importance=float(np.sqrt(mean_square)),
         at=(_name_points(pair.first, first), _name_points(pair.second, second)),
-        values=tuple(map(_rounded, values)),
+        values=tuple(map(_round_values, values)),
     )
 
 
@@ -89,8 +89,8 @@ def _effect(model: AdditiveModel, term: Term, is_closed: bool) -> Effect:
         kind=term.column.kind,
         importance=model.importance(term),
         at=at,
-        values=tuple(map(_rounded, values)),
-        otherwise=_rounded(effects[-1]) if has_others else None,
+        values=tuple(map(_round_values, values)),
+        otherwise=_round_values(effects[-1]) if has_others else None,
     )
 
 
@@ -102,8 +102,8 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     knots = term.knots(model.knots)
     mass = np.maximum(model.mass[term.nodes][:KNOTS], 1e-9)
     ranks = (np.cumsum(mass) - mass / 2) / mass.sum()
-    doubtful_share = np.clip(_DOUBTFUL_ROWS / mass.sum(), _TAIL, 0.25)
-    outer_low, outer_high = np.interp([_TAIL, 1 - _TAIL], ranks, knots)
+    doubtful_share = np.clip(_DOUBTFUL_ROWS / mass.sum(), _TAIL_SHARE, 0.25)
+    outer_low, outer_high = np.interp([_TAIL_SHARE, 1 - _TAIL_SHARE], ranks, knots)
     sure_low, sure_high = np.interp([doubtful_share, 1 - doubtful_share], ranks, knots)
     lower_quartile, upper_quartile = np.interp([0.25, 0.75], ranks, knots)
 
@@ -119,5 +119,5 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     return points if len(points) > 1 else np.unique(knots)
 
 
-def _rounded(values: Floats) -> tuple[float, ...]:
+def _round_values(values: Floats) -> tuple[float, ...]:
     return tuple(float(f"{value:.6g}") for value in values)

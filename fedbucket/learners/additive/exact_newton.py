@@ -16,7 +16,7 @@ from fedbucket.learners.sums.learner import State, Total
 from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.encoding import Floats
 
-_POOLING = 1.0  # degrees of freedom that each group of weights borrows from the other groups of its kind
+_POOLED_DEGREES = 1.0  # degrees of freedom that each group of weights borrows from the other groups of its kind
 _PENALTY_LIMITS = (1e-3, 1e5)
 _PRIOR_VARIANCE = 0.1  # the assumed variance of a weight before any data, relative to the residual variance
 _LOSS_TOLERANCE = 1e-3  # a step that raises the penalised loss by a larger share is halved
@@ -96,7 +96,7 @@ class ExactNewton(Newton):
         kinds = np.arange(len(squares)) % 2  # 0 for a trend, 1 for bends
         kind_squares = np.bincount(kinds, squares) + _PRIOR_VARIANCE * residual_variance
         kind_variances = kind_squares / (np.bincount(kinds, degrees) + 1)
-        group_variances = (squares + _POOLING * kind_variances[kinds]) / (degrees + _POOLING)
+        group_variances = (squares + _POOLED_DEGREES * kind_variances[kinds]) / (degrees + _POOLED_DEGREES)
         group_penalties = np.clip(residual_variance / group_variances, *_PENALTY_LIMITS)
         return np.append(0.0, group_penalties[groups])  # the constant is not penalised
 

@@ -260,7 +260,7 @@ class AdditiveLearner(SumLearner):
 
 
 def _choose_newton(study: Study) -> type[Newton]:
-    if not study.noise_sd:
+    if not study.is_private:
         return ExactNewton
     if study.table.has_solver_choice and study.table.solver > 1:
         return MulticlassNewton

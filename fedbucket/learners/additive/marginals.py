@@ -11,9 +11,9 @@ from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-_TAIL = 0.001  # the share of the rows that is left out at each end of a learned range
+_TAIL_SHARE = 0.001  # the share of the rows that is left out at each end of a learned range
 _SIGNIFICANT_SDS = 3.0  # a tail with fewer standard deviations of noise is left out, too
-_MARGIN = 0.3  # the share of the remaining span that is added at each end
+_RANGE_MARGIN = 0.3  # the share of the remaining span that is added at each end
 
 
 class Marginals:
@@ -83,10 +83,10 @@ class Marginals:
 
 def _learned_range(knots: Floats, mass: Floats, noise_sd: float) -> Floats:
     """Return the span of the knots that clearly hold rows, with a margin for the tails that noise hides."""
-    negligible = min(max(_SIGNIFICANT_SDS * noise_sd, _TAIL * mass.sum()), mass.sum() / 10)
+    negligible = min(max(_SIGNIFICANT_SDS * noise_sd, _TAIL_SHARE * mass.sum()), mass.sum() / 10)
     first = int(np.searchsorted(np.cumsum(mass), negligible))
     last = len(mass) - 1 - int(np.searchsorted(np.cumsum(mass[::-1]), negligible))
-    margin = _MARGIN * (knots[last] - knots[first])
+    margin = _RANGE_MARGIN * (knots[last] - knots[first])
     if margin == 0:  # nearly all rows have one value, and the others may be anywhere
         margin = np.inf
     low = max(knots[first] - margin, knots[0])

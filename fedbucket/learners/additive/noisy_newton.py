@@ -20,12 +20,12 @@ _CURVATURE_SHARE = 0.1  # of the fit's budget
 _THRESHOLD_SHARE = 0.03  # for adapting the clipping threshold of a regression
 _MOMENTUM = 0.6
 PLAIN_STEPS = 3  # before momentum starts
-_PRIOR = 0.3  # ridge penalty that the sampling error alone calls for
+_PRIOR_RIDGE = 0.3  # ridge penalty that the sampling error alone calls for
 _RIDGE = {"classification": 0.1, "regression": 0.5}  # further penalty per standard deviation of the study's noise
 _CAUTION = {"classification": 12, "regression": 25}  # how fast the eigenvalue floor rises with the noise per row
 _MAX_CAUTION = 4.0
 _CLASS_FLOOR = 0.7  # scales the eigenvalue floor if there are several outputs
-_SIGNIFICANT = 8  # a step counts as progress beyond this multiple of the decrease that noise alone would predict
+_PROGRESS_FACTOR = 8  # a step counts as progress beyond this multiple of the decrease that noise alone would predict
 
 # The cap on a row's curvature, per unit of the norm of its features.
 _REGRESSION_CAP = 1.0
@@ -125,7 +125,7 @@ class NoisyNewton(Newton):
         }
 
     def _choose_penalty(self, fit: AdditiveState, threshold: float) -> float:
-        ridge = _PRIOR + _RIDGE[self.study.table.task] * self.study.noise_sd
+        ridge = _PRIOR_RIDGE + _RIDGE[self.study.table.task] * self.study.noise_sd
         penalty = fit.feature_norm * threshold**2 * ridge
         if self.study.table.has_log_link:  # only rows with an amount come near the threshold
             penalty *= math.sqrt(Amounts.from_state(fit.tensors).positive_share)
@@ -161,7 +161,7 @@ class NoisyNewton(Newton):
         step[active] = eigenvectors @ (eigenvectors.T @ gradient / scales)
 
         newton_decrement = (gradient * step[active]).sum()
-        noise_allowance = _SIGNIFICANT * (threshold * noise_sd) ** 2 * (1 / scales).sum()
+        noise_allowance = _PROGRESS_FACTOR * (threshold * noise_sd) ** 2 * (1 / scales).sum()
         excess = max(0.0, float(newton_decrement - noise_allowance))
         return step, excess * fit.feature_norm / 2 / fit.rows
 

@@ -13,9 +13,9 @@ from fedbucket.protocol.settings import Category, Table
 
 _ROWS_FOR_RANGES = 10  # per standard deviation of the noise, and per root of the number of columns
 _ROWS_FOR_SHAPE = 100  # per standard deviation of the noise: with fewer, noise alone gives the target a tail
-_SKEWED = 0.55  # (mean − median) / mean distance from the median. An exponential distribution has 0.44
-_DISPERSED = 0.9  # standard deviation over mean
-_UNEXPLAINED = 0.65  # clipping threshold over the mean distance from the median
+_SKEW_THRESHOLD = 0.55  # (mean − median) / mean distance from the median. An exponential distribution has 0.44
+_VARIATION_THRESHOLD = 0.9  # standard deviation over mean
+_UNEXPLAINED_RATIO = 0.65  # clipping threshold over the mean distance from the median
 _EXCESS_NOISE = Notice(
     "excess-noise",
     "There are too few rows for this noise, so the model's predictions can be far off.",
@@ -71,10 +71,10 @@ def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:
     mean, deviation = model.target_moments
     median = values[np.searchsorted(np.cumsum(shares), 0.5)]
     distance = shares @ np.abs(values - median)
-    if abs(mean - median) <= _SKEWED * distance or deviation < _DISPERSED * abs(mean):
+    if abs(mean - median) <= _SKEW_THRESHOLD * distance or deviation < _VARIATION_THRESHOLD * abs(mean):
         return 0
     # The threshold is small where the inputs explain the tail, but also where most rows have one value.
     stays_near_median = abs(model.intercept[0] - median) < abs(model.intercept[0] - mean)
-    if stays_near_median or threshold > _UNEXPLAINED * distance:
+    if stays_near_median or threshold > _UNEXPLAINED_RATIO * distance:
         return int(np.sign(mean - median))
     return 0

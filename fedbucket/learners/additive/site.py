@@ -24,7 +24,7 @@ class AdditiveSite(SumSite):
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
     ) -> Predictor | None:
-        """Give the pooled model an effect per site if the federated one has them."""
+        """Fit this site's and the others' rows without noise, with site effects if the federated model has them."""
         share = self.share_to_pool(others)
         sites = {}
         for site in (self, *others):

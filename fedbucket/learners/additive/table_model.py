@@ -32,7 +32,7 @@ _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combina
 _OF_AVERAGE_SITE = ("average-site", "mean-intercept")  # the codes of notices on predictions, and not on the study
 _CLEAR_SITE_EFFECT = 6.0  # standard errors, which are rather too small
 _LARGE_SITE_EFFECT = 0.4  # in log-odds, or in standard deviations of the target
-_AGREEMENT = 0.1  # the relative difference up to which two estimates of the average agree
+_AGREEMENT_TOLERANCE = 0.1  # the relative difference up to which two estimates of the average agree
 _GROUPS_HELD_OUT = Notice(
     "narrow-intervals",
     "The model has few inputs, and rows with the same inputs are held out together.",
@@ -116,7 +116,7 @@ class AdditiveTableModel(TableModel):
         if self.predictor.pairs and not self.classes:
             # The counts can miss a tail, and the intercept lacks the mean effect of a pair of correlated columns.
             mean, deviation = self.predictor.target_moments
-            is_confirmed = abs(mean - self.predictor.intercept[0]) <= _AGREEMENT * max(abs(mean), deviation)
+            is_confirmed = abs(mean - self.predictor.intercept[0]) <= _AGREEMENT_TOLERANCE * max(abs(mean), deviation)
             return (mean,) if is_confirmed else None
         if not self.classes:
             return (float(self.predictor.intercept[0]),)  # every column's mean effect is about 0

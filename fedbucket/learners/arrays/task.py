@@ -33,7 +33,7 @@ from fedbucket.protocol.weights import layout
 
 _REQUIRED = ("initial_weights", "train")
 _OPTIONAL = ("evaluate", "load_model")
-_SEEDS = 2**32  # the range that NumPy's global generator and scikit-learn accept
+_SEED_RANGE = 2**32  # the range that NumPy's global generator and scikit-learn accept
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,7 @@ class ArrayTask:
 
     def initial_weights(self, seed: int) -> Weights:
         """Return the weights of global model 0, for the federation's `train.seed`."""
-        _seed_globals(derive_seed(seed, "initial weights") % _SEEDS)
+        _seed_globals(derive_seed(seed, "initial weights") % _SEED_RANGE)
         with self.running("initial_weights()"):
             weights = as_weights(self.module.initial_weights(), f"{self.path}: initial_weights()")
         if not layout.count_floating(weights):
@@ -78,7 +78,7 @@ class ArrayTask:
 
     def train(self, weights: Weights, source: str, settings: FederationSettings, client: str, round_: int) -> Weights:
         """Return the weights after one round of local training. `weights` is not changed."""
-        seed = derive_seed(settings.train.seed, client, round_) % _SEEDS
+        seed = derive_seed(settings.train.seed, client, round_) % _SEED_RANGE
         train = settings.train.for_round(round_, settings.rounds)
         config = {name: getattr(train, name) for name in type(train).model_fields}
         config |= {"round": round_, "seed": seed}

@@ -147,4 +147,5 @@ def _cannot_open(error: BaseException | None, source: str) -> bool:
     """Return whether the client's data file itself is missing or forbidden, which no row decides."""
     if not isinstance(error, FileNotFoundError | PermissionError):
         return False
-    return str(error.filename) == source or str(error) == f"{source} not found."  # the latter is numpy.loadtxt's
+    # Numpy.loadtxt names the file only in its message.
+    return str(error.filename) == source or str(error) == f"{source} not found."

@@ -14,7 +14,7 @@ from fedbucket.protocol.sums import Total
 from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
-_RIDGES = (10.0, 3.0, 1.0, 0.3, 0.1, 0.03, 0.01, 0.003)  # on the summed loss
+_RIDGES = (10.0, 3.0, 1.0, 0.3, 0.1, 0.03, 0.01, 0.003)  # the candidate penalties, relative to the summed loss
 _VALIDATION_STRIDE = 5  # every fifth row is used to choose the ridge
 _INTERCEPT_PENALTY = 1e-2  # relative to the other weights
 

@@ -20,8 +20,8 @@ _GAP_WEIGHT = math.sqrt(0.3)
 _RESIDUAL_WEIGHT = math.sqrt(0.55 / 2)
 _SLOPE_WEIGHT = math.sqrt(0.15 * 8)
 _FIRST_SCALE = 0.6
-_FIRST_VARIANCE = 0.25  # of the factor's logarithm
-_DRIFT = 0.02  # the variance that each round adds to it
+_FIRST_VARIANCE = 0.25  # the initial variance of the factor's logarithm
+_DRIFT_VARIANCE = 0.02  # each round adds this to that variance
 _CONFIDENCE_SLOPE = 0.2  # the rise of a row's confidence with the factor's logarithm
 _BIAS_VARIANCE = 0.25
 _LONGEST_STEP = 1.0
@@ -57,7 +57,7 @@ def step(state: State, total: Total, rows: float) -> State:
     """Return the updated factor and biases. `rows` is the estimated number of rows in `total`."""
     current = HeadState(state)
     gap = total.values[0] / _GAP_WEIGHT
-    variance = max(current.log_scale_variance, _DRIFT)
+    variance = max(current.log_scale_variance, _DRIFT_VARIANCE)
     gap_slope = _CONFIDENCE_SLOPE * rows
     measurement_variance = (total.noise_sd / _GAP_WEIGHT / gap_slope) ** 2
     gain = variance / (variance + measurement_variance)
@@ -65,7 +65,7 @@ def step(state: State, total: Total, rows: float) -> State:
     return {
         "model.log_scale": np.array([current.log_scale - scale_step]),
         "model.bias": current.bias - _compute_bias_steps(total),
-        "calibrate.variance": np.array([variance * (1 - gain) + _DRIFT]),
+        "calibrate.variance": np.array([variance * (1 - gain) + _DRIFT_VARIANCE]),
     }
 
 

@@ -33,9 +33,10 @@ _SENTENCES = "sentence_bert_config.json"
 _PROMPTS = "config_sentence_transformers.json"
 _TOKENIZER_SETTINGS = "tokenizer_config.json"
 _INSTRUCTIONS = (_POOLING, _SENTENCES, _PROMPTS, _TOKENIZER_SETTINGS)
-_FULL_POSITIONS = ("bert", "distilbert", "albert", "electra")  # the others reserve two positions
+# These architectures can use all their positions for tokens; the others reserve two.
+_FULL_POSITIONS = ("bert", "distilbert", "albert", "electra")
 _DEFAULT_TOKENS = 256
-_MOST_TOKENS = 2048
+_MAX_TOKENS = 2048
 _DEFAULT_PIXELS = 224
 _SMALL_SIDES = (84, 112, 168)  # DINOv2 takes any multiple of 14 pixels, and its time grows with the area
 
@@ -230,7 +231,7 @@ def _choose_tokens(config: Mapping[str, Any], instructions: Mapping[str, Mapping
     stated_length = instructions[_SENTENCES].get("max_seq_length")
     if isinstance(stated_length, int):
         usable_positions = positions if config["model_type"] in _FULL_POSITIONS else positions - 2
-        limits = [stated_length, _MOST_TOKENS, usable_positions]
+        limits = [stated_length, _MAX_TOKENS, usable_positions]
     else:
         limits = [_DEFAULT_TOKENS, positions - 2, instructions[_TOKENIZER_SETTINGS].get("model_max_length")]
     return min(limit for limit in limits if isinstance(limit, int))

@@ -35,13 +35,13 @@ _WHITEN_SHARE = 0.10
 _CALIBRATE_SHARE = 0.04
 
 _WIDEST_WHITENED = 1024  # whitening uploads width²/2 numbers; a wider encoder calibrates once more instead
-_RANK = 96  # directions that are damped at most
+_MAX_DAMPED_DIRECTIONS = 96  # directions that are damped at most
 _NOISE_RIDGE = 0.3  # times the spectral norm of the noise
 _ROW_RIDGE = 2.0  # times the mean eigenvalue
 _COUNT_WEIGHT = 0.15  # the weight of the element that counts a row in the first round
 _EMBEDDING_WEIGHT = math.sqrt(1 - _COUNT_WEIGHT**2)  # so that count and embedding together have norm 1
 _DECLARED_ERROR = 0.15  # how far the declared rows are typically from the used ones
-_CLIP = 0.15  # longer residuals are cut to this length
+_RESIDUAL_CLIP = 0.15  # longer residuals are cut to this length
 _MOMENTUM = 0.7
 _SCORE_NOISE = 1.3  # about the standard deviation that the noise of all steps leaves in a score
 _SAMPLING_NOISE = 0.7  # counts like privacy noise, so that a fit without privacy does not overfit
@@ -65,7 +65,7 @@ class HeadLearner(SumLearner):
         if self._classes > MOST_CLASSES:
             raise SettingsError("table.columns", [f"expected at most {MOST_CLASSES} classes, got {self._classes}"])
         self._whitens = self._width <= _WIDEST_WHITENED
-        self._rank = min(_RANK, self._width) if self._whitens else 0
+        self._rank = min(_MAX_DAMPED_DIRECTIONS, self._width) if self._whitens else 0
         whiten_share = _WHITEN_SHARE if self._whitens else 0.0
         self._fit_share = 1 - _CENTRE_SHARE - whiten_share - _CALIBRATE_SHARE
         self._weight_count = (self._width + 1) * self._classes
@@ -153,7 +153,7 @@ class HeadLearner(SumLearner):
         lookahead_weights = state.weights + _MOMENTUM * state.velocity
         residuals = class_probabilities(multiply(features, lookahead_weights))
         residuals[np.arange(len(targets)), targets] -= 1
-        residuals = limit_norms(residuals, _CLIP)
+        residuals = limit_norms(residuals, _RESIDUAL_CLIP)
         gradient = (features.T @ (residuals * row_weights[:, None])).ravel()
         if not self._is_exact:
             return gradient

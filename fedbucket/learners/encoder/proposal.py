@@ -29,7 +29,7 @@ from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import some
 
 DEFAULT_ENCODERS = {"image": "facebook/dinov2-small", "text": "sentence-transformers/all-MiniLM-L6-v2"}
-_FEWEST = 5  # persons in each of the two largest classes
+_MIN_CLASS_PERSONS = 5  # persons in each of the two largest classes
 _LISTED_CLASSES = 20  # classes
 _SAMPLED_IMAGES = 25  # images of each site, whose size chooses the resolution
 
@@ -170,7 +170,7 @@ def _find_image_column(sites: Sites) -> str:
 
 def _choose_classes(sites: Sites, target: str, seen: ValueCounts) -> list[str]:
     """Return the classes that enough persons share to be published."""
-    largest = {text for text, _ in seen.words.most_common(2) if seen.holders(text) >= _FEWEST}
+    largest = {text for text, _ in seen.words.most_common(2) if seen.holders(text) >= _MIN_CLASS_PERSONS}
     levels = sorted({*seen.common(), *largest} - {""})
     covers_most_rows = 2 * sum(seen.words[level] for level in levels) >= seen.words.total()
     is_small = len(seen.words) <= _LISTED_CLASSES  # then the warning on noise says what is wrong

@@ -136,7 +136,7 @@ class EncoderSite(SumSite):
         source = source or self.source
         folder = Path(source)
         if self._encoder.reads == "image" and folder.is_dir() and not (has_images(folder) or find_manifest(folder)):
-            return _no_rows(self.table)
+            return _make_empty_split(self.table)
         return self._table_rows.read_located(source, self.settings).rows.sample()
 
     def _embed_split(self) -> Split:
@@ -181,6 +181,6 @@ def _images_of(source: str) -> Path | RemoteImages:
     return remote_images_of(source) or folder_of(source)
 
 
-def _no_rows(table: Table) -> Split:
+def _make_empty_split(table: Table) -> Split:
     rows = Columns(Splitter(table).parsed(), np.ones(0))
     return Split(rows, rows)

@@ -10,8 +10,8 @@ from fedbucket.learners.results.names import Names, name_level
 from fedbucket.learners.results.rounding import format_significant
 from fedbucket.protocol.settings import Table
 
-_LEADING = 6  # columns whose plots are not folded
-_MOST_LEVELS = 16
+_LEADING_COLUMNS = 6  # columns whose plots are not folded
+_MAX_LEVELS = 16
 _LEADING_PAIRS = 4
 _PAIRS_NOTE = (
     "Orange raises the prediction and blue lowers it, on one scale for all pairs. Numbers are shown at evenly spaced "
@@ -41,10 +41,12 @@ def present_effects(effects: Sequence[Effect], table: Table, names: Names) -> tu
     axis = Axis(limits=(min(0.0, *values), max(0.0, *values)), reference=0.0)
     plots = [_plot(effect, axis, table, names) for effect in effects]
     caption = f"What each column adds to {_describe_score(table, names)}, compared with an average {names.noun}"
-    leading = [Figure("effects", caption, tuple(plots[:_LEADING]), (_NOTE,))]
-    if not plots[_LEADING:]:
+    leading = [Figure("effects", caption, tuple(plots[:_LEADING_COLUMNS]), (_NOTE,))]
+    if not plots[_LEADING_COLUMNS:]:
         return leading, []
-    return leading, [Figure("smaller-effects", "Effects of the less important columns", tuple(plots[_LEADING:]))]
+    return leading, [
+        Figure("smaller-effects", "Effects of the less important columns", tuple(plots[_LEADING_COLUMNS:]))
+    ]
 
 
 def present_pairs(pairs: Sequence[PairEffect], table: Table, names: Names) -> tuple[list[Figure], list[Figure]]:
@@ -113,8 +115,8 @@ def _plot(effect: Effect, axis: Axis, table: Table, names: Names) -> LinePlot | 
     if effect.otherwise and getattr(table.columns[effect.column], "missing", None) == "column":
         if_missing = ", ".join(format_significant(value, 2) for value in effect.otherwise)
         remark += f"; if missing: {if_missing}"
-    if len(effect.at) > _MOST_LEVELS and effect.kind == "category":
-        remark += f"; {len(effect.at) - _MOST_LEVELS} smaller effects not shown"
+    if len(effect.at) > _MAX_LEVELS and effect.kind == "category":
+        remark += f"; {len(effect.at) - _MAX_LEVELS} smaller effects not shown"
     title = f"Effect of {names.phrase(effect.column)} ({remark})"
     if effect.kind == "category":
         return DotPlot(title, axis, scores, _list_levels(effect))
@@ -132,7 +134,7 @@ def _list_levels(effect: Effect) -> tuple[tuple[str, tuple[Mark, ...]], ...]:
     """Return the levels with the largest effects, in descending order."""
     values_by_level = dict(zip(effect.at, effect.values, strict=True))
     by_size = sorted(values_by_level, key=lambda level: -max(map(abs, values_by_level[level])))
-    by_last_score = sorted(by_size[:_MOST_LEVELS], key=lambda level: -values_by_level[level][-1])
+    by_last_score = sorted(by_size[:_MAX_LEVELS], key=lambda level: -values_by_level[level][-1])
     rows = [(name_level(str(level)), values_by_level[level]) for level in by_last_score]
     if effect.otherwise:
         rows.append(("(any other)", effect.otherwise))

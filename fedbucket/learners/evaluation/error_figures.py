@@ -16,10 +16,10 @@ from fedbucket.learners.evaluation.figures import (
 )
 from fedbucket.learners.results.intervals import Estimate, around, between, divide_sums, estimate_ratio
 
-_FEWEST_ROWS = 10
+_MIN_ROWS = 10
 _CLIPPED_SQUARES = 1.0  # standard deviation of what a clipped row lacks of its square, in squared limits
-_LEAST_IMBALANCE = 0.2
-_MOST_CLIPPED = 0.05  # share of the rows
+_MIN_IMBALANCE = 0.2
+_MAX_CLIPPED = 0.05  # share of the rows
 
 
 def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: float = LARGEST_ERROR) -> Evaluation:
@@ -34,9 +34,9 @@ def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: floa
     """
     rows = total.rows
     clipped_share = divide_sums(total.clipped_rows, rows)
-    if clipped_share is None or rows.value < _FEWEST_ROWS:
+    if clipped_share is None or rows.value < _MIN_ROWS:
         return gather_metrics({}, rows)
-    if clipped_share.value > _MOST_CLIPPED:
+    if clipped_share.value > _MAX_CLIPPED:
         return gather_metrics({}, rows).model_copy(update={"withheld": CLIPPED})
     evaluation = gather_metrics({"r2": _estimate_r2(total, largest_error)}, rows)
     if evaluation.withheld or clipped_share.ends[1] < 1e-9:
@@ -48,7 +48,7 @@ def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: floa
 def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     """Return r², or why it is withheld. The sampling error is that of normal errors."""
     rows, deviations, squares, errors, clipped = total.sums.tolist()
-    if rows < _FEWEST_ROWS:
+    if rows < _MIN_ROWS:
         return TOO_FEW
     rows_sd, deviations_sd, squares_sd, errors_sd, clipped_sd = total.noise_sds
 
@@ -61,7 +61,7 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
 
     # A far outcome adds about the same to both sums, which matters less the closer their ratio is to 1.
     if spread > 0:
-        imbalance = max(abs(1 - errors / spread), _LEAST_IMBALANCE)
+        imbalance = max(abs(1 - errors / spread), _MIN_IMBALANCE)
     else:
         imbalance = 1.0
     clipping = _CLIPPED_SQUARES * imbalance * math.hypot(clipped, clipped_sd)

@@ -13,12 +13,12 @@ from fedbucket.learners.results.intervals import Estimate, around
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
-_SIZES = 2.0 ** (np.arange(47) / 2 - 4)  # the edges of the first round, in scales
+_ERROR_EDGES = 2.0 ** (np.arange(47) / 2 - 4)  # the edges of the first round, in scales
 _WEIGHTS = np.sqrt([0.06, 0.1, 0.3, 0.44, 0.1])  # one for each of `ErrorMoments.sums`: the squares add up to 1
 _DEFAULT_LIMIT = 3.0  # if the first round is void
 _NOISY_LIMIT = 2.0  # if noise hides every bin of the first round
 _FEW_CLIPPED = 0.015  # share of the rows
-_AFFORDABLE = 0.03  # noise times the squared limit, per row: about the noise in r²
+_AFFORDABLE_NOISE = 0.03  # noise times the squared limit, per row: about the noise in r²
 _SIGNIFICANT_SDS = 4.0  # standard deviations of noise from which any bin holds rows
 _NEIGHBOUR_SDS = 2.0  # the same for a bin next to an occupied one
 
@@ -57,7 +57,7 @@ class ErrorMoments:
 class ErrorSums:
     """The sums of both rounds. One row adds a vector of L2 norm at most 1, for any state and any predictions."""
 
-    size = len(_SIZES) + 1
+    size = len(_ERROR_EDGES) + 1
 
     def initial_state(self) -> State:
         """Return the tensors before the first round."""
@@ -79,7 +79,7 @@ class ErrorSums:
             deviations, errors = np.clip(np.nan_to_num([observed, observed - predicted]), -1e100, 1e100)
         sizes = np.maximum(np.abs(deviations), np.abs(errors))
         if index == 0:
-            return np.bincount(np.searchsorted(_SIZES, sizes), weights, self.size).astype(np.float64)
+            return np.bincount(np.searchsorted(_ERROR_EDGES, sizes), weights, self.size).astype(np.float64)
 
         limit = max(EvaluationState(state).threshold, 1e-6)
         deviations = np.clip(deviations / limit, -1, 1)
@@ -119,6 +119,6 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
     cumulative = np.cumsum(counts[occupied[0] : last + 1])
     rows = cumulative[-1]
     covering_bin = occupied[0] + int(np.argmax(cumulative >= (1 - _FEW_CLIPPED) * rows))
-    affordable_bin = int(np.searchsorted(noise_sd * _SIZES**2, _AFFORDABLE * rows, "right")) - 1
-    limit_bin = min(max(covering_bin, affordable_bin), last, len(_SIZES) - 1)
-    return float(_SIZES[limit_bin])
+    affordable_bin = int(np.searchsorted(noise_sd * _ERROR_EDGES**2, _AFFORDABLE_NOISE * rows, "right")) - 1
+    limit_bin = min(max(covering_bin, affordable_bin), last, len(_ERROR_EDGES) - 1)
+    return float(_ERROR_EDGES[limit_bin])

@@ -7,7 +7,7 @@ from pydantic import Field
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.protocol.documents import Document
 
-SHARES = (0.15, 0.85)  # of μ²: the first round finds where the rows are, and the second measures
+SHARES = (0.15, 0.85)  # the two rounds' shares of μ²: the first finds where the rows are, and the second measures
 LARGEST_ERROR = 0.125  # standard error of an AUC or r² that is still reported
 TOO_FEW = "too few rows to evaluate the model under this noise"
 TOO_WIDE = "its interval is too wide to be of use"

@@ -14,9 +14,9 @@ LEAST_PROBABILITY = 1e-15  # as in the exact log loss
 
 _CELLS_PER_BIN = 8
 _OUTER_SD = 1.5  # the assumed spread of the rows in an open-ended bin, in log-odds
-_FEWEST_BINS = 4
+_MIN_BINS = 4
 _BINS_FACTOR = 1.2  # bins per cube root of the rows over the noise
-_POINTS = (np.arange(16) + 0.5) / 16  # the quantiles that represent the rows of a bin
+_BIN_QUANTILES = (np.arange(16) + 0.5) / 16  # the quantiles that represent the rows of a bin
 
 
 @dataclass(frozen=True)
@@ -68,8 +68,8 @@ class RiskBins:
     def _spread(self, lower_tail: float, upper_tail: float) -> Floats:
         """Return log-odds, shape (k + 1, points): uniform in an inner bin, and exponential in an outer one."""
         logits = logit(self.edges)
-        tail = -np.log(_POINTS)
-        inner = logits[:-1, None] + np.diff(logits)[:, None] * _POINTS
+        tail = -np.log(_BIN_QUANTILES)
+        inner = logits[:-1, None] + np.diff(logits)[:, None] * _BIN_QUANTILES
         return np.vstack([logits[0] - lower_tail * tail, inner, logits[-1] + upper_tail * tail])
 
 
@@ -96,7 +96,7 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
 
     balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())  # the rarer outcome limits the precision
     rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, 1e-9)
-    bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _FEWEST_BINS, most + 1))
+    bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _MIN_BINS, most + 1))
     edge_logits = np.interp(np.arange(1, bins) / bins, np.append(0.0, balanced_cdf), limits)
     return expit(edge_logits)
 
@@ -106,7 +106,7 @@ def _fit_normal(middles: Floats, counts: Floats, noise_sd: float) -> Floats:
     # The candidates are normal densities on a grid of means and standard deviations.
     means, sds = np.meshgrid(np.arange(-8, 8.1, 0.5), np.geomspace(0.4, 6, 8))
     z_scores = (middles - means.reshape(-1, 1)) / sds.reshape(-1, 1)
-    shapes = np.exp(-np.square(z_scores) / 2) + 1e-4
+    shapes = np.exp(-np.square(z_scores) / 2) + 1e-4  # the floor leaves some mass in every cell
     shapes /= shapes.sum(axis=1, keepdims=True)
 
     # Scale each candidate to the counts by least squares, and weight it by its likelihood.

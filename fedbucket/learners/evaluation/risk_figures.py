@@ -23,7 +23,7 @@ from fedbucket.learners.results.few_events import estimate_share
 from fedbucket.learners.results.intervals import Estimate, Z, around, between, estimate_ratio, guard_selection
 from fedbucket.tables.rows.encoding import Floats
 
-_SIGNIFICANT = 3.0  # standard deviations of noise by which the rows of each kind must be known to exist
+_SIGNIFICANT_SDS = 3.0  # standard deviations of noise by which the rows of each kind must be known to exist
 _WIDEST_LOSS = 0.9  # the widest reported interval of a log loss; relative to the loss if that exceeds 1
 _LARGEST_RATIO_ERROR = 0.35  # the largest reported relative error of predicted over observed
 _USUAL_BINNING = 0.35  # the typical binning error, relative to the one that an interval allows for
@@ -70,7 +70,7 @@ def count_expected(total: RiskCounts) -> Estimate:
     low, high = around(float(total.bins.risks @ rows) + offset.value, math.hypot(noise_sd, offset.error)).ends
 
     at_edges = float(total.bins.edges @ rows[1:])
-    least = at_edges - _SIGNIFICANT * math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.edges))
+    least = at_edges - _SIGNIFICANT_SDS * math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.edges))
     value = max((low + high) / 2, at_edges)
     low = max(low, least)
     return between(value, low, max(high, value + (value - low)))
@@ -78,7 +78,7 @@ def count_expected(total: RiskCounts) -> Estimate:
 
 def _mean_auc(total: RiskCounts, largest_error: float) -> Estimate | str:
     """Return the mean AUC over the outputs. A class that noise hides may have any AUC from 0 to 1."""
-    min_rows = _SIGNIFICANT * total.noise_sd * math.sqrt(total.counts.shape[2])
+    min_rows = _SIGNIFICANT_SDS * total.noise_sd * math.sqrt(total.counts.shape[2])
     is_visible = (total.counts.sum(axis=2) > max(min_rows, 1e-3)).all(axis=1)
     if is_visible.sum() <= len(is_visible) / 2:
         return TOO_FEW
@@ -157,7 +157,7 @@ def _shrink_offset(measured: Estimate | None, binning_sd: float) -> Estimate:
     """Return the correction to a sum of typical values: the measured offset, shrunk as far as noise dominates it."""
     if measured is None:
         return around(0.0, binning_sd)
-    if abs(measured.value) > _SIGNIFICANT * measured.error:
+    if abs(measured.value) > _SIGNIFICANT_SDS * measured.error:
         return measured
     prior_variance = (_USUAL_BINNING * binning_sd) ** 2
     weight = prior_variance / max(prior_variance + measured.error**2, 1e-300)

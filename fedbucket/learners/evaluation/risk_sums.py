@@ -27,7 +27,7 @@ _HISTOGRAM_WEIGHT = math.sqrt(0.92)
 _OFFSET_WEIGHTS = np.sqrt([0.06, 0.02])  # for the log loss and for the risk
 
 _LARGEST_LOSS = -math.log(LEAST_PROBABILITY)
-_LEAST_REACH = 2.5  # a log loss within this distance of its bin's typical one is never clipped
+_MIN_REACH = 2.5  # a log loss within this distance of its bin's typical one is never clipped
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class RiskSums:
     def __init__(self, classes: int, is_noised: bool) -> None:
         self._outputs = 1 if classes == 2 else classes
         self._edges = _NOISED_EDGES if is_noised else _EXACT_EDGES
-        self._least_reach = _LEAST_REACH if is_noised else _LARGEST_LOSS
+        self._least_reach = _MIN_REACH if is_noised else _LARGEST_LOSS
         self._shape = (self._outputs, 2, self._edges + 1)
         self.size = math.prod(self._shape) + 2
 
@@ -152,7 +152,7 @@ def _reaches(state: State, bins: RiskBins) -> Floats:
     """Return the bounds on a row's offsets in log loss and in risk. No prediction exceeds the bound on the risk."""
     ends = np.concatenate([[0.0], bins.edges, [1.0]])
     risk_reach = max((ends[1:] - bins.risks).max(), (bins.risks - ends[:-1]).max())
-    loss_reach = np.clip(EvaluationState(state).loss_reach, _LEAST_REACH, _LARGEST_LOSS)
+    loss_reach = np.clip(EvaluationState(state).loss_reach, _MIN_REACH, _LARGEST_LOSS)
     return np.array([loss_reach, risk_reach])
 
 

@@ -13,10 +13,10 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 from fedbucket.wording import series
 
-_SIGNIFICANT = 4.0  # standard errors
+_SIGNIFICANT_Z = 4.0  # standard errors
 _NOTABLE_RATIO = 1.4  # the smallest ratio of odds or amounts that matters
 _NOTABLE_DEVIATIONS = 0.2  # the smallest difference that matters, in standard deviations of the target
-_FEWEST_ROWS = 30
+_MIN_ROWS = 30
 
 
 class Miscalibration(NamedTuple):
@@ -51,7 +51,7 @@ def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -
         expected_counts += rows.weights @ outputs
         observed_counts += np.bincount(rows.values[table.target], rows.weights, len(table.classes))
     units = float(observed_counts.sum())
-    if units < _FEWEST_ROWS:
+    if units < _MIN_ROWS:
         return None
     predicted = expected_counts / units
     observed = observed_counts / units
@@ -64,7 +64,7 @@ def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -
     z_scores[np.abs(log_odds_ratios) <= math.log(_NOTABLE_RATIO)] = 0.0  # too small to matter
 
     index = 1 if len(table.classes) == 2 else int(z_scores.argmax())
-    if z_scores[index] <= _SIGNIFICANT:
+    if z_scores[index] <= _SIGNIFICANT_Z:
         return None
     return Miscalibration(table.classes[index], float(predicted[index]), float(observed[index]))
 
@@ -89,7 +89,7 @@ def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibratio
         sums += [weights @ values, weights @ targets]
         error_moments.append((len(errors), float(errors.mean()), float(errors.var())))
         target_moments.append((len(targets), float(targets.mean()), float(targets.var())))
-    if units < _FEWEST_ROWS:
+    if units < _MIN_ROWS:
         return None
 
     predicted, observed = (sums / units).tolist()
@@ -99,7 +99,7 @@ def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibratio
         lowest >= 0 and not observed / _NOTABLE_RATIO <= predicted <= observed * _NOTABLE_RATIO
     )  # such as costs
     is_large = is_far_amount or gap > _NOTABLE_DEVIATIONS * _pool_deviations(target_moments)
-    if is_large and gap > _SIGNIFICANT * error:
+    if is_large and gap > _SIGNIFICANT_Z * error:
         return Miscalibration(None, predicted, observed)
     return None
 

@@ -12,7 +12,7 @@ from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-_GROUPS = 20  # jackknife groups, for the confidence interval of a gain
+_JACKKNIFE_GROUPS = 20  # jackknife groups, for the confidence interval of a gain
 _GOLDEN_RATIO = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the groups
 _CALIBRATION_BINS = 10
 
@@ -78,7 +78,7 @@ def auc(scores: Floats, positive: NDArray[np.bool_]) -> float | None:
 def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
     """Return the metrics on all rows, and those that a jackknife needs."""
     rows = len(targets)
-    groups = (np.arange(rows) * _GOLDEN_RATIO % 1 * _GROUPS).astype(int)
+    groups = (np.arange(rows) * _GOLDEN_RATIO % 1 * _JACKKNIFE_GROUPS).astype(int)
     left_out = np.unique(groups) if rows > 1 else ()
     partial = tuple(measure(outputs[groups != group], targets[groups != group]) for group in left_out)
     return Scores(rows=rows, metrics=measure(outputs, targets), partial=partial)

@@ -11,9 +11,9 @@ from fedbucket.tables.rows.encoding import Floats
 RATIO = "predicted_over_observed"
 SHARE_ABOVE_CAP = "share_above_cap"
 WEIGHTS = np.sqrt([0.05, 0.3, 0.35, 0.1, 0.1, 0.1])  # one for each sum of `sum_totals`: the squares add up to 1
-_FEWEST_ROWS = 10
+_MIN_ROWS = 10
 _CLEARLY_ABOVE = 2.5  # standard deviations of noise from which rows are believed to exceed the cap
-_CUT = 0.02  # the expected share of the total above the cap, from which the ratio is only an upper bound
+_MAX_CAPPED_SHARE = 0.02  # the expected share of the total above the cap, from which the ratio is only an upper bound
 _NO_R2 = "the held-out rows are too few for the spread of the amounts"
 _LARGE_PREDICTIONS = "too many predictions exceed the cap of its private sum"
 
@@ -46,10 +46,10 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
     sums = map(around, (total / WEIGHTS).tolist(), (noise_sd / WEIGHTS).tolist())
     rows, predicted, observed, squares, large_amounts, large_predictions = sums
     share_above = divide_sums(large_amounts, rows)
-    if share_above is None or rows.value < _FEWEST_ROWS:
+    if share_above is None or rows.value < _MIN_ROWS:
         return errors
 
-    is_cut = _is_significant(large_amounts) or bool(lost_share > _CUT)
+    is_cut = _is_significant(large_amounts) or bool(lost_share > _MAX_CAPPED_SHARE)
     ratio: Estimate | str = _LARGE_PREDICTIONS
     if not _is_significant(large_predictions):
         ratio = _estimate_ratio(predicted, observed, squares, is_cut)

@@ -18,7 +18,7 @@ from fedbucket.tables.rows.encoding import Floats, ends, width
 if TYPE_CHECKING:
     from fedbucket.learners.prediction.onnx_graph import Graph
 
-_HIDDEN = 16
+_HIDDEN_UNITS = 16
 
 
 def dense_shapes(table: Table) -> dict[str, tuple[int, ...]]:
@@ -26,8 +26,8 @@ def dense_shapes(table: Table) -> dict[str, tuple[int, ...]]:
     inputs = width(table)
     outputs = len(table.classes) or 1
     if table.model == "mlp":
-        hidden = {"0.weight": (_HIDDEN, inputs), "0.bias": (_HIDDEN,)}
-        return {**hidden, "2.weight": (outputs, _HIDDEN), "2.bias": (outputs,)}
+        hidden = {"0.weight": (_HIDDEN_UNITS, inputs), "0.bias": (_HIDDEN_UNITS,)}
+        return {**hidden, "2.weight": (outputs, _HIDDEN_UNITS), "2.bias": (outputs,)}
     return {"weight": (outputs, inputs), "bias": (outputs,)}
 
 

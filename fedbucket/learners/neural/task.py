@@ -230,7 +230,7 @@ class Task:
         if isinstance(example, Mapping) and LABELS in example:
             return dict(example), example[LABELS]
         if not isinstance(example, tuple | list) or len(example) != 2:
-            raise self._not_a_pair(example, call)
+            raise self._make_pair_error(example, call)
         inputs, target = example
         if isinstance(inputs, Mapping):
             inputs = dict(inputs)
@@ -244,9 +244,9 @@ class Task:
             example = dataset[0]
         leaves = list_leaves(self.split_example(example, call))
         if not all(map(_is_numeric, leaves)):
-            raise self._not_a_pair(example, call)
+            raise self._make_pair_error(example, call)
 
-    def _not_a_pair(self, example: Any, call: str) -> TaskError:
+    def _make_pair_error(self, example: Any, call: str) -> TaskError:
         return TaskError(
             f"{self.path}: {call} gave a first example of {_describe(example)}, expected a pair (input, target), each "
             f'a tensor, an array or a number, or a dict or tuple of them; or one dict with "{LABELS}". Other examples '
@@ -319,7 +319,7 @@ def task_of(functions: Mapping[str, Callable[..., Any]], version: str) -> Task:
         )
     module = ModuleType("tasks")
     module.__dict__.update(functions)
-    code = getattr(functions["data"], "__code__", None)  # of a class or a partial function there is none
+    code = getattr(functions["data"], "__code__", None)  # a class or a partial function has no code object
     return Task(Path(code.co_filename if code else "tasks"), module, version)
 
 

@@ -16,7 +16,7 @@ _PIECE = 2**18  # elements: a megabyte of float32
 _STORED_AS = {
     torch.float64: "F64",
     torch.float32: "F32",
-    torch.bfloat16: "F32",  # which holds all of its values
+    torch.bfloat16: "F32",  # float32 holds every bfloat16 value exactly
     torch.float16: "F16",
     torch.int64: "I64",
     torch.int32: "I32",

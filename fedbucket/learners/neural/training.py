@@ -116,7 +116,8 @@ def seed_secretly(uniforms: Source) -> None:
 
     torch's CPU generator uses 32 bits of a seed, few enough to try them all. So all 624 words of its state are set.
     """
-    seed_torch(int(uniforms(1)[0] * 2.0**53))  # for GPUs, whose generators use all bits
+    # A float64 has 53 random bits, and the generators of GPUs use all of them.
+    seed_torch(int(uniforms(1)[0] * 2.0**53))
     state = torch.get_rng_state().view(torch.int64)
     words = uniforms(len(state[TWISTER_WORDS])) * 2.0**32
     state[TWISTER_WORDS] = torch.from_numpy(words.astype(np.int64))

@@ -19,7 +19,7 @@ from fedbucket.protocol.public import BASE
 from fedbucket.protocol.visible import visible
 from fedbucket.protocol.weights import layout
 
-_MOST_NAMED = 4  # tensors in a message
+_MAX_NAMED = 4  # tensors in a message
 
 with warnings.catch_warnings(action="ignore", category=UserWarning):
     # torch warns once per process about read-only arrays. Ours are never written to, so use up that warning here.
@@ -109,7 +109,7 @@ def refuse_changed_base(task: Path, changed: Collection[str]) -> None:
     if changed:
         raise TaskError(
             f"the given weights are for another base: {task} freezes different values for "
-            f"{', '.join(sorted(changed)[:_MOST_NAMED])}"
+            f"{', '.join(sorted(changed)[:_MAX_NAMED])}"
         )
 
 
@@ -180,7 +180,7 @@ def _copy(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor])
 def _differences(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor]) -> list[str]:
     lines = []
     for name in sorted(arrays.keys() | state.keys()):
-        escaped_name = visible(name)  # the parent chose it
+        escaped_name = visible(name)  # the name comes from the parent, and is not trusted
         expected = tuple(arrays[name].shape) if name in arrays else "absent"
         actual = tuple(state[name].shape) if name in state else "absent"
         if expected != actual:

@@ -18,7 +18,9 @@ from fedbucket.tables.rows.parsing import ParsedCells
 from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
 
 FEWEST_ROWS = 20  # in fewer rows, unusual values may be chance
-_MARGIN = 0.02  # widens a learned range at each end: the ends are noised, and a common value may lie just beyond one
+_RANGE_MARGIN = (
+    0.02  # widens a learned range at each end: the ends are noised, and a common value may lie just beyond one
+)
 _NO_WIDTH = 1e-9  # under much noise, a learned range can shrink to the most common value, which reveals no unit
 
 
@@ -128,7 +130,7 @@ class InputCheck:
 
     def _count_outside(self, name: str, values: Floats) -> int:
         low, high = self._ranges[name]
-        margin = _MARGIN * (high - low) if self._is_learned else 0.0
+        margin = _RANGE_MARGIN * (high - low) if self._is_learned else 0.0
         return int(np.count_nonzero((values < low - margin) | (values > high + margin)))
 
     def _describe(self, name: str, kind: str) -> str:

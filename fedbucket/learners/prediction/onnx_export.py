@@ -27,7 +27,7 @@ from fedbucket.tables.rows.parsing import index_levels, parse_raw
 
 _OPSET = 20  # the first version with StringSplit and RegexFullMatch
 _IR_VERSIONS = {2: 9, 5: 10}  # by the opset of ai.onnx.ml
-_OLDEST_RUNTIMES = {2: "1.17", 5: "1.21"}  # of onnxruntime, by the same opset
+_OLDEST_RUNTIMES = {2: "1.17", 5: "1.21"}  # the oldest version of onnxruntime, by the same opset
 _CASELESS = ("true", "false", "", "na", "n/a", "nan", "null", "<na>", "#n/a", "?")  # as `cells.word` reads them
 
 

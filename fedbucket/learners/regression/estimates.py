@@ -44,7 +44,7 @@ def estimate(model: RegressionModel) -> Estimates:
     rows = max(0, round(float(fit.counts.rows)))
     cases = max(0, round(float(fit.counts.responses)))
     flow = read_flow(model.state) if model.is_noised else None
-    if flow:  # its count is less noisy, and is printed beside this one
+    if flow:  # the flow's row count is less noisy than the fit's, and both are printed together
         rows = round(flow["used"].value)
 
     curve_points = []

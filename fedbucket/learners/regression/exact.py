@@ -31,10 +31,10 @@ OUTCOME_VARIES = "\0varies"
 
 _HEAD_SIZE = 5  # a fitting round's sum starts with the `FitCounts` and the log-likelihood
 _GOODNESS_SIZE = 3  # from version 2 on, that sum ends with the elements of `model.goodness`
-_CONVERGED = 1e-6  # largest standardised step; the error that remains is about its square
-_SINGULAR = 1e-11  # eigenvalue of the information matrix, scaled to a unit diagonal
+_CONVERGED_STEP = 1e-6  # largest standardised step; the error that remains is about its square
+_SINGULAR_EIGENVALUE = 1e-11  # eigenvalue of the information matrix, scaled to a unit diagonal
 _EARLY_ROUNDS = 5  # rounds whose steps may be large in any fit
-_DIVERGING = 0.3  # standardised step that keeps its size while a coefficient grows without limit
+_DIVERGING_STEP = 0.3  # standardised step that keeps its size while a coefficient grows without limit
 _SLOW_DECAY = 0.7  # a step keeps its size if it exceeds this share of the previous one
 _LIKELIHOOD_TOLERANCE = 1e-9  # a smaller relative decrease is rounding
 _LARGEST_DIGIT = 2.0**40  # no honest total of digits is larger
@@ -294,11 +294,11 @@ class ExactLearner(SumLearner):
 
         step = inverse @ (sums.gradient - self._ridge * fit.coefficients)
         size = float(np.abs(step).max())
-        is_diverging = fit.fitted_rounds >= _EARLY_ROUNDS and size > max(_DIVERGING, _SLOW_DECAY * last.size)
+        is_diverging = fit.fitted_rounds >= _EARLY_ROUNDS and size > max(_DIVERGING_STEP, _SLOW_DECAY * last.size)
         if aliased.any() or is_diverging:
             flagged = aliased | (np.abs(step) > size / 4)
             updates = _status(Status.SEPARATED) | {"model.flagged": flagged.astype(np.float64)}
-        elif size < _CONVERGED and not is_first:
+        elif size < _CONVERGED_STEP and not is_first:
             updates = _status(Status.CONVERGED)
         else:
             updates = _status(Status.NOT_CONVERGED)
@@ -327,11 +327,11 @@ class ExactLearner(SumLearner):
         """Return the pseudo-inverse over the free terms, a mask of the linearly dependent terms, and the rank."""
         free = information[self._free, self._free]
         diagonal = np.diag(free)
-        has_information = diagonal > _SINGULAR * max(diagonal.max(), 1.0)
+        has_information = diagonal > _SINGULAR_EIGENVALUE * max(diagonal.max(), 1.0)
         scales = np.where(has_information, np.abs(diagonal) ** -0.5, 0.0)
         unit_diagonal = np.nan_to_num(scales[:, None] * free * scales, posinf=0.0, neginf=0.0)
         eigenvalues, eigenvectors = np.linalg.eigh(unit_diagonal)
-        is_regular = eigenvalues > _SINGULAR
+        is_regular = eigenvalues > _SINGULAR_EIGENVALUE
 
         directions = scales[:, None] * eigenvectors[:, is_regular]
         inverse = np.zeros_like(information)

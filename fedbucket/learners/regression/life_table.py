@@ -16,7 +16,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 Z95 = 1.959963984540054
-_SIGNIFICANT = 5.0  # standard deviations of noise that the rows at risk must exceed
+_SIGNIFICANT_SDS = 5.0  # standard deviations of noise that the rows at risk must exceed
 _NO_ROWS = 1e-9  # a smaller count is rounding
 
 
@@ -124,7 +124,7 @@ class LifeTable:
             is_at_risk = survives | (cells == interval)
             at_risk = counts[is_at_risk].sum()
             survivors = counts[survives].sum()
-            if at_risk <= max(_NO_ROWS, _SIGNIFICANT * noise_sd * np.sqrt(is_at_risk.sum())):
+            if at_risk <= max(_NO_ROWS, _SIGNIFICANT_SDS * noise_sd * np.sqrt(is_at_risk.sum())):
                 break
             if survivors <= _NO_ROWS:
                 high = points[-1].high if points else 1.0

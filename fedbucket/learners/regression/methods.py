@@ -11,7 +11,7 @@ def choose_method(study: Study) -> SumLearner:
     """Return the learner of a "glm" or "survival" study. A study keeps the method of its section's `version`."""
     if study.table.has_only_curves:
         return CurveLearner(study)
-    if not study.noise_sd:
+    if not study.is_private:
         return ExactLearner(study)
     if study.table.regression.version == 1:
         return PrivateLearner(study)

@@ -21,11 +21,11 @@ from fedbucket.tables.rows.columns import Columns, Parsed
 from fedbucket.tables.rows.encoding import Floats, ends
 
 # Thresholds for the share of a term's variance that the site effects explain.
-_INSEPARABLE = 0.99  # above it, the interval is withheld
+_INSEPARABLE_SHARE = 0.99  # above it, the interval is withheld
 _NEARLY_INSEPARABLE = 0.95  # above it, site is given as the reason for an interval that is withheld anyway
 
-_LEAST_INFORMATION = 0.1  # the floor of an eigenvalue, relative to the information that the whitening expects
-_PLAUSIBLE = 6  # scales from the centre, beyond which a value is reported as unusual
+_MIN_INFORMATION = 0.1  # the floor of an eigenvalue, relative to the information that the whitening expects
+_PLAUSIBLE_SCALES = 6  # scales from the centre, beyond which a value is reported as unusual
 _LARGEST_LOG = 700  # its exponential is still a finite float
 
 
@@ -89,7 +89,7 @@ class RegressionModel:
         codes = self.state.get("model.withheld", np.zeros(len(self.design.terms)))
         is_clipped_fit = "late.information" in self.state
         if is_clipped_fit and len(self.design.sites) > 1 and self.status == Status.CONVERGED:
-            limits = np.where(codes == Withheld.GIVEN, _INSEPARABLE, _NEARLY_INSEPARABLE)
+            limits = np.where(codes == Withheld.GIVEN, _INSEPARABLE_SHARE, _NEARLY_INSEPARABLE)
             codes = np.where(self._explain_by_sites() > limits, Withheld.INSEPARABLE, codes)
         inseparable = codes == Withheld.INSEPARABLE
         if inseparable.any():  # in the columns' own units, an interaction enters its main effects
@@ -108,7 +108,7 @@ class RegressionModel:
         expected_information = fit.tally.rounds * fit.scale.rows
         eigenvalues, eigenvectors = np.linalg.eigh(fit.late_information / max(expected_information, 1.0))
         # Each row writes one slope's error as a combination of independent errors.
-        errors = fit.whitening.T[: len(is_site)] @ eigenvectors / np.sqrt(np.maximum(eigenvalues, _LEAST_INFORMATION))
+        errors = fit.whitening.T[: len(is_site)] @ eigenvectors / np.sqrt(np.maximum(eigenvalues, _MIN_INFORMATION))
 
         site_basis, _ = np.linalg.qr(errors[is_site].T)
         explained_variances = np.square(errors @ site_basis).sum(axis=1)
@@ -146,8 +146,8 @@ class RegressionModel:
         columns = zip(self.design.numbers.items(), self.tensors.centres, self.tensors.scales, strict=True)
         ranges = {}
         for (name, column), centre, scale in columns:
-            low = centre - _PLAUSIBLE * scale
-            high = centre + _PLAUSIBLE * scale
+            low = centre - _PLAUSIBLE_SCALES * scale
+            high = centre + _PLAUSIBLE_SCALES * scale
             source = self.design.source(name)
             if source != name:  # the input is a logarithm
                 low = math.exp(min(low, _LARGEST_LOG))

@@ -9,8 +9,8 @@ from fedbucket.learners.results.intervals import LEAST_CLARITY, Estimate, Z, aro
 FEW_EVENTS = 100  # a smaller count without noise gets Poisson's exact limits
 _FEW_PAIRED = 50  # with fewer rows of the rarer outcome, an AUC also gets a score interval
 _NEAR_BOUNDARY = 3.5  # for a smaller count, Wilson's limit is too close to the estimate
-_LEAST_DISPERSION = 0.1
-_LEAST_DIVISOR = 0.1  # the lower limit of the expected events, over their estimate
+_MIN_DISPERSION = 0.1
+_MIN_DIVISOR = 0.1  # the lower limit of the expected events, over their estimate
 _SERIES_TERMS = 400  # terms of the incomplete gamma function's series, enough for `FEW_EVENTS`
 _BISECTIONS = 36
 
@@ -68,7 +68,7 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
     """
     divisor = expected.value
     divisor_low, divisor_high = expected.ends
-    if divisor_low <= max(_LEAST_DIVISOR * divisor, 1e-100):
+    if divisor_low <= max(_MIN_DIVISOR * divisor, 1e-100):
         return None
     events = max(observed.value, 0.0)
     events_low, events_high = _find_count_limits(events, observed.error, rows)
@@ -131,7 +131,7 @@ def _find_dispersion(events: float, rows: float) -> float:
     """Return a count's variance over its mean: Poisson's with few events, and otherwise the binomial one."""
     if events < FEW_EVENTS:
         return 1.0
-    return max(1 - events / max(rows, events), _LEAST_DISPERSION)
+    return max(1 - events / max(rows, events), _MIN_DISPERSION)
 
 
 def _find_gamma_quantile(shape: float, share: float) -> float:

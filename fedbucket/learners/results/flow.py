@@ -32,7 +32,7 @@ CHANGED_ROWS = Notice(
     "Repeat the study, and refresh tables only between studies.",
 )
 _SIGNIFICANT_SDS = 4.0  # standard deviations of noise
-_MOST_COLUMNS = 5  # in a reason
+_MAX_COLUMNS = 5  # in a reason
 _MARGINS = (
     f"± is the 95{SPACE}% margin of the privacy noise. Every study draws new noise, so counts differ between studies."
 )
@@ -104,7 +104,7 @@ def list_columns(settings: FederationSettings, required: Sequence[str] = ()) -> 
 def name_reason(reason: str, columns: Sequence[str]) -> str:
     """Return a reason with the columns behind it."""
     if columns:
-        return f"{reason} ({some(columns, _MOST_COLUMNS)})"
+        return f"{reason} ({some(columns, _MAX_COLUMNS)})"
     return reason
 
 

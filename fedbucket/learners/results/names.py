@@ -11,7 +11,7 @@ _PERSON_NOUNS = {
     *("man", "member", "mother", "participant", "patient", "person", "resident", "respondent", "student", "subject"),
     "woman",
 }
-_MOST_INPUTS = 20  # a sentence names at most this many
+_MAX_INPUTS = 20  # a sentence names at most this many
 _IRREGULAR = {"child": "children", "man": "men", "woman": "women"}
 
 
@@ -86,7 +86,7 @@ class Names:
     def list_inputs(self) -> str:
         """Return a table's inputs as a phrase, or their number if they are many."""
         inputs = self.settings.table.inputs if self.settings.table else []
-        if len(inputs) <= _MOST_INPUTS:
+        if len(inputs) <= _MAX_INPUTS:
             return series([self.phrase(name) for name in inputs])
         return f"{len(inputs)} inputs"
 

@@ -71,5 +71,5 @@ def _transform(values: Floats, scale: Scale) -> tuple[Floats, Floats]:
 def _invert(effect: float, scale: Scale) -> float:
     if scale == "identity":
         return effect
-    odds = math.exp(min(effect, 30.0))
+    odds = math.exp(min(effect, 30.0))  # the limit prevents an overflow
     return odds / (1 + odds) if scale == "logit" else odds

@@ -50,7 +50,8 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
     if privacy.get("mechanism") is None:
         return Privacy(is_private=False, brief=_NOT_RECORDED, sentence=f"Differential privacy is {_NOT_RECORDED}.")
     if privacy["mechanism"] == "none":
-        brief = WITHOUT_NOISE[bool(privacy.get("secure_aggregation"))]
+        is_masked = bool(privacy.get("secure_aggregation"))
+        brief = WITHOUT_NOISE[is_masked]
         return Privacy(is_private=False, brief=brief, sentence="No differential privacy was applied.")
     epsilon = number(privacy.get("epsilon"))
     delta = number(privacy.get("delta"))

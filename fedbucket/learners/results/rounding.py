@@ -11,7 +11,7 @@ UNSAFE = "†"
 """Follows an exact count that is small enough to identify someone."""
 LARGEST_UNSAFE = 4
 
-_MOST_DECIMALS = 8
+_MAX_DECIMALS = 8
 _LARGEST_PLAIN = 1e15
 
 
@@ -21,11 +21,11 @@ def format_number(value: float, decimals: int) -> str:
     Example:
         format_number(11143.2, -1) == "11,140"
     """
-    if abs(value) >= _LARGEST_PLAIN or (decimals > _MOST_DECIMALS and value):
+    if abs(value) >= _LARGEST_PLAIN or (decimals > _MAX_DECIMALS and value):
         digits = min(max(_exponent(value) + decimals + 1, 2), 12)
         text = f"{value:.{digits}g}"
     else:
-        shown_decimals = min(max(decimals, 0), _MOST_DECIMALS)
+        shown_decimals = min(max(decimals, 0), _MAX_DECIMALS)
         text = f"{round(value, decimals) + 0.0:,.{shown_decimals}f}"  # adding 0.0 turns −0.0 into 0.0
     if text.startswith("-"):
         return text.replace("-", "\N{MINUS SIGN}", 1)
@@ -55,6 +55,7 @@ def round_margin(margin: float) -> float:
     if not margin:
         return 0.0
     step = 10.0 ** _exponent(margin)
+    # The tolerance keeps a floating-point error from rounding up.
     return float(f"{math.ceil(margin / step - 1e-9) * step:.1g}")
 
 
@@ -186,7 +187,7 @@ def format_p(p_value: float) -> str:
         return "<0.001"
     if p_value > 0.99:
         return ">0.99"
-    if p_value < 0.0995:
+    if p_value < 0.0995:  # a larger value would round to 0.100
         return f"{p_value:.3f}"
     return f"{p_value:.2f}"
 
@@ -201,7 +202,7 @@ def round_epsilon(epsilon: float) -> float:
 
 def format_spent(epsilon: float) -> str:
     """Return a computed ε, rounded up to one decimal."""
-    return f"{math.ceil(10 * epsilon - 1e-6) / 10:.1f}"
+    return f"{math.ceil(10 * epsilon - 1e-6) / 10:.1f}"  # the tolerance keeps 4.00000001 from becoming 4.1
 
 
 def _join(estimate: Estimate, decimals: int, interval_name: str) -> str:

@@ -15,7 +15,7 @@ Answer = Literal["majority class", "mean"]
 _ERRORS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}
 _STUDENTS_T = (1.959964, 2.372271, 2.822499, 2.555850, 1.589534)  # coefficients of the powers of 1/degrees
 _EXACT_T = {1: 12.706205, 2: 4.302653, 3: 3.182446, 4: 2.776445, 5: 2.570582}  # where that series is too low
-_ROUNDING = 1e-9  # a relative width below this is rounding error
+_ROUNDING_TOLERANCE = 1e-9  # a relative width below this is rounding error
 _ERRORS_INSIDE = re.compile("loss|error|entropy|deviance|perplexity|rmse|rmsle")  # also of "logloss" and "BCELoss"
 
 
@@ -114,7 +114,7 @@ def _gain(model: Scores, over: Scores, metric: str) -> Gain:
     if metric == "accuracy":
         variance += 1 / (model.rows + 2) ** 2
     half_width = students_t(groups - 1) * sqrt(variance)
-    if half_width <= _ROUNDING * max(abs(model.metrics[metric]), abs(over.metrics[metric])):
+    if half_width <= _ROUNDING_TOLERANCE * max(abs(model.metrics[metric]), abs(over.metrics[metric])):
         return Gain(gain=gain)
     return Gain(gain=gain, low=gain - half_width, high=gain + half_width)
 

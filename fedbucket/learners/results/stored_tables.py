@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 ESTIMATE_COLUMNS = ("term", "estimate", "low", "high", "p")
 Cell = str | int | float | None
 _Parsed = TypeVar("_Parsed", bound=Document)
-_MOST_BARS = 20
+_MAX_BARS = 20
 
 
 class DataTable(NamedTuple):
@@ -92,7 +92,7 @@ class ResultTable(Document):
     def _plot_bars(self) -> DotPlot:
         bars = [(str(label), (Mark(value),)) for label, value, *_ in self.rows if isinstance(value, float)]
         axis = Axis(self.columns[1], reference=0.0)
-        return DotPlot(self.title, axis, (self.columns[1],), tuple(bars[:_MOST_BARS]), has_bars=True)
+        return DotPlot(self.title, axis, (self.columns[1],), tuple(bars[:_MAX_BARS]), has_bars=True)
 
     def _plot_lines(self) -> LinePlot:
         series = []

@@ -16,8 +16,8 @@ from fedbucket.learners.results.intervals import Estimate, Z, around, between, e
 from fedbucket.learners.statistics.summaries import is_clear
 from fedbucket.tables.rows.encoding import Floats
 
-_FALSE_PRESENCE = 0.025  # the chance that a table calls any empty level present
-_MOST_SWEEPS = 2000
+_FALSE_PRESENCE_RATE = 0.025  # the chance that a table calls any empty level present
+_MAX_SWEEPS = 2000
 _SWEEP_TOLERANCE = 1e-7  # in rows
 
 
@@ -29,24 +29,25 @@ class Count(NamedTuple):
 
 
 def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size: Estimate) -> Count:
-    """Return the best linear unbiased estimate of the rows in some bins, given the size that all columns show.
+    """Return the best linear unbiased estimate of the rows in some bins. `size` estimates the rows in all bins.
 
     The bins' deviation from the histogram's mean is independent of every column's total, and so of `size`.
     """
     raw_count = float(histogram[list(bins)].sum())
     bin_share = len(bins) / len(histogram) if noise_sd else 0.0
+    # The count is deviation + bin_share × size, a weighted sum of two independent terms.
     terms = np.array([raw_count - bin_share * float(histogram.sum()), size.value])
     variances = np.array([noise_sd**2 * len(bins) * (1 - bin_share), size.error**2])
     weights = np.array([1.0, bin_share])
     share = None
     if is_clear(size):
-        share = estimate_ratio(weights, np.array([0.0, 1.0]), terms, variances)
+        share = estimate_ratio(weights, np.array([0.0, 1.0]), terms, variances)  # the count divided by the size
     return Count(around(float(weights @ terms), math.sqrt(weights**2 @ variances)), share)
 
 
 def find_threshold(cells: int) -> float:
     """Return the z-score from which a level counts as present, with Bonferroni's correction for `cells` tests."""
-    return NormalDist().inv_cdf(1 - _FALSE_PRESENCE / max(cells, 1))
+    return NormalDist().inv_cdf(1 - _FALSE_PRESENCE_RATE / max(cells, 1))
 
 
 def reconcile_sizes(sizes: Sequence[Estimate], residual: int | None, threshold: float) -> list[Estimate]:
@@ -99,13 +100,13 @@ def _project_table(values: Floats, sizes: Floats, is_used: NDArray[np.bool_]) ->
     projected[is_used, 0] = level_totals
     if len(sizes) > 1:
         projected[is_used, 1:] = _project_cells(values[is_used, 1:], level_totals, group_totals=sizes[1:])
-    return np.where(projected < 1e-6, 0.0, projected)
+    return np.where(projected < 1e-6, 0.0, projected)  # less than a millionth of a row is rounding error
 
 
 def _project_cells(cells: Floats, level_totals: Floats, group_totals: Floats) -> Floats:
     """Return the nearest non-negative cells with these margins, by coordinate ascent on the dual problem."""
     group_shifts = np.zeros(len(group_totals))
-    for _ in range(_MOST_SWEEPS):
+    for _ in range(_MAX_SWEEPS):
         level_shifts = _find_shifts(cells + group_shifts, level_totals)
         shifted = cells + level_shifts[:, None]
         group_shifts = _find_shifts(shifted.T, group_totals)

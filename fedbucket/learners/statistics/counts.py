@@ -31,19 +31,19 @@ class CountsLearner(SumLearner):
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        size = 1 if self.study.noise_sd else 2
+        size = 1 if self.study.is_private else 2  # an exact sum also has the number of persons
         return (SumRound(FIT, size, share=1.0),)
 
     def initial_state(self) -> State:
         return {_COUNTED: np.zeros(3)}
 
     def divide(self, rows: Columns) -> Iterator[Columns]:
-        if self.study.noise_sd:
+        if self.study.is_private:
             return rows.chunks()
-        return iter([rows])
+        return iter([rows])  # a single part, so that no person is counted twice
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
-        if self.study.noise_sd:
+        if self.study.is_private:
             return np.array([rows.weights.sum()])
         persons = 0 if rows.persons is None else len(np.unique(rows.persons))
         return np.array([rows.weights.sum(), persons])

@@ -22,7 +22,7 @@ def agreed_edges(column: Numeric | Date, bins: int = BINS) -> Floats:
 def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BINS) -> Floats:
     """Return the edges of about `bins` equal bins, at round numbers, that cover `low` to `high`."""
     width = max(high - low, 1e-9 * max(abs(low), abs(high)), 1e-12) / bins
-    step = round_between(0.6 * width, 1.5 * width)
+    step = round_between(0.6 * width, 1.5 * width)  # a round number near the width
     if isinstance(column, Date):
         step = max(1.0, float(round(step)))
     multiples = range(math.floor(low / step), math.floor(high / step) + 2)
@@ -66,4 +66,4 @@ def _find_cut(learned: Distribution, low: float, high: float, least_width: float
         return float(inner[np.argmin(np.abs(learned.rows_below(inner) - half))])
     if high - low <= least_width:
         return None
-    return round_between(low + 0.35 * (high - low), low + 0.65 * (high - low))
+    return round_between(low + 0.35 * (high - low), low + 0.65 * (high - low))  # a round number near the middle

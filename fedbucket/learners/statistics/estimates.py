@@ -190,7 +190,7 @@ def count_error(settings: FederationSettings) -> float:
 
 def histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
     """Return each column's histogram in the study `of`, from its final model or from one vector of fixed bins."""
-    columns = _by_column(of, counts)
+    columns = _split_by_column(of, counts)
     if isinstance(counts, np.ndarray):
         shown_edges = {}
         summaries = {}
@@ -220,7 +220,7 @@ def histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
     return by_name
 
 
-def _by_column(study: Counting, counts: State | Floats) -> Mapping[str, tuple[Floats, Floats]]:
+def _split_by_column(study: Counting, counts: State | Floats) -> Mapping[str, tuple[Floats, Floats]]:
     """Return each column's bin edges and counts, from a study's final model or from one vector of fixed bins."""
     if not isinstance(counts, np.ndarray):
         return study.learner.histograms(counts)
@@ -281,7 +281,7 @@ def agreed(of: Counting, counts: State | Floats) -> Table:
     if of.guarantee is None:
         return of.table
     columns = dict(of.table.columns)
-    by_column = _by_column(of, counts)
+    by_column = _split_by_column(of, counts)
     for name in of.table.learned:
         criterion = of.table.include.get(name)
         if criterion is not None and criterion.one_of:  # these levels are agreed, and must stay

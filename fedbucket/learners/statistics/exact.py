@@ -25,7 +25,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 _COMFORTABLE_SIZE = 2**17  # elements of a sum; wide tables get fewer parts to stay near it
 _PARTS_LIMITS = (64, 512)  # five rounds then give five to nine digits
-_EXACT = 1e-7  # relative width of a bracket that counts as one value
+_EXACT_WIDTH = 1e-7  # relative width of a bracket that counts as one value
 _UNSETTLED = "the rounds that locate it were void, or had different clients"
 _LARGEST_TOTAL = 2.0**40  # no honest digit or count is larger
 
@@ -163,7 +163,7 @@ def _summarise(moments: Floats, brackets: Floats) -> NumberSummary:
         position = (rows - 1) * share
         quantiles[share] = _interpolate(neighbours, fraction=position % 1)
     sd: Figure = "a single row"
-    if rows > 1.5:
+    if rows > 1.5:  # at least two rows; the count is a float
         sd = around(math.sqrt(max(squares, 0) / (rows - 1)), 0.0)
     return NumberSummary(around(mean, 0.0), quantiles, sd=sd)
 
@@ -176,6 +176,6 @@ def _interpolate(brackets: Floats, fraction: float) -> Figure:
     first, second = np.array([(neighbour.value, *neighbour.ends) for neighbour in neighbours])
     value, low, high = (first + fraction * (second - first)).tolist()
     quantile = between(value, low, high)
-    if high - low <= _EXACT * np.abs(brackets).max() + 1e-290:
+    if high - low <= _EXACT_WIDTH * np.abs(brackets).max() + 1e-290:
         return quantile.model_copy(update={"error": 0.0})
     return quantile

@@ -11,14 +11,14 @@ from fedbucket.learners.sums.learner import study_of
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
 
-_WIDE = 10.0  # percentage points
+_WIDE_POINTS = 10.0  # percentage points
 _SMALL_GROUP = 0.1  # share of the rows. The groups' sizes are not known beforehand
 
 
 def forecast_margins(settings: FederationSettings) -> Forecast:
     """Return the expected margins of the percentages, as a warning if they are wide."""
     study = study_of(settings)
-    if not study.noise_sd:
+    if not study.is_private:
         return Forecast()
     table = study.table
     learner = choose_learner(study)
@@ -36,11 +36,11 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
             100 * group_factor * count_margin / math.sqrt(len(settings.client)) / fewest_rows
         )
 
-    is_wide = max(points.values()) > _WIDE
+    is_wide = max(points.values()) > _WIDE_POINTS
     if by is not None:
         small_group_margin = points["overall"] / math.sqrt(len(learner.groups)) / _SMALL_GROUP
         points["in a group with a tenth of the rows"] = small_group_margin
-        is_wide |= small_group_margin > 2 * _WIDE
+        is_wide |= small_group_margin > 2 * _WIDE_POINTS
 
     margins = ", ".join(f"±{format_margin(min(value, 100))} {where}" for where, value in points.items())
     criteria = ""

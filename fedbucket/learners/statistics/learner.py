@@ -16,11 +16,11 @@ from fedbucket.protocol.sums import SumRound
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-_MOST_EDGES = 63
-_FEWEST_BINS = 4
+_MAX_EDGES = 63
+_MIN_BINS = 4
 _RANGE_SHARE = 0.5
 _EXACT_REACH = 1000  # without noise, a mean takes in values this many times as far out as the learned bins
-_LEAST_RADIUS = 1e-100
+_MIN_RADIUS = 1e-100
 _BINS_FACTOR = 1.2  # bins per square root of the rows over the noise
 _TAIL_LIMITS = (0.002, 0.1)  # the share of the rows beyond each end of the equal bins
 
@@ -35,7 +35,7 @@ class StatisticsLearner(HistogramLearner):
     adds_up = True
 
     def __init__(self, study: Study) -> None:
-        super().__init__(study, EQUAL_EDGES if study.table.method == 1 else _MOST_EDGES)
+        super().__init__(study, EQUAL_EDGES if study.table.method == 1 else _MAX_EDGES)
         without_range = {name: column for name, column in self._numeric.items() if column.range is None}
         self._ranges = RangeFinder(study, without_range, _RANGE_SHARE)
         self._averaged = list(self._numeric) if study.table.baseline else []
@@ -93,7 +93,7 @@ class StatisticsLearner(HistogramLearner):
                 reach = _EXACT_REACH
             else:
                 reach = 1
-            radius = max(reach * (high - low) / 2, _LEAST_RADIUS)
+            radius = max(reach * (high - low) / 2, _MIN_RADIUS)
             limits[name] = ((low + high) / 2, radius)
         return limits
 
@@ -135,7 +135,7 @@ class StatisticsLearner(HistogramLearner):
         counted_edges = []
         for name in self._numeric:
             if name in learned:
-                equal_bins = int(np.clip(bins // 2, _FEWEST_BINS - 1, BINS))
+                equal_bins = int(np.clip(bins // 2, _MIN_BINS - 1, BINS))
                 edges = self._equal_bins(name, learned, equal_bins)
                 expected = learned[name]
                 min_splits = 2
@@ -156,7 +156,7 @@ class StatisticsLearner(HistogramLearner):
         if learned:
             rows = float(np.median([distribution.mass.sum() for distribution in learned.values()]))
         noise_sd = self.count_scale * self.study.noise_at(self.plan[-1].share)
-        return int(np.clip(_BINS_FACTOR * math.sqrt(rows / max(noise_sd, 1e-9)), _FEWEST_BINS, _MOST_EDGES - 1))
+        return int(np.clip(_BINS_FACTOR * math.sqrt(rows / max(noise_sd, 1e-9)), _MIN_BINS, _MAX_EDGES - 1))
 
     def _equal_bins(self, name: str, learned: dict[str, Distribution], bins: int = BINS) -> Floats:
         """Return the edges of equal bins over the agreed range, or at round numbers over the learned one."""

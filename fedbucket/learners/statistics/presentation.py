@@ -28,7 +28,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import SPACE, count, sentence, series, some
 
-_MOST_BINS = 20  # a histogram with this many bins leaves out those that hold little but noise
+_MAX_BINS = 20  # a histogram with this many bins leaves out those that hold little but noise
 _NOTABLE_CLIPPING = 0.01  # the share of clipped values from which a mean gets a warning
 
 
@@ -254,7 +254,7 @@ def _list_histograms(
         rows = []
         counts = _list_bins(name, column, baseline, error)
         for label, size in counts.items():
-            if len(counts) < _MOST_BINS or size.value > 2 * error:
+            if len(counts) < _MAX_BINS or size.value > 2 * error:
                 rows.append(_make_bin_row(label, size, is_exact=not error))
         notes = []
         if column["quantiles"]:

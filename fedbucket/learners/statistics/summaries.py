@@ -29,8 +29,8 @@ _OUTSIDE = "too many rows may lie outside the learned range: agree on a range"
 _TOTAL_SDS = 4.0  # standard deviations of noise that the number of rows must exceed
 _VAST_RATIO = 20  # a bin whose edges differ by this factor does not show the magnitude of its values
 _BIN_SDS = 3.0  # standard deviations of noise from which bins hold rows
-_REPEATED = 0.2  # share of the rows in a narrow bin from which they are taken to equal its round lower edge
-_MOST_OUTSIDE = 0.25  # the largest share of clipped rows for a mean; its interval may reach twice that
+_REPEATED_SHARE = 0.2  # share of the rows in a narrow bin from which they are taken to equal its round lower edge
+_MAX_OUTSIDE_SHARE = 0.25  # the largest share of clipped rows for a mean; its interval may reach twice that
 
 
 class Clipped(NamedTuple):
@@ -120,7 +120,7 @@ class BinnedColumn:
                 high=measured.centre + measured.radius,
                 outside=between(0.0, 0.0, most_outside),
             )
-        elif not is_agreed and (outside.value > _MOST_OUTSIDE or outside.ends[1] > 2 * _MOST_OUTSIDE):
+        elif not is_agreed and (outside.value > _MAX_OUTSIDE_SHARE or outside.ends[1] > 2 * _MAX_OUTSIDE_SHARE):
             return NumberSummary(_OUTSIDE, quantiles)
 
         mean = self._measured_mean(measured) if measured else self._binned_mean()
@@ -196,7 +196,7 @@ class BinnedColumn:
         bin_index = int(np.clip(np.searchsorted(self.edges, value, "right"), 1, len(self.edges) - 1))
         widths = np.diff(self.edges)
         is_narrow = widths[bin_index - 1] <= NARROW * widths.max()
-        if is_narrow and self.counts[bin_index] > _REPEATED * total:  # many rows repeat the bin's lower edge
+        if is_narrow and self.counts[bin_index] > _REPEATED_SHARE * total:  # many rows repeat the bin's lower edge
             value = max(low, float(self.edges[bin_index - 1]))
         return between(value, low, high)
 

@@ -24,8 +24,8 @@ from fedbucket.learners.statistics.differences import Differences, find_compared
 from fedbucket.wording import SPACE
 
 _QUARTILES = ("median", "lower quartile", "upper quartile")
-_MOST_PLOTTED = 24
-_MOST_SERIES = 6
+_MAX_PLOTTED = 24
+_MAX_SERIES = 6
 
 
 @dataclass(frozen=True)
@@ -98,7 +98,7 @@ class TableOne:
     def figure(self) -> Figure | None:
         """Return the share of each level by group or, without categories, each number's quartiles."""
         indices = range(1, len(self.baseline.groups))
-        if not self.baseline.by or not 0 < len(indices) <= _MOST_SERIES:
+        if not self.baseline.by or not 0 < len(indices) <= _MAX_SERIES:
             indices = range(1)  # plot only the group of all rows
         series = tuple(self.name_group(self.baseline.groups[index]) for index in indices)
 
@@ -116,9 +116,9 @@ class TableOne:
         else:
             notes = []
         notes += self.counting_notes
-        if len(rows) > _MOST_PLOTTED:
-            notes.append(f"The first {_MOST_PLOTTED} of {len(rows)} levels are shown.")
-        plot = DotPlot("Shares", Axis("Share", "percent", reference=0.0), series, tuple(rows[:_MOST_PLOTTED]))
+        if len(rows) > _MAX_PLOTTED:
+            notes.append(f"The first {_MAX_PLOTTED} of {len(rows)} levels are shown.")
+        plot = DotPlot("Shares", Axis("Share", "percent", reference=0.0), series, tuple(rows[:_MAX_PLOTTED]))
         return Figure("shares", f"{self.share_of} with each characteristic", (plot,), tuple(notes))
 
     def _plot_quartiles(self, indices: range, series: tuple[str, ...]) -> Figure | None:

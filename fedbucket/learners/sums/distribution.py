@@ -208,7 +208,7 @@ def _positive_normal_mean(centre: float) -> float:
 
 def _trim(edges: Floats, mass: Floats, noise_sd: float) -> Distribution:
     """Return the distribution without outer cells that hold next to nothing."""
-    negligible = min(max(noise_sd / 2, 0.01), mass.sum() / 50)
+    negligible = min(max(noise_sd / 2, 0.01), mass.sum() / 50)  # half the noise, but at most 2 % of the rows
     mass_up_to = np.cumsum(mass)
     mass_from = np.cumsum(mass[::-1])[::-1]
     inner_cells = np.flatnonzero((mass_up_to > negligible) & (mass_from > negligible))

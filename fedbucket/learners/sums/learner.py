@@ -52,6 +52,11 @@ class Study:
     sites: tuple[str, ...] = ()
     pair_rounds: int = 0
 
+    @property
+    def is_private(self) -> bool:
+        """Whether the sums get noise for differential privacy."""
+        return bool(self.noise_sd)
+
     def noise_at(self, share: float) -> float:
         """Return the noise in one element of a total that spends `share` of the budget."""
         return self.noise_sd / math.sqrt(share)
@@ -137,7 +142,7 @@ class SumLearner(ABC):
 
         Otherwise the parent could choose a state in which one row spoils the sum, and so learn whether it is there.
         """
-        if not self.study.noise_sd:
+        if not self.study.is_private:
             return self.sum_rows(round_, state, rows)
         with np.errstate(all="ignore"):
             total = self.sum_rows(round_, state, rows)

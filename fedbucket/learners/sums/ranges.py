@@ -18,7 +18,8 @@ from fedbucket.protocol.settings.tables.table import RANGE_ROUNDS
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats, ends
 
-GRID_SHARE = 0.45  # of the budget of all range rounds: an error in the first histogram cannot be repaired later
+# The first round's share of the budget of all range rounds: an error in the first histogram cannot be repaired later.
+GRID_SHARE = 0.45
 TARGET_WEIGHT = 2.0  # the target sets the model's intercept and scale, so its counts get less noise than an input's
 
 _POWERS = range(-12, 19)  # the powers of ten in the first grid
@@ -27,7 +28,7 @@ _MIN_BINS = 4  # in each histogram after the first
 _MAX_BINS = 32
 _MAX_CELLS = _MAX_EDGES + RANGE_ROUNDS * (_MAX_BINS + 1 + MOST_NEW_CELLS)
 _ROWS_PER_NOISE = 4  # the intended size of a bin, in standard deviations of noise
-_FINE_GRID = 20  # rows per standard deviation of noise from which the grid has three bins per decade
+_FINE_GRID_ROWS_PER_NOISE = 20  # with more rows per standard deviation of noise, the grid has three bins per decade
 _YEARS = (1, 1800, *range(1900, 2101, 10), 9999)  # the first grid of a date column
 
 
@@ -60,7 +61,7 @@ class RangeFinder:
         self.shares = (grid_share, *[refinement_share] * refinements)
 
         largest_scale = self._scales.max(initial=1.0)
-        self._is_fine = study.rows > _FINE_GRID * largest_scale * study.noise_at(grid_share)
+        self._is_fine = study.rows > _FINE_GRID_ROWS_PER_NOISE * largest_scale * study.noise_at(grid_share)
         rows_per_bin = _ROWS_PER_NOISE * largest_scale * study.noise_at(refinement_share) + 1
         self._bins = int(np.clip(study.rows / rows_per_bin, _MIN_BINS, _MAX_BINS))
 

@@ -14,7 +14,7 @@ from fedbucket.protocol.sums import State, SumRound
 from fedbucket.protocol.weights.file import Piece, read_all
 
 _SIGNIFICANT_SDS = 6.0  # standard deviations of noise
-_ROUNDING = 0.5  # rows
+_ROUNDING_TOLERANCE = 0.5  # rows
 
 
 def have_rows_changed(store: Store, study: str, plan: Sequence[SumRound], round_: int, state: State) -> bool:
@@ -49,7 +49,7 @@ def counts_differ(earlier: State, later: State) -> bool:
     # The later counts are an inverse-variance mean that includes the earlier ones, so the variances subtract.
     sds = np.sqrt(np.abs(np.square(before.noise_sds) - np.square(after.noise_sds)))
     differences = np.abs(after.counts - before.counts)
-    return bool((differences > _SIGNIFICANT_SDS * sds + _ROUNDING).any())
+    return bool((differences > _SIGNIFICANT_SDS * sds + _ROUNDING_TOLERANCE).any())
 
 
 def _read_counts(store: Store, study: str, model: int) -> State:

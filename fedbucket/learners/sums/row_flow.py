@@ -73,7 +73,7 @@ class FlowCountingLearner(SumLearner):
         self._fit_weight = 1.0  # √(1 − w²)
         self._held_out_weight = 1.0
         self._norm = 1.0
-        if self.study.noise_sd:
+        if self.study.is_private:
             self._set_private_weights(counts_used)
 
     def _set_private_weights(self, counts_used: bool) -> None:
@@ -120,7 +120,7 @@ class FlowCountingLearner(SumLearner):
         used = self._count_units(usable)
         incomplete = self._count_units(split.training) - used
         counts = np.array([*split.left_out, incomplete, used])
-        if self.study.noise_sd:
+        if self.study.is_private:
             counts[FATES.index("malformed")] = 0  # one record can have any number of lines
             split = Split(usable, split.held_out)  # the bound needs the other rows to add nothing
         fit_sum = self._fit_weight * self.learner.row_sum(round_, state, split)

@@ -10,10 +10,10 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.tables.rows.encoding import Floats
 
 DIGITS = 8
-_BITS = 30
-_UNIT = 2.0**-15  # scales a digit for sending: a multiple of every step, and 2¹⁵ clients fit in a word
-_PLACES = 2.0 ** (_BITS * (DIGITS // 2 - 1 - np.arange(DIGITS)))
-_LIMIT = 2.0 ** (_BITS * DIGITS // 2)
+_DIGIT_BITS = 30
+_DIGIT_SCALE = 2.0**-15  # scales a digit for sending: a multiple of every step, and 2¹⁵ clients fit in a word
+_PLACE_VALUES = 2.0 ** (_DIGIT_BITS * (DIGITS // 2 - 1 - np.arange(DIGITS)))
+_LIMIT = 2.0 ** (_DIGIT_BITS * DIGITS // 2)
 
 
 def widen(values: Floats) -> Floats:
@@ -25,15 +25,17 @@ def widen(values: Floats) -> Floats:
         )
     remainder = values.copy()
     digits = np.empty((DIGITS, len(values)))
-    for digit, place in zip(digits, _PLACES, strict=True):
+    for digit, place in zip(digits, _PLACE_VALUES, strict=True):
         digit[:] = np.trunc(remainder / place)
         remainder -= digit * place
-    return digits.ravel() * _UNIT
+    return digits.ravel() * _DIGIT_SCALE
 
 
 def narrow(total: Floats) -> Floats:
     """Return the values of a total of `widen`'s results."""
     values = np.zeros(len(total) // DIGITS)
-    for digit, place in zip(total.reshape(DIGITS, -1), _PLACES, strict=True):  # largest first, where they may cancel
-        values += digit / _UNIT * place
+    for digit, place in zip(
+        total.reshape(DIGITS, -1), _PLACE_VALUES, strict=True
+    ):  # largest first, where they may cancel
+        values += digit / _DIGIT_SCALE * place
     return values

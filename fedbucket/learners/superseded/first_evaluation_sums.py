@@ -27,10 +27,10 @@ from fedbucket.tables.rows.encoding import Floats
 
 MOMENTS = 4  # a regression sums rows, deviations from the centre, their squares, and squared errors
 
-_EDGES = 31
-_FEWEST_BINS = 4
+_EDGE_COUNT = 31
+_MIN_BINS = 4
 _LOGITS = np.linspace(-10, 10, 21)
-_SIZES = 2.0 ** (np.arange(_EDGES) / 2 - 4)  # the edges for errors, in standard deviations of the target
+_ERROR_EDGES = 2.0 ** (np.arange(_EDGE_COUNT) / 2 - 4)  # the edges for errors, in standard deviations of the target
 
 
 class FirstEvaluationSums:
@@ -39,12 +39,12 @@ class FirstEvaluationSums:
     def __init__(self, table: Table) -> None:
         self._table = table
         self._outputs = count_outputs(table)
-        self._shape = (self._outputs, 2, _EDGES + 1) if table.classes else (_EDGES + 1,)
+        self._shape = (self._outputs, 2, _EDGE_COUNT + 1) if table.classes else (_EDGE_COUNT + 1,)
         self.size = math.prod(self._shape)
 
     def initial_state(self) -> State:
         """Return the tensors before the first round. `counted_at` and `counts` hold the newest result."""
-        edges = pad(_expit(_LOGITS), _EDGES) if self._table.classes else _SIZES
+        edges = pad(_expit(_LOGITS), _EDGE_COUNT) if self._table.classes else _ERROR_EDGES
         return {
             "evaluation.edges": edges,
             "evaluation.threshold": np.array([3.0]),
@@ -96,8 +96,8 @@ class FirstEvaluationSums:
         parts = []
         for scored_class in range(probabilities.shape[1] - self._outputs, probabilities.shape[1]):
             bins = np.searchsorted(edges, probabilities[:, scored_class], "right")
-            bins[classes == scored_class] += _EDGES + 1  # the second histogram
-            parts.append(np.bincount(bins, weights, 2 * (_EDGES + 1)))
+            bins[classes == scored_class] += _EDGE_COUNT + 1  # the second histogram
+            parts.append(np.bincount(bins, weights, 2 * (_EDGE_COUNT + 1)))
         return np.concatenate(parts) / math.sqrt(self._outputs)
 
 
@@ -109,7 +109,7 @@ def used_bins(edges: Floats, counts: Floats) -> tuple[Floats, Floats]:
 
 def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     """Return edges that divide the rows of a class and the other rows about evenly, as finely as the noise allows."""
-    _, counts = used_bins(pad(_LOGITS, _EDGES), counts)
+    _, counts = used_bins(pad(_LOGITS, _EDGE_COUNT), counts)
     limits = np.concatenate([[_LOGITS[0] - 1], _LOGITS, [_LOGITS[-1] + 1]])
     rows = counts.sum(axis=(0, 1))
     noise = noise_sd * math.sqrt(2 * len(counts))
@@ -121,16 +121,16 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
 
     later_noise = noise_sd * math.sqrt(SHARES[0] / SHARES[1])
     rows_per_noise = rows.sum() / len(counts) / (3 * later_noise + 1)
-    bins = int(np.clip(math.sqrt(rows_per_noise), _FEWEST_BINS, _EDGES + 1))
+    bins = int(np.clip(math.sqrt(rows_per_noise), _MIN_BINS, _EDGE_COUNT + 1))
     edge_logits = np.interp(np.arange(1, bins) / bins, balanced_cdf, limits)
-    return pad(_expit(edge_logits), _EDGES)
+    return pad(_expit(edge_logits), _EDGE_COUNT)
 
 
 def _threshold(counts: Floats, noise_sd: float) -> float:
     """Return the upper edge of the last bin that clearly holds rows. The noise in r² grows with its square."""
     occupied = np.flatnonzero(counts > 3.5 * noise_sd + 1e-3)
     if len(occupied):
-        return float(_SIZES[min(occupied[-1], _EDGES - 1)])
+        return float(_ERROR_EDGES[min(occupied[-1], _EDGE_COUNT - 1)])
     return 2.0
 
 

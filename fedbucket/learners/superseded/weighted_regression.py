@@ -32,19 +32,19 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 # Shares of μ². Ranges and curves come off the top, and the others divide the rest.
-_RANGES = 0.1
-_CURVES = 0.1
-_GRAM = 0.06
+_RANGES_SHARE = 0.1
+_CURVES_SHARE = 0.1
+_GRAM_SHARE = 0.06
 _EARLY_SCORES = 0.09
 _EARLY_INFORMATION = 0.06
-_INFORMATION = 0.17
-_SCORES = 0.57
-_MEAT = 0.05
-_DISPERSION = 0.02  # out of the scores' share, for the Gaussian family
+_INFORMATION_SHARE = 0.17
+_SCORES_SHARE = 0.57
+_MEAT_SHARE = 0.05
+_DISPERSION_SHARE = 0.02  # out of the scores' share, for the Gaussian family
 _LARGEST_TRACE = 1.1  # bounds a usual row's information. The cap is the geometric mean of this and the expected trace
 _RIDGE = 3.0  # per standard deviation of the study's noise: the shrinkage of a fit that has no intervals
 _PIECE_RIDGE = 1.0  # the same penalty for the intervals' deviations from their common hazard
-_LEAST_GAIN = 0.15  # an early step keeps at least this share of its length
+_MIN_GAIN = 0.15  # an early step keeps at least this share of its length
 _LONGEST_STEP = 1.5  # root mean square of an early step's change to the linear predictors
 # The root mean square noise in the linear predictors, up to which a log link is linear enough for the intervals.
 _LARGEST_BLUR = {"poisson": 0.15, None: 0.15}
@@ -60,7 +60,7 @@ class PrivateLearner(SumLearner):
         self._sums = PrivateSums(self._design)
         self._terms = len(self._design.terms)
         unscaled = {name: self._design.numbers[name] for name in study.table.unscaled}
-        self._ranges = RangeFinder(study, unscaled, _RANGES)
+        self._ranges = RangeFinder(study, unscaled, _RANGES_SHARE)
         self._first_fit = study.table.range_rounds + 1
         self._early_rounds = study.rounds // 2
 
@@ -68,12 +68,12 @@ class PrivateLearner(SumLearner):
     def plan(self) -> tuple[SumRound, ...]:
         ranges = [SumRound("ranges", self._ranges.size, share) for share in self._ranges.shares[: self._first_fit - 1]]
         if self._table.survival:
-            curves = [SumRound("curves", LifeTable(self._table).size, _CURVES)]
+            curves = [SumRound("curves", LifeTable(self._table).size, _CURVES_SHARE)]
         else:
             curves = []
         rest = 1 - sum(planned.share for planned in (*ranges, *curves))
         fits = [SumRound(FIT, sum(parts.sizes(self._sums.parameters)), rest * sum(parts)) for parts in self._budgets]
-        return (*ranges, SumRound("gram", packed_size(self._terms) + 3, rest * _GRAM), *fits, *curves)
+        return (*ranges, SumRound("gram", packed_size(self._terms) + 3, rest * _GRAM_SHARE), *fits, *curves)
 
     @cached_property
     def _budgets(self) -> list[Parts]:
@@ -87,11 +87,11 @@ class PrivateLearner(SumLearner):
             budgets.append(Parts(_EARLY_SCORES / self._early_rounds, information))
 
         late_rounds = self.study.rounds - self._early_rounds
-        dispersion = _DISPERSION if self._table.family == "gaussian" else 0.0
-        score = (_SCORES - dispersion) / late_rounds
-        budgets.append(Parts(score, information=_INFORMATION))
+        dispersion = _DISPERSION_SHARE if self._table.family == "gaussian" else 0.0
+        score = (_SCORES_SHARE - dispersion) / late_rounds
+        budgets.append(Parts(score, information=_INFORMATION_SHARE))
         budgets += [Parts(score)] * (late_rounds - 2)
-        budgets.append(Parts(score, meat=_MEAT, dispersion=dispersion))
+        budgets.append(Parts(score, meat=_MEAT_SHARE, dispersion=dispersion))
         return budgets
 
     def initial_state(self) -> State:
@@ -230,7 +230,7 @@ class PrivateLearner(SumLearner):
     def _damp(self, step: Floats, score: Floats, score_sd: float) -> Floats:
         """Return an early step, shortened by the share of the score that is noise (James and Stein), and limited."""
         noise_share = len(score) * score_sd**2 / max(float(score @ score), 1e-300)
-        step = step * max(_LEAST_GAIN, 1 - noise_share)
+        step = step * max(_MIN_GAIN, 1 - noise_share)
         length = float(np.linalg.norm(step) / np.sqrt(self._terms))
         return step / max(1.0, length / _LONGEST_STEP)
 

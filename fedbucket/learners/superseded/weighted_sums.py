@@ -25,7 +25,7 @@ PIECE_SCALE = 0.5  # the value of an interval's indicator beside the whitened in
 GRAM_SHARE = 0.7  # the Gram matrix's share of the first round
 TOTAL_SHARE = 0.1  # the share of each of that round's three totals
 CAPS = (1e-4, 4.0)  # the least and the largest trace that the parent may allow a row's information
-_LARGEST = 1e12  # limits the parent's whitening and coefficients
+_MAX_MAGNITUDE = 1e12  # limits the parent's whitening and coefficients
 
 
 class WeightedState(RegressionState):
@@ -114,8 +114,8 @@ class PrivateSums(BoundedResponses):
         rows = self.design.complete_rows(rows)
         terms = len(self.design.terms)
         fit = WeightedState(state)
-        whitening = np.clip(fit.whitening, -_LARGEST, _LARGEST)
-        weights = np.clip(fit.weights, -_LARGEST, _LARGEST)
+        whitening = np.clip(fit.whitening, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
+        weights = np.clip(fit.weights, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
         inputs = _multiply(self.design.matrix(state, rows.values), whitening)
         linear = _multiply(inputs, weights[:terms, None])[:, 0]
         norms = _norms(inputs)

@@ -68,7 +68,7 @@ class _FolderGuard(MetaPathFinder, Loader):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if fullname.partition(".")[0] == "fedbucket":  # a function's package has it beside the task
+        if fullname.partition(".")[0] == "fedbucket":  # in a function's package, fedbucket lies beside the task
             return None
         spec = PathFinder.find_spec(fullname, path)
         if spec is None or spec.origin is None or not is_guarded(spec.origin):

@@ -24,7 +24,7 @@ _CONVERSION_ADVICE = (
     "file"
 )
 _MAX_ITEM_SIZE = 8  # bytes of a number
-_HEADER_BYTES = 2**14  # of an array in an archive; NumPy accepts 10,000
+_HEADER_BYTES = 2**14  # the limit for the header of an array in an archive; NumPy accepts 10,000
 
 
 class LazyTensors(Mapping[str, NDArray[Any]]):
@@ -129,7 +129,8 @@ def _outline(shape: tuple[int, ...], dtype: DTypeLike) -> NDArray[Any]:
 
 def _outline_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any] | None:
     """Return an array's outline from its header; None unless it holds numbers of at most 64 bits."""
-    if member.compress_type not in (ZIP_STORED, ZIP_DEFLATED):  # zipfile expands any other without a limit
+    # Zipfile decompresses other methods without a size limit.
+    if member.compress_type not in (ZIP_STORED, ZIP_DEFLATED):
         raise InvalidTensorFile(f"{member.filename!r} is not compressed as NumPy does it: save it with numpy.savez")
     with archive.open(member) as file:
         start = file.read(_HEADER_BYTES)

@@ -18,12 +18,12 @@ from fedbucket.tables.rows.encoding import Floats
 LARGEST = float(np.finfo(np.float32).max)
 """Pads a column's cuts. No value reaches it."""
 
-_MOST_GRID_BITS = 14  # the grid uses these leading bits of a float32
-_FEWEST_GRID_BITS = 9  # only the sign and the exponent
+_MAX_GRID_BITS = 14  # the grid uses these leading bits of a float32
+_MIN_GRID_BITS = 9  # only the sign and the exponent
 _INFINITY_BITS = 0x7F800000  # as an integer, this exceeds every finite positive float32
 _SPANS = 256  # the occupied cells of a column are joined into this many spans
-_MOST_ZOOMED = 8192  # cells per column in the second round
-MOST_NUMBERS = (LARGEST_UPLOAD - OTHER_NUMBERS) >> _FEWEST_GRID_BITS
+_MAX_ZOOMED_CELLS = 8192  # cells per column in the second round
+MOST_NUMBERS = (LARGEST_UPLOAD - OTHER_NUMBERS) >> _MIN_GRID_BITS
 """The most numeric and date columns."""
 
 
@@ -75,8 +75,8 @@ class BinFinder:
         self._inputs = len(self._columns) if table.classes else len(self._columns) - 1
         self._cuts = bins - 2
         room = (LARGEST_UPLOAD - OTHER_NUMBERS) // max(1, len(self._columns))
-        self._grid = _make_grid(min(_MOST_GRID_BITS, room.bit_length() - 1))
-        self._zoomed = min(_MOST_ZOOMED, room)
+        self._grid = _make_grid(min(_MAX_GRID_BITS, room.bit_length() - 1))
+        self._zoomed = min(_MAX_ZOOMED_CELLS, room)
         self.grid_size = len(self._columns) * (len(self._grid) - 1)
         self.zoom_size = len(self._columns) * self._zoomed
 

@@ -15,9 +15,9 @@ from fedbucket.tables.rows.encoding import Floats
 
 _SPLIT_TENSORS = ("columns", "leaves", "steps", "sides", "increments", "weights", "gains")
 _AIMED_SHARE = 0.55  # the intended share of the decrease that a step's slope predicts; a perfect line search gets ½
-_MOST_GROWTH = 1.5  # the rate grows by at most this factor per step
-_MOST_SLOWDOWN = 64  # the scheduled rate over the smallest one
-_FEWEST_HELD_OUT = 20  # rows whose loss may choose the steps to keep
+_MAX_GROWTH = 1.5  # the rate grows by at most this factor per step
+_MAX_SLOWDOWN = 64  # the scheduled rate over the smallest one
+_MIN_HELD_OUT = 20  # rows whose loss may choose the steps to keep
 
 
 class _Losses(NamedTuple):
@@ -106,8 +106,8 @@ def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared:
         return rate
     actual_decrease = (training.earlier_loss - training.loss) / training.rows
     lost_share = 1 - actual_decrease / predicted_decrease  # proportional to the rate
-    factor = min(_MOST_GROWTH, (1 - _AIMED_SHARE) / max(lost_share, 1e-9))
-    return float(np.clip(rate * factor, schedule.rate / _MOST_SLOWDOWN, schedule.rate))
+    factor = min(_MAX_GROWTH, (1 - _AIMED_SHARE) / max(lost_share, 1e-9))
+    return float(np.clip(rate * factor, schedule.rate / _MAX_SLOWDOWN, schedule.rate))
 
 
 def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses) -> dict[str, Floats]:
@@ -126,7 +126,7 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
 
     if training.rows >= 1:
         extend_curve(TRAINING, training)
-    if held_out.rows >= _FEWEST_HELD_OUT:
+    if held_out.rows >= _MIN_HELD_OUT:
         extend_curve(HELD_OUT, held_out)
 
     best = step

@@ -32,7 +32,7 @@ _VALIDATION_STRIDE = 10  # every tenth row of a baseline is used for early stopp
 class TreesKind(SumKind):
     """Gradient-boosted trees for classification and regression."""
 
-    default_rounds = 26  # 30 in all
+    default_rounds = 26  # 30 together with the rounds that do not fit trees
     keeps_full_quorum = True
     purposes = {**SumKind.purposes, "grid": "to find the values", "zoom": "to place bins"}  # noqa: RUF012
 

@@ -25,7 +25,7 @@ from fedbucket.protocol.sums import FIT, State, SumRound, Total
 from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
-_MOST_ROWS = 40_000_000  # with more declared rows, the masks' step is coarser than `STEP`
+_MAX_ROWS = 40_000_000  # with more declared rows, the masks' step is coarser than `STEP`
 _LARGEST_SUM = 2.0**50 * STEP  # limits one client's sum, so that the total of several is still exact in float64
 _LARGEST_TOTAL = 1e15  # keeps the parent's arithmetic finite, whatever a client sends
 
@@ -45,8 +45,8 @@ class TreesLearner(SumLearner):
         numeric = [not isinstance(column, Category) for column in table.features.values()]
         if sum(numeric) >= MOST_NUMBERS:
             raise SettingsError("table.columns", [f"boosted trees take fewer than {MOST_NUMBERS} numeric columns"])
-        if study.rows > _MOST_ROWS:
-            raise SettingsError("client.examples", [f"boosted trees take at most {_MOST_ROWS:,} rows in all"])
+        if study.rows > _MAX_ROWS:
+            raise SettingsError("client.examples", [f"boosted trees take at most {_MAX_ROWS:,} rows in all"])
         self.schedule = Schedule(table, study.rounds)
         numeric_bins = [bins for bins, is_numeric in zip(self.schedule.bins, numeric, strict=True) if is_numeric]
         self._bins = BinFinder(table, max(numeric_bins, default=2))

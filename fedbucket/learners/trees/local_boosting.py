@@ -25,15 +25,15 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 _MORE_TREES = 1.2  # all rows support more trees than those of a fold
-_PROGRESS = 0.002  # the least relative decrease of the validation loss that counts as progress
+_MIN_PROGRESS = 0.002  # the least relative decrease of the validation loss that counts as progress
 _ROW_SHARE = 0.8  # this share of the rows chooses the splits of one tree; all rows give its leaves' values
-_MOST_ROWS = 20_000  # the largest expected size of that sample
-_FEWEST_CUTS = 32
-_MOST_CUTS = 254
-_LEAST_ROWS = 5.0  # in a leaf, for a numeric target
-_LEAST_CURVATURE = 0.3  # in a leaf, for classes
+_MAX_ROWS = 20_000  # the largest expected size of that sample
+_MIN_CUTS = 32
+_MAX_CUTS = 254
+_MIN_ROWS = 5.0  # in a leaf, for a numeric target
+_MIN_CURVATURE = 0.3  # in a leaf, for classes
 _SMALLEST_MEAN = 1e-12  # the floor of the mean amount, because all amounts may be 0 at a site
-_SKETCH = 4  # random projections that stand for the residuals of more classes (Iosipoi and Vakhrushev, 2022)
+_SKETCH_SIZE = 4  # random projections that stand for the residuals of more classes (Iosipoi and Vakhrushev, 2022)
 
 
 class Effort(NamedTuple):
@@ -118,12 +118,12 @@ def _sum_losses(table: Table, scores: Floats, targets: Floats) -> float:
 
 
 def _has_stalled(losses: Sequence[float], patience: int) -> bool:
-    return len(losses) > patience and min(losses) >= (1 - _PROGRESS) * min(losses[:-patience])
+    return len(losses) > patience and min(losses) >= (1 - _MIN_PROGRESS) * min(losses[:-patience])
 
 
 def _place_cuts(table: Table, rows: Columns, rows_per_cut: int) -> Floats:
     numbers = {name: column for name, column in table.features.items() if not isinstance(column, Category)}
-    max_cuts = int(np.clip(len(rows) // rows_per_cut, _FEWEST_CUTS, _MOST_CUTS))
+    max_cuts = int(np.clip(len(rows) // rows_per_cut, _MIN_CUTS, _MAX_CUTS))
     cuts = np.full((len(numbers), max_cuts), LARGEST)
     for padded_cuts, (name, column) in zip(cuts, numbers.items(), strict=True):
         if name == table.exposure_column:
@@ -190,16 +190,16 @@ def _draw_sample(
     table: Table, is_fitted: NDArray[np.bool_], residuals: Floats, curvatures: Floats, random: Generator
 ) -> Sample:
     _, row_count, outputs = residuals.shape
-    is_drawn = random.random(row_count) < min(_ROW_SHARE, _MOST_ROWS / row_count)
+    is_drawn = random.random(row_count) < min(_ROW_SHARE, _MAX_ROWS / row_count)
     fits, rows = np.nonzero(is_fitted & is_drawn)
     sampled_residuals = residuals[fits, rows]
-    if outputs > _SKETCH:
-        sampled_residuals = sampled_residuals @ random.normal(size=(outputs, _SKETCH))
+    if outputs > _SKETCH_SIZE:
+        sampled_residuals = sampled_residuals @ random.normal(size=(outputs, _SKETCH_SIZE))
     elif outputs > 1:
         # The first output orders a category's levels, so each class takes its turn.
         sampled_residuals = sampled_residuals[:, random.permutation(outputs)]
     channels = np.ascontiguousarray(np.vstack([curvatures[fits, rows].sum(axis=1), sampled_residuals.T]))
-    return Sample(fits, rows, channels, _LEAST_CURVATURE if table.classes else _LEAST_ROWS)
+    return Sample(fits, rows, channels, _MIN_CURVATURE if table.classes else _MIN_ROWS)
 
 
 def _sum_leaves(leaves: Indices, is_fitted: NDArray[np.bool_], values: Floats) -> Floats:

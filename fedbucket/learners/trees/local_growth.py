@@ -18,8 +18,8 @@ L2_PENALTY = 3.0  # the ridge penalty on a leaf's value, in units of curvature
 
 _SPLITS_BY_LEVEL = (1, 2, 4, 6, 6, 6, 6)
 _COLUMN_SHARE = 0.5  # each level of a tree may split on this random share of the inputs
-_FEWEST_COLUMNS = 3
-_MOST_COLUMNS = 32
+_MIN_COLUMNS = 3
+_MAX_COLUMNS = 32
 _LEVEL_PENALTY = 10.0  # keeps the rare levels of a category in the middle of their order
 _CURVATURE = 0  # indices into `Sample.channels`
 _FIRST_RESIDUAL = 1
@@ -77,7 +77,7 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
     leaves = np.zeros((fits, rows), np.intp)
     leaf_counts = np.ones(fits, np.intp)
     divisions = []
-    column_count = int(np.clip(round(_COLUMN_SHARE * inputs), _FEWEST_COLUMNS, _MOST_COLUMNS))
+    column_count = int(np.clip(round(_COLUMN_SHARE * inputs), _MIN_COLUMNS, _MAX_COLUMNS))
     sample_indices = sample.fits * rows + sample.rows
     sampled_bins = binned.bins.take(sample.rows, axis=1)
     for max_splits in _SPLITS_BY_LEVEL:

@@ -19,14 +19,14 @@ NODES = tuple(min(2**level, 2 * SPLITS_PER_LEVEL) for level in range(DEPTH))
 """The most open nodes of a tree, by level."""
 SPLITS = sum(min(nodes, SPLITS_PER_LEVEL) for nodes in NODES)
 """The most splits of a tree. Its leaves, one more, fit the bits of a 64-bit word."""
-LARGEST_UPLOAD = 2_000_000  # numbers
+LARGEST_UPLOAD = 2_000_000  # the most numbers in one upload
 MOST_ROUNDS = 200
 OTHER_NUMBERS = 64  # the part of an upload that is kept free for losses and counts of rows
 
 _COLUMN_SHARE = 0.4
-_FEWEST_COLUMNS = 3
-_MOST_BINS = 256  # per numeric column, including one for missing values
-_FEWEST_BINS = 24
+_MIN_COLUMNS = 3
+_MAX_BINS = 256  # per numeric column, including one for missing values
+_MIN_BINS = 24
 
 
 class Growth(NamedTuple):
@@ -87,7 +87,7 @@ class Schedule:
         self.trees = self.started * rounds
 
         inputs = table.features
-        self._columns_per_draw = min(len(inputs), max(_FEWEST_COLUMNS, round(_COLUMN_SHARE * len(inputs))))
+        self._columns_per_draw = min(len(inputs), max(_MIN_COLUMNS, round(_COLUMN_SHARE * len(inputs))))
         self._bins_per_node: int = (LARGEST_UPLOAD - OTHER_NUMBERS) // (self.channels * self.started * sum(NODES))
         numeric_bins = self._choose_numeric_bins(table)
         self.bins = count_input_bins(table, numeric_bins)
@@ -118,13 +118,13 @@ class Schedule:
     def _choose_numeric_bins(self, table: Table) -> int:
         """Return the most bins with which any draw of columns fits an upload. If none fits, draws lose columns."""
         all_bins = count_input_bins(table, numeric_bins=0)
-        for bins in range(_MOST_BINS, _FEWEST_BINS, -1):
+        for bins in range(_MAX_BINS, _MIN_BINS, -1):
             widest = sorted((category_bins or bins for category_bins in all_bins), reverse=True)[
                 : self._columns_per_draw
             ]
             if sum(widest) <= self._bins_per_node:
                 return bins
-        return max(2, min(_FEWEST_BINS, int(self._bins_per_node)))
+        return max(2, min(_MIN_BINS, int(self._bins_per_node)))
 
     def _draw_columns(self, tree: int, level: int) -> tuple[int, ...]:
         """Draw a level's columns from a hash, so that all parties get the same ones."""

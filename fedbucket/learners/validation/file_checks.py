@@ -21,7 +21,7 @@ from fedbucket.tables.checks.fitness import FREQUENT
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import count, some
 
-_IMPLAUSIBLE = 10.0  # ratio of expected to observed events, or its inverse, that suggests another unit
+_IMPLAUSIBLE_RATIO = 10.0  # ratio of expected to observed events, or its inverse, that suggests another unit
 
 
 class Remark(NamedTuple):
@@ -106,7 +106,7 @@ def _describe_invalid_risks(table: Table, left_out: str) -> Remark:
 
 def _compare_events(table: Table, observed: int, expected: float) -> Iterator[Remark]:
     smaller, larger = sorted([observed, expected])
-    if larger >= max(FREQUENT, _IMPLAUSIBLE * smaller):
+    if larger >= max(FREQUENT, _IMPLAUSIBLE_RATIO * smaller):
         sources = some([*map(repr, _list_sources(table))])
         mismatch = f"has {count(observed, 'event')} where the predictions expect {expected:,.0f}"
         yield Remark(

@@ -29,7 +29,7 @@ NO_BASELINE_HAZARD = (
     "turn that off, or give the model as a score with `baseline_survival`"
 )
 _BYTES_PER_NUMBER = 6
-_MARGIN = 0.1  # a value is unfamiliar if it lies this share of a learned range beyond an end
+_RANGE_MARGIN = 0.1  # a value is unfamiliar if it lies this share of a learned range beyond an end
 
 
 def section_of(table: Table) -> Validation:
@@ -168,7 +168,7 @@ def find_unfamiliar(model: TableModel, rows: Columns) -> dict[str, NDArray[np.bo
             continue
         unfamiliar[name] = np.isnan(values) & (column.missing is None)
         low, high = ranges.get(name, (-np.inf, np.inf))
-        margin = _MARGIN * (high - low)
+        margin = _RANGE_MARGIN * (high - low)
         if margin > 0:  # under much noise, a learned range can shrink to one value
             unfamiliar[name] |= (values < low - margin) | (values > high + margin)
     return unfamiliar

@@ -197,6 +197,7 @@ class _ValidationView:
 
     def _tabulate(self, name: str, caption: str, parts: Mapping[str, Part | None]) -> Table:
         overall = self.findings.overall
+        # The leading figures come first.
         figures = sorted([*overall.metrics, *overall.withheld], key=lambda figure: figure not in _LEADING)
         rows = []
         for figure in figures:

@@ -22,7 +22,7 @@ _EVALUATION_WEIGHT = math.sqrt(0.7)
 _SIGNED_WEIGHT = math.sqrt(0.15)
 _ABSOLUTE_WEIGHT = math.sqrt(0.15)
 
-_MOST_CLIPPED = 0.05  # share of the rows
+_MAX_CLIPPED = 0.05  # share of the rows
 _SKEW = 2.0  # chosen for the coverage on counts with long tails
 
 
@@ -115,7 +115,7 @@ def _estimate_mean(
     mean = divide_sums(total, moments.rows, offset=around(0.0, allowance))
     if mean is None or rows < 2:
         return TOO_FEW
-    if clipped.value > _MOST_CLIPPED * rows + 2 * clipped.error:
+    if clipped.value > _MAX_CLIPPED * rows + 2 * clipped.error:
         return CLIPPED
     if mean.width <= widest:
         return mean

@@ -23,8 +23,8 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
 
 _QUEUE = "objects"
-_TIMER_SECONDS = 5.0  # between two firings; a real cloud uses minutes, because each sweep costs money
-_POLL_SECONDS = "1"  # of the client on its own hardware
+_TIMER_SECONDS = 5.0  # the time between two firings; a real cloud uses minutes, because each sweep costs money
+_POLL_SECONDS = "1"  # the polling interval of a client on its own hardware
 _ONE_THREAD = {"OMP_NUM_THREADS": "1"}  # as in a local run, so that torch adds its sums in the same order
 _PARENT_INSTANCES = 2  # in Google Cloud, so that instances race as they do there
 

@@ -32,7 +32,7 @@ from fedbucket.reports.content.bucket import read_bucket
 from fedbucket.reports.content.run_summary import parse_run_summary, write_run_summary
 from fedbucket.reports.runs.folder import FederationFolder
 
-_POLL_SECONDS = 0.2  # between two reads of the logs while nothing is created
+_POLL_SECONDS = 0.2  # the pause between two reads of the logs while nothing is created
 _STALL_SECONDS = 90.0  # without progress after an error; a function has been retried many times by then
 
 

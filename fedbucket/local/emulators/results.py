@@ -15,7 +15,7 @@ from fedbucket.protocol.stores import Store, open_store
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 from fedbucket.reports.runs.journal import Journal
 
-_BUFFER = 8 * 2**20  # bytes
+_BUFFER_BYTES = 8 * 2**20  # bytes
 
 
 def copy_buckets(placement: Placement, run: RunFolder) -> None:
@@ -98,12 +98,12 @@ def parse_log_line(text: str) -> Iterator[dict[str, Any]]:
 def copy_objects(source: Store, target: Store) -> None:
     """Copy the objects that `target` lacks, except misnamed uploads, whose names may not suit a folder."""
     present = {info.key for info in target.list("")}
-    buffer = memoryview(bytearray(_BUFFER))
+    buffer = memoryview(bytearray(_BUFFER_BYTES))
     for info in source.list(""):
         if info.key in present or keys.is_unknown_upload(info.key):
             continue
         with target.writer(info.key, info.size) as out:
-            for offset in range(0, info.size, _BUFFER):
-                part = buffer[: min(_BUFFER, info.size - offset)]
+            for offset in range(0, info.size, _BUFFER_BYTES):
+                part = buffer[: min(_BUFFER_BYTES, info.size - offset)]
                 source.read_into(info.key, offset, part, info.version)
                 out.write(part)

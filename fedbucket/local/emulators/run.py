@@ -30,7 +30,7 @@ from fedbucket.reports.runs.lock import lock_run
 
 __all__ = ["in_environment", "run_emulated"]
 
-_TIMEOUT = 300.0  # seconds without any new object in the parent bucket, after which something must be wrong
+_STALL_TIMEOUT = 300.0  # seconds without any new object in the parent bucket, after which something must be wrong
 
 
 def run_emulated(
@@ -106,8 +106,10 @@ def _run_to_end(placement: Placement, run: EmulatedRun, model: bytes, watch: Wat
         functions = Functions(placement, list_variables(emulators), run.path / "functions", run.logs, router)
         with functions.running(settings):
             rounds.start(open_store(placement.parent_bucket), settings, model)
-            if not watch.wait_for(str(keys.Finished(settings.name)), _TIMEOUT):
-                raise RunStopped(f"nothing was created for {_TIMEOUT:.0f} s; the functions' logs are in {run.logs}")
+            if not watch.wait_for(str(keys.Finished(settings.name)), _STALL_TIMEOUT):
+                raise RunStopped(
+                    f"nothing was created for {_STALL_TIMEOUT:.0f} s; the functions' logs are in {run.logs}"
+                )
         results.copy_buckets(placement, run)
 
 
@@ -121,6 +123,7 @@ def _compare_with_local(folder: FederationFolder, run: RunFolder, model: bytes, 
     lines = read_rounds(embedded.rounds)
     is_same_model = results.final_model(run) == results.final_model(embedded)
     return {
-        "same_model_as_embedded": is_same_model if folder.settings.guarantee is None else None,  # the noise differs
+        # Two private runs draw different noise, so their models cannot be compared.
+        "same_model_as_embedded": is_same_model if folder.settings.guarantee is None else None,
         "embedded_accuracy": lines[-1]["accuracy"] if lines else None,
     }

@@ -12,7 +12,7 @@ FEDERATION_OR_STUDY = rf"{FEDERATION}(?:\.{IDENTIFIER})?"
 # The name of a ledger: that of a data set, or that of a masked federation without DP (see `masks_account`).
 ACCOUNT = rf"{IDENTIFIER}(?:(?:\.{IDENTIFIER})?\.masks)?"
 MAX_ROUND = 999_999
-MAX_NUMBER = 9999  # of attempts and checkpoints
+MAX_NUMBER = 9999  # the highest number of an attempt or a checkpoint
 ANSWER_SUFFIXES = {False: "safetensors", True: "withdrawn.json"}  # by whether the answer is a withdrawal
 
 

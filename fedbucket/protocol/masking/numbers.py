@@ -21,7 +21,7 @@ from fedbucket.protocol.sums import SumRound, longest_sum, sum_noise_sd
 from fedbucket.protocol.weights.file import WeightFile
 from fedbucket.protocol.weights.layout import Tensor
 
-SECRET_BYTES = 31  # of a mask's secret; any 31 bytes are below p
+SECRET_BYTES = 31  # the length of a mask's secret; any 31 bytes are below p
 SHARE_BYTES = 32
 HASH_BYTES = 32
 # A masked update's metadata field: the SHA-256 of its words and commitments, to which its shares are bound.
@@ -32,9 +32,10 @@ _STEPS_IN_SD = 6  # σ is at least 2^this many steps; the theorem needs 8 steps
 _MAX_DEVIATIONS = 12.0  # in standard deviations: a bound on every draw of the noise
 _WIDEST_SUM = 62  # bits, excluding the sign
 _FALSE_ALARM_BITS = 40  # an honest sum is mistaken for a corrupt one with probability 2^−this
-_PADDED = 1.01  # bounds the factor by which clients pad their noise for rounding, up to z√d = 5·10⁶
+_MAX_NOISE_PADDING = 1.01  # bounds the factor by which clients pad their noise for rounding, up to z√d = 5·10⁶
 _NOISELESS_EXPONENT = -32  # without DP: finer than float32 for any sum, and sums up to 2³¹ fit 64 bits
-_FULL_NOISE_BITS = 44  # of the largest sum of clients that add all of their noise; a corrupt sum is far beyond it
+# The size of the largest sum of clients that add all of their noise; a corrupt sum is far beyond it.
+_FULL_NOISE_BITS = 44
 _NOISELESS_ROW_BOUND = 1e5  # without DP: a bound on what one row adds to any element of a sum
 
 
@@ -139,7 +140,7 @@ def largest_total(settings: FederationSettings, planned: SumRound, num_examples:
     noise = _bound_noise_norm(sd, members, planned.size)
     largest_step = math.ldexp(sd, -_STEPS_IN_SD)
     rounding = members * largest_step * math.sqrt(planned.size)
-    return _PADDED * (signal + noise + rounding)
+    return _MAX_NOISE_PADDING * (signal + noise + rounding)
 
 
 def largest_sum(settings: FederationSettings, num_examples: Sequence[int], elements: int) -> float:
@@ -159,11 +160,11 @@ def largest_sum(settings: FederationSettings, num_examples: Sequence[int], eleme
     members = len(num_examples)
     rounding = members * fixed_point_of(settings).step * math.sqrt(elements)
     if not settings.shares_noise:
-        return _PADDED * (_bound_sum(settings, num_examples, elements) + rounding)
+        return _MAX_NOISE_PADDING * (_bound_sum(settings, num_examples, elements) + rounding)
     total_weight = sum(weight_of(settings, examples) for examples in num_examples)
     signal = total_weight * settings.guarantee.update_bound(settings.train)
     noise = _bound_noise_norm(share_sd(settings), members, elements)
-    return _PADDED * (signal + noise + rounding)
+    return _MAX_NOISE_PADDING * (signal + noise + rounding)
 
 
 def _bound_noise_norm(sd: float, members: int, elements: int) -> float:

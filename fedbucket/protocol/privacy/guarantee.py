@@ -21,7 +21,7 @@ _MIN_EPSILON = 1e-3
 _MAX_EPSILON = 1e12
 _LOG_ZERO = -800.0  # e^−800 is below every positive float64
 _FAR_TAIL = -35.0  # below this, erfc nears underflow, and the asymptotic series is accurate to the last bits
-_HALVINGS = 2000  # more steps than any bisection of float64 needs
+_MAX_BISECTIONS = 2000  # more steps than any bisection of float64 needs
 
 
 def in_words(unit: str, adjacency: str, delta: float) -> str:
@@ -118,7 +118,7 @@ def _log_normal_cdf(value: float) -> float:
 
 def _bisect(below: Callable[[float], bool], lower: float, upper: float) -> float:
     """Return the largest float64 in [lower, upper] for which `below` holds. It must hold up to a threshold."""
-    for _ in range(_HALVINGS):
+    for _ in range(_MAX_BISECTIONS):
         middle = lower + (upper - lower) / 2
         if not lower < middle < upper:
             break

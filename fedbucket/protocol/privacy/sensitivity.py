@@ -14,7 +14,7 @@ from fedbucket.protocol.privacy.checks import count, one_of, positive
 SOFTMAX_LIPSCHITZ = 2.0
 SOFTMAX_SMOOTHNESS = 1.0
 ROUNDED = 2.0**-10  # relative allowance for floating-point error in the sensitivity of several steps
-_MOST_EXAMPLES = 2**20  # with more, the rounding error of a float64 sum could exceed that allowance
+_MAX_EXAMPLES = 2**20  # with more, the rounding error of a float64 sum could exceed that allowance
 
 Adjacency = Literal["add-or-remove", "replace-one"]
 
@@ -85,9 +85,9 @@ def softmax_sensitivity(learning_rate: float, steps: int, declared_examples: int
     Raises:
         ValueError: η > 2/β, a number is out of range, or there are too many examples for float64 arithmetic.
     """
-    if declared_examples > _MOST_EXAMPLES:
+    if declared_examples > _MAX_EXAMPLES:
         raise ValueError(
-            f"examples: expected at most {_MOST_EXAMPLES} for several steps without noise between them, got "
+            f"examples: expected at most {_MAX_EXAMPLES} for several steps without noise between them, got "
             f'{declared_examples}: set train.local_epochs = 1, or privacy.mechanism = "dp-sgd"'
         )
     exact = output_perturbation_sensitivity(

@@ -152,7 +152,7 @@ def _sum_conflicts(settings: FederationSettings) -> Iterator[str]:
 def _entry_conflicts(settings: FederationSettings, table: Table) -> Iterator[str]:
     """Yield the conflicts with the rules of the table's own model."""
     if table.entry.section is not None and table.model not in table.sections:
-        return  # the table reports that
+        return  # the table's own validation reports the missing section
     fixed = table.entry.fixed_rounds(table)
     if fixed is not None and settings.rounds != fixed:
         yield f'rounds: expected {fixed}, as this "{table.model}" study fits nothing, got {settings.rounds}'

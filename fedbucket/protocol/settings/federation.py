@@ -32,7 +32,9 @@ from fedbucket.protocol.settings.train import TrainSettings
 
 MAX_ROUNDS = 10_000  # far more than any real run; keeps round numbers within the key grammar
 UNUSED_RATE = 1.0  # train.learning_rate of a model that does not read it
-_TOLERATED = 0.1  # the share of the declared examples by which a table may grow or shrink before the first round
+_TOLERATED_SIZE_CHANGE = (
+    0.1  # the share of the declared examples by which a table may grow or shrink before the first round
+)
 
 
 class RoundSettings(Document):
@@ -83,7 +85,7 @@ class ClientEntry(Document):
 
     def fits(self, trained: int, held_back: int = 0) -> bool:
         """Return whether the declared count is near the client's training examples, or those plus the held-out ones."""
-        tolerance = _TOLERATED * self.examples
+        tolerance = _TOLERATED_SIZE_CHANGE * self.examples
         return any(abs(count - self.examples) <= tolerance for count in (trained, trained + held_back))
 
 

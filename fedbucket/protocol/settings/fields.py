@@ -31,7 +31,7 @@ def _parse_duration(value: Any) -> Any:
     raise ValueError("expected a duration such as '90s', '30m', '2h' or '1d'")
 
 
-def _matching(pattern: str, expectation: str) -> AfterValidator:
+def _require_pattern(pattern: str, expectation: str) -> AfterValidator:
     expected = re.compile(pattern, re.ASCII)  # compiled once: a round of 100 masked clients checks 40,000 strings
 
     def check(value: str) -> str:
@@ -59,27 +59,32 @@ def absent_unless_used(value: Any) -> bool:
     return value is None
 
 
-Identifier = Annotated[str, _matching(IDENTIFIER, "1 to 63 lower-case letters, digits and inner hyphens")]
+Identifier = Annotated[str, _require_pattern(IDENTIFIER, "1 to 63 lower-case letters, digits and inner hyphens")]
 _NAME = "1 to 63 lower-case letters, digits and inner hyphens, and not 'ledger'"
-ConsortiumName = Annotated[str, _matching(FEDERATION, _NAME)]
-FederationName = Annotated[str, _matching(FEDERATION_OR_STUDY, _NAME)]
-VerifyingKey = Annotated[str, _matching("ed25519:[0-9a-f]{64}", "ed25519: and 64 hexadecimal digits")]
-AccountName = Annotated[str, _matching(ACCOUNT, "the name of a data set, or a federation's followed by .masks")]
-Sha256 = Annotated[str, _matching("[0-9a-f]{64}", "a SHA-256: 64 hexadecimal digits")]
+ConsortiumName = Annotated[str, _require_pattern(FEDERATION, _NAME)]
+FederationName = Annotated[str, _require_pattern(FEDERATION_OR_STUDY, _NAME)]
+VerifyingKey = Annotated[str, _require_pattern("ed25519:[0-9a-f]{64}", "ed25519: and 64 hexadecimal digits")]
+AccountName = Annotated[str, _require_pattern(ACCOUNT, "the name of a data set, or a federation's followed by .masks")]
+Sha256 = Annotated[str, _require_pattern("[0-9a-f]{64}", "a SHA-256: 64 hexadecimal digits")]
 _SCHEME_EXAMPLES = urls.examples(lambda scheme: f"{scheme.name}://…")
-StoreUrl = Annotated[str, _matching(urls.any_bucket(), f"a bucket: {_SCHEME_EXAMPLES}")]
+StoreUrl = Annotated[str, _require_pattern(urls.any_bucket(), f"a bucket: {_SCHEME_EXAMPLES}")]
 WatchedUrl = Annotated[
     str,
-    _matching(urls.whole_bucket(), f"a whole bucket (objects under a prefix trigger no function): {urls.examples()}"),
+    _require_pattern(
+        urls.whole_bucket(), f"a whole bucket (objects under a prefix trigger no function): {urls.examples()}"
+    ),
 ]
 AzureUrl = Annotated[
-    str, _matching(f"{urls.AZURE.name}://.+", "a bucket in Azure: az://account/container, or az://account for all")
+    str,
+    _require_pattern(f"{urls.AZURE.name}://.+", "a bucket in Azure: az://account/container, or az://account for all"),
 ]
-GoogleUrl = Annotated[str, _matching(f"{urls.GOOGLE.name}://.+", "a bucket in Google Cloud: gs://…")]
+GoogleUrl = Annotated[str, _require_pattern(f"{urls.GOOGLE.name}://.+", "a bucket in Google Cloud: gs://…")]
 PublicKey = Annotated[str, AfterValidator(_check_public_key)]
-MetricName = Annotated[str, _matching(".{1,100}", "a metric's name: 1 to 100 printable characters on one line")]
-Label = Annotated[str, _matching(".{1,100}", "a label: 1 to 100 printable characters on one line")]
-Noun = Annotated[str, _matching("[^/\\n]{1,40}(/[^/\\n]{1,40})?", 'a noun such as "patient" or "child/children"')]
+MetricName = Annotated[str, _require_pattern(".{1,100}", "a metric's name: 1 to 100 printable characters on one line")]
+Label = Annotated[str, _require_pattern(".{1,100}", "a label: 1 to 100 printable characters on one line")]
+Noun = Annotated[
+    str, _require_pattern("[^/\\n]{1,40}(/[^/\\n]{1,40})?", 'a noun such as "patient" or "child/children"')
+]
 Text = Annotated[str, Field(min_length=1)]
 Seconds = Annotated[int, BeforeValidator(_parse_duration), Field(ge=1)]
 Positive = Annotated[float, Field(gt=0)]

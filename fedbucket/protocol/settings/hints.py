@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-Path = tuple[str | int, ...]  # of a setting: ("client", 1, "examples")
+Path = tuple[str | int, ...]  # the location of a setting: ("client", 1, "examples")
 
 _UNKNOWN = "no such field"
 _SECTION = re.compile(r"\s*(\[\[?)\s*([\w.-]+)\s*\]")

@@ -8,7 +8,7 @@ from pydantic import Field
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import Count, Seconds
 
-_FEWEST_NOISES = 2  # with only one honest client in a sum, nothing would be shared
+_MIN_NOISES = 2  # with only one honest client in a sum, nothing would be shared
 
 
 class SecureAggregation(Document):
@@ -48,10 +48,10 @@ class SecureAggregation(Document):
                 f"{(clients + f) // 2}, or two cohorts of one round could be unmasked, got {t}: raise round.quorum, or "
                 "lower secure_aggregation.colluding"
             )
-        elif noises < _FEWEST_NOISES:
+        elif noises < _MIN_NOISES:
             yield (
                 f"round.quorum: with {quorum} of {clients} clients and {f} colluding, a sum may hold the updates of "
-                f"{max(0, noises)} honest clients; expected a quorum that leaves at least {_FEWEST_NOISES}"
+                f"{max(0, noises)} honest clients; expected a quorum that leaves at least {_MIN_NOISES}"
             )
 
 

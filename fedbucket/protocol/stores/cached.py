@@ -18,14 +18,14 @@ from fedbucket.protocol.stores.protocol import READ_LIMIT, ObjectInfo, Readable,
 
 SMALL_OBJECT = 2**20  # bytes that take about as long to download as one more request
 _HEAD_BYTES = 2**14  # kept of a larger object: the header of a weight file with about 150 tensors
-_CAPACITY = 16 * 2**20  # bytes: a small share of the memory of the smallest function
+_CAPACITY_BYTES = 16 * 2**20  # bytes: a small share of the memory of the smallest function
 _ENTRY_OVERHEAD = 512  # bytes for an entry's key and bookkeeping
 
 
 class ContentCache:
     """The contents that one process keeps between steps. The least recently used ones are evicted first."""
 
-    def __init__(self, capacity: int = _CAPACITY) -> None:
+    def __init__(self, capacity: int = _CAPACITY_BYTES) -> None:
         self._free_bytes = capacity
         self._contents: OrderedDict[Hashable, bytes] = OrderedDict()
         self._lock = Lock()

@@ -13,7 +13,7 @@ from typing import Any
 _PERIMETER_ID = re.compile(r"vpcServiceControlsUniqueIdentifier: ?([\w-]{1,200})", re.ASCII)
 _TUNNEL_STATUS = re.compile(r"Tunnel connection failed: (\d{3})")
 _STORE_HEADERS = {"x-guploader-uploadid", "x-ms-request-id", "x-ms-error-code", "x-amz-request-id", "x-amzn-requestid"}
-_PROXY_ERRORS = {"ProxyError", "ProxyConnectionError"}  # of urllib3 and requests, and of botocore
+_PROXY_ERRORS = {"ProxyError", "ProxyConnectionError"}  # the exception classes of urllib3 and requests, and of botocore
 _CONNECT_TIMEOUTS = {"ConnectTimeout", "ConnectTimeoutError"}
 
 _PERIMETER = (

@@ -50,7 +50,7 @@ class Parts:
             del self._buffer[:PART]
 
     def finish(self, what: str) -> bytes:
-        """Return the last part; raises StoreError unless as many bytes were written as announced."""
+        """Return the last part; raises StoreError, prefixed with `what`, if the size is not the announced one."""
         if self._count != self._size:
             raise StoreError(f"{what}: {self._size} bytes announced, {self._count} written")
         return bytes(self._buffer)
@@ -75,6 +75,9 @@ def fill(buffer: memoryview, offset: int, response: Ranged, what: str) -> int:
 
     The response fills the buffer or reaches the object's end. This makes fewer copies than an SDK's download.
 
+    Args:
+        what: the prefix of error messages.
+
     Raises:
         StoreError: the response is not the requested range.
         ProtocolError: the body ends before the range does.
@@ -86,7 +89,7 @@ def fill(buffer: memoryview, offset: int, response: Ranged, what: str) -> int:
         )
 
     unfilled = buffer[:length]
-    while unfilled:
+    while len(unfilled) > 0:
         count = response.body.readinto(unfilled[:_PIECE])
         if not count:
             from urllib3.exceptions import ProtocolError  # imported lazily: only the cloud SDKs install it

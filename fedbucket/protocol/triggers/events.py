@@ -149,7 +149,7 @@ def _from_s3(event: Any) -> Iterator[ObjectCreated]:
             continue
         s3 = _require_mapping(record.get("s3"), "s3 of an S3 record")
         bucket = _read_text(s3.get("bucket"), "name", "an S3 bucket")
-        key = _unquoted(_read_text(s3.get("object"), "key", "an S3 object"))
+        key = _unquote_key(_read_text(s3.get("object"), "key", "an S3 object"))
         version = _read_etag(s3.get("object"), "an S3 object")
         yield ObjectCreated(bucket, key, f"{bucket}/{key}@{version}", version)
 
@@ -188,7 +188,7 @@ def _read_etag(container: Any, what: str) -> str:
     return etag
 
 
-def _unquoted(key: str) -> str:
+def _unquote_key(key: str) -> str:
     try:
         return unquote_plus(key, errors="strict")
     except UnicodeDecodeError as error:

@@ -24,7 +24,7 @@ from fedbucket.protocol.weights.layout import (
     read_layout,
 )
 
-_COMPARED = 2**20  # elements that are compared at a time
+_COMPARED_ELEMENTS = 2**20  # elements that are compared at a time
 _DIGEST_BLOCK = 2**23  # bytes per request: a compromise between the number of requests and memory
 
 
@@ -177,8 +177,8 @@ def read_all(file: WeightFile, pieces: Sequence[Piece]) -> NDArray[np.float64]:
 def weights_differ(first: WeightFile, last: WeightFile) -> bool:
     """Return whether two models differ in a floating-point tensor; reading stops at the first difference."""
     for tensor in last.layout.floating:
-        for start in range(0, tensor.count, _COMPARED):
-            pieces = [Piece(tensor.name, start, min(_COMPARED, tensor.count - start))]
+        for start in range(0, tensor.count, _COMPARED_ELEMENTS):
+            pieces = [Piece(tensor.name, start, min(_COMPARED_ELEMENTS, tensor.count - start))]
             if _read_bytes(first, pieces) != _read_bytes(last, pieces):
                 return True
     return False

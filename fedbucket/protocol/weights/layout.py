@@ -25,7 +25,7 @@ MAX_HEADER_BYTES = 16 * 2**20  # about 300 per tensor at that limit; the format 
 MAX_METADATA = 1000  # entries; fedbucket writes a dozen, and reading a model with a million took 15 s
 METADATA = "__metadata__"
 _LENGTH_BYTES = 8  # the header's length, at the start of a file
-_SHORT = 16_384  # headers up to this many bytes are cached, which includes most table models'
+_MAX_CACHED_HEADER = 16_384  # headers up to this many bytes are cached, which includes most table models'
 _METADATA_FIRST = f'{{"{METADATA}":'.encode()
 _MAX_DIMENSIONS = 32  # the limit of NumPy 1
 
@@ -116,7 +116,7 @@ def read_layout(
     header = read(_LENGTH_BYTES, length)
     if alike is not None:
         metadata, tensors = _parse_header(header, alike)
-    elif length <= _SHORT:
+    elif length <= _MAX_CACHED_HEADER:
         metadata, tensors = _parse_short(header)
     else:
         metadata, tensors = _parse_header(header, {})

@@ -130,7 +130,7 @@ class RunSummary(_Section):
     source: str | None = None
     limited: str | None = None  # why the reader cannot see the rounds' records
     purpose: str | None = None
-    waiting: bool | None = None  # for approvals
+    waiting: bool | None = None  # whether the study waits for approvals
     decisions: list[dict[str, Any]] = []
     not_taking_part: _Strings = []
 
@@ -147,11 +147,11 @@ class RunSummary(_Section):
     alone_accuracy: float | None = None  # the mean of `alone`
     alone: _Object = {}  # by client, the accuracy of its local-only model
     pooled_accuracy: float | None = None
-    ratio: float | None = None  # of the federated to the local-only accuracy
+    ratio: float | None = None  # the ratio of the federated to the local-only accuracy
     test_examples: int | None = None
     constant: str | None = None  # the name of the constant baseline
     metrics: _Object = {}  # on the test set, by model
-    gains: _Object = {}  # of the federated model on the test set, by baseline
+    gains: _Object = {}  # the gains of the federated model on the test set, by baseline
     by_client: _Object = {}
     personalized: _Object = {}
 

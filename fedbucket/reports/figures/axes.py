@@ -12,7 +12,7 @@ from fedbucket.reports.figures.svg import SMALLEST, Scale, crowding_class, limit
 from fedbucket.wording import SPACE
 
 _MARGIN = 0.04  # the share of the data's span that is added on each side
-_MOST_TICKS = 6
+_MAX_TICKS = 6
 _SMALLEST_RATIO = 0.01  # a logarithmic axis cuts off intervals beyond these two
 _LARGEST_RATIO = 100.0
 # Sets of ticks for a logarithmic axis, from the narrowest to the widest.
@@ -49,7 +49,7 @@ class FittedAxis:
         """Return a value's vertical position in pixels."""
         return round(height * (1 - self.share(value)), 1)
 
-    def list_ticks(self, most: int = _MOST_TICKS) -> list[tuple[float, str]]:
+    def list_ticks(self, most: int = _MAX_TICKS) -> list[tuple[float, str]]:
         """Return the labelled values."""
         if self.axis.scale == "date":
             return _date_ticks(self.low, self.high)
@@ -151,8 +151,9 @@ def _ratio_ticks(low: float, high: float) -> list[float]:
     """Return the narrowest set of ratios that covers the axis, or linear ticks if it has too few on the axis."""
     for candidates in _RATIO_TICKS:
         inside = [value for value in candidates if low <= value <= high]
+        # The axis may extend beyond the outer ticks by half.
         is_covered = candidates[0] / 1.5 <= low and high <= 1.5 * candidates[-1]
-        if is_covered and len(inside) <= _MOST_TICKS:
+        if is_covered and len(inside) <= _MAX_TICKS:
             if len(inside) > 2:
                 return inside
             break

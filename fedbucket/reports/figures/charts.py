@@ -151,6 +151,7 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
         label = f"label federated {colour}"
         parts.append(text(value, f" {brief(run)}", x="100%", dx=8, y=round(y + 4, 1), class_=label))
     description = ", ".join(f"{run} {metric(name, value)}" for run, value in final.items())
+    # A placeholder value reserves the width of each label.
     right = gutter([f"{metric(name, 0.999)} {brief(run)}" for run in runs])
     return Chart(canvas(f"{name} by round", f"{description}.", height + 30, parts), left=48, right=right)
 

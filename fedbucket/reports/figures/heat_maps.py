@@ -11,8 +11,8 @@ _HEIGHT = 160  # px, if the rows' limits allow it
 _MIN_ROW_HEIGHT = 16  # px
 _MAX_ROW_HEIGHT = 40  # px
 _LONGEST_LABEL = 16  # characters
-_NARROWEST = 230  # px: the plot's width on a phone
-_LINE = 14  # px, between staggered labels
+_MIN_WIDTH = 230  # px: the plot's width on a phone
+_LINE_HEIGHT = 14  # px, between staggered labels
 
 
 def draw_heat_map(plot: HeatMap) -> Chart:
@@ -34,7 +34,7 @@ def draw_heat_map(plot: HeatMap) -> Chart:
             parts.append(_draw_cell(value / plot.limit, tag("title", tooltip), **box))
 
     column_labels, lines = _label_columns(plot, height + 16)
-    below = height + 20 + _LINE * lines
+    below = height + 20 + _LINE_HEIGHT * lines
     parts += column_labels
     parts.append(text(plot.y_label, x=8 - left, y=-8, class_="name"))
     parts.append(text(plot.x_label, x="50%", y=below, class_="name middle"))
@@ -55,11 +55,11 @@ def _label_columns(plot: HeatMap, top: int) -> tuple[list[Markup], int]:
     """Return the labels, staggered over as many lines as keep them apart, and the number of those lines."""
     labels = [brief(column, _LONGEST_LABEL) for column in plot.columns]
     needed_width = max(map(len, labels)) * LETTER * len(labels)
-    lines = 1 + int(needed_width / _NARROWEST)
+    lines = 1 + int(needed_width / _MIN_WIDTH)
     ticks = []
     for index, label in enumerate(labels):
         centre = 100 * (index + 0.5) / len(labels)
-        y = top + _LINE * (index % lines)
+        y = top + _LINE_HEIGHT * (index % lines)
         ticks.append(text(label, x=f"{centre:.2f}%", y=y, class_="tick middle"))
     return ticks, lines
 

@@ -17,7 +17,7 @@ LETTER = 7.2  # an upper estimate of a character's width in a 12 px label, in px
 # The magnitudes that an axis resolves. Differences between them stay finite.
 LARGEST = 1e300
 SMALLEST = 1e-300
-_FAR = 1000  # a value is placed at most this many axis lengths outside its axis
+_MAX_OVERSHOOT = 1000  # a value is placed at most this many axis lengths outside its axis
 _SPREAD_PASSES = 20
 
 Write = Callable[[float], str]
@@ -48,7 +48,7 @@ class Scale:
         if isnan(value) or not high > low:
             return 0.5
         share = (limited(value) - low) / (high - low)
-        return min(max(share, -_FAR), _FAR)
+        return min(max(share, -_MAX_OVERSHOOT), _MAX_OVERSHOOT)
 
     def across(self, value: float) -> str:
         """Return a value's horizontal position, as a percentage."""

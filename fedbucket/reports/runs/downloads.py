@@ -25,4 +25,4 @@ def release_downloads(run: RunFolder) -> None:
     """Delete a run's downloads, once its workers have ended."""
     for lease in _leases.pop(run.path, {}).values():
         lease.release()
-    delete_abandoned(scratch_root())  # what only the workers had leased
+    delete_abandoned(scratch_root())  # deletes the folders that only the workers had leased

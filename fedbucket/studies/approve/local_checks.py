@@ -79,7 +79,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         return LocalChecks(None, "unchecked", weights=_count_proposed_weights(member, settings))
     task_path = _find_local_task(member, folder, settings)
     table = find_table_name(member.client.settings, settings)
-    if table is None:  # the review refuses that
+    if table is None:  # the review reports a missing table as a refusal
         return LocalChecks(_check_task(member, settings), "unchecked")
     client = member.client.settings.with_table(table)
 
@@ -146,7 +146,8 @@ def _count_task_weights(settings: FederationSettings, task: Path | None) -> int 
 
 
 def _count_proposed_weights(member: Member, settings: FederationSettings) -> int | None:
-    if settings.uses_sums or is_deployed(member, settings.name):  # its approvers cannot read the parent bucket
+    # A deployed member's approvers cannot read the parent bucket.
+    if settings.uses_sums or is_deployed(member, settings.name):
         return None
     with suppress(FedbucketError):
         return count_initial_weights(member.open_parent(settings.name), settings)

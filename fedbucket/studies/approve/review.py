@@ -197,7 +197,7 @@ def confirm_reviewed_table(member: Member, review: Review, approver: str) -> Non
 
 def _open_new_ledger(member: Member, payment: Payment | None) -> None:
     if payment is not None and payment.is_new:
-        Ledger(member.state, payment.dataset).open(payment.budget.unit, payment.budget.adjacency, os.urandom(32))
+        Ledger(member.state, payment.dataset).open(payment.budget.unit, payment.budget.adjacency, nonce=os.urandom(32))
 
 
 def decline_study(
@@ -221,7 +221,7 @@ def build_refusal(
         answer=code,
         approver=approver,
         decided_at=now,
-        expires_at=now + lifetime,  # once it has expired, the parent is also told of a departure
+        expires_at=now + lifetime,  # after this time, the client also reports to the parent that it has left
     )
 
 

@@ -46,7 +46,7 @@ from fedbucket.studies.audit.result import Audited
 
 log = logging.getLogger(__name__)
 
-_DIMENSION = 64  # weights in the canary game; the guarantee does not depend on their number
+_CANARY_DIMENSION = 64  # weights in the canary game; the guarantee does not depend on their number
 _ROWS = 128  # rows that a probe is trained on
 _GENERAL_ROWS = 32  # the same on the general path, which takes longer per row
 _PROBES = 24  # hostile models that are tried before the training game
@@ -92,7 +92,7 @@ def audit_round(
     trainings = max(_TRAININGS, trials // 10)
     if _trains_networks(mechanism):
         with one_thread():
-            seed = int(uniforms(1)[0] * 2.0**53)
+            seed = int(uniforms(1)[0] * 2.0**53)  # a uniform float64 has 53 random bits
             layer_probes = list(probes(_ROWS, _PROBES, seed=seed))
             general_probes = list(stateful_probes(_GENERAL_ROWS))
             game = _training_game(mechanism, client, layer_probes, normals, uniforms)
@@ -116,13 +116,13 @@ def audit_round(
 
 def _canary_game(mechanism: Mechanism, client: str, normals: Source) -> Callable[[bool], float]:
     assert mechanism.canary_norm is not None, "there is a single release to try"
-    canary = np.zeros(_DIMENSION)
+    canary = np.zeros(_CANARY_DIMENSION)
     canary[0] = _canary_length(mechanism, mechanism.canary_norm)
     if mechanism.privacy.adjacency == "replace-one":
         absent = -canary
     else:
-        absent = np.zeros(_DIMENSION)
-    model = {"weights": np.zeros(_DIMENSION)}
+        absent = np.zeros(_CANARY_DIMENSION)
+    model = {"weights": np.zeros(_CANARY_DIMENSION)}
 
     def play(present: bool) -> float:
         learned = Learned({"weights": canary if present else absent})
@@ -149,7 +149,7 @@ def _training_game(
     mechanism: Mechanism, client: str, candidates: list[Probe], normals: Source, uniforms: Source
 ) -> Callable[[bool], float]:
     """Return the game under the probe that separates the two data sets most, which an attacker would choose."""
-    mechanism = _on_few_rows(mechanism, client, len(candidates[0].inputs))
+    mechanism = _shrink_mechanism(mechanism, client, len(candidates[0].inputs))
     pairs = [_NeighbouringData(mechanism, client, probe, normals, uniforms) for probe in candidates]
     worst_pair = max(pairs, key=lambda pair: np.linalg.norm(pair.difference))
 
@@ -159,7 +159,7 @@ def _training_game(
     return play
 
 
-def _on_few_rows(mechanism: Mechanism, client: str, rows: int) -> Mechanism:
+def _shrink_mechanism(mechanism: Mechanism, client: str, rows: int) -> Mechanism:
     """Return the mechanism for clients with `rows` rows. The noise multiplier, and so the claim, stay the same."""
     roster = tuple(entry.model_copy(update={"examples": rows, "key": None}) for entry in mechanism.settings.client)
     # A training game reads a single update, and masks do not affect training.
@@ -193,7 +193,7 @@ class _NeighbouringData:
         self._noisy = make_trainings(normals)
         self._noiseless = make_trainings(np.zeros)
 
-        spacing = np.spacing(np.abs(_flatten(self._model, self._model)))
+        spacing = np.spacing(np.abs(_flatten(self._model, like=self._model)))
         noise_sd = mechanism.noise_sd(spacing.size) or _noise_of_a_step(mechanism)
         difference = self._train_without_noise(present=True) - self._train_without_noise(present=False)
         self.difference = np.where(spacing < noise_sd, difference, 0.0)
@@ -201,14 +201,14 @@ class _NeighbouringData:
     def release_update(self, present: bool) -> NDArray[np.float64]:
         """Return the uploaded weights minus the model's, as a vector, with or without the extra row."""
         uploaded = _upload(self._mechanism, self._client, self._model, self._noisy[present], self._normals)
-        return _flatten(uploaded, self._model) - _flatten(self._model, self._model)
+        return _flatten(uploaded, like=self._model) - _flatten(self._model, like=self._model)
 
     def _train_without_noise(self, present: bool) -> NDArray[np.float64]:
         settings = self._mechanism.settings
         model = layout.dump(self._model, {})
         agreement = client_settings(self._mechanism, self._client).agreement[0]
         assignment = Assignment(agreement, settings, 0, model, self._mechanism.whole_step, NO_CHECKPOINTS)
-        return _flatten(self._noiseless[present](assignment).difference, self._model)
+        return _flatten(self._noiseless[present](assignment).difference, like=self._model)
 
 
 def _noise_of_a_step(mechanism: Mechanism) -> float:

@@ -55,7 +55,7 @@ def audit_plan(
     if mechanism_of(settings, client) is None:
         raise SettingsError(settings.name, ['privacy.mechanism: expected one that adds noise, got "none"'])
     learner = learner_of(settings).for_site(client)
-    seed = int(uniforms(1)[0] * 2.0**53)
+    seed = int(uniforms(1)[0] * 2.0**53)  # a uniform float64 has 53 random bits
     generator = np.random.default_rng(seed)
     rounds = _choose_rounds(learner)
     rows = made_up_rows(learner.study.table, _ROWS, generator)

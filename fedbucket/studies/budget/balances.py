@@ -32,7 +32,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.studies.budget.budget_text import format_left
 from fedbucket.studies.members.member_access import study_store
 
-_MOST_STUDIES = 100  # `count_further_studies` stops counting here
+_MAX_STUDIES = 100  # `count_further_studies` stops counting here
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class FurtherStudies:
     count: int
 
     def __str__(self) -> str:
-        if self.count == _MOST_STUDIES:
+        if self.count == _MAX_STUDIES:
             amount = f"at least {self.count}"
         elif self.count == 0:
             amount = "no"
@@ -274,8 +274,8 @@ def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | 
 
     # Accounting is slow, so find an upper limit by doubling, and then bisect.
     limit = 1
-    while limit < _MOST_STUDIES and epsilon_after(limit) <= balance.budget.epsilon:
-        limit = min(2 * limit, _MOST_STUDIES)
+    while limit < _MAX_STUDIES and epsilon_after(limit) <= balance.budget.epsilon:
+        limit = min(2 * limit, _MAX_STUDIES)
     affordable = bisect_right(range(1, limit + 1), balance.budget.epsilon, key=epsilon_after)
     return FurtherStudies(settings.name, affordable)
 

@@ -69,7 +69,8 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
 
     ledger = Ledger(member.state, dataset, member.client.entries)
     if dataset != member.client.settings.dataset and not any(member.state.list(keys.ledger(dataset))):
-        ledger.open(guarantee.unit, guarantee.adjacency, os.urandom(32))  # it was opened after the backup
+        # The lost ledger was opened after the backup.
+        ledger.open(guarantee.unit, guarantee.adjacency, nonce=os.urandom(32))
     spendings = plan_spending(member.id, settings, ledger.chain())[: study.approved_rounds]
     # `compare_ledger` detects the loss by the rounds that have an upload, or else by round 0. These are charged last,
     # so that an interrupted restoration is still detected.

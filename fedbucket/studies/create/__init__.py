@@ -17,7 +17,7 @@ from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE, TEST_SE
 DEFAULT_SITES = 3
 MOST_SITES = len(ascii_lowercase)
 _SIZES = (200, 150, 100)  # the sites' relative sizes, repeated if there are more than three sites
-_FEWEST_ROWS = 40
+_MIN_ROWS = 40
 _SMALLEST_EPSILON = 1e-3  # noise cannot be calibrated for a smaller ε
 _EXAMPLES_COMMENT = "          # declared: the weight in the average; at least the rows to train on"
 _FEATURES = 8
@@ -85,7 +85,7 @@ def _share_rows(sites: int, scale: int) -> dict[str, int]:
     total_rows = scale * sum(_SIZES)
     sizes = {}
     for letter, weight in zip(ascii_lowercase[:sites], weights, strict=True):
-        sizes[f"hospital-{letter}"] = max(_FEWEST_ROWS, total_rows * weight // sum(weights))
+        sizes[f"hospital-{letter}"] = max(_MIN_ROWS, total_rows * weight // sum(weights))
     return sizes
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 _ROUND_KEYS = {"server-round", "server_round", "current_round"}  # the task sends these itself
 _SYNONYMS = {"lr": "learningrate", "epochs": "localepochs", "numepochs": "localepochs"}
-_MOST_STEPS = 5  # assignments that are followed from a name to its value
+_MAX_STEPS = 5  # assignments that are followed from a name to its value
 
 
 def parse_module(module: str) -> ast.Module:
@@ -120,7 +120,7 @@ def _list_definitions(name: str, tree: ast.Module) -> Iterator[ast.AST]:
                 yield node
 
 
-def _resolve(node: ast.AST, server: ast.Module, run_config: Mapping[str, Any], steps: int = _MOST_STEPS) -> Any:
+def _resolve(node: ast.AST, server: ast.Module, run_config: Mapping[str, Any], steps: int = _MAX_STEPS) -> Any:
     """Return the value of an expression; None unless it is a constant or an entry of the run config."""
     match node:
         case ast.Constant(bool() | int() | float() | str() as value):

@@ -10,7 +10,7 @@ from fedbucket.protocol.settings.sampling import calibrate_rounds
 
 FEWEST_SAMPLED = 10_000  # declared examples; below this, full batches are cheap and sampling costs accuracy
 _SHARES = (0.1, 0.2, 0.3, 0.5)
-_FEWEST_PASSES = 10  # expected passes over the data, in all rounds together
+_MIN_PASSES = 10  # expected passes over the data, in all rounds together
 _LARGEST_RISE = 1.5  # the factor by which sampling may raise the ε that holds if secure aggregation fails
 
 
@@ -44,7 +44,7 @@ def propose_share(settings: FederationSettings) -> float:
         return 1.0
     unsampled_epsilon = epsilon_if_masks_fail(settings)
     for share in _SHARES:
-        if share * settings.rounds < _FEWEST_PASSES:
+        if share * settings.rounds < _MIN_PASSES:
             continue
         if unsampled_epsilon is None:
             return share

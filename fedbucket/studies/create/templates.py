@@ -13,7 +13,7 @@ FULL_BATCH = "ornstein-uhlenbeck"
 DP_SGD = "dp-sgd"
 TEST_SET = -1  # in place of a client's number
 
-_SIZE = 28  # pixels
+_IMAGE_SIZE = 28  # pixels
 _FEATURES = 8
 
 Make = Callable[[np.random.Generator, int, int], bytes]  # (random, examples, the client's number) → a file
@@ -70,7 +70,7 @@ def images(random: np.random.Generator, count: int, client: int) -> bytes:
 
 def _draw_shape(random: np.random.Generator, label: int) -> NDArray[np.uint8]:
     centre = random.integers(9, 19, (2, 1, 1))
-    y, x = np.mgrid[:_SIZE, :_SIZE] - centre
+    y, x = np.mgrid[:_IMAGE_SIZE, :_IMAGE_SIZE] - centre
     radius = random.integers(4, 9)
 
     disc = y**2 + x**2 <= radius**2

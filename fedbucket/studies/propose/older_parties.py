@@ -82,7 +82,7 @@ def suit_older_parties(
     optional = [feature for feature in OPTIONAL if set(feature.paths).isdisjoint(chosen)]
     for size in range(1, len(optional) + 1):
         for features in combinations(optional, size):
-            with suppress(SettingsError):  # another setting needs one of them
+            with suppress(SettingsError):  # another setting may need one of these features
                 reduced = _leave_out(settings, features)
                 if not is_older(oldest, required_version(reduced)):
                     return reduced, [_describe(features, outdated, liveness.required_version)]

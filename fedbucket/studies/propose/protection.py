@@ -9,7 +9,9 @@ from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
 from fedbucket.protocol.settings.tables.models import REGRESSIONS
 
 _UNITS = ("example", "person", "client")  # from the weakest protection to the strongest
-_ROUNDING = 1e-6  # a relative tolerance, since the ε if secure aggregation fails comes from a numerical inversion
+_ROUNDING_TOLERANCE = (
+    1e-6  # a relative tolerance, since the ε if secure aggregation fails comes from a numerical inversion
+)
 
 
 def list_weakenings(earlier: FederationSettings, derived: FederationSettings) -> list[str]:
@@ -17,7 +19,7 @@ def list_weakenings(earlier: FederationSettings, derived: FederationSettings) ->
 
     A larger ε does not count if it is the default of a costlier kind of study, such as a model that follows a count.
     """
-    comparable = _at_comparable_epsilon(earlier, derived)
+    comparable = _align_epsilon(earlier, derived)
     lines = [*_weaker_masks(earlier, derived), *_weaker_fallback(earlier, comparable, derived)]
     if earlier.guarantee is not None and comparable.guarantee is not None:
         lines += _weaker_guarantee(earlier.guarantee, derived.guarantee, comparable.guarantee.epsilon)
@@ -34,7 +36,7 @@ def list_weakenings(earlier: FederationSettings, derived: FederationSettings) ->
     return lines
 
 
-def _at_comparable_epsilon(earlier: FederationSettings, derived: FederationSettings) -> FederationSettings:
+def _align_epsilon(earlier: FederationSettings, derived: FederationSettings) -> FederationSettings:
     """Return `earlier`, with its ε raised to that of `derived` if a costlier kind of study explains the rise."""
     before = earlier.guarantee
     after = derived.guarantee
@@ -86,7 +88,7 @@ def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsil
 def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
     before = earlier.secure_aggregation
     after = derived.secure_aggregation
-    is_per_site = derived.table is not None and derived.table.per_site  # which has a warning of its own
+    is_per_site = derived.table is not None and derived.table.per_site  # a per-site study has a warning of its own
     if before is not None and after is None and not is_per_site:
         yield "secure aggregation is off, so the parent sees each client's own update"
     if before is not None and after is not None:
@@ -108,6 +110,6 @@ def _weaker_fallback(
     if earlier.guarantee is None or comparable.guarantee is None:
         return
     accepted = epsilon_if_masks_fail(comparable) or comparable.guarantee.epsilon
-    if new > accepted * (1 + _ROUNDING):
+    if new > accepted * (1 + _ROUNDING_TOLERANCE):
         old = epsilon_if_masks_fail(earlier) or earlier.guarantee.epsilon
         yield f"if secure aggregation fails, ε = {new:.3g} instead of {old:.3g} ({derived.guarantee.in_words})"

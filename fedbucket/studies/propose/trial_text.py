@@ -13,7 +13,7 @@ from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal
 from fedbucket.tables.schema.value_counts import MAX_LEVELS
 from fedbucket.wording import count, make_id, short, some
 
-_MOST_LISTED = 6  # names in a line, and reasons for leaving out columns
+_MAX_LISTED = 6  # names in a line, and reasons for leaving out columns
 
 
 def describe_privacy(settings: FederationSettings) -> str:
@@ -59,8 +59,8 @@ def list_fields(trial: Trial) -> dict[str, str]:
     sites = [labels.get(client, client) for client in settings.roster]
     inputs = list(table.columns) if table.model == "statistics" else table.inputs
     fields = {
-        "Sites": some(sites, _MOST_LISTED) + describe_quorum(settings),
-        "Inputs": some(inputs, _MOST_LISTED),
+        "Sites": some(sites, _MAX_LISTED) + describe_quorum(settings),
+        "Inputs": some(inputs, _MAX_LISTED),
         "Rows": describe_criteria(table.include),
         "Persons": _describe_persons(proposal) if settings.guarantee else "",
         "Privacy": describe_privacy(settings),
@@ -90,10 +90,10 @@ def _describe_unused_columns(proposal: Proposal) -> Iterator[str]:
     for name, reason in proposal.ignored.items():
         by_reason.setdefault(reason, []).append(repr(name))
     groups = list(by_reason.items())
-    for reason, names in groups[:_MOST_LISTED]:
+    for reason, names in groups[:_MAX_LISTED]:
         subject = "it" if len(names) == 1 else "each"
-        yield f"{some(names, _MOST_LISTED)}: {subject} {reason}"
-    others = sum(len(names) for _, names in groups[_MOST_LISTED:])
+        yield f"{some(names, _MAX_LISTED)}: {subject} {reason}"
+    others = sum(len(names) for _, names in groups[_MAX_LISTED:])
     if others:
         yield f"{count(others, 'more column')}, which federation.toml lists"
 
@@ -103,12 +103,12 @@ def _describe_unused_values(proposal: Proposal) -> Iterator[str]:
     if proposal.rare_levels:
         values = count(sum(proposal.rare_levels.values()), "value")
         columns = [repr(name) for name in proposal.rare_levels]
-        yield f"{values} of {some(columns, _MOST_LISTED)} that fewer than {FEWEST_PERSONS} persons have"
+        yield f"{values} of {some(columns, _MAX_LISTED)} that fewer than {FEWEST_PERSONS} persons have"
     for name, surplus in proposal.surplus_levels.items():
         if name in proposal.table.columns:
             yield f"{count(surplus, 'value')} of {name!r} beyond its {MAX_LEVELS} most frequent ones"
     if proposal.rare:
-        classes = some([repr(level) for level in proposal.rare], _MOST_LISTED)
+        classes = some([repr(level) for level in proposal.rare], _MAX_LISTED)
         yield f"the rows with {classes} as {target!r}: so few persons could be recognised by it"
     if proposal.unknown:
         yield f"{count(proposal.unknown, 'row')} without a value in {target!r}"

@@ -28,7 +28,7 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 _MANIFEST = "manifest.json"
-_FILL = 0.9  # a partition fills this share of a block on average, so that it rarely needs a second one
+_FILL_SHARE = 0.9  # a partition fills this share of a block on average, so that it rarely needs a second one
 
 
 class Engine(Protocol):
@@ -83,7 +83,7 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     build = folder / uuid4().hex
     block_rows = rows_within(limits.BLOCK_VALUES, len(plan.wanted))
     build.mkdir(0o700)
-    partitions = int(rows / (_FILL * block_rows)) + 1
+    partitions = int(rows / (_FILL_SHARE * block_rows)) + 1
     partitioner = Partitioner(build / "part", plan, partitions, block_rows)
     skipped: list[Skipped] = []
     for block in read_blocks(source, plan.table, plan.wanted, skipped, is_streamed=True):
@@ -92,7 +92,7 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
         raise TaskError(f"{source} changed while it was read. Nothing was sent: try again when it is complete")
 
     blocks, left_out_persons = _encode_partitions(source, partitioner.finish(), engine)
-    for leftover in build.glob("unfinished-*"):  # of a worker that died
+    for leftover in build.glob("unfinished-*"):  # left by a worker that died
         leftover.unlink(missing_ok=True)
     left_out_rows = LeftOut(len(skipped), *partitioner.statuses[1:USED].tolist())
     manifest = Manifest(

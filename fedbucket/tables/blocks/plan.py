@@ -17,7 +17,7 @@ PERSON = 2
 OWN_PERSON = 3
 FIRST_CELL = 4
 
-_FORMAT = 1  # the version of the block files; a change makes every client rebuild them
+_FORMAT_VERSION = 1  # the version of the block files; a change makes every client rebuild them
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class RowPlan:
     def digest(self) -> str:
         """A digest of everything besides the data that decides the content of blocks."""
         fields = vars(self) | {"table": self.table.to_bytes()}
-        return sha256(repr([_FORMAT, fields]).encode())
+        return sha256(repr([_FORMAT_VERSION, fields]).encode())
 
     @property
     def wanted(self) -> list[str]:

@@ -9,14 +9,14 @@ from fedbucket.tables.formats import limits
 from fedbucket.tables.formats.delimited import open_bytes
 from fedbucket.tables.formats.sources import declaration_of, detect_kind, list_shards, open_file
 
-_NARROWEST = 8  # a row's weight, person and hashes take about as much memory as this many values
+_MIN_VALUES_PER_ROW = 8  # a row's weight, person and hashes take about as much memory as this many values
 _CHUNK_BYTES = 2**22
 _SMALL_FILE = 2**23  # bytes of a workbook or statistical file that is not worth a second reading
 
 
 def rows_within(values: int, columns: int) -> int:
     """Return how many rows of this width take the memory of `values` values."""
-    return max(1, values // max(columns, _NARROWEST))
+    return max(1, values // max(columns, _MIN_VALUES_PER_ROW))
 
 
 def is_large(source: str | Path, columns: int, most_values: int | None = None) -> bool:
@@ -53,5 +53,5 @@ def _count_shard(shard: Path, declared: FileFormat) -> Iterator[int]:
 
         yield parquet.read_metadata(shard).num_rows
     else:
-        for (first_column,) in table.read([0], lambda share: None):
+        for (first_column,) in table.read([0], lambda share: None):  # the callback ignores the progress
             yield len(first_column)

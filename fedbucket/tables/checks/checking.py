@@ -26,7 +26,7 @@ from fedbucket.tables.schema.persons import hash_identifiers, names_person
 _REPORTED_STRAYS = 10  # distinct strays that are reported per column
 _MAX_STRAYS = 10_000  # distinct strays per column, beyond which counting stops
 _MAX_STRAY_LENGTH = 80  # characters
-_DECADE = 3653  # days
+_DAYS_PER_DECADE = 3653  # days
 
 
 class CheckedColumn(Document):
@@ -288,7 +288,7 @@ def _count_invalid_cells(
 
 def _widen_range(column: Numeric | Date, low: float, high: float) -> tuple[float, float]:
     if isinstance(column, Date):
-        return _DECADE * np.floor(low / _DECADE), _DECADE * np.ceil(high / _DECADE)
+        return _DAYS_PER_DECADE * np.floor(low / _DAYS_PER_DECADE), _DAYS_PER_DECADE * np.ceil(high / _DAYS_PER_DECADE)
     return -_round_up_to_power(-low), _round_up_to_power(high)
 
 

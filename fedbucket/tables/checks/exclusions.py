@@ -14,8 +14,8 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import SPACE, some
 
 MANY = 0.1  # losing a larger share of the included rows gets a warning
-_STRONG = 0.1  # the smallest difference between two outcomes' shares of left-out rows that gets a warning
-_SIGNIFICANT = 3.3  # standard errors: one false alarm in a thousand tables
+_MIN_SHARE_DIFFERENCE = 0.1  # the smallest difference between two outcomes' shares of left-out rows that gets a warning
+_SIGNIFICANT_Z = 3.3  # standard errors: one false alarm in a thousand tables
 _REMEDY = "Fill in or declare these cells, or choose other columns."
 
 
@@ -100,7 +100,7 @@ class OutcomeLosses:
             other_loss = 1 - (self.usable - usable) / other_rows
             # The standard error of the difference between two proportions.
             error = math.sqrt(overall_loss * (1 - overall_loss) * (1 / rows + 1 / other_rows))
-            if loss - other_loss > max(_STRONG, _SIGNIFICANT * error) and rows - usable > 2:
+            if loss - other_loss > max(_MIN_SHARE_DIFFERENCE, _SIGNIFICANT_Z * error) and rows - usable > 2:
                 yield loss, other_loss, outcome
 
     def _list_outcomes(self) -> Iterator[tuple[str, float, float]]:

@@ -22,7 +22,9 @@ from fedbucket.tables.formats.sources import Source, declaration_of
 from fedbucket.wording import count, sentence
 
 FREQUENT = 20  # rows from which an unknown category no longer counts as rare
-_OUTNUMBERED = 10  # an unknown class with this many times the rows of an agreed one is probably another spelling of it
+_MISSPELLING_RATIO = (
+    10  # an unknown class with this many times the rows of an agreed one is probably another spelling of it
+)
 
 
 @dataclass(frozen=True)
@@ -253,7 +255,7 @@ def _loses_many_rows(checked: Checked, table: Table, name: str) -> bool:
         return 2 * _count_frequent(strays) > present and name not in table.include
 
     class_sizes = [checked.classes[column.levels[index]] for index in table.included_levels(name)]
-    lacks_class = max(strays.values(), default=0) > _OUTNUMBERED * min(class_sizes)
+    lacks_class = max(strays.values(), default=0) > _MISSPELLING_RATIO * min(class_sizes)
     loses_most = counts.is_mostly_unfit(checked.rows) and name not in table.include
     return counts.outside >= FREQUENT and (lacks_class or loses_most or table.survival is not None)
 

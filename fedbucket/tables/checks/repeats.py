@@ -35,8 +35,8 @@ _TOKEN = re.compile(
 )
 _DATE = re.compile(r"(?i)(19|20)\d\d-?(0\d|1[0-2]|w\d\d)(-?[0-3]\d)?|\d\d?-?([a-z]{3}|\d\d?-)-?(19|20)?\d\d")
 _SAMPLED_VALUES = 1000  # the form of a column's values is judged by this many distinct ones
-_MANY = 30  # a column with this many distinct values is not a plain category
-_MOST = 0.9  # the share of values that must have one form
+_MANY_VALUES = 30  # a column with this many distinct values is not a plain category
+_MIN_FORM_SHARE = 0.9  # the share of values that must have one form
 _ATTRIBUTE_COLUMNS = 50  # a person's fixed attributes are sought among this many leading columns
 
 Codes = NDArray[np.integer]  # a column of the first block, with a number for each distinct value
@@ -198,7 +198,7 @@ def _may_identify(name: str, cells: Sequence[str]) -> bool:
 def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
     if names_person(name) and len(counts) > 2:
         return True
-    is_plain_category = len(counts) < _MANY and len(counts) ** 2 < counts.total()
+    is_plain_category = len(counts) < _MANY_VALUES and len(counts) ** 2 < counts.total()
     if is_plain_category:
         return False
     if _has_identifier_name(name):
@@ -215,7 +215,7 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
 
 
 def _are_mostly(texts: Sequence[str], has_form: Callable[[str], object]) -> bool:
-    return sum(bool(has_form(text)) for text in texts) >= _MOST * len(texts)
+    return sum(bool(has_form(text)) for text in texts) >= _MIN_FORM_SHARE * len(texts)
 
 
 def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
@@ -227,17 +227,17 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
     are_mostly_round = 2 * sum(number % 10 == 0 for number in numbers) > len(numbers)
     if are_years or are_mostly_round:
         return False
-    if len(counts) >= _MANY and _determine_an_attribute(cells, attributes):
+    if len(counts) >= _MANY_VALUES and _determine_an_attribute(cells, attributes):
         return True
-    is_consecutive = len(numbers) >= _MOST * (high - low + 1)
+    is_consecutive = len(numbers) >= _MIN_FORM_SHARE * (high - low + 1)
     present = [cell for cell in cells if cell]
     runs = 1 + sum(before != after for before, after in pairwise(present))
-    is_grouped = len(counts) >= _MOST * runs
+    is_grouped = len(counts) >= _MIN_FORM_SHARE * runs
     is_balanced = len(set(counts.values())) == 1 or _repeat_evenly(counts)
     if is_consecutive:
         counts_from_one = low <= 1 and (is_grouped or is_balanced)
         return low >= 1000 or counts_from_one
-    repeats_often = len(counts) <= _MOST * counts.total()
+    repeats_often = len(counts) <= _MIN_FORM_SHARE * counts.total()
     is_sparse = high - low > max(20 * counts.total(), 10_000)  # so that values would rarely repeat by chance
     return repeats_often and (is_sparse or _repeat_evenly(counts) or (is_grouped and low >= 1000))
 
@@ -248,7 +248,7 @@ def _repeat_evenly(counts: Counter[str]) -> bool:
     Repeats that arise by chance have a variance of about their mean, or more.
     """
     repeats = np.array(list(counts.values())) - 1
-    return bool(repeats.sum() >= _MANY and repeats.var() < repeats.mean() / 4)
+    return bool(repeats.sum() >= _MANY_VALUES and repeats.var() < repeats.mean() / 4)
 
 
 def _determine_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
@@ -262,7 +262,7 @@ def _determine_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -
     numbered = sorted((int(cell), row) for row, cell in enumerate(first_block) if cell)
     order = [row for _, row in numbered]
     is_repeat = np.array([before == after for (before, _), (after, _) in pairwise(numbered)], dtype=bool)
-    if is_repeat.sum() < _MANY:
+    if is_repeat.sum() < _MANY_VALUES:
         return False
     for codes in attributes:
         values = codes[order]

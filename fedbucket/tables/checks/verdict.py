@@ -30,7 +30,8 @@ from fedbucket.tables.detect.file_section import column_heading
 from fedbucket.tables.formats.sources import Source, declaration_of
 from fedbucket.wording import count
 
-_LAYOUT = ("quoting", "multiline", "skip_malformed")  # what `assess` detects from the lines, whatever the schema
+# The settings that `assess` detects from the lines, whatever the schema.
+_LAYOUT = ("quoting", "multiline", "skip_malformed")
 
 
 def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -> Fitness:

@@ -7,8 +7,8 @@ from typing import NamedTuple
 _DATE_NAME = re.compile(
     r"(?i:(?<!candi)date|datum|fecha|stamp|birth_?day|admitted|admission|discharged|onset|(^|[\W_])(dt|dob|dod|day|at|on)$)"
 )
-_MOSTLY = 0.98
-_FEWEST_VALUES = 5
+_MIN_MATCHING_SHARE = 0.98
+_MIN_VALUES = 5
 _EXPORT = "export it as dates, such as 2026-12-31"
 
 
@@ -37,7 +37,7 @@ _ENCODINGS = (
 
 def describe_numeric_dates(name: str, numbers: Counter[float]) -> str | None:
     """Return a remark if nearly all of a column's numbers lie where encoded dates would."""
-    if len(numbers) < _FEWEST_VALUES:
+    if len(numbers) < _MIN_VALUES:
         return None
     for encoding in _ENCODINGS:
         ends = encoding.named if _DATE_NAME.search(name) else encoding.usual
@@ -45,6 +45,6 @@ def describe_numeric_dates(name: str, numbers: Counter[float]) -> str | None:
             continue
         low, high = ends
         inside = sum(rows for value, rows in numbers.items() if low <= value <= high)
-        if inside >= _MOSTLY * numbers.total():
+        if inside >= _MIN_MATCHING_SHARE * numbers.total():
             return f"is read as numbers, but looks like {encoding.description}: if so, {encoding.remedy}"
     return None

@@ -19,7 +19,7 @@ _BLOCK_BYTES = 2**25  # bytes of Parquet that are decoded at a time
 _CACHED_BYTES = 2**17  # bytes of CSV that are parsed at a time, so that they stay in the CPU cache
 _BUFFER_BYTES = 2**16  # per column of Parquet; without a buffer, a whole row group is read at once
 _TICKS_PER_DAY = {"s": 86_400, "ms": 86_400e3, "us": 86_400e6, "ns": 86_400e9}
-_MOST_DECLARED_LEVELS = 10_000
+_MAX_DECLARED_LEVELS = 10_000
 
 
 class ArrowColumn(RawColumn):
@@ -219,7 +219,7 @@ def _wrap_with_levels(cells: Any, is_categorical: bool) -> RawColumn:
     has_dictionary = pa.types.is_dictionary(cells.type)
     is_ordered = has_dictionary and cells.type.ordered
     column.is_category = is_categorical or is_ordered
-    if has_dictionary and column.is_category and len(cells.dictionary) <= _MOST_DECLARED_LEVELS:
+    if has_dictionary and column.is_category and len(cells.dictionary) <= _MAX_DECLARED_LEVELS:
         levels = list(_wrap_column(cells.dictionary).texts())
         if is_ordered or levels != sorted(levels):  # pandas sorts the levels unless somebody has arranged them
             column.level_order = levels

@@ -16,8 +16,8 @@ QUERY_KEY = "fedbucket.query_sha256"
 
 _PAIR = re.compile(re.escape(QUERY_KEY.encode()) + rb"\x18\x40([0-9a-f]{64})")
 _MAGIC = b"PAR1"
-_TRAILER = 8  # bytes at the end of a file: the footer's length, and the magic number
-_MOST_CACHED = 100_000
+_TRAILER_BYTES = 8  # bytes at the end of a file: the footer's length, and the magic number
+_MAX_CACHED = 100_000
 _digests: dict[tuple[str, str, str, int], str | None] = {}
 
 
@@ -43,7 +43,7 @@ def read_object_digest(store: Store, info: ObjectInfo) -> str | None:
     key = (store.url, info.key, info.version, info.size)
     with suppress(KeyError):
         return _digests[key]
-    if len(_digests) >= _MOST_CACHED:
+    if len(_digests) >= _MAX_CACHED:
         _digests.clear()
     digest = _find_digest(read, info.size)
     _digests[key] = digest
@@ -61,13 +61,13 @@ def combine_digests(digests: set[str | None]) -> str | None:
 
 
 def _find_digest(read: Callable[[int, int], bytes], size: int) -> str | None:
-    if size < _TRAILER:
+    if size < _TRAILER_BYTES:
         return None
-    trailer = read(size - _TRAILER, _TRAILER)
+    trailer = read(size - _TRAILER_BYTES, _TRAILER_BYTES)
     length = int.from_bytes(trailer[:4], "little")
-    if trailer[4:] != _MAGIC or length > size - _TRAILER:
+    if trailer[4:] != _MAGIC or length > size - _TRAILER_BYTES:
         return None
-    footer = read(size - _TRAILER - length, length)
+    footer = read(size - _TRAILER_BYTES - length, length)
     matches: list[bytes] = _PAIR.findall(footer)
     if not matches:
         return None

@@ -20,7 +20,7 @@ Parsed = Mapping[str, NDArray[Any]]
 """By column name, an array of shape (n,). Numbers and dates (as ordinal days) are float64, with NaN where a cell has no
 value. A category is the index of its level, or the number of levels for any other text."""
 
-_CHUNK_ROWS = 16_384  # keeps intermediate arrays small, and the rounding error of a sum over them
+_CHUNK_ROWS = 16_384  # limits the size of intermediate arrays, and the rounding error of their sums
 
 
 @dataclass(frozen=True)

@@ -212,7 +212,7 @@ class Splitter:
             return held_out_by_key(identifiers, key)[self.persons()]
         contents = self.contents()
         has_content = np.array([bool(content) for content in contents], np.bool_)
-        return held_out_by_key(contents, key) & has_content  # the flow of rows counts the others
+        return held_out_by_key(contents, key) & has_content  # the row flow counts the rows without content
 
 
 def hold_out_by_content(

@@ -12,11 +12,11 @@ _CODE_NAME = re.compile(
     r"(?i)(^|[\W_])(zip|plz|postal|postleitzahl|(ms|apr)?drg|icd|cpt|hcpcs|ndc|snomed|sic|naics|nace|isco|fips|mcc)_?\d*$"
     r"|(?<!of[ _])code_?\d*$"
 )
-_FEWEST_CODES = 8  # fewer distinct values are taken for codes only if the column's name says so
-_FEWEST_DIGITS = 3
+_MIN_CODES = 8  # fewer distinct values are taken for codes only if the column's name says so
+_MIN_DIGITS = 3
 _ROWS_PER_CODE = 10
-_DENSEST = 0.25  # codes use less than this share of the values in their span, and a measurement uses most
-_MOST_ROUND = 0.7  # if a larger share of the values ends in 0, 5 or 9, they are probably prices or doses
+_MAX_DENSITY = 0.25  # codes use less than this share of the values in their span, and a measurement uses most
+_MAX_ROUND_SHARE = 0.7  # if a larger share of the values ends in 0, 5 or 9, they are probably prices or doses
 
 
 def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
@@ -42,17 +42,17 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
 
 def _are_scattered(rows: Counter[float]) -> bool:
     """Return whether the values are integers of one length that repeat often, with irregular gaps between them."""
-    if not _FEWEST_CODES <= len(rows) <= rows.total() / _ROWS_PER_CODE:
+    if not _MIN_CODES <= len(rows) <= rows.total() / _ROWS_PER_CODE:
         return False
     if not all(value > 0 and value.is_integer() for value in rows):
         return False
     values = sorted(map(int, rows))
     digits = len(str(values[0]))
-    if digits < _FEWEST_DIGITS or len(str(values[-1])) != digits:
+    if digits < _MIN_DIGITS or len(str(values[-1])) != digits:
         return False
-    if sum(value % 10 in (0, 5, 9) for value in values) > _MOST_ROUND * len(values):
+    if sum(value % 10 in (0, 5, 9) for value in values) > _MAX_ROUND_SHARE * len(values):
         return False
     tenth = len(values) // 10
     central = values[tenth : len(values) - tenth]  # an outlier must not widen the span
     step = math.gcd(*(value - central[0] for value in central))
-    return len(central) < _DENSEST * (central[-1] - central[0]) / step
+    return len(central) < _MAX_DENSITY * (central[-1] - central[0]) / step

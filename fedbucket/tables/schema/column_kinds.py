@@ -36,7 +36,7 @@ _DATE_EXAMPLES = 200  # distinct texts of each file on which a shared date forma
 # If random integers would repeat this often on average, they have no repeat with a probability of only e⁻²⁰.
 _UNLIKELY_REPEATS = 20
 # Row numbers span at most this many integers per row. Among random integers, one in 200 would then be a repeat.
-_SPARSEST = 100
+_MAX_SPAN_PER_ROW = 100
 _CALLED_NUMBER = re.compile(r"(?i)(number|nr)$")
 COUNTED = re.compile(r"(?i)platelet|cyte|phil|cell|node|lesion|copy|follicle|colony|vessel|child")
 _NUMBERED = re.compile(
@@ -143,11 +143,11 @@ def propose_sampled_input(
     if not sites.is_large:
         return propose_input(name, counts, files, rows, is_coded, is_requested)
     # A thin sample of whole amounts has no repeats either, so only all rows tell them from row numbers.
-    proposed = propose_input(name, counts, files, rows * _SPARSEST, is_coded, is_requested)
+    proposed = propose_input(name, counts, files, rows * _MAX_SPAN_PER_ROW, is_coded, is_requested)
     if proposed == ROW_NUMBER:
         values = count_persons(sites.sources, name)
         repeats = values.rows - values.count
-        if repeats > values.rows / (10 * _SPARSEST):
+        if repeats > values.rows / (10 * _MAX_SPAN_PER_ROW):
             return propose_input(name, counts, files, 0, is_coded, is_requested)
     return proposed
 

@@ -35,7 +35,8 @@ MOST_SITES = 100
 _DOTTED_CODE = re.compile(r"\d+\.0*[1-9]\d*")  # 1.1 and 1.10 may be two sites, unlike 1 and 1.0
 _MICROSECONDS_PER_DAY = 86_400e6
 _NO_SITE = -1  # the site index of a row that names none
-_CELL_FORMAT = {"decimal", "thousands", "date_format", "missing", "columns"}  # what still holds for a rewritten file
+# The settings that still hold for a rewritten file.
+_CELL_FORMAT = {"decimal", "thousands", "date_format", "missing", "columns"}
 
 
 @dataclass(frozen=True)

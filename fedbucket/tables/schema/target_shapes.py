@@ -16,13 +16,13 @@ _LARGEST_COUNT = 50  # beside a few small integers, a larger one is a code such 
 _TAIL_SHARE = 0.04  # at most this share of the rows has the last of a count's consecutive values
 _STRAY_SHARE = 0.01  # at most this share of the rows lies beyond a gap in a count's values
 _RARE_EVENT = 1 / 3
-_SKEWNESS = 1.0  # an exponential distribution has 2
-_VARIATION = 0.6  # standard deviation over mean; below it, multiplicative and additive effects hardly differ
+_SKEWNESS_THRESHOLD = 1.0  # an exponential distribution has 2
+_VARIATION_THRESHOLD = 0.6  # standard deviation over mean; below it, multiplicative and additive effects hardly differ
 _REFUND_SHARE = 0.05  # negative amounts may make up this share of the rows, and of the positive total
 _OUTLIER_FACTOR = 50  # times the mean positive amount: far above any cap that a private sum can afford
 _OUTLIER_SHARE = 0.1  # the relative error that a predicted total may have without a warning
 _SITE_FACTOR = 1.7  # a larger ratio between two sites' means suggests the log link
-_FEWEST_SITE_ROWS = 30
+_MIN_SITE_ROWS = 30
 
 
 def is_count(name: str, counts: ValueCounts) -> bool:
@@ -76,9 +76,9 @@ def explain_log_link(by_site: Sequence[Counter[float]]) -> str | None:
     mean = np.average(values, weights=rows)
     deviation = math.sqrt(np.average((values - mean) ** 2, weights=rows))
     third_moment = np.average((values - mean) ** 3, weights=rows)
-    if deviation > _VARIATION * mean and third_moment > _SKEWNESS * deviation**3:
+    if deviation > _VARIATION_THRESHOLD * mean and third_moment > _SKEWNESS_THRESHOLD * deviation**3:
         return "is skewed"
-    large_sites = [site for site in by_site if site.total() >= _FEWEST_SITE_ROWS]
+    large_sites = [site for site in by_site if site.total() >= _MIN_SITE_ROWS]
     means = [np.average(list(site), weights=list(site.values())) for site in large_sites]
     if means and max(means) > _SITE_FACTOR * min(means):
         return "differs between sites by a factor"

@@ -24,8 +24,8 @@ MIN_EVIDENCE = 5  # the number of values that establish a pattern, and of person
 _DATE_FORMATS = ("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%Y/%m/%d", "%d-%m-%Y")
 _TIME_FORMATS = ("%d.%m.%Y %H:%M", "%d.%m.%Y %H:%M:%S", "%m/%d/%Y %H:%M", "%m/%d/%Y %H:%M:%S")
 FORMATS = (None, *_DATE_FORMATS, *_TIME_FORMATS)  # None stands for ISO dates
-_MOSTLY = 0.95  # the share of a column's cells that must parse for it to count as numeric or as dates
-_TAILS = 0.005  # the share of rows that a range omits at each end: outliers, and persons who could be identified
+_MIN_PARSED_SHARE = 0.95  # the share of a column's cells that must parse for it to count as numeric or as dates
+_TAIL_SHARE = 0.005  # the share of rows that a range omits at each end: outliers, and persons who could be identified
 
 
 @dataclass
@@ -187,12 +187,12 @@ def _find_range(values: Mapping[str, float], counts: ValueCounts) -> list[float]
     """Return the range of the values without their tails; None if too few of them parse, or all are equal."""
     known = sorted((value, counts.words[text]) for text, value in values.items() if not math.isnan(value))
     rows = sum(count for _, count in known)
-    if not rows or rows < _MOSTLY * counts.words.total():
+    if not rows or rows < _MIN_PARSED_SHARE * counts.words.total():
         return None
     shares = [total / rows for total in accumulate(count for _, count in known)]
     ascending = [value for value, _ in known]
-    low = ascending[bisect_right(shares, _TAILS)]
-    high = ascending[bisect_left(shares, 1 - _TAILS)]
+    low = ascending[bisect_right(shares, _TAIL_SHARE)]
+    high = ascending[bisect_left(shares, 1 - _TAIL_SHARE)]
     if low >= high:  # nearly all rows have one value
         low = ascending[0]
         high = ascending[-1]

@@ -165,7 +165,7 @@ def _find_writes(words: Sequence[_Word], queries: set[str], backend: str) -> Ite
             continue
         elif word.text in queries or word.text == "ORDER BY":
             open_withs.discard(word.depth)
-        elif word.text == "INTO" and backend != "duckdb":  # which has UNPIVOT … INTO, and no SELECT … INTO
+        elif word.text == "INTO" and backend != "duckdb":  # DuckDB has UNPIVOT … INTO, and no SELECT … INTO
             yield word
         elif word.text in _WRITES:
             starts_body = word.previous == "(" and words[index - 1].previous in ("AS", "MATERIALIZED", "TABLE")

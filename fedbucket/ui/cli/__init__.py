@@ -94,7 +94,7 @@ _COMMAND_FOLDERS = ("study", "output", "consortium", "client", "privacy", "opera
 # A script under torchrun may still call the short commands, such as `client fetch`, from one of its ranks.
 _NOT_FOR_RANKS = ("run", "emulate", "statistics", "parent run", "client run", "client personalize")
 _EXIT_LIKE_CTRL_C = ("run", "emulate", "extract", "console")  # after SIGTERM and SIGHUP too
-_LEAST_SIMILARITY = 0.65  # between a mistyped command and a suggestion, as difflib measures it
+_MIN_SIMILARITY = 0.65  # between a mistyped command and a suggestion, as difflib measures it
 _WINDOWS_UNSUPPORTED = "fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem for Linux (WSL)"
 
 
@@ -178,7 +178,7 @@ def load_command(name: str) -> click.Command:
 def find_nearest_commands(before: str, typed: str) -> list[str]:
     """Return the commands whose last word is closest to a mistyped one, preferring those of the group `before`."""
     last_words = {name: name.rpartition(" ")[2] for name in [*COMMANDS, *GROUPS]}
-    closest = get_close_matches(typed.lower(), set(last_words.values()), n=1, cutoff=_LEAST_SIMILARITY)
+    closest = get_close_matches(typed.lower(), set(last_words.values()), n=1, cutoff=_MIN_SIMILARITY)
     if not closest:
         return []
     same_group = before + closest[0]

@@ -11,7 +11,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.visible import visible
 
 WIDTH = 100  # columns
-_MOST_LINES = 3  # of the headline and of each field
+_MAX_LINES = 3  # of the headline and of each field
 
 
 def echo_lines(lines: Iterable[str]) -> None:
@@ -87,6 +87,6 @@ def _shorten(text: str, first: str, hanging: str) -> list[str]:
         initial_indent=first,
         subsequent_indent=hanging,
         break_on_hyphens=False,
-        max_lines=_MOST_LINES,
+        max_lines=_MAX_LINES,
         placeholder=" …",
     )

@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-_ENDING = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]  # Windows lacks one
-_SIGNALLED = 128  # a shell reports this plus the number of the signal that ended a program
+# Windows has no SIGHUP.
+_ENDING_SIGNALS = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]
+_SIGNAL_EXIT_OFFSET = 128  # a shell reports this plus the number of the signal that ended a program
 
 
 def handle_signal(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
@@ -40,7 +41,7 @@ def unwinding_on_signals(exits_like_ctrl_c: bool) -> Iterator[None]:
             received.append(number)
             raise KeyboardInterrupt
 
-    earlier_handlers = {number: signal.getsignal(number) for number in _ENDING}
+    earlier_handlers = {number: signal.getsignal(number) for number in _ENDING_SIGNALS}
     for number in (signal.SIGTERM, signal.SIGHUP):
         if earlier_handlers[number] == signal.SIG_DFL:
             signal.signal(number, interrupt)
@@ -50,12 +51,12 @@ def unwinding_on_signals(exits_like_ctrl_c: bool) -> Iterator[None]:
         for number, handler in earlier_handlers.items():
             signal.signal(number, handler)
         if received and not exits_like_ctrl_c:
-            raise SystemExit(_SIGNALLED + received[0])
+            raise SystemExit(_SIGNAL_EXIT_OFFSET + received[0])
 
 
 def ignore_further_signals() -> None:
     """Keep a second signal from spoiling the exit status, or the last deletions, of a command that is ending."""
-    for number in _ENDING:
+    for number in _ENDING_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
         atexit.register(signal.signal, number, signal.SIG_IGN)  # `unwinding_on_signals` restores the handlers
 

@@ -50,7 +50,7 @@ _TERMINATING = (
     "terminating: training saves a checkpoint at its next step, but a task's own train() will restart; "
     "send the signal again to exit now"
 )
-_INTERRUPTED = 130  # the shell's exit status after Ctrl-C
+_EXIT_INTERRUPTED = 130  # the shell's exit status after Ctrl-C
 
 
 @contextmanager
@@ -70,7 +70,7 @@ def plain_errors(extra: str | None = None, after: str = "rerun the command to re
         ignore_further_signals()
         with suppress(OSError):  # the terminal may have closed
             click.echo(f"\ninterrupted; {after}", err=True)
-        raise SystemExit(_INTERRUPTED) from None
+        raise SystemExit(_EXIT_INTERRUPTED) from None
 
 
 def heed_sigterm() -> Callable[[], bool]:

@@ -11,14 +11,14 @@ from fedbucket.ui.console.surveys import list_own_studies
 
 pages = Blueprint("comparison", __name__)
 
-_MOST_STUDIES = 6
+_MAX_STUDIES = 6
 
 
 @pages.get("/compare")
 def show() -> str | tuple[str, int]:
     """Ask which studies to compare, or show their answers, main tables and differing settings."""
     names = list(dict.fromkeys(request.args.getlist("study")))
-    if not 2 <= len(names) <= _MOST_STUDIES:
+    if not 2 <= len(names) <= _MAX_STUDIES:
         return _render_choice(names)
     studies = {name: read_recorded(require_study_name(name)) for name in names}
     return render(
@@ -35,6 +35,6 @@ def _render_choice(ticked_names: list[str]) -> tuple[str, int]:
     error = None
     status = 200
     if "chosen" in request.args:  # the form was submitted
-        error = f"Tick from two to {_MOST_STUDIES} studies."
+        error = f"Tick from two to {_MAX_STUDIES} studies."
         status = 422
     return render("choose_studies.html", rows=rows, ticked=ticked_names, error=error), status

@@ -18,7 +18,7 @@ from fedbucket.ui.console.guard import Guard
 from fedbucket.ui.console.pages import REQUEST_LIMIT
 
 _LOOPBACK = "127.0.0.1"
-_TICK = 0.2  # seconds within which the server notices that it should stop
+_TICK_SECONDS = 0.2  # seconds within which the server notices that it should stop
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ def serve_console(source: str, port: int = 0, origin: str | None = None) -> Iter
 
     def answer_requests() -> None:
         while not stopping.is_set():
-            wasyncore.loop(_TICK, use_poll=True, map=channels, count=1)
+            wasyncore.loop(_TICK_SECONDS, use_poll=True, map=channels, count=1)
 
     thread = Thread(target=answer_requests, daemon=True)
     thread.start()

@@ -143,7 +143,7 @@ def _list_notes(details: StudyDetails) -> Iterable[str | None]:
     if findings is not None and has_answer:
         yield from mark_notices(findings.notices)
     yield study.terms_warning
-    if status is not None and (has_answer or not status.finished):  # otherwise the result has these
+    if status is not None and (has_answer or not status.finished):  # otherwise the result already shows these warnings
         yield "; ".join(list_exceptions(status.decisions, status.missing))
         yield status.outcome.warning if status.outcome else None
     has_decided = study.decision not in (None, "undecided")

@@ -71,7 +71,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         return (self.event, GaussianRelease(multiplier))
 
     def release(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
-        difference = self._bounded(difference)
+        difference = self._enforce_sensitivity(difference)
         dimension = sum(tensor.size for tensor in difference.values())
         process = self._process(dimension)
         noised = release_tensors(difference, process.debiased_sd, normals)
@@ -90,7 +90,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
     def release_share(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
         weight = weight_of(self.settings, self.entry.examples)
         multiplier = self.event.own_multiplier
-        scaled = {name: weight * tensor for name, tensor in self._bounded(difference).items()}
+        scaled = {name: weight * tensor for name, tensor in self._enforce_sensitivity(difference).items()}
         dimension = sum(tensor.size for tensor in scaled.values())
         sensitivity = padded_sensitivity(weight * self.sensitivity, multiplier, dimension)
         noised = release_tensors(scaled, multiplier * sensitivity, normals)
@@ -138,7 +138,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             return self.sensitivity / 2
         return self.sensitivity
 
-    def _bounded(self, difference: Difference) -> Difference:
+    def _enforce_sensitivity(self, difference: Difference) -> Difference:
         """Return the difference with its sensitivity enforced."""
         if self.privacy.unit == "example":
             return difference  # training has already clipped each example's gradient
@@ -157,5 +157,5 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             process,
             dimension=dimension,
             clients=self.settings.asked,
-            update_bound=self.update_bound * self.privacy.round_share,  # that of a sample of the expected size
+            update_bound=self.update_bound * self.privacy.round_share,  # the bound for a sample of the expected size
         )

@@ -74,7 +74,7 @@ class AmountEvaluationSums:
     def _choose_cap(self, state: State) -> float:
         fit = AmountState(state)
         mean = fit.mean_amount
-        if not self._study.noise_sd:
+        if not self._study.is_private:
             return LARGEST_CAP * mean
         noise_sd = self._study.noise_at(SHARES[-1]) / (PART_WEIGHT * WEIGHTS.max())
         held_out_rows = fit.rows / (HELD_OUT - 1)

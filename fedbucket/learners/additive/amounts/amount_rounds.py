@@ -28,8 +28,8 @@ LEVEL = "level"
 _LEVEL_SHARES = (0.2, 0.8)  # how the two level rounds divide their budget
 _WEIGHTS = np.sqrt([0.9, 0.1])  # the weights of a row's residual and of its prediction
 _NOISE_LIMITS = (0.015, 0.07)  # the acceptable noise of a level round, relative to the total amount
-_PREDICTION_CAP = 20.0  # in mean amounts
-_LEAST_PREDICTED = 0.05  # the floor of the predicted total, as a share of the expected total
+_PREDICTION_CAP = 20.0  # as a multiple of the mean amount
+_MIN_PREDICTED = 0.05  # the floor of the predicted total, as a share of the expected total
 _FACTOR_LIMITS = (0.2, 20.0)  # how far one round may rescale the predictions
 _SITE_EFFECT_LIMITS = (-5.0, 5.0)
 _HEADROOM = 2.0  # the largest prediction before the level rounds, over `Amounts.top`
@@ -81,7 +81,7 @@ class AmountRounds:
             CEILING: np.log([_HEADROOM * amounts.top / exposure]),
             "level.mean": np.array([amounts.mean]),
         }
-        if self._study.noise_sd:
+        if self._study.is_private:
             updates["fit.threshold"] = np.array([1 / amounts.positive_share])
         updates["level.caps"] = self._choose_caps({**state, **updates}, self.after_fit[0])
         return updates
@@ -114,7 +114,7 @@ class AmountRounds:
         """Return the model after level round `index`. Absent sites get the factor of the present ones."""
         fit = AmountState(state)
         residual_total, predicted_total = fit.level_caps * total.extrapolated.values / _WEIGHTS
-        predicted_total = max(predicted_total, _LEAST_PREDICTED * fit.rows * fit.mean_amount)
+        predicted_total = max(predicted_total, _MIN_PREDICTED * fit.rows * fit.mean_amount)
         factor = float(np.clip(1 + residual_total / predicted_total, *_FACTOR_LIMITS))
         updates = {
             "model.intercept": fit.intercept + math.log(factor),
@@ -131,7 +131,7 @@ class AmountRounds:
         """Return the caps on a row's residual and on its prediction in the level round `planned`."""
         fit = AmountState(state)
         mean = fit.mean_amount
-        if not self._study.noise_sd:
+        if not self._study.is_private:
             return np.full(len(_WEIGHTS), LARGEST_CAP * mean)
         rows_per_noise = fit.rows / self._study.noise_at(planned.share)
         cap = Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)

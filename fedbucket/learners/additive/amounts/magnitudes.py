@@ -20,19 +20,19 @@ _EDGES = math.sqrt(2) * CENTRES[:-1]
 _WINDOW = 5  # bins that are added up to find the bulk of the amounts
 
 # The standard deviations of noise from which a count is significant.
-_CLEAR_WINDOW = 4.0  # for a window of bins
-_CLEAR_BIN = 5.0  # for a single bin anywhere
-_CLEAR_NEIGHBOUR = 1.5  # for a bin beside an occupied one
+_CLEAR_WINDOW_SDS = 4.0  # for a window of bins
+_CLEAR_BIN_SDS = 5.0  # for a single bin anywhere
+_CLEAR_NEIGHBOUR_SDS = 1.5  # for a bin beside an occupied one
 
-_LEAST_NOISE = 1e-3  # in rows: stands in for no noise
+_MIN_NOISE = 1e-3  # in rows: stands in for no noise
 _TAIL_LIMITS = (0.001, 0.2)  # the share of the positive amounts that are treated as outliers
 _MAX_SHOULDER = 0.6  # the share of the positive amounts above the second quantile of the log-normal fit
 _HIDDEN_TAIL = 1.5  # the rows in a tail over the counted ones: the last bins vanish in the noise
-_LEAST_LOG_SD = 0.2  # the standard deviation of the logarithms within one bin
-_LEAST_POSITIVE_SHARE = 0.02
-_MOST_DISPERSION = 5.0
+_MIN_LOG_SD = 0.2  # the standard deviation of the logarithms within one bin
+_MIN_POSITIVE_SHARE = 0.02
+_MAX_DISPERSION = 5.0
 _CAP_STEPS = 20
-_SMALLEST_CAP = 3.0  # in mean amounts
+_SMALLEST_CAP = 3.0  # as a multiple of the mean amount
 LARGEST_CAP = 1e4  # also without noise, so that masked sums cannot wrap
 _TAIL_CAUTION = 3.0  # real tails can hold several times as much as a log-normal one
 _NORMAL = NormalDist()
@@ -62,9 +62,9 @@ class Amounts(NamedTuple):
 
     def estimate_lost_share(self, cap: float) -> float:
         """Return the share of the total that a cap on each amount removes, if the tail is log-normal."""
-        log_sd = max(self.log_sd, _LEAST_LOG_SD)
+        log_sd = max(self.log_sd, _MIN_LOG_SD)
         distance = (math.log(max(cap, 1e-100)) - self.log_median) / log_sd
-        tail_mean = math.exp(min(self.log_median + log_sd**2 / 2, 200.0))
+        tail_mean = math.exp(min(self.log_median + log_sd**2 / 2, 200.0))  # the limit prevents an overflow
         excess = tail_mean * _NORMAL.cdf(log_sd - distance) - cap * _NORMAL.cdf(-distance)
         lost = max(self.positive_share * excess, 0.0)
         return lost / (lost + max(self.mean, 1e-100))
@@ -98,11 +98,11 @@ def count_magnitudes(amounts: Floats, weights: Floats) -> Floats:
 def denoise_magnitudes(total: Total) -> Floats:
     """Return the counts of the bins that hold rows, and 0 for the others. All are 0 if noise hides the amounts."""
     counts = total.values
-    noise_sd = max(total.noise_sd, _LEAST_NOISE)
+    noise_sd = max(total.noise_sd, _MIN_NOISE)
     windows = np.convolve(counts, np.ones(_WINDOW), "same")
-    is_occupied = counts > _CLEAR_BIN * noise_sd
-    is_plausible = counts > _CLEAR_NEIGHBOUR * noise_sd
-    if windows.max() > _CLEAR_WINDOW * math.sqrt(_WINDOW) * noise_sd:
+    is_occupied = counts > _CLEAR_BIN_SDS * noise_sd
+    is_plausible = counts > _CLEAR_NEIGHBOUR_SDS * noise_sd
+    if windows.max() > _CLEAR_WINDOW_SDS * math.sqrt(_WINDOW) * noise_sd:
         in_fullest_window = np.abs(np.arange(len(counts)) - windows.argmax()) <= _WINDOW // 2
         is_occupied |= is_plausible & in_fullest_window
     for _ in range(_WINDOW):
@@ -121,24 +121,24 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     log_shoulder = _find_log_quantile(counts, 1 - shoulder)
     top_score = _NORMAL.inv_cdf(1 - _HIDDEN_TAIL * tail)
     shoulder_score = _NORMAL.inv_cdf(1 - shoulder)
-    log_sd = max((log_top - log_shoulder) / (top_score - shoulder_score), _LEAST_LOG_SD)
+    log_sd = max((log_top - log_shoulder) / (top_score - shoulder_score), _MIN_LOG_SD)
     log_median = log_top - top_score * log_sd
 
     # Compute the moments with the zeros in front, and with outliers capped at four times the top.
     values = np.append(0.0, np.minimum(CENTRES, 4 * math.exp(log_top)))
     shares = np.append(max(rows - positives, 0.0), counts) / max(rows, positives)
     mean = float(shares @ values)
-    variance = float(shares @ (values / mean - 1) ** 2) + _LEAST_LOG_SD**2
+    variance = float(shares @ (values / mean - 1) ** 2) + _MIN_LOG_SD**2
     losses, _, _ = measure_tweedie_loss(np.zeros(len(values)), values / mean)
-    deviance = 2 * float(shares @ losses) + _LEAST_LOG_SD**2
+    deviance = 2 * float(shares @ losses) + _MIN_LOG_SD**2
     return Amounts(
         mean=mean,
         deviation=mean * math.sqrt(variance),
-        positive_share=max(1 - float(shares[0]), _LEAST_POSITIVE_SHARE),
+        positive_share=max(1 - float(shares[0]), _MIN_POSITIVE_SHARE),
         top=math.exp(log_top),
         log_median=log_median,
         log_sd=log_sd,
-        dispersion=float(np.clip(variance / deviance, 1.0, _MOST_DISPERSION)),
+        dispersion=float(np.clip(variance / deviance, 1.0, _MAX_DISPERSION)),
     )
 
 

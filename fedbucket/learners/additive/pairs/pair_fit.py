@@ -20,15 +20,15 @@ from fedbucket.tables.rows.encoding import Floats
 SCREENING = "screening"
 _SCREENING_SHARE = 0.2  # of the interactions' budget
 _MOMENTUM = 0.75
-_OVERSHOOT = 0.5  # a step overshot if the slope along it has reversed by more than this share
+_OVERSHOOT_SHARE = 0.5  # a step overshot if the slope along it has reversed by more than this share
 
 # The assumed curvature is raised to allow for correlated features.
-_OVERLAP = 3.0  # multiplies each variance
-_FLOOR = 0.04  # the share of the total variance that is added
+_OVERLAP_FACTOR = 3.0  # multiplies each variance
+_VARIANCE_FLOOR = 0.04  # the share of the total variance that is added
 _LEVEL_CAUTION = 0.2  # scales that floor for the intercepts
 
-_PRIOR = 1.0  # the ridge penalty for the sampling error
-_RIDGE = 0.5  # the further penalty per variance of the noise
+_PRIOR_RIDGE = 1.0  # the ridge penalty for the sampling error
+_NOISE_RIDGE = 0.5  # the further penalty per variance of the noise
 _AMPLE_SLOPE = 2500.0  # the penalty rises if the total slope is smaller, as with a rare outcome
 
 
@@ -95,7 +95,7 @@ class PairFit:
 
         # After an overshoot, halve the step size and restart the momentum.
         last_direction = self._precondition(state, fit.last_pair_gradient, spectra, length, penalty)
-        has_overshot = gradient @ last_direction < -_OVERSHOOT * (fit.last_pair_gradient @ last_direction)
+        has_overshot = gradient @ last_direction < -_OVERSHOOT_SHARE * (fit.last_pair_gradient @ last_direction)
         step_size = fit.step_size
         momentum = _MOMENTUM
         if has_overshot:
@@ -123,9 +123,9 @@ class PairFit:
         noise_variance = self._study.noise_at(self._fitting_share) ** 2
         scarcity = max(1.0, _AMPLE_SLOPE / fit.total_slope)
         if self._study.table.classes:
-            return float((_PRIOR + _RIDGE * noise_variance) * scarcity)
+            return float((_PRIOR_RIDGE + _NOISE_RIDGE * noise_variance) * scarcity)
         spread = min(1.0, 2 * np.sqrt(fit.residual_squares / fit.rows))  # small where residuals are hardly clipped
-        return float(_PRIOR * spread + _RIDGE * noise_variance * scarcity)
+        return float(_PRIOR_RIDGE * spread + _NOISE_RIDGE * noise_variance * scarcity)
 
     def _share_levels(self, state: State, absent: tuple[str, ...] = ()) -> Floats:
         """Return the share of all rows that each of `PairWeights.levels` has, without the absent sites."""
@@ -143,7 +143,7 @@ class PairFit:
         slope = PairState(state).total_slope
 
         def estimate_curvature(variances: Floats, caution: float = 1.0) -> Floats:
-            return slope * (_OVERLAP * variances / length + caution * _FLOOR * length) + 2 * penalty
+            return slope * (_OVERLAP_FACTOR * variances / length + caution * _VARIANCE_FLOOR * length) + 2 * penalty
 
         parts = self.sums.split(gradient.copy())
         pair_scales, curve_scales = self.sums.read_scales(state)

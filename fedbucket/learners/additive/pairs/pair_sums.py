@@ -24,7 +24,7 @@ from fedbucket.tables.rows.encoding import Floats
 STATISTICS = 0.04  # the share of a screening round's budget for the sums of squared residuals and of slopes
 LEVEL = 0.2  # the part of a row's length that keeps the mean prediction of its site right
 CLIPPING = 0.7  # scales the additive model's threshold for residuals, which interactions make smaller
-_SHORTEST = 0.2  # added to a row's length in quadrature, so that very average rows do not dominate
+_LENGTH_FLOOR = 0.2  # added to a row's length in quadrature, so that very average rows do not dominate
 _LARGEST_FEATURE = 100.0  # a client clips the parent's features and weights to these magnitudes
 _LARGEST_WEIGHT = 1e6
 
@@ -137,7 +137,7 @@ class PairSums:
         pair_scales, curve_scales = self.read_scales(state)
         first, second = read_pairs(state, len(self.terms)).T
         products = squares[:, first] * squares[:, second]
-        return np.asarray(np.sqrt(_SHORTEST**2 + squares @ curve_scales**2 + products @ pair_scales**2))
+        return np.asarray(np.sqrt(_LENGTH_FLOOR**2 + squares @ curve_scales**2 + products @ pair_scales**2))
 
 
 def _square_lengths(features: list[Floats]) -> Floats:

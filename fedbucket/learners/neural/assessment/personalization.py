@@ -31,12 +31,12 @@ from fedbucket.protocol.weights import layout
 from fedbucket.tables.rows.training_rows import read_training_rows
 
 _FOLDS = 3
-_BATCH = 64
+_BATCH_SIZE = 64
 _FIRST_STEPS = 16  # each further candidate takes twice as many
 # The longest candidate is limited by the larger of these two.
-_MOST_STEPS = 256
-_MOST_EPOCHS = 20
-_MOST_EVALUATED = 2000  # rows
+_MAX_STEPS = 256
+_MAX_EPOCHS = 20
+_MAX_EVALUATED = 2000  # rows
 _LARGEST_SCALE = 64  # of the last layer
 _FIRST_MOVE = 1e-2  # DoG's first step, as a share of the weights' norm
 _AVERAGING = 8  # DoG's polynomial-decay average of the iterates
@@ -69,7 +69,7 @@ def personalize_module(
     folds = split_folds(groups, _FOLDS)
     load_into(module, global_model)
     seed_torch(0)
-    tuner = _FineTuner(task, module.to(device), dataset, min(batch_size or _BATCH, _BATCH), device)
+    tuner = _FineTuner(task, module.to(device), dataset, min(batch_size or _BATCH_SIZE, _BATCH_SIZE), device)
 
     scale = tuner.fit_scale(np.arange(rows))
     best_loss = inf
@@ -151,7 +151,7 @@ class _FineTuner:
         """Return the mean loss of `weights` on `rows`, or on an evenly spaced sample if there are many."""
         self.assign(weights)
         refresh_buffers(self._module)
-        stride = ceil(len(rows) / _MOST_EVALUATED)
+        stride = ceil(len(rows) / _MAX_EVALUATED)
         sample = Subset(self._dataset, rows[::stride].tolist())
         return mean_loss(self._task, self._module, sample, self._device)
 
@@ -163,7 +163,7 @@ class _FineTuner:
 
     def list_steps(self) -> list[int]:
         """Return the candidates' numbers of steps."""
-        max_steps = max(_MOST_STEPS, _MOST_EPOCHS * len(cast(Sized, self._dataset)) // self._batch_size)
+        max_steps = max(_MAX_STEPS, _MAX_EPOCHS * len(cast(Sized, self._dataset)) // self._batch_size)
         candidates = [0]
         steps = _FIRST_STEPS
         while steps <= max_steps:

@@ -18,7 +18,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import ClientEntry, FederationSettings
 
 _MAX_RELOAD_BYTES = 2**28  # bytes; larger data would take long to load once more
-_NO_CLASS = -100  # which cross entropy ignores
+_NO_CLASS = -100  # the label that cross entropy ignores
 
 
 class NoExamples(TensorDataset):

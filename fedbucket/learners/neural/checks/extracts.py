@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 EXTRACT_ROWS = 200
 _HEAD_BYTES = 2**20  # the rows of a text file are taken from this much of its beginning
 _MAX_BYTES = 2**28  # an archive cannot be read in part, and a larger one would take minutes
-_FEWEST_FILES = 20  # with this many files of one type, a folder is taken to have one file per example
+_MIN_FILES = 20  # with this many files of one type, a folder is taken to have one file per example
 _NUMBER = re.compile(rb"[-+]?\d+(?:\.\d+)?(?:[eE][-+]?\d+)?")
 
 Extract = Callable[[Path, Collection[int]], None]
@@ -113,7 +113,7 @@ def _extract_folder(source: Path) -> tuple[Extract, int]:
     files = sorted(file for file in source.rglob("*") if file.is_file())
     suffix_counts = Counter(file.suffix for file in files)
     suffix = max(suffix_counts, key=suffix_counts.__getitem__)
-    if suffix_counts[suffix] < _FEWEST_FILES:
+    if suffix_counts[suffix] < _MIN_FILES:
         raise ValueError(f"{source} does not have one file per example")
     stride = math.ceil(suffix_counts[suffix] / EXTRACT_ROWS)
     rows = [file for file in files if file.suffix == suffix][::stride]

@@ -55,10 +55,11 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 _SAMPLED_ROWS = 32  # spread evenly over the data
 _REORDERED_ROWS = 4  # how many of the sampled rows are also tried in reverse order
 # With more shapes than this among the sampled rows, single rows are faster.
-_MOST_SHAPES = 4
-_MOST_COLLATED_SHAPES = 24
+_MAX_SHAPES = 4
+_MAX_COLLATED_SHAPES = 24
 _NO_GRADIENT = 1e-6  # a sum of gradients, each clipped to 1, counts as 0 below this L2 norm
-_MISMATCH = re.compile(r"same dtype|scalar type|Input type|cannot be multiplied|to have \d+ channels")  # of torch
+# Matches torch's errors for a wrong dtype or shape.
+_MISMATCH = re.compile(r"same dtype|scalar type|Input type|cannot be multiplied|to have \d+ channels")
 _NOT_FINITE = "look for NaN in the data, an index beyond its embedding, or BCELoss on numbers outside 0 to 1"
 
 
@@ -268,7 +269,7 @@ def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
             "rows of this length are computed one at a time, because such lengths usually vary. If all rows have one "
             "shape, micro_batch = 64 in client.toml is several times faster"
         ]
-    max_shapes = _MOST_COLLATED_SHAPES if task.has_own_collate else _MOST_SHAPES
+    max_shapes = _MAX_COLLATED_SHAPES if task.has_own_collate else _MAX_SHAPES
     if shapes - singles > max_shapes:
         return [
             "rows differ in shape, and each shape takes a pass of its own: pad to a few lengths. Try micro_batch = 1 "

@@ -25,7 +25,8 @@ log = logging.getLogger(__name__)
 
 _TRIES = 5  # rows that are removed in turn, so that at least one is likely to be a training row
 _LARGE_EXTRACT_ROWS = 20_000  # for a task that holds out the rows beyond a fixed position
-_WARNED_FORMATS = (".npy", ".parquet")  # 0.3.0 started studies on these untried, so their rounds only warn
+# Version 0.3.0 started studies on these formats without this check, so their rounds only warn.
+_WARNED_FORMATS = (".npy", ".parquet")
 
 POSITIONAL_SPLIT = Notice(
     "positional-split",

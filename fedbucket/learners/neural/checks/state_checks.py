@@ -26,7 +26,7 @@ DEPENDS_ON_ORDER = (
 
 _KEY = b"preflight"
 _SKETCH_SIZE = 4093  # to save memory, a gradient is folded into this many sums
-_ROUNDING = 1e-4  # relative; some kernels add in an order that varies
+_ROUNDING_TOLERANCE = 1e-4  # relative; some kernels add in an order that varies
 
 
 def depends_on_order(general: GeneralPath, rows: Sequence[Row]) -> bool:
@@ -113,4 +113,4 @@ def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
 def _differ(first: Tensor | None, second: Tensor | None) -> bool:
     if first is None or second is None:
         return first is not second
-    return bool((first - second).norm() > _ROUNDING * first.norm())
+    return bool((first - second).norm() > _ROUNDING_TOLERANCE * first.norm())

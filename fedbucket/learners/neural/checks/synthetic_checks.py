@@ -19,9 +19,9 @@ from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 
 _ROWS = 8
-_MOST_CLASSES = 64  # the most classes whose weights are compared
-_NEGLIGIBLE = 1e-4  # below this share of a batch's gradient, a row's gradient is rounding error
-_UNEVEN = 1.2  # rows weigh unequally above this ratio of the largest to the smallest weight
+_MAX_CLASSES = 64  # the most classes whose weights are compared
+_NEGLIGIBLE_SHARE = 1e-4  # below this share of a batch's gradient, a row's gradient is rounding error
+_UNEVEN_WEIGHT_RATIO = 1.2  # rows weigh unequally above this ratio of the largest to the smallest weight
 _SHARE_OF_ONES = 0.6  # in binary rows
 
 COMPARES_ROWS = (
@@ -96,7 +96,7 @@ def _loses_gradient(task: Task, module: Module, inputs: Any, output: Any, target
 
         rows = torch.arange(_ROWS)
         in_batch = norm(rows)
-        return bool(in_batch > 0) and not any(norm(row[None]) > _NEGLIGIBLE * in_batch for row in rows)
+        return bool(in_batch > 0) and not any(norm(row[None]) > _NEGLIGIBLE_SHARE * in_batch for row in rows)
     except Exception:  # noqa: BLE001 - a task need not accept made-up values
         return False
 
@@ -111,7 +111,7 @@ def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Ge
     if like.is_floating_point():
         classes = 2
     else:
-        classes = max(2, min(_MOST_CLASSES, output[0].numel()))
+        classes = max(2, min(_MAX_CLASSES, output[0].numel()))
     labels = (torch.arange(2 * classes) % classes).reshape(-1, *like.shape[1:]).to(like)
     uniforms = torch.rand((len(labels), *output.shape[1:]), generator=generator)
     scores = (0.25 + uniforms / 2).to(output)  # valid as logits and as probabilities
@@ -128,7 +128,7 @@ def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Ge
         return False
     first_weights, second_weights = weights.reshape(2, classes)  # each class occurs twice, with different outputs
     depend_on_class = torch.allclose(first_weights, second_weights, rtol=1e-3)
-    return depend_on_class and bool(weights.max() > _UNEVEN * weights.min())
+    return depend_on_class and bool(weights.max() > _UNEVEN_WEIGHT_RATIO * weights.min())
 
 
 def _output_gradients(task: Task, output: Any, targets: Any) -> tuple[list[Tensor], list[Tensor]]:
@@ -157,4 +157,4 @@ def _differentiate(loss: Tensor, leaves: Sequence[Tensor]) -> list[Tensor]:
 
 
 def _vanishes(batch_gradients: Tensor, row_gradients: Tensor) -> bool:
-    return bool(row_gradients.norm() < _NEGLIGIBLE * batch_gradients.norm())
+    return bool(row_gradients.norm() < _NEGLIGIBLE_SHARE * batch_gradients.norm())

@@ -14,8 +14,12 @@ from fedbucket.learners.neural.peft.peft_models import CONFIG, Adapted, find_ada
 from fedbucket.learners.neural.task import Task
 
 BASE_FOLDER = "base"
-_DECISIVE = ("id2label", "pad_token_id")  # settings of a classifier that change its answers, and none of its weights
-_KEEP_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")  # PiSSA and others move a part of it into the adapter
+_DECISIVE_SETTINGS = (
+    "id2label",
+    "pad_token_id",
+)  # settings of a classifier that change its answers, and none of its weights
+# Other initialisations, such as PiSSA, move a part of the base into the adapter.
+_BASE_PRESERVING_INITS = (True, False, "gaussian", "eva", "orthogonal")
 _OTHER_SEED = 1
 
 
@@ -35,7 +39,9 @@ def load_published_base(adapted: Adapted) -> Any | None:
         )
     except (OSError, RuntimeError, TypeError, ValueError):
         return None
-    is_alike = all(getattr(base.config, key, None) == getattr(published.config, key, None) for key in _DECISIVE)
+    is_alike = all(
+        getattr(base.config, key, None) == getattr(published.config, key, None) for key in _DECISIVE_SETTINGS
+    )
     if is_alike or not is_classifier(adapted):
         return published
     return None
@@ -55,7 +61,7 @@ def build_plain_base(task: Task) -> Any:
             base.set_submodule(name, layer.get_base_layer())
         elif isinstance(layer, AuxiliaryTrainingWrapper):
             base.set_submodule(name, layer.original_module)
-    if not adapted.is_wrapped and hasattr(base, "delete_adapter"):  # or transformers would save only an adapter
+    if not adapted.is_wrapped and hasattr(base, "delete_adapter"):  # otherwise transformers would save only an adapter
         for name in list(base.peft_config):
             base.delete_adapter(name)
     vars(base).pop("peft_config", None)
@@ -96,4 +102,4 @@ def names_own_base(folder: Path) -> bool:
 
 
 def _changes_base(adapted: Adapted) -> bool:
-    return getattr(adapted.config, "init_lora_weights", True) not in _KEEP_THE_BASE
+    return getattr(adapted.config, "init_lora_weights", True) not in _BASE_PRESERVING_INITS

@@ -21,9 +21,9 @@ from fedbucket.learners.tasks.normalisation import GROUPS
 from fedbucket.protocol.errors import InvalidTensorFile, UnsupportedModel
 from fedbucket.protocol.settings.train import BatchNormChoice
 
-_MOST_GROUPS = 32
-_FEWEST_PER_GROUP = 4
-_FEWEST_FEATURES = 3  # normalising two numbers together leaves a sign, and one number nothing
+_MAX_GROUPS = 32
+_MIN_PER_GROUP = 4
+_MIN_FEATURES = 3  # normalising two numbers together leaves a sign, and one number nothing
 _UNTRAINED_TOLERANCE = 1e-4  # largest distance of statistics from their initial 0 and 1
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
@@ -88,7 +88,7 @@ def _needs_groups(layer: Any, choice: BatchNormChoice) -> bool:
         return True
     if choice != "auto":
         return choice == "group"
-    if isinstance(layer, nn.BatchNorm1d) and layer.num_features < _FEWEST_FEATURES:
+    if isinstance(layer, nn.BatchNorm1d) and layer.num_features < _MIN_FEATURES:
         return False
     return _is_untrained(layer)
 
@@ -107,7 +107,7 @@ def _count_groups(layer: Any) -> int:
         return channels  # in training mode, instance normalisation has one group per channel
     if isinstance(layer, nn.BatchNorm1d):
         return 1  # a channel may be a single number
-    return gcd(channels, _MOST_GROUPS, max(1, channels // _FEWEST_PER_GROUP))
+    return gcd(channels, _MAX_GROUPS, max(1, channels // _MIN_PER_GROUP))
 
 
 def _convert(layer: Any, groups: int) -> None:

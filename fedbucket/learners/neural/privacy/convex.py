@@ -29,7 +29,8 @@ def refuse_unknown_convexity(model: nn.Module, own_loss: bool) -> None:
     Args:
         own_loss: whether the task brings a loss of its own.
     """
-    extra_weights = {name for name, _ in model.named_parameters()} - {"weight", "bias"}  # weight_norm adds some
+    # Weight_norm, for example, adds parameters.
+    extra_weights = {name for name, _ in model.named_parameters()} - {"weight", "bias"}
     if type(model) is not nn.Linear or extra_weights or own_loss:
         raise UnsupportedModel(
             "several full-batch steps with noise on their result need a convex loss, which is supported only for one "

@@ -15,7 +15,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 
 from fedbucket.learners.neural.generators import keep_generators, seed_generators
 
-_MOST_ITERATIONS = 300  # if a power iteration needs more, its largest singular values are almost equal
+_MAX_ITERATIONS = 300  # if a power iteration needs more, its largest singular values are almost equal
 _TOLERANCE = 1e-4  # change of a buffer in one iteration, relative to its norm
 
 
@@ -57,7 +57,7 @@ def refresh_buffers(model: nn.Module) -> None:
 
 
 def _iterate(derived: _DerivedBuffers) -> None:
-    for _ in range(_MOST_ITERATIONS):
+    for _ in range(_MAX_ITERATIONS):
         before = [derived.layer.get_buffer(name).clone() for name in derived.names]
         derived.update()
         after = [derived.layer.get_buffer(name) for name in derived.names]

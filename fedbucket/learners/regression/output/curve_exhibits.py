@@ -19,9 +19,9 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings.tables.regression import Survival
 from fedbucket.wording import SPACE, brief, sentence, short
 
-_MOST_ROWS = 12  # times in the table
+_MAX_ROWS = 12  # times in the table
 _STRIDES = (1, 2, 4, 6)  # these keep months and quarters on whole years
-_MOST_AT_RISK = 8  # numbers below a curve
+_MAX_AT_RISK = 8  # numbers below a curve
 _MIN_SHARE_AT_RISK = 0.1  # the share of a group that must still be at risk at the time that the answer names
 _MEDIAN_NOTE = (
     "The median is interpolated within its interval. Its confidence interval spans the intervals in which the band "
@@ -96,7 +96,7 @@ class Curves:
         """Return the curves with their bands, above the numbers at risk."""
         series = []
         footer = []
-        stride = math.ceil(len(self.survival.grid) / _MOST_AT_RISK)
+        stride = math.ceil(len(self.survival.grid) / _MAX_AT_RISK)
         for group, curve in self.groups.items():
             points = [Point(0, 1, 1, 1)]
             numbers_at_risk = []
@@ -166,7 +166,7 @@ class Curves:
     @property
     def _round_times(self) -> tuple[float, ...]:
         grid = self.survival.grid
-        stride = min(stride for stride in _STRIDES if len(grid) <= stride * _MOST_ROWS)
+        stride = min(stride for stride in _STRIDES if len(grid) <= stride * _MAX_ROWS)
         return grid[stride - 1 :: stride]
 
     def _list_times(self) -> list[float]:

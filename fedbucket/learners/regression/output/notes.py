@@ -27,7 +27,7 @@ SITE_DISCLOSURE = Notice(
     "model learns each site's rate.",
     "To decline, create the study with --no-site-effects.",
 )
-_OVERDISPERSED = 1.2  # dispersion from which standard errors are a tenth too small
+_DISPERSION_THRESHOLD = 1.2  # dispersion from which standard errors are a tenth too small
 
 
 def describe_own_fits(table: Table) -> Notice:
@@ -69,7 +69,7 @@ def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
 
     goodness = model.goodness
     dispersion = goodness.dispersion if goodness else None
-    if dispersion is not None and dispersion > _OVERDISPERSED:
+    if dispersion is not None and dispersion > _DISPERSION_THRESHOLD:
         yield Notice(
             "narrow-intervals",
             f"The counts are overdispersed (dispersion {dispersion:.3g}, where a Poisson model assumes 1).",

@@ -134,7 +134,8 @@ def _format_cases(cases: float, settings: FederationSettings) -> str:
     if settings.guarantee is None:
         return format_count(around(cases, 0.0))
     study = study_of(settings)
-    if study.table.regression.version == 1 or study.table.has_only_curves:  # these measure it in other rounds
+    # These studies count the events in other rounds.
+    if study.table.regression.version == 1 or study.table.has_only_curves:
         rounded_cases = float(f"{cases:.2g}")
         return f"about {format_significant(rounded_cases, 1)}"
     return format_count(around(cases, noise_in_cases(study)), with_margin=True)

@@ -24,7 +24,7 @@ from fedbucket.learners.results.rounding import (
 from fedbucket.protocol.settings import Category, Date
 from fedbucket.wording import sentence
 
-_YEAR = 365.25  # days
+_DAYS_PER_YEAR = 365.25  # days
 _LARGEST_LOG = 700.0  # its exponential is still a finite float
 
 
@@ -102,9 +102,10 @@ class TermTable:
             return Step(math.log(2), "per doubling")
         spread = self.estimates.spreads.get(name, 1.0)
         if isinstance(self.design.inputs[name], Date):
-            if spread > _YEAR / 4:
-                return Step(_YEAR, "per year")
+            if spread > _DAYS_PER_YEAR / 4:
+                return Step(_DAYS_PER_YEAR, "per year")
             return Step(7.0, "per week")
+        # Report per unit, unless the input's spread calls for another power of ten.
         size = 1.0 if 0.1 <= spread < 5 else 10.0 ** -decimals_for(2 * spread)
         amount = format_number(size, decimals_for(size))
         unit = self.names.unit(name)

@@ -18,8 +18,8 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.parsing import ParsedCells, parse_raw
 from fedbucket.tables.schema.sites import Sites
 
-_MOST_CODES = 12  # distinct numbers that may be the codes of a category
-_LEAST_FILLED = 0.25  # a target that spans a smaller share of its bounds gets a remark
+_MAX_CODES = 12  # distinct numbers that may be the codes of a category
+_MIN_FILLED_SHARE = 0.25  # a target that spans a smaller share of its bounds gets a remark
 _INTERVALS = 5  # the intervals of a private study's grid. Each costs a parameter and its noise
 
 
@@ -78,6 +78,7 @@ def propose_grid(sites: Sites, time: str) -> list[float]:
         end = 0.0
     if not end > 0:
         raise RequestError("time", f"expected times above 0 in {time!r}, got none")
+    # A round step that gives about `_INTERVALS` intervals.
     step = round_between(0.7 * end / _INTERVALS, 1.4 * end / _INTERVALS)
     return [float(f"{step * index:.12g}") for index in range(1, round(end / step) + 1)]
 
@@ -89,9 +90,9 @@ def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
     for name in sorted(design.numbers.keys() & design.inputs.keys() & table.columns.keys()):
         numbers: set[float] = set()
         for cells in sites.values(name):
-            numbers.update(map(number, islice(cells, 10 * _MOST_CODES)))
+            numbers.update(map(number, islice(cells, 10 * _MAX_CODES)))
         values = sorted(filter(np.isfinite, numbers))
-        if 2 < len(values) <= _MOST_CODES and all(value.is_integer() for value in values):
+        if 2 < len(values) <= _MAX_CODES and all(value.is_integer() for value in values):
             codes[name] = values
     return codes
 
@@ -155,7 +156,7 @@ def describe_loose_bounds(table: Table, parts: Iterable[Columns]) -> dict[str, s
         return {}
     low, high = target.range
     ends = [(rows.values[table.target].min(), rows.values[table.target].max()) for rows in parts if len(rows)]
-    if not ends or np.ptp(ends) >= _LEAST_FILLED * (high - low):
+    if not ends or np.ptp(ends) >= _MIN_FILLED_SHARE * (high - low):
         return {}
     remedy = "pass the tightest --bounds that you know without these files"
     return {table.target: f"fills under a quarter of its bounds, which can widen intervals several times: {remedy}"}

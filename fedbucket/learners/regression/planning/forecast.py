@@ -20,12 +20,12 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import SPACE, count
 
 ASSUMED_RATE = 0.2
-_LEAST_RATE = 1e-6
+_MIN_RATE = 1e-6
 _PER_LEVEL = 3.0  # a level's error over that of a standardised input, if one row in eight has it
 _ROWS_PER_NOISE = 8.0  # the information exceeds its noise from this many rows per (noise × parameters^1.5)
 _MAX_SUGGESTED_ROWS = 1e15
 # Fitted to the median widths of `benchmarks.tables.regression_coverage`: the least, and factors on the expected noise.
-_LEAST_WIDTH = 1.4
+_MIN_WIDTH = 1.4
 _EVENT_NOISE = 1.4
 _SURVIVAL_NOISE = 2.2
 _NUMBER_NOISE = 4.0
@@ -65,7 +65,7 @@ class PlannedFit:
             factor = _SURVIVAL_NOISE
         else:
             factor = _EVENT_NOISE
-        return math.hypot(_LEAST_WIDTH, factor * self._noise / self._sampling_error)
+        return math.hypot(_MIN_WIDTH, factor * self._noise / self._sampling_error)
 
     @property
     def _variance(self) -> float:
@@ -74,7 +74,7 @@ class PlannedFit:
         variance = self.event_rate
         if self.sums.design.table.family == "binomial":
             variance *= 1 - self.event_rate
-        return max(variance, _LEAST_RATE)
+        return max(variance, _MIN_RATE)
 
     @property
     def _noise(self) -> float:
@@ -145,7 +145,7 @@ def _describe_rate(event_rate: float | None) -> str:
 def _list_remedies(settings: FederationSettings, fit: PlannedFit, unit: str) -> Iterator[str]:
     larger = fit
     while not larger.expects_intervals and larger.rows < _MAX_SUGGESTED_ROWS:
-        larger = replace(larger, rows=1.05 * larger.rows)
+        larger = replace(larger, rows=1.05 * larger.rows)  # search in steps of 5 %
     needed_rows = round(larger.rows, 1 - int(math.log10(larger.rows)))  # two significant digits
     yield f"about {needed_rows:,.0f} {unit}s"
 

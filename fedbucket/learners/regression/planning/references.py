@@ -13,8 +13,8 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.schema.levels import find_baseline
 
 # The least size of a reference over that of the largest level. A rare one widens the interval of every other level.
-_LEAST_NATURAL = 0.1
-_LEAST_ARBITRARY = 0.5
+_MIN_NATURAL_RATIO = 0.1
+_MIN_ARBITRARY_RATIO = 0.5
 _GRADED = re.compile(r"(?i).*(\d|\b(i{1,3}|iv|v)[abc]?$).*")  # has a digit, or ends with a stage such as "IIIa"
 
 
@@ -52,10 +52,10 @@ def _choose_level(sizes: Mapping[str, int], is_ordered: bool) -> str:
     if not natural:
         natural = levels[0] if is_ordered else _find_lowest_grade(levels)
     if natural is None:
-        if sizes[levels[0]] >= _LEAST_ARBITRARY * sizes[largest]:
+        if sizes[levels[0]] >= _MIN_ARBITRARY_RATIO * sizes[largest]:
             return levels[0]
         return largest
-    if len(levels) == 2 or sizes[natural] >= _LEAST_NATURAL * sizes[largest]:
+    if len(levels) == 2 or sizes[natural] >= _MIN_NATURAL_RATIO * sizes[largest]:
         return natural
     return largest
 

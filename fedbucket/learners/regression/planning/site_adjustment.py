@@ -19,7 +19,7 @@ from fedbucket.tables.blocks.streaming import StoredRows
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-_SINGULAR = 1e-10  # eigenvalue of the terms' covariance, scaled by their variances over all sites
+_SINGULAR_EIGENVALUE = 1e-10  # eigenvalue of the terms' covariance, scaled by their variances over all sites
 _UNADJUSTED = "The model is not adjusted for site, so differences between sites can confound its estimates."
 
 
@@ -82,7 +82,7 @@ def _has_varying_outcome(design: Design, state: State, site: StoredRows, rows: i
 def _find_aliased(scatter: Floats, variances: Floats) -> NDArray[np.bool_]:
     scales = np.sqrt(np.where(variances > 0, variances, 1.0))
     eigenvalues, eigenvectors = np.linalg.eigh(scatter / np.outer(scales, scales))
-    null_space = eigenvectors[:, eigenvalues < _SINGULAR]
+    null_space = eigenvectors[:, eigenvalues < _SINGULAR_EIGENVALUE]
     return np.asarray(np.square(null_space).sum(axis=1) > 1e-6)
 
 

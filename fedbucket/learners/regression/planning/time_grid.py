@@ -17,13 +17,13 @@ from fedbucket.tables.rows.encoding import Floats
 FOLLOWED = 0.95  # the quantile of the times up to which a grid reaches
 _EVENTS_PER_STEP = 10  # in each group
 _COARSE_STEPS = 7  # steps that any study may have, as a private one does
-_MONTH = 365.25 / 12  # days
+_DAYS_PER_MONTH = 365.25 / 12  # days
 _MONTHS = (1, 2, 3, 6, 12, 24, 60, 120)
 _CALENDAR_STEPS: dict[str, Sequence[float]] = {
     "seconds": (),
     "minutes": (1, 2, 5, 10, 15, 30, 60, 120),
     "hours": (1, 2, 3, 6, 12, 24, 48, 72, 168),
-    "days": (1, 2, 3, 7, 14, *(_MONTH * months for months in _MONTHS)),
+    "days": (1, 2, 3, 7, 14, *(_DAYS_PER_MONTH * months for months in _MONTHS)),
     "weeks": (1, 2, 4, 8, 13, 26, 52, 104, 260),
     "months": (0.25, 0.5, *_MONTHS),
     "years": (0.1, 0.25, 0.5, 1, 2, 5, 10),

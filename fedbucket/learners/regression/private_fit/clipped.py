@@ -41,9 +41,9 @@ _LAST_HISTOGRAM_SHARE = 0.035
 
 _STEPS_PER_ROUND = 0.3
 _QUANTILES = np.array([0.025, 0.16, 0.5, 0.84, 0.975])
-_LEAST_SPREAD = 1e-3  # the smallest scale of a column, relative to its median
+_MIN_SPREAD = 1e-3  # the smallest scale of a column, relative to its median
 _NO_SPREAD = 1e-11  # a smaller spread means that the range rounds saw only zeros
-_DISAGREEMENT = 6  # standard deviations
+_DISAGREEMENT_SDS = 6  # standard deviations
 
 
 def fit_share(table: Table) -> float:
@@ -78,7 +78,7 @@ def counts_disagree(table: Table, state: State) -> bool:
         return False
     # Incomplete rows are counted with at most the fit's whole budget, so their noise bounds that of the totals.
     first_sd = flow["incomplete"].error * np.sqrt(3 / _TOTALS_SHARE)
-    return bool(abs(first_count - flow["used"].value) > _DISAGREEMENT * np.hypot(first_sd, flow["used"].error))
+    return bool(abs(first_count - flow["used"].value) > _DISAGREEMENT_SDS * np.hypot(first_sd, flow["used"].error))
 
 
 class ClippedLearner(SumLearner):
@@ -225,7 +225,7 @@ def _choose_centre_and_scale(quantiles: Floats) -> tuple[float, float]:
     The next round widens a scale that is too small, but nothing repairs one that is far too large.
     """
     least, low, median, high, most = quantiles
-    central_spread = max((high - low) / 2, _LEAST_SPREAD * abs(median))
+    central_spread = max((high - low) / 2, _MIN_SPREAD * abs(median))
     if central_spread > _NO_SPREAD:
         return median, central_spread
     outer_spread = min((most - least) / 6, 1.0)

@@ -23,7 +23,7 @@ _LARGEST_TAIL_ERROR = 0.7
 _LARGEST_REACH = 1000.0  # an input with outliers beyond this many scales withholds all intervals
 _CURVATURE = 4.0  # widening per squared error: on a log scale, noise in a small count is skewed
 _NEAR_THRESHOLD = 0.62  # an event's score counts as clipped from this share of the threshold
-_LEAST_INFORMATION = 0.5  # relative to the information that the whitening expects
+_MIN_INFORMATION = 0.5  # relative to the information that the whitening expects
 _PRIOR_SD = 0.4  # the prior of a balanced coefficient, by which withheld terms are shrunk
 
 
@@ -93,7 +93,7 @@ def _has_lost_information(fit: ClippedState) -> bool:
     Then most rows were clipped, or the fit was still far from the solution, and no term's error can be trusted.
     """
     mean_eigenvalue = np.diag(fit.late_information).mean() / fit.tally.rounds
-    return bool(mean_eigenvalue < _LEAST_INFORMATION * fit.scale.rows)
+    return bool(mean_eigenvalue < _MIN_INFORMATION * fit.scale.rows)
 
 
 def _has_clipped_events(design: Design, fit: ClippedState, bread: Floats, to_terms: Floats) -> NDArray[np.bool_]:

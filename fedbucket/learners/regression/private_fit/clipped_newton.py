@@ -39,7 +39,7 @@ _MIN_EIGENVALUE = 0.1  # limits how far one round stretches the whitening
 # If the expected noise in the linear predictors exceeds `LARGEST_NOISE`, a fit of events aims only at predictions.
 LARGEST_NOISE = 0.55
 _SHRUNK_THRESHOLD = 0.8  # the threshold of such a fit, over the norm of a row with an event
-_SHRUNK_RIDGE = 0.5  # its penalty, per parameter and standard deviation of noise
+_SHRUNK_RIDGE = 0.5  # the penalty of such a fit, per parameter and standard deviation of noise
 
 # Standard deviations of a term that fit below the threshold. In a linear model, outliers have large residuals too.
 _USUAL_REACH = 11.0

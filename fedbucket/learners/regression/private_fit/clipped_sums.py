@@ -28,9 +28,9 @@ from fedbucket.tables.rows.encoding import Floats
 
 EDGES = 2.0 ** np.arange(-9, 10, 0.5)  # the upper ends of the bins of whitened score norms
 OUTLIER_SHARE = 2 / 3  # of the first round's budget, if any term is numeric
-_LARGEST = 1e12  # limits the parent's whitening, coefficients and caps, and an exposure: all products stay finite
+_MAX_MAGNITUDE = 1e12  # limits the parent's whitening, coefficients and caps, and an exposure: all products stay finite
 _LARGEST_LOG = 30.0
-_TILE = 1024  # rows that stay in the CPU cache
+_TILE_ROWS = 1024  # rows that stay in the CPU cache
 
 
 class Moments(NamedTuple):
@@ -165,7 +165,7 @@ class ClippedSums:
 
     def sum_moments(self, state: State, rows: Columns, with_meat: bool) -> Floats:
         """Return the score, the packed information and, if asked, the packed meat, each over its cap."""
-        caps = Caps(*np.clip(ClippedState(state).caps, 1 / _LARGEST, _LARGEST))
+        caps = Caps(*np.clip(ClippedState(state).caps, 1 / _MAX_MAGNITUDE, _MAX_MAGNITUDE))
         evaluated = self._evaluate(state, rows)
         scores = evaluated.scores()
         squares = _squared_norms(scores)
@@ -176,7 +176,7 @@ class ClippedSums:
         room = np.sqrt(np.maximum(1 - squares / np.square(divisors), 0))  # √(1 − ‖a‖²)
         meat_norms = squares / caps.meat if with_meat else 0.0
         matrix_norms = np.hypot(evaluated.traces() / caps.information, meat_norms)
-        shrinkage = np.minimum(1, room / np.maximum(matrix_norms, 1 / _LARGEST))
+        shrinkage = np.minimum(1, room / np.maximum(matrix_norms, 1 / _MAX_MAGNITUDE))
         unit_weights = evaluated.weights * shrinkage
         row_weights = unit_weights
         if evaluated.units is not None:
@@ -206,15 +206,15 @@ class ClippedSums:
             return responses, np.ones_like(responses)
         with np.errstate(over="ignore"):
             exposures = self.design.values_of(table.exposure, rows.values) / bounded.exposure_unit(state)
-        return responses, np.minimum(exposures, _LARGEST)[None]
+        return responses, np.minimum(exposures, _MAX_MAGNITUDE)[None]
 
     def _evaluate(self, state: State, rows: Columns) -> _Rows:
         rows = self.design.complete_rows(rows)
         slopes = self.slopes
         family = self.design.table.family or "poisson"
         fit = ClippedState(state)
-        whitening = np.clip(fit.whitening, -_LARGEST, _LARGEST)
-        point = np.clip(fit.point, -_LARGEST, _LARGEST)
+        whitening = np.clip(fit.whitening, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
+        point = np.clip(fit.point, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
 
         # One product gives the whitened terms and, in its last row, the linear predictor without the intercepts.
         terms = self.design.balanced_matrix(state, rows.values)[1:]
@@ -251,9 +251,9 @@ def _multiply(matrix: Floats, columns: Floats) -> Floats:
     factors = csr_array(matrix)
     count = columns.shape[1]
     product = np.empty((len(matrix), count))
-    tile = np.zeros((len(columns), _TILE))
-    for start in range(0, count, _TILE):
-        width = min(_TILE, count - start)
+    tile = np.zeros((len(columns), _TILE_ROWS))
+    for start in range(0, count, _TILE_ROWS):
+        width = min(_TILE_ROWS, count - start)
         tile[:, :width] = columns[:, start : start + width]
         product[:, start : start + width] = (factors @ tile)[:, :width]
     return product

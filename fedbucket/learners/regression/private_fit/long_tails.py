@@ -34,11 +34,11 @@ IGNORED_TAIL = Notice(
 _CLEARLY_CLIPPED = 2.0  # standard deviations of noise, beyond which clipped units count
 _CLIPPED_NORM = 3.5  # the assumed score norm of a clipped unit, in thresholds
 _MANY_CLIPPED = 5.0  # standard deviations. With more, the steps have fitted a heap of zeros, and the norms are larger
-_COLLAPSED = 0.15  # share of clipped units, beyond which the histogram says nothing about the tail
+_COLLAPSED_SHARE = 0.15  # share of clipped units, beyond which the histogram says nothing about the tail
 _TINY_THRESHOLD = 0.005  # a threshold below this share of the score norm at the bound is uninformative too
 _TAIL_SCALES = 20.0  # the tail reaches at most this many gamma scales
 _TAIL_DEVIATIONS = 13.0  # the tail reaches at most this many standard deviations
-_LEAST_OF_RANGE = 0.3  # a number's tail reaches at least this share of the distance to the bound
+_MIN_RANGE_SHARE = 0.3  # a number's tail reaches at least this share of the distance to the bound
 _THRESHOLD_SHARE = 0.75  # the least threshold, over the score norm of a typical row at the tail's end
 _LARGEST_LEVERAGE = 2.0  # the score norm of an unusual row at the bound, over that of a typical one
 _FULLY_COUNTED = 0.5  # a score above this share of the threshold lacks room for its whole meat
@@ -137,7 +137,7 @@ class LongTail(_FittedResponse):
     def _has_collapsed(self) -> bool:
         """Whether the steps may have fitted a heap of equal responses, and clipped all others."""
         is_tiny = self._early_threshold < _TINY_THRESHOLD * self.norm_at_bound
-        return is_tiny or self._clearly_clipped > _COLLAPSED * self.rows
+        return is_tiny or self._clearly_clipped > _COLLAPSED_SHARE * self.rows
 
     @cached_property
     def _largest_residual(self) -> float:
@@ -159,7 +159,7 @@ class LongTail(_FittedResponse):
             return min(self._distance_to_bound, by_scale, by_variance)
         by_scale = _TAIL_SCALES * dispersion / (1 - self._offset)
         predicted = min(self._distance_to_bound, by_scale, by_variance)
-        return max(predicted, _LEAST_OF_RANGE * self._distance_to_bound)
+        return max(predicted, _MIN_RANGE_SHARE * self._distance_to_bound)
 
 
 def estimate_unseen(sums: ClippedSums, state: State, meat: Floats, noise_sd: float) -> Floats:

@@ -13,7 +13,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 EXPOSURE_SPAN = 4.0  # in the starting rate, an exposure is capped at this multiple of its centre
-_LARGEST = 1e12  # limits the parent's bound on a count
+_MAX_COUNT_BOUND = 1e12  # limits the parent's bound on a count
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class BoundedResponses:
         """The least and the largest response, as `response` scales it."""
         target = self.design.table.columns[self.design.table.target]
         if self.design.table.family == "poisson" and isinstance(target, Numeric) and target.range:
-            return 0.0, float(np.clip(target.range[1], 1 / _LARGEST, _LARGEST))
+            return 0.0, float(np.clip(target.range[1], 1 / _MAX_COUNT_BOUND, _MAX_COUNT_BOUND))
         if self.design.table.family == "gaussian":
             return (-1.0, 1.0)
         return (0.0, 1.0)

@@ -13,7 +13,7 @@ TAIL_EDGES = 3.0 * 2 ** np.array([*range(5), *range(5, 20, 2)])  # the bins' low
 _PARETO_INDEX_LIMITS = (2.0, 5.0)
 
 # The standard deviations of noise from which a bin's count is significant.
-_CLEAR = 2.5  # if no earlier bin is empty
+_CLEAR_SDS = 2.5  # if no earlier bin is empty
 _CLEAR_IN_PAIRS = 3.0  # if a neighbour is as large
 _CLEAR_ALONE = 4.5
 
@@ -48,11 +48,11 @@ def estimate_spread(counts: Floats, noise_sd: float, rows: float) -> Floats:
 def _find_clear(counts: Floats, noise_sd: float) -> NDArray[np.bool_]:
     """Mark the bins that hold rows. A false positive far out would spoil the term, so it needs more evidence."""
     z_scores = counts / noise_sd
-    has_no_gap_so_far = np.logical_and.accumulate(z_scores > _CLEAR - 1)
+    has_no_gap_so_far = np.logical_and.accumulate(z_scores > _CLEAR_SDS - 1)
     continues_bulk = np.append([True], has_no_gap_so_far[:-1])
     neighbours = np.maximum(np.append(z_scores[1:], 0), np.append(0, z_scores[:-1]))
     is_pair = np.minimum(z_scores, neighbours) > _CLEAR_IN_PAIRS
-    return np.asarray((continues_bulk & (z_scores > _CLEAR)) | is_pair | (z_scores > _CLEAR_ALONE))
+    return np.asarray((continues_bulk & (z_scores > _CLEAR_SDS)) | is_pair | (z_scores > _CLEAR_ALONE))
 
 
 def _extrapolate(counts: Floats, noise_sd: float, beyond: float) -> float:
@@ -60,6 +60,7 @@ def _extrapolate(counts: Floats, noise_sd: float, beyond: float) -> float:
     if len(counts) - 1 in clear:
         return np.inf
     next_counts = np.maximum(counts[clear + 1], 0)
+    # Noise may hide rows in the next bin, so add 1.5 standard deviations to its count.
     least_fall = 1 + counts[clear] / (next_counts + 1.5 * noise_sd)
     log_widths = np.log(TAIL_EDGES[clear + 1] / TAIL_EDGES[clear])
     pareto_indices = np.clip(np.log(least_fall) / log_widths, *_PARETO_INDEX_LIMITS)

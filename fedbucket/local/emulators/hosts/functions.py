@@ -77,7 +77,7 @@ def gcp_function(
     cloud_run = {
         "FUNCTION_TARGET": target,
         "K_SERVICE": target,
-        "LOG_EXECUTION_ID": "true",  # each printed line becomes JSON, as there
+        "LOG_EXECUTION_ID": "true",  # each printed line becomes JSON, as on Cloud Run
         "WORKERS": str(instances),
         "THREADS": "1",
     }

@@ -7,14 +7,14 @@ import time
 
 _START_TIMEOUT = 60.0  # seconds until a process must answer: two busy cores take ten
 # Stay below the ephemeral ports. An outgoing connection could otherwise take a port while its process is restarting.
-_LOWEST = 20_000
-_HIGHEST = 32_000
+_LOWEST_PORT = 20_000
+_HIGHEST_PORT = 32_000
 
 
 def free_port() -> int:
     """Return a loopback port on which nothing listens."""
     while True:
-        port = random.SystemRandom().randrange(_LOWEST, _HIGHEST)
+        port = random.SystemRandom().randrange(_LOWEST_PORT, _HIGHEST_PORT)
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))

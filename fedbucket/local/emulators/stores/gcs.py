@@ -46,7 +46,7 @@ _LISTING = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o")
 _SERVED = "/emulator/served"
 _END_OF_HEADERS = b"\r\n\r\n"
 _RESUME_INCOMPLETE = 308  # Cloud Storage's status for an upload that needs more bytes
-_CANCELLED = 499
+_HTTP_CANCELLED = 499
 
 
 class Guard(RequestHandler):  # type: ignore[misc]
@@ -67,7 +67,7 @@ class Guard(RequestHandler):  # type: ignore[misc]
             return False
         if is_local_request(self.headers.get("Host", ""), self.headers.get("Origin")):
             return True
-        self.path = "/"  # or `end_headers` would show whether the object exists
+        self.path = "/"  # otherwise `end_headers` would show whether the object exists
         self.send_error(HTTPStatus.FORBIDDEN, explain=FOREIGN_REQUEST)
         return False
 
@@ -180,7 +180,7 @@ class Guard(RequestHandler):  # type: ignore[misc]
         received = self.storage.get_resumable_byte_count(session)
         if self.command == "DELETE":
             self.storage.resumable.pop(session, None)
-            self._respond(_CANCELLED, {})
+            self._respond(_HTTP_CANCELLED, {})
         elif session in self.storage.finished:
             self._respond(200, self.storage.finished[session])
         elif session not in self.storage.resumable:

@@ -14,9 +14,9 @@ from fedbucket.protocol.settings.tables.regression_entries import GlmEntry, Regr
 from fedbucket.protocol.settings.tables.statistics import StatisticsEntry
 from fedbucket.protocol.settings.tables.validation import Validation, ValidationEntry
 
-NEWEST_METHOD = 2  # of `table.method`
-NEWEST_SOLVER = 2  # of `table.solver`
-COUNTS_EPSILON = 0.5  # of a study of counts alone, by default
+NEWEST_METHOD = 2  # the highest value of `table.method`
+NEWEST_SOLVER = 2  # the highest value of `table.solver`
+COUNTS_EPSILON = 0.5  # the default ε of a study that only counts rows
 STATISTICS_EPSILON = 1.0
 VALIDATION_EPSILON = 2.0
 BINNING_ROUNDS = 2  # of boosted trees

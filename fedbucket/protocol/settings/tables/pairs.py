@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 SCREENING_ROUNDS = 2
 MOST_INPUTS = 100  # screening all their pairs is an update of up to 10 MB
 MANY_ROWS = 10_000  # from here on, the number of steps limits the fit more than the noise does
-_FEWEST_ROWS = 2_500
-_FEWEST_ROWS_PER_NOISE = {"classification": 150.0, "regression": 50.0}
+_MIN_ROWS = 2_500
+_MIN_ROWS_PER_NOISE = {"classification": 150.0, "regression": 50.0}
 
 
 def can_have_pairs(table: Table) -> bool:
@@ -35,7 +35,7 @@ def count_pair_rounds(settings: FederationSettings) -> int:
     rows = sum(entry.examples for entry in settings.client)
     num_pairs = math.comb(len(table.features), 2)
     noise_sd = _estimate_noise(settings) * math.sqrt(num_pairs)
-    rows_needed = max(_FEWEST_ROWS, _FEWEST_ROWS_PER_NOISE[table.task] * noise_sd)
+    rows_needed = max(_MIN_ROWS, _MIN_ROWS_PER_NOISE[table.task] * noise_sd)
     if table.pairs == "auto" and rows < rows_needed:
         return 0
     if rows >= MANY_ROWS:

@@ -13,7 +13,7 @@ Ridge = Annotated[float, Field(ge=0, le=LARGEST)]
 Interactions = tuple[tuple[Text, Text], ...]
 
 FEWEST_PRIVATE_ROUNDS = 6  # half of them approach the solution, and half average it
-PRIVATE_ROUNDS = 25  # for which the coverage of versions 2 and 3 is measured
+PRIVATE_ROUNDS = 25  # the number of rounds for which the coverage of versions 2 and 3 is measured
 NEWEST_VERSION = 3  # of a private fit
 WITHHOLDING_VERSION = 4  # of an exact fit that withholds aliased terms
 MOST_STEPS = 50  # of a time grid

@@ -13,7 +13,7 @@ from fedbucket.protocol.visible import visible
 from fedbucket.ui.cli.naming import STUDY
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 
-_FINISHED = 3  # not 0, so that `while fedbucket client fetch` ends with the study
+_EXIT_FINISHED = 3  # not 0, so that `while fedbucket client fetch` ends with the study
 
 
 @click.command(name="fetch")
@@ -60,4 +60,4 @@ def command(client: Path, federation: str | None, out: Path, timeout: int | None
             click.echo(
                 visible(f"{connection.study}: round {round_.number + 1}/{round_.total}: wrote its model to {out}")
             )
-        raise SystemExit(_FINISHED if round_ is None else 0)
+        raise SystemExit(_EXIT_FINISHED if round_ is None else 0)

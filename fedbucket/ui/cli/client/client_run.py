@@ -38,7 +38,7 @@ from fedbucket.ui.cli.terminal import FILE, UNTIL, heed_sigterm, plain_errors
 
 log = logging.getLogger(__name__)
 
-_TERMINATED = 143  # the shell's exit status after SIGTERM
+_EXIT_TERMINATED = 143  # the shell's exit status after SIGTERM
 
 
 @click.command(name="run")
@@ -82,7 +82,7 @@ def command(
         raise click.UsageError("--console-port and --console-origin need --console")
     logging.basicConfig(format="%(asctime)s %(message)s")
     logging.getLogger("fedbucket").setLevel(logging.INFO)
-    handle_signal(signal.SIGTERM, _terminated)
+    handle_signal(signal.SIGTERM, _handle_sigterm)
     console_server: AbstractContextManager[None] = nullcontext()
     if console:
         console_server = run_beside(client, console_port, console_origin)
@@ -95,7 +95,7 @@ def command(
                 status = _participate(client, data, once, every, out, until)
         except _Terminated:
             click.echo("terminated; rerun the command to resume", err=True)
-            raise SystemExit(_TERMINATED) from None
+            raise SystemExit(_EXIT_TERMINATED) from None
         raise SystemExit(status)
 
 
@@ -164,7 +164,8 @@ def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: P
             if study_status is None:
                 return stand_alone_status or status
             return study_status
-        has_progress = participation.take_progress() | loop.take_progress()  # `or` would not reset both
+        # Each call resets a flag, so `or` must not skip the second.
+        has_progress = participation.take_progress() | loop.take_progress()
         should_retry = pauses.wait(problems, pacing.next_pause(has_progress))
         if should_retry:
             participation.retry()
@@ -221,6 +222,6 @@ class _Terminated(KeyboardInterrupt):
     """SIGTERM has arrived. A SystemExit would be reported as the failure of a task that was running."""
 
 
-def _terminated(_signal: int, _frame: FrameType | None) -> None:
+def _handle_sigterm(_signal: int, _frame: FrameType | None) -> None:
     """Raise without printing. Printing during a write to the log raises RuntimeError, which the logger swallows."""
     raise _Terminated

@@ -40,7 +40,7 @@ from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 _UNBROKEN = "\N{NO-BREAK SPACE}=\N{NO-BREAK SPACE}"  # keeps "ε = 4" on one line
 _WIDTH = 100  # columns of the review
 _MARGIN = 10  # columns of its headings
-_LEAST_WIDTH = 40
+_MIN_WIDTH = 40
 
 
 @dataclass(frozen=True)
@@ -342,7 +342,7 @@ def _print_sections(sections: Mapping[str, Sequence[str]]) -> None:
 def _print_wrapped(paragraph: str, prefix: str, indent: int = 2) -> None:
     """Print a paragraph after a prefix. The parent's line breaks are dropped, so its text cannot forge a line."""
     width = min(get_terminal_size().columns - 1, _WIDTH)
-    width = max(width, _LEAST_WIDTH)
+    width = max(width, _MIN_WIDTH)
     text = " ".join(visible(paragraph).split()).replace(" = ", _UNBROKEN)
     lines = fill(text, width, initial_indent=prefix, subsequent_indent=" " * indent, break_on_hyphens=False)
     click.echo(lines.replace(_UNBROKEN, " = "))

@@ -86,7 +86,8 @@ def command(
         functions = ""
         if cloud:
             functions = " --cloud gcp|azure --project ID --region NAME --apply"
-        examples = " --examples N" if invitation.table is None else ""  # only a schema lets `join` count them
+        # Without a schema, `join` cannot count the examples.
+        examples = " --examples N" if invitation.table is None else ""
         click.echo(f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE{examples} --budget EPSILON{functions}")
 
 

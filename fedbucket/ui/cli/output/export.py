@@ -27,7 +27,7 @@ from fedbucket.reports.runs.table_models import find_table_model
 from fedbucket.ui.cli.naming import RUN, STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import FILE, TASK, plain_errors
 
-_PAUSE = 15  # seconds between two exports of a run in progress
+_PAUSE_SECONDS = 15  # seconds between two exports of a run in progress
 _EXTRA_BY_FORMAT = {
     "docx": "docx",
     "svg": "report",
@@ -98,13 +98,13 @@ def _export_metrics(run: str, federation: str | None, form: str, out: str | None
     if out is None and is_bucket(run) and form != "mlflow":
         raise click.UsageError("for a bucket name the folder with --out FOLDER")
     while follow and is_bucket(run) and awaits_model(run, federation):
-        time.sleep(_PAUSE)
+        time.sleep(_PAUSE_SECONDS)
     while True:
         records = recorded(run, federation)
         destination = export_metrics(records, model_file(run, federation), form, out or _default_folder(run, form))
         if records.finished or not follow:
             break
-        time.sleep(_PAUSE)
+        time.sleep(_PAUSE_SECONDS)
     _print_warnings(records)
     return str(destination)
 

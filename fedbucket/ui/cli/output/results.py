@@ -29,8 +29,8 @@ from fedbucket.wording import DASH, count, duration, gained, metric, model_label
 
 MOST_LINES = 15
 """The most lines of a run's results, besides its warnings. Only the table is shortened to meet this limit."""
-_MOST_TABLE_LINES = 7
-_MOST_METRICS = 3  # metrics side by side
+_MAX_TABLE_LINES = 7
+_MAX_METRICS = 3  # metrics side by side
 _INDENT = " " * len("Privacy  ")
 
 
@@ -63,7 +63,7 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
 
     main_table = next(study_result.list_tables(), None)
     if study_result.answer and main_table:
-        rows = abridge_table(main_table, min(table_lines, _MOST_TABLE_LINES))
+        rows = abridge_table(main_table, min(table_lines, _MAX_TABLE_LINES))
         if rows:
             lines += ["", *rows]
     return "\n".join([*lines, "", *foot])
@@ -160,7 +160,7 @@ def results_table(title: str, constant: str, results: Mapping[str, Result]) -> l
         constant: the name of the constant baseline.
         results: the models' values and gains, by metric.
     """
-    if len(results) > _MOST_METRICS:  # too wide: make one table per two metrics
+    if len(results) > _MAX_METRICS:  # too wide: make one table per two metrics
         entries = list(results.items())
         lines = []
         for start in range(0, len(entries), 2):

@@ -117,11 +117,12 @@ def _summarize_member_ledgers(member: Member, planned: FederationSettings | None
     if planned:
         paying_ledger = ledger_for(select_table(client, planned), planned)
     summaries: list[dict[str, Any]] = []
-    for dataset in sorted(grants, key=lambda name: name != paying_ledger):
+    for dataset in sorted(grants, key=lambda name: name != paying_ledger):  # the paying ledger comes first
         payer = client.model_copy(update={"dataset": dataset, "budget": grants[dataset]})
         tables = list_ledger_tables(client, dataset, grants[dataset])
         without_dp = list_studies_without_dp(member, tables)
-        study_to_forecast = None if summaries else planned
+        is_first = not summaries
+        study_to_forecast = planned if is_first else None
         summary = _summarize_ledger(payer, member.state, study_to_forecast, without_dp)
         summaries.append(summary | {"tables": list(tables)})
     return summaries
@@ -154,7 +155,7 @@ def _describe_ledger(ledger: dict[str, Any]) -> str:
     if set(ledger["tables"]) - {DEFAULT_TABLE}:
         lines.append(f"  tables: {', '.join(ledger['tables'])}")
     lines.append(f"  spent    ε = {ledger['epsilon_spent']:.4f} of {ledger['epsilon_budget']:g} granted")
-    lines += _if_masks_fail(ledger, "epsilon_spent")
+    lines += _describe_fallback_epsilon(ledger, "epsilon_spent")
     lines += _describe_rounds(charged_rounds)
 
     reserved = ledger["reserved_rounds"]
@@ -165,14 +166,14 @@ def _describe_ledger(ledger: dict[str, Any]) -> str:
     next_epsilon = ledger.get("epsilon_with_one_more_round")
     if next_epsilon is not None:
         lines.append(f"  one more ε = {next_epsilon:.4f}: {_compare_with_budget(next_epsilon, ledger)}")
-        lines += _if_masks_fail(ledger, "epsilon_with_one_more_round")
+        lines += _describe_fallback_epsilon(ledger, "epsilon_with_one_more_round")
         rounds_left = ledger["rounds_left"]
         if rounds_left > 1:
             final_epsilon = ledger["epsilon_with_all_rounds"]
             lines.append(
                 f"  all {rounds_left:<4} ε = {final_epsilon:.4f}: {_compare_with_budget(final_epsilon, ledger)}"
             )
-            lines += _if_masks_fail(ledger, "epsilon_with_all_rounds")
+            lines += _describe_fallback_epsilon(ledger, "epsilon_with_all_rounds")
     lines += [f"  note     {caveat}" for caveat in ledger["caveats"]]
     return "\n".join(lines)
 
@@ -183,9 +184,9 @@ def _describe_rounds(rounds_by_study: Mapping[str, int]) -> Iterator[str]:
         yield f"           {rounds} {noun} of {study}"
 
 
-def _if_masks_fail(ledger: dict[str, Any], figure: str) -> list[str]:
-    """Return the line below an ε that rests on the noise of several clients."""
-    fallback_epsilon = ledger[f"{figure}_if_masks_fail"]
+def _describe_fallback_epsilon(ledger: dict[str, Any], figure: str) -> list[str]:
+    """Return a line with the ε of `figure` if secure aggregation fails; no line if the noise is not shared."""
+    fallback_epsilon = ledger[f"{figure}_describe_fallback_epsilon"]
     if fallback_epsilon is None:
         return []
     return [f"           ε = {fallback_epsilon:.4f} if secure aggregation fails"]

@@ -26,7 +26,7 @@ _URL = "FEDBUCKET_DATABASE_URL"
 _PASSWORD = "FEDBUCKET_DATABASE_PASSWORD"
 _SUFFIX = ".parquet"
 _REDRAW_EVERY = 0.2  # seconds between two reports of progress on a terminal
-_LOG_EVERY = 10  # and in a log
+_LOG_EVERY = 10  # seconds between two reports of progress in a log
 _CLEAR = "\r\x1b[K"
 
 
