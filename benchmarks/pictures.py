@@ -32,7 +32,7 @@ circle.mean { stroke: var(--page); stroke-width: 1.5; }
 """
 
 
-def share(value: float, digits: int = 2) -> str:
+def format_share(value: float, digits: int = 2) -> str:
     """Format a number between 0 and 1 without a leading zero: 0, .89, 1."""
     rounded = f"{value:.{digits}f}"
     if float(rounded) in (0, 1):
@@ -40,7 +40,7 @@ def share(value: float, digits: int = 2) -> str:
     return rounded.removeprefix("0")
 
 
-def power(value: float) -> str:
+def format_exponent(value: float) -> str:
     """Format a small number without a padded exponent: 1e-5."""
     return f"{value:g}".replace("e-0", "e-")
 
@@ -82,7 +82,7 @@ class Plot:
         for value in values:
             y = self.y(value)
             parts.append(tag("line", class_="grid", x1=self.left, x2=right, y1=y, y2=y))
-            parts.append(text(share(value), class_="small dim end", x=self.left - 8, y=y + 4))
+            parts.append(text(format_share(value), class_="small dim end", x=self.left - 8, y=y + 4))
         return parts
 
     def marks(self, values: Sequence[tuple[float, str]]) -> list[Markup]:
@@ -106,7 +106,7 @@ class Plot:
         if not number:
             return [bar, dot]
         below = round(max(bottom, self.y(mean) + 4) + 16, 1)
-        return [bar, dot, text(share(mean), class_=f"small middle strong halo {class_}", x=x, y=below)]
+        return [bar, dot, text(format_share(mean), class_=f"small middle strong halo {class_}", x=x, y=below)]
 
     def band(self, begin: float, label: str) -> list[Markup]:
         """A tinted area from x = `begin` to the right edge, with a label at the bottom."""

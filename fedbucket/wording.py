@@ -18,8 +18,8 @@ WITHOUT_NOISE = {
     True: "differential privacy is off: secure aggregation hides single updates, but their sum can leak training data",
 }
 """The privacy statement of a run without differential privacy, by whether it has secure aggregation."""
-WORDS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven", "twelve")
-LONGEST = 18  # characters of a client's name that fit beside a chart on a phone
+NUMBER_WORDS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven", "twelve")
+MAX_LABEL_LENGTH = 18  # characters of a client's name that fit beside a chart on a phone
 
 
 class Difference(Protocol):
@@ -59,7 +59,7 @@ def metric(name: str, value: float) -> str:
     return significant(value, digits).replace("-", "\N{MINUS SIGN}")
 
 
-def points(difference: float) -> str:
+def format_points(difference: float) -> str:
     """Format a difference of two accuracies in percentage points, with its sign."""
     sign = "+" if difference >= 0 else "\N{MINUS SIGN}"
     return f"{sign}{abs(100 * difference):.1f}"
@@ -71,7 +71,7 @@ def gained(metric_name: str, gain: Difference) -> str:
     if not any(values):
         return "0"
     if metric_name == "accuracy":
-        texts = [points(value) for value in values]
+        texts = [format_points(value) for value in values]
     else:  # two significant digits of the largest number, and as many decimals for the others
         largest = max(abs(value) for value in values)
         decimals = max(0, 1 - math.floor(math.log10(largest or 1)))
@@ -117,20 +117,20 @@ def significant(value: float, digits: int = 3) -> str:
     decimals = max(0, digits - 1 - math.floor(math.log10(abs(value))))
     if decimals <= 6:
         return f"{value:.{decimals}f}"
-    return short(value)
+    return format_compact(value)
 
 
-def short(value: float) -> str:
+def format_compact(value: float) -> str:
     """Format with up to six significant digits and no padding: 4.0 → 4, 1e-05 → 1e-5."""
     return re.sub(r"e([-+])0+", r"e\1", f"{value:.6g}").replace("e+", "e")
 
 
-def grouped(amount: int) -> str:
+def group_digits(amount: int) -> str:
     """Format an integer with grouped digits: 100000 → 100 000."""
     return f"{amount:,}".replace(",", "\N{NARROW NO-BREAK SPACE}")
 
 
-def change(share: float | None) -> str:
+def format_change(share: float | None) -> str:
     """Format a relative change as a percentage with two significant digits: 0.0123 → 1.2 %."""
     if share is None:
         return DASH
@@ -170,7 +170,7 @@ def duration(seconds: float | None) -> str:
 
 def count(amount: int, singular: str, plural: str | None = None) -> str:
     """Format a count with its noun, spelling out small numbers: 3, "absence" → three absences."""
-    number = WORDS[amount] if amount < len(WORDS) else str(amount)
+    number = NUMBER_WORDS[amount] if amount < len(NUMBER_WORDS) else str(amount)
     noun = singular if amount == 1 else plural or f"{singular}s"
     return f"{number}{SPACE}{noun}"
 
@@ -184,7 +184,7 @@ def all_of(amount: int, singular: str) -> str:
     return f"all {count(amount, singular)}"
 
 
-def sentence(text: str) -> str:
+def capitalize_first(text: str) -> str:
     """Capitalise the first letter."""
     return text[:1].upper() + text[1:]
 
@@ -196,7 +196,7 @@ def series(items: Sequence[str]) -> str:
     return f"{', '.join(items[:-1])} and {items[-1]}"
 
 
-def some(names: Sequence[str], most: int = 3) -> str:
+def join_first_few(names: Sequence[str], most: int = 3) -> str:
     """Join all names if they are few, and otherwise the first `most` and the number of the others."""
     if len(names) <= most + 1:
         return series(names)
@@ -214,7 +214,7 @@ def ranges(numbers: Sequence[int]) -> str:
     texts = []
     for run in runs:
         texts.append(f"{run[0]}–{run[-1]}" if len(run) > 1 else str(run[0]))
-    return some(texts, most=8)
+    return join_first_few(texts, most=8)
 
 
 def full_stop(text: str) -> str:
@@ -224,7 +224,7 @@ def full_stop(text: str) -> str:
     return text + "."
 
 
-def brief(name: str, longest: int = LONGEST) -> str:
+def shorten_name(name: str, longest: int = MAX_LABEL_LENGTH) -> str:
     """Shorten a long name in the middle, because similar names differ at the end as often as at the start."""
     if len(name) <= longest:
         return name

@@ -4,7 +4,7 @@ from typing import Any
 
 from markupsafe import Markup
 
-from benchmarks.pictures import WIDTH, picture, share
+from benchmarks.pictures import WIDTH, format_share, picture
 from fedbucket.reports.figures.svg import tag, text
 
 WITHIN = 0.03  # the accuracy that a robust rule may lose against the run without an attack
@@ -36,7 +36,7 @@ def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
     lines = [
         "Accuracy on test digits. Dashed: the mean when nobody lies.",
         f"Means over {conditions['seeds']} seeds; lines on the bars: from the lowest to the highest. "
-        f"Brown (orange on a dark page): over {share(WITHIN)} below the dashed line.",
+        f"Brown (orange on a dark page): over {format_share(WITHIN)} below the dashed line.",
     ]
     return [text(line, class_="dim", x=28, y=64 + 20 * number) for number, line in enumerate(lines)]
 
@@ -52,7 +52,12 @@ def _panel(left: float, top: float, lie: str, rows: list[_Row], honest: float) -
         high = round(left + _BAR_WIDTH * max(row["accuracies"]), 1)
         parts += [_line(low, high, y + 9, kind) for kind in ("around", "whisker")]
         parts.append(
-            text(share(row["mean"], 3), class_=f"small strong {class_}", x=round(left + _BAR_WIDTH + 10, 1), y=y + 13)
+            text(
+                format_share(row["mean"], 3),
+                class_=f"small strong {class_}",
+                x=round(left + _BAR_WIDTH + 10, 1),
+                y=y + 13,
+            )
         )
     x = round(left + _BAR_WIDTH * honest, 1)
     bottom = top + 14 + _ROW_HEIGHT * len(rows)
@@ -84,6 +89,6 @@ def _notes(conditions: dict[str, Any]) -> list[Markup]:
 def _description(conditions: dict[str, Any], rows: list[_Row]) -> str:
     sentences = []
     for lie in dict.fromkeys(row["lie"] for row in rows):
-        scores = ", ".join(f"{row['strategy']} {share(row['mean'], 3)}" for row in rows if row["lie"] == lie)
+        scores = ", ".join(f"{row['strategy']} {format_share(row['mean'], 3)}" for row in rows if row["lie"] == lie)
         sentences.append(f"{_head(lie)}: {scores}.")
     return f"Mean accuracy after {conditions['rounds']} rounds. " + " ".join(sentences)

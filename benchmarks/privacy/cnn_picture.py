@@ -4,7 +4,7 @@ from typing import Any
 
 from markupsafe import Markup
 
-from benchmarks.pictures import Plot, picture, power, share
+from benchmarks.pictures import Plot, format_exponent, format_share, picture
 from fedbucket.reports.figures.svg import spread, text
 
 _HEIGHT = 520
@@ -34,7 +34,7 @@ def draw(measurements: dict[str, Any]) -> str:
 
 def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
     guarantee = f"ε = {conditions['epsilon']['fedbucket']:.3g} (unit: one {conditions['unit']}, "
-    guarantee += f"{conditions['adjacency']}; δ = {power(conditions['delta'])})"
+    guarantee += f"{conditions['adjacency']}; δ = {format_exponent(conditions['delta'])})"
     lines = [
         f"Accuracy on test examples; {guarantee} after {conditions['rounds']} rounds.",
         f"Means over {conditions['seeds']} seeds; bars at the end: from the lowest to the highest.",
@@ -47,7 +47,9 @@ def _labels(plot: Plot, rows: list[dict[str, Any]]) -> list[Markup]:
     parts = []
     label_ys = spread([plot.y(row["mean"]) for row in rows], 38)
     for row, y, class_, meaning in zip(rows, label_ys, _CSS_CLASSES, _CURVE_NOTES, strict=True):
-        parts.append(text(f"{share(row['mean'], 3)} {row['name']}", class_=f"strong {class_}", x=x, y=round(y, 1)))
+        parts.append(
+            text(f"{format_share(row['mean'], 3)} {row['name']}", class_=f"strong {class_}", x=x, y=round(y, 1))
+        )
         parts.append(text(meaning, class_="small dim", x=x, y=round(y + 16, 1)))
     return parts
 
@@ -66,6 +68,6 @@ def _notes(conditions: dict[str, Any]) -> list[Markup]:
 
 
 def _description(conditions: dict[str, Any], rows: list[dict[str, Any]]) -> str:
-    ends = ", ".join(f"{row['name']} {share(row['mean'], 3)}" for row in rows)
-    guarantee = f"unit one {conditions['unit']}, δ = {power(conditions['delta'])}"
+    ends = ", ".join(f"{row['name']} {format_share(row['mean'], 3)}" for row in rows)
+    guarantee = f"unit one {conditions['unit']}, δ = {format_exponent(conditions['delta'])}"
     return f"Mean accuracy after {conditions['rounds']} rounds, {guarantee}: {ends}."

@@ -6,7 +6,7 @@ from typing import Any
 
 from markupsafe import Markup
 
-from benchmarks.pictures import Plot, picture, power, share
+from benchmarks.pictures import Plot, format_exponent, format_share, picture
 from fedbucket.reports.figures.svg import spread, text
 
 _MARGINS = 180  # the total height above and below the panels
@@ -48,7 +48,7 @@ def draw(measurements: dict[str, Any], title: str, notes: Sequence[str]) -> str:
 def _subtitle(conditions: dict[str, Any], rows: list[_Row]) -> list[Markup]:
     lines = [
         "Accuracy on test examples, by the ε of all rounds together (logarithmic), at "
-        f"δ = {power(conditions['delta'])}.",
+        f"δ = {format_exponent(conditions['delta'])}.",
         f"Dots: means over {len(conditions['seeds'])} seeds; bars: from the lowest to the highest. "
         "A curve is named by its unit of privacy.",
     ]
@@ -82,7 +82,7 @@ def _levels(plot: Plot, rows: list[_Row]) -> list[Markup]:
     places = spread([plot.y(row["mean"]) for row in rows], 17)
     parts = [plot.level(row["mean"], "third") for row in rows]
     for row, y in zip(rows, places, strict=True):
-        label = f"{share(row['mean'])} {_LEVELS[row['curve']]}"
+        label = f"{format_share(row['mean'])} {_LEVELS[row['curve']]}"
         parts.append(text(label, class_="small dim", x=plot.left + plot.width + 6, y=round(y + 4, 1)))
     return parts
 
@@ -111,10 +111,14 @@ def _description(conditions: dict[str, Any], rows: list[_Row]) -> str:
     sentences = []
     for name in conditions["examples"]:
         example_rows = [row for row in rows if row["example"] == name]
-        parts = [f"{_LEVELS[row['curve']]} {share(row['mean'])}" for row in example_rows if row["epsilon"] is None]
+        parts = [
+            f"{_LEVELS[row['curve']]} {format_share(row['mean'])}" for row in example_rows if row["epsilon"] is None
+        ]
         for unit, (_, label, adjacency) in _UNITS.items():
-            points = [f"{share(row['mean'])} at ε = {row['epsilon']:g}" for row in example_rows if row["curve"] == unit]
+            points = [
+                f"{format_share(row['mean'])} at ε = {row['epsilon']:g}" for row in example_rows if row["curve"] == unit
+            ]
             if points:
                 parts.append(f"unit {label}, {adjacency}: {', '.join(points)}")
         sentences.append(f"{name}: {'; '.join(parts)}.")
-    return f"Mean accuracy, δ = {power(conditions['delta'])}. " + " ".join(sentences)
+    return f"Mean accuracy, δ = {format_exponent(conditions['delta'])}. " + " ".join(sentences)

@@ -23,7 +23,7 @@ ANSWER: Counts = {"create": 2, "list": 5, "read": 14}
 """The further requests to the parent bucket for each client that answers."""
 OWN: Counts = {"create": 3, "list": 1, "read": 5}
 """Requests of a round to the buckets of a client that answers."""
-IDLE: Mapping[str, Counts] = {"parent": {"list": 3, "read": 1}, "client": {"list": 1, "read": 1}}
+IDLE_REQUESTS: Mapping[str, Counts] = {"parent": {"list": 3, "read": 1}, "client": {"list": 1, "read": 1}}
 """The requests of one timer invocation that finds a finished federation, including its check for a doctor's probe."""
 
 
@@ -204,10 +204,10 @@ def estimate_idle_month(
         if payer == "client" and job is not None:  # the job's schedule replaces the functions' timer
             job_prices, per_second = prices.price_job(cloud_name, job)
             starts = _MINUTES_PER_MONTH / (job.every_minutes or job_prices.every_minutes)
-            dollars = starts * (cloud.requests(IDLE[payer]) + job_prices.idle_seconds * per_second)
+            dollars = starts * (cloud.requests(IDLE_REQUESTS[payer]) + job_prices.idle_seconds * per_second)
             yield Item("an idle month", payer, "job", f"{starts:,.0f} starts of {job_prices.idle_seconds:g} s", dollars)
         else:
-            dollars_per_firing = cloud.requests(IDLE[payer]) + cloud.seconds(party, cloud.firing)
+            dollars_per_firing = cloud.requests(IDLE_REQUESTS[payer]) + cloud.seconds(party, cloud.firing)
             yield Item(
                 "an idle month",
                 payer,

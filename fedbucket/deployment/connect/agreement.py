@@ -9,14 +9,14 @@ from collections.abc import Collection, Mapping
 
 from fedbucket.learners.tasks.tensor_roles import group_tied_names
 from fedbucket.protocol.errors import TaskError
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 
 def require_trained(trained: Collection[str], agreed: Collection[str]) -> None:
     """Raise TaskError unless the script has a gradient for every tensor that the study trains."""
     missing = sorted(set(agreed) - set(trained))
     if missing:
-        names = some([repr(name) for name in missing], 6)
+        names = join_first_few([repr(name) for name in missing], 6)
         raise TaskError(
             f"the study trains {names}, for which this script has no gradient. All "
             "sites must train the same tensors. If these are frozen or are buffers, the coordinator creates the study "

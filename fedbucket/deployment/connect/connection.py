@@ -50,7 +50,7 @@ from fedbucket.protocol.stores import ANY_SIZE, Store, exists
 from fedbucket.protocol.stores.urls import EMULATED_BUCKET
 from fedbucket.protocol.visible import visible
 from fedbucket.protocol.weights import layout
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 log = logging.getLogger(__name__)
 
@@ -344,9 +344,9 @@ class Connection:
         if negative:
             self._warn_once(
                 "lost-state",
-                f"the global model has negative variances in {some(negative)}, so it predicts NaN. Noise causes that, "
-                "or a server optimizer in a study of fedbucket 0.4.0. Start a new study, under noise with group "
-                "normalisation",
+                f"the global model has negative variances in {join_first_few(negative)}, so it predicts NaN. "
+                "Noise causes that, or a server optimizer in a study of fedbucket 0.4.0. Start a new study, "
+                "under noise with group normalisation",
             )
         return content
 

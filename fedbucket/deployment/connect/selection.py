@@ -18,7 +18,7 @@ from fedbucket.protocol.settings import FederationSettings, read_client
 from fedbucket.protocol.settings.external import EXTERNAL
 from fedbucket.protocol.settings.reading import read_toml
 from fedbucket.protocol.stores import Store, exists
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 
 class Participant:
@@ -58,7 +58,8 @@ class Participant:
         if not candidates:
             expected = repr(wanted) if wanted else f'a study with trainer = "{EXTERNAL}"'
             problem = (
-                f"expected an agreement on, or an approval of, {expected}; it has {some(agreed, 8) or 'none'}. Run "
+                f"expected an agreement on, or an approval of, {expected}; "
+                f"it has {join_first_few(agreed, 8) or 'none'}. Run "
                 "`fedbucket approve` in a consortium. Tasks and tables are answered by `fedbucket client run`"
             )
             raise SettingsError(self._source, [problem])
@@ -66,7 +67,9 @@ class Participant:
         end_times = {name: self._find_end_time(name) for name in candidates}
         unfinished = [name for name, end_time in end_times.items() if end_time is None]
         if len(unfinished) > 1:
-            raise SettingsError(self._source, [f"takes part in {some(unfinished, 8)}: name the study to answer"])
+            raise SettingsError(
+                self._source, [f"takes part in {join_first_few(unfinished, 8)}: name the study to answer"]
+            )
         if unfinished:
             return unfinished[0]
         return max(end_times, key=lambda name: end_times[name] or 0.0)

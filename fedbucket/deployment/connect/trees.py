@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.protocol.errors import TaskError
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 Arrays = dict[str, NDArray[Any]]
 
@@ -46,7 +46,7 @@ def fill_tree(template: Any, arrays: Arrays, prefix: str = "") -> Any:
         elif _is_branch(child):
             children[key] = fill_tree(child, arrays, f"{name}/")
         else:
-            available = some([repr(known_name) for known_name in sorted(arrays)], 6)
+            available = join_first_few([repr(known_name) for known_name in sorted(arrays)], 6)
             raise TaskError(
                 f"the global model has no tensor {name!r}. It has {available}; nested keys are joined by '/'"
             )

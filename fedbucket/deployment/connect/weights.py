@@ -23,7 +23,7 @@ from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 log = logging.getLogger(__name__)
 
@@ -215,7 +215,7 @@ def _list_differences(submitted: Arrays, expected: Arrays) -> Iterator[str]:
 
 
 def _check_values(after: Arrays, before: Arrays, is_private: bool) -> None:
-    not_finite = some([repr(name) for name, array in after.items() if not np.isfinite(array).all()])
+    not_finite = join_first_few([repr(name) for name, array in after.items() if not np.isfinite(array).all()])
     if not_finite and not is_private:
         raise TaskError(
             f"expected finite weights, got NaN or infinity in {not_finite}: check the data and the learning rate, and "

@@ -26,7 +26,7 @@ from fedbucket.tables.rows.inclusion import with_criteria
 from fedbucket.tables.schema.persons import are_measurements, find_persons
 from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal, ValueCounts, choose_target, count_values, propose
 from fedbucket.tables.schema.sites import Sites
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 DEFAULT_ENCODERS = {"image": "facebook/dinov2-small", "text": "sentence-transformers/all-MiniLM-L6-v2"}
 _MIN_CLASS_PERSONS = 5  # persons in each of the two largest classes
@@ -136,7 +136,7 @@ def describe_encoder(settings: FederationSettings) -> Iterator[str]:
     """Yield the study in one phrase, and its classes."""
     kind = sum_kind_of(settings)
     yield kind.describe().model
-    yield f"{len(kind.table.classes)} classes: {some(kind.table.classes, _LISTED_CLASSES)}"
+    yield f"{len(kind.table.classes)} classes: {join_first_few(kind.table.classes, _LISTED_CLASSES)}"
 
 
 def _find_text_doubts(sites: Sites, target: str, encoder: Encoder) -> dict[str, str]:

@@ -19,7 +19,7 @@ from fedbucket.learners.results.stored_tables import parse_field, tables_in
 from fedbucket.learners.results.study import Answer, StudyResult
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
-from fedbucket.wording import SPACE, label, sentence
+from fedbucket.wording import SPACE, capitalize_first, label
 
 _CALIBRATION_AXIS_ENDS = (0.05, 0.1, 0.2, 0.5)  # round limits for low risks
 _EXACT_PLOTS = (
@@ -141,7 +141,7 @@ def _list_warnings(evaluation: Evaluation) -> Iterator[Notice]:
 def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
     rows = []
     for name in metric_order([*evaluation.metrics, *evaluation.withheld_metrics]):
-        heading = label(name) if name == "r2" else sentence(label(name))
+        heading = label(name) if name == "r2" else capitalize_first(label(name))
         estimate = evaluation.metrics.get(name)
         if estimate is None:
             rows.append(Row(heading, (WITHHELD, "")))

@@ -45,7 +45,7 @@ from fedbucket.tables.checks.fitness import refuse_unfit
 from fedbucket.tables.rows.columns import read_split
 from fedbucket.tables.rows.encoding import ends
 from fedbucket.tables.rows.training_rows import read_all_rows
-from fedbucket.wording import sentence, series
+from fedbucket.wording import capitalize_first, series
 
 if TYPE_CHECKING:
     from fedbucket.learners.neural.kind import NeuralKind
@@ -127,7 +127,7 @@ class NeuralSite(Site[Module]):
             notes = check_lost_state(self._task, self._training_rows(), self.settings, self._device)
         except TaskError:  # such as a table without rows, which `check` has judged
             return []
-        return [Notice("lost-state", sentence(note)) for note in notes]
+        return [Notice("lost-state", capitalize_first(note)) for note in notes]
 
     def open_model(self, data: bytes) -> Module:
         module = self._kind.open_module()

@@ -7,7 +7,7 @@ from pydantic import AfterValidator
 from fedbucket.learners.results.rows import Rows
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.notices import Notice
-from fedbucket.wording import sentence
+from fedbucket.wording import capitalize_first
 
 Ratio = Literal["odds ratio", "rate ratio", "hazard ratio"]
 WARNING = "Warning: "  # starts a note that repeats a notice
@@ -96,7 +96,7 @@ class Estimates(Document):
     def split_notes(self) -> tuple[tuple[str, ...], list[Notice]]:
         """Return the plain notes, and the warnings among them. A summary before 0.4.0 has these nowhere else."""
         remarks = tuple(note for note in self.notes if not note.startswith(WARNING))
-        warnings = (sentence(note.removeprefix(WARNING)) for note in self.notes if note not in remarks)
+        warnings = (capitalize_first(note.removeprefix(WARNING)) for note in self.notes if note not in remarks)
         return remarks, [Notice("recorded", warning) for warning in warnings]
 
 

@@ -8,7 +8,7 @@ from fedbucket.learners.proposals.schema import build_table, with_event
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import Numeric, Table
 from fedbucket.tables.formats.normalising import match_name
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 _MAX_LISTED_COLUMNS = 10  # columns in an error
 
@@ -31,7 +31,7 @@ def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
                     _check_unit(name, column, text)
                 column[setting] = text
             elif name not in available:
-                examples = some([*available], _MAX_LISTED_COLUMNS)
+                examples = join_first_few([*available], _MAX_LISTED_COLUMNS)
                 raise RequestError(field, f"expected one of the columns ({examples}), got {name!r}")
     if scope.noun is not None:
         content["noun"] = scope.noun

@@ -27,7 +27,7 @@ from fedbucket.tables.schema.proposal import Proposal, propose
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import explain_log_link, is_amount_with_refunds
 from fedbucket.tables.schema.value_counts import count_numbers
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 DEFAULT_MODEL = "additive"
 
@@ -198,7 +198,7 @@ class PredictionRequest(ModelRequest):
 def _find_name(sites: Sites, field: str, name: str) -> str:
     matched = match_name(name, sites.names)
     if matched not in sites.names:
-        raise RequestError(field, f"expected one of the columns {some(sites.names, 10)}, got {name!r}")
+        raise RequestError(field, f"expected one of the columns {join_first_few(sites.names, 10)}, got {name!r}")
     return matched
 
 

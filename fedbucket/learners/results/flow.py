@@ -13,7 +13,7 @@ from fedbucket.learners.results.stored_tables import parse_field
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.tables.checks.exclusions import MANY
-from fedbucket.wording import SPACE, some
+from fedbucket.wording import SPACE, join_first_few
 
 FLOW_TABLES = ("row-flow", "missing-sites")
 """The names of a summary's tables that belong to the flow of rows."""
@@ -104,7 +104,7 @@ def list_columns(settings: FederationSettings, required: Sequence[str] = ()) -> 
 def name_reason(reason: str, columns: Sequence[str]) -> str:
     """Return a reason with the columns behind it."""
     if columns:
-        return f"{reason} ({some(columns, _MAX_COLUMNS)})"
+        return f"{reason} ({join_first_few(columns, _MAX_COLUMNS)})"
     return reason
 
 

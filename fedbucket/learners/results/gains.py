@@ -7,7 +7,7 @@ from statistics import fmean
 
 from fedbucket.learners.results.comparison import BEST_ALONE, ClientResult
 from fedbucket.learners.results.scores import Gain
-from fedbucket.wording import count, gained, sentence, some
+from fedbucket.wording import capitalize_first, count, gained, join_first_few
 
 PERSONALIZED_NOTE = (
     "Personalised: the federated model adapted to the client's training rows by `fedbucket client personalize`. "
@@ -76,7 +76,9 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     has_intervals = any(gain.low is not None for gain in gains.values())
     if has_intervals:
         winners = sum(1 for gain in gains.values() if gain.low is not None and gain.low > 0)
-        conclusion = f"{sentence(count(winners, 'client gains', 'clients gain'))} significantly from federation."
+        conclusion = (
+            f"{capitalize_first(count(winners, 'client gains', 'clients gain'))} significantly from federation."
+        )
     else:
         conclusion = "Significance was not tested."
 
@@ -99,5 +101,5 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     for client in losers:
         without_interval, _, _ = gained(metric, gains[client]).partition(" (")
         labels.append(f"{client} ({without_interval})")
-    who = sentence(count(len(losers), "client does", "clients do"))
-    return f"{who} better with a local-only model{significance}: {some(labels)}. {conclusion}"
+    who = capitalize_first(count(len(losers), "client does", "clients do"))
+    return f"{who} better with a local-only model{significance}: {join_first_few(labels)}. {conclusion}"

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from fedbucket.learners.results.comparison import BEST_ALONE, metric_order
 from fedbucket.learners.results.exhibits import CI, Row, Table
 from fedbucket.learners.results.scores import Gain, Scores, gains
-from fedbucket.wording import gained, label, metric, model_label, sentence
+from fedbucket.wording import capitalize_first, gained, label, metric, model_label
 
 _OTHERS = {"federated": "the federated model", BEST_ALONE: "your better local model"}
 
@@ -33,7 +33,7 @@ def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
     for name in metric_order(common_metrics):
         values = (metric(name, scores[model].metrics[name]) for model in models)
         rows.append(Row(label(name), (*values, gained(name, gain[name]))))
-    head = ("Measure", *(sentence(model_label(model)) for model in models), f"Gain over federated ({CI})")
+    head = ("Measure", *(capitalize_first(model_label(model)) for model in models), f"Gain over federated ({CI})")
     return Table("personalization", f"On {scores['federated'].rows:,} held-out rows", head, tuple(rows), ())
 
 

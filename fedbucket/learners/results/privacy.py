@@ -7,7 +7,7 @@ from typing import Any
 from fedbucket.learners.results.lenient import mapping, number
 from fedbucket.learners.results.rounding import format_spent
 from fedbucket.protocol.notices import Notice
-from fedbucket.wording import WITHOUT_NOISE, series, short, some
+from fedbucket.wording import WITHOUT_NOISE, format_compact, join_first_few, series
 
 INCOMPLETE = "The summary lacks its ε, unit or δ, and none means anything without the others."
 WEAK_EPSILON = 10.0  # beyond it, an outcome can become tens of thousands of times as likely
@@ -68,9 +68,10 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
         protected_data = "all data of one site"
     else:
         protected_data = f"one {unit} at one site"
-    brief = f"ε = {short(epsilon)} per {unit}, δ = {short(delta)}"
+    brief = f"ε = {format_compact(epsilon)} per {unit}, δ = {format_compact(delta)}"
     sentence = (
-        f"The analysis was differentially private, with ε = {short(epsilon)} and δ = {short(delta)} for "
+        f"The analysis was differentially private, with ε = {format_compact(epsilon)} "
+        f"and δ = {format_compact(delta)} for "
         f"{change} {protected_data}"
     )
 
@@ -101,8 +102,8 @@ def _list_notices(privacy: Mapping[str, Any], epsilon: float) -> tuple[Notice, .
         notices.append(
             Notice(
                 "unverified-device",
-                f"{some(sorted(devices))} computed on {kinds}, where it has not been shown that one row leaves the "
-                "rounding of others alone: the guarantee assumes that.",
+                f"{join_first_few(sorted(devices))} computed on {kinds}, where it has not been shown that "
+                "one row leaves the rounding of others alone: the guarantee assumes that.",
             )
         )
     return tuple(notices)

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.learners.results.intervals import Estimate, Z, around, between, estimate_ratio
-from fedbucket.learners.statistics.summaries import is_clear
+from fedbucket.learners.statistics.summaries import exceeds_noise
 from fedbucket.tables.rows.encoding import Floats
 
 _FALSE_PRESENCE_RATE = 0.025  # the chance that a table calls any empty level present
@@ -40,7 +40,7 @@ def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size
     variances = np.array([noise_sd**2 * len(bins) * (1 - bin_share), size.error**2])
     weights = np.array([1.0, bin_share])
     share = None
-    if is_clear(size):
+    if exceeds_noise(size):
         share = estimate_ratio(weights, np.array([0.0, 1.0]), terms, variances)  # the count divided by the size
     return Count(around(float(weights @ terms), math.sqrt(weights**2 @ variances)), share)
 

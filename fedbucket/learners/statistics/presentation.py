@@ -26,7 +26,7 @@ from fedbucket.learners.statistics.table_one import TableOne
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.wording import SPACE, count, sentence, series, some
+from fedbucket.wording import SPACE, capitalize_first, count, join_first_few, series
 
 _MAX_BINS = 20  # a histogram with this many bins leaves out those that hold little but noise
 _NOTABLE_CLIPPING = 0.01  # the share of clipped values from which a mean gets a warning
@@ -48,7 +48,7 @@ def present_counts(settings: FederationSettings, summary: Mapping[str, Any]) -> 
     if not summary.get("eligible"):
         return StudyResult("Count", methods=methods)
     eligible = parse_field(Eligible, summary["eligible"], "eligible")
-    total = sentence(describe_count(eligible.overall, names.nouns))
+    total = capitalize_first(describe_count(eligible.overall, names.nouns))
     margin = margin_of(eligible.overall)
     if margin:
         after = f" (±{SPACE}{format_margin(margin)}) are eligible."
@@ -147,11 +147,11 @@ def _list_warnings(statistics: Mapping[str, Any], baselines: Mapping[str, Baseli
     if absent:
         yield Notice("missing-sites", f"The rows of {series(absent)} were not counted: no budget left, or no answer.")
     if not baselines["baseline"].all_rows:
-        yield Notice("biased-method", f"{sentence(FOUR_FIFTHS)}.")
+        yield Notice("biased-method", f"{capitalize_first(FOUR_FIFTHS)}.")
     for name, baseline in baselines.items():
         where = " by site" if name.endswith("site") else ""
         for reason, columns in baseline.list_withheld():
-            labels = some([names.label(column) for column in columns])
+            labels = join_first_few([names.label(column) for column in columns])
             yield Notice("withheld", f"Figures of {labels}{where} are withheld ({NOT_GIVEN}): {reason}.")
 
     clipped = []
@@ -162,7 +162,7 @@ def _list_warnings(statistics: Mapping[str, Any], baselines: Mapping[str, Baseli
     if clipped:
         yield Notice(
             "clipped-values",
-            f"The mean of {some(clipped)} is that of clipped values: over 1{SPACE}% lie outside the range "
+            f"The mean of {join_first_few(clipped)} is that of clipped values: over 1{SPACE}% lie outside the range "
             "in the methods.",
         )
 
@@ -211,14 +211,14 @@ def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Na
         mark = None if size is None else Mark(size.value, *size.ends)
         rows.append(Row(site, tuple(cells), mark, is_strong=site == ALL_SITES))
 
-    head: tuple[str, ...] = ("Site", sentence(names.nouns))
+    head: tuple[str, ...] = ("Site", capitalize_first(names.nouns))
     if eligible.persons:
         head += ("Persons",)
     notes_by_table = {table.name: table.notes for table in tables_in(summary)}
     notes = notes_by_table.get("eligible", ())
     axis = None
     if eligible.sites:
-        axis = Axis(sentence(names.nouns), reference=0.0)
+        axis = Axis(capitalize_first(names.nouns), reference=0.0)
     return Table("eligible", f"Eligible {names.nouns}", head, tuple(rows), notes, axis)
 
 
@@ -245,7 +245,7 @@ def _list_histograms(
     statistics: Mapping[str, Any], baseline: Baseline, names: Names, counting: tuple[str, ...]
 ) -> Iterator[Table]:
     error = statistics["error"]
-    head: tuple[str, ...] = ("Value", sentence(names.nouns))
+    head: tuple[str, ...] = ("Value", capitalize_first(names.nouns))
     if error:
         head += (f"95{SPACE}% interval",)
     axis = Axis(names.nouns, reference=0.0)

@@ -74,7 +74,7 @@ def count_rows(histograms: Sequence[Floats], noise_sd: float) -> Estimate:
     return around(rows, noise_sd / math.sqrt(precision))
 
 
-def is_clear(count: Estimate) -> bool:
+def exceeds_noise(count: Estimate) -> bool:
     """Return whether a noised count shows that there are rows."""
     return count.value > max(_TOTAL_SDS * count.error, 0.5)
 
@@ -102,7 +102,7 @@ class BinnedColumn:
         is_outer = np.isin(np.arange(len(self.counts)), [0, len(self.edges)])
         outside = self._average(is_outer.astype(np.float64))
         rows = around(float(self.counts.sum()), self.noise_sd * len(self.counts) ** 0.5)
-        if outside is None or not is_clear(rows):
+        if outside is None or not exceeds_noise(rows):
             reason = TOO_FEW if self.noise_sd else NO_ROWS
             return NumberSummary(reason, dict.fromkeys(QUANTILES, reason))
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from fedbucket.learners.results.names import Names
 from fedbucket.protocol.masking.numbers import noises
 from fedbucket.protocol.settings import TITLES, FederationSettings, TrainSettings
-from fedbucket.wording import count, series, short
+from fedbucket.wording import count, format_compact, series
 
 _STRATEGIES = {
     "fedavg": "federated averaging (FedAvg)",
@@ -38,11 +38,11 @@ def describe_training(settings: FederationSettings) -> Iterator[str]:
     if settings.is_external and settings.protects_examples:
         yield "Each site supplied the model and its examples from its own script, which the study did not record."
     if train.gradient_clip is not None and not settings.is_external:
-        yield f"The gradient of each step was clipped to an L2 norm of {short(train.gradient_clip)}."
+        yield f"The gradient of each step was clipped to an L2 norm of {format_compact(train.gradient_clip)}."
     if not settings.is_external:
         yield from _describe_memory_savings(train)
     if settings.round.max_update_norm is not None:
-        yield f"Updates were limited to an L2 norm of {short(settings.round.max_update_norm)}."
+        yield f"Updates were limited to an L2 norm of {format_compact(settings.round.max_update_norm)}."
     yield from _describe_privacy(settings)
 
 
@@ -52,7 +52,7 @@ def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
         return
     clipped = "site's update" if guarantee.unit == "client" else "example's gradient"
     yield (
-        f"Each {clipped} was clipped to an L2 norm of {short(guarantee.clip_norm)}, and protected by "
+        f"Each {clipped} was clipped to an L2 norm of {format_compact(guarantee.clip_norm)}, and protected by "
         f"{TITLES[guarantee.mechanism]}."
     )
     if settings.shares_noise:
@@ -72,8 +72,9 @@ def _describe_server_optimizer(settings: FederationSettings) -> Iterator[str]:
     symbols = {"momentum": "momentum", "beta_1": "β₁", "beta_2": "β₂", "tau": "τ"}
     values = settings.strategy.model_dump()
     if "learning_rate" in values:
-        others = [f"{symbol} = {short(values[name])}" for name, symbol in symbols.items() if name in values]
-        yield f"The server optimizer had a learning rate of {short(values['learning_rate'])}, with {series(others)}."
+        others = [f"{symbol} = {format_compact(values[name])}" for name, symbol in symbols.items() if name in values]
+        learning_rate = format_compact(values["learning_rate"])
+        yield f"The server optimizer had a learning rate of {learning_rate}, with {series(others)}."
 
 
 def _describe_local_training(settings: FederationSettings) -> str:
@@ -81,14 +82,14 @@ def _describe_local_training(settings: FederationSettings) -> str:
         return "Each site trained with its own code, which the study did not record."
     train = settings.train
     probability = getattr(settings.privacy, "sampling_probability", None)
-    rate = f"a learning rate of {short(train.learning_rate)}"
+    rate = f"a learning rate of {format_compact(train.learning_rate)}"
     if probability is not None and settings.samples_rounds:
         return (
             "In each round, every site took one gradient step on a secret Poisson sample of its training examples, "
-            f"with a sampling probability of {short(probability)} and {rate}."
+            f"with a sampling probability of {format_compact(probability)} and {rate}."
         )
     if probability is not None:
-        batches = f"Poisson batches with a sampling probability of {short(probability)}"
+        batches = f"Poisson batches with a sampling probability of {format_compact(probability)}"
     elif train.batch_size is None:
         batches = "full batches"
     else:

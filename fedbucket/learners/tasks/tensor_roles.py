@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 # The running statistics of PyTorch, Keras and Haiku, and Flax's collection of them.
 _STATISTIC = re.compile(r"(running_(mean|var)|moving_(mean|variance))(:0)?$|(^|[./])(batch_stats|(mean|var)_ema)[./]")
@@ -46,7 +46,7 @@ def list_declared_untrained(settings: FederationSettings, names: Collection[str]
         else:
             matches = {name for name in names if fnmatchcase(name, pattern)}
         if not matches:
-            tensor_names = some([repr(name) for name in sorted(names)], 6)
+            tensor_names = join_first_few([repr(name) for name in sorted(names)], 6)
             raise SettingsError(settings.name, [f"train.untrained: {pattern!r} matches no tensor of {tensor_names}"])
         untrained |= matches
     return untrained

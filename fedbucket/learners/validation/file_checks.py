@@ -19,7 +19,7 @@ from fedbucket.learners.validation.results import MOST_UNFAMILIAR
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.checks.fitness import FREQUENT
 from fedbucket.tables.rows.columns import Columns
-from fedbucket.wording import count, some
+from fedbucket.wording import count, join_first_few
 
 _IMPLAUSIBLE_RATIO = 10.0  # ratio of expected to observed events, or its inverse, that suggests another unit
 
@@ -107,7 +107,7 @@ def _describe_invalid_risks(table: Table, left_out: str) -> Remark:
 def _compare_events(table: Table, observed: int, expected: float) -> Iterator[Remark]:
     smaller, larger = sorted([observed, expected])
     if larger >= max(FREQUENT, _IMPLAUSIBLE_RATIO * smaller):
-        sources = some([*map(repr, _list_sources(table))])
+        sources = join_first_few([*map(repr, _list_sources(table))])
         mismatch = f"has {count(observed, 'event')} where the predictions expect {expected:,.0f}"
         yield Remark(
             table.target, f"{mismatch}: unless the model fails so badly, check the unit and coding of {sources}"

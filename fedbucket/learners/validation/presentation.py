@@ -26,7 +26,7 @@ from fedbucket.learners.validation.results import name_figure
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.wording import SPACE, sentence, series, short, some
+from fedbucket.wording import SPACE, capitalize_first, format_compact, join_first_few, series
 
 _LEADING = ("auc", "concordance", "observed_over_expected", "r2", "mean_error")
 _RATIOS = ("auc", "concordance", "observed_over_expected", "r2")
@@ -139,7 +139,7 @@ class _ValidationView:
                 lowest, *_, highest = sorted(estimates, key=lambda site: estimates[site].value)
                 low, _, _ = _format(name, estimates[lowest]).partition(" ")  # without the interval
                 high, _, _ = _format(name, estimates[highest]).partition(" ")
-                yield f"{sentence(_phrase(name))} ranged from {low} at {lowest} to {high} at {highest}."
+                yield f"{capitalize_first(_phrase(name))} ranged from {low} at {lowest} to {high} at {highest}."
 
     def list_miscalibrated(self) -> Iterator[Notice]:
         """Yield a warning about the sites whose whole interval is far from 1, which the overall ratio can hide."""
@@ -151,7 +151,8 @@ class _ValidationView:
                 far_off.append(f"{_format(name, ratio)} at {site}")
         if far_off and len(self.findings.sites) > 1:
             yield Notice(
-                "miscalibrated", f"The predicted risks are far off: observed over expected was {some(far_off)}."
+                "miscalibrated",
+                f"The predicted risks are far off: observed over expected was {join_first_few(far_off)}.",
             )
 
     def list_withheld(self) -> Iterator[Notice]:
@@ -168,7 +169,9 @@ class _ValidationView:
                 if name in part.withheld:
                     places.setdefault(part.withheld[name], []).append(place)
             for reason, affected_places in places.items():
-                yield Notice("withheld", f"{sentence(_phrase(name))} is withheld {series(affected_places)}: {reason}.")
+                yield Notice(
+                    "withheld", f"{capitalize_first(_phrase(name))} is withheld {series(affected_places)}: {reason}."
+                )
 
     def list_exhibits(self) -> Iterator[Exhibit]:
         yield self._tabulate("validation", "Performance", {f"Estimate ({self.interval})": self.findings.overall})
@@ -203,7 +206,7 @@ class _ValidationView:
         for figure in figures:
             cells = tuple(_format_cell(figure, part) for part in parts.values())
             rows.append(Row(_heading(figure), cells))
-        rows.append(Row(sentence(self.names.nouns), tuple(map(_format_size, parts.values()))))
+        rows.append(Row(capitalize_first(self.names.nouns), tuple(map(_format_size, parts.values()))))
         if overall.unfamiliar_inputs is not None:
             rows.append(Row("With unfamiliar inputs", tuple(map(_format_unfamiliar, parts.values()))))
         return Table(name, caption, ("Measure", *parts), tuple(rows), self.notes.get(name, ()))
@@ -217,7 +220,7 @@ class _ValidationView:
         if pooled is not None:
             missing = [site for site, part in self.findings.sites.items() if not part or name not in part.metrics]
             if missing:
-                label = f"Random-effects mean, without {some(missing)}"
+                label = f"Random-effects mean, without {join_first_few(missing)}"
             else:
                 label = "Random-effects mean"
             rows.append(Row(label, ("", _format(name, pooled.mean)), _mark(pooled.mean), is_strong=True))
@@ -227,7 +230,7 @@ class _ValidationView:
             "log" if name == "observed_over_expected" else "linear",
             reference=_NO_ERROR.get(name),
         )
-        head = ("Site", sentence(self.names.nouns), f"{_heading(name)} ({self.interval})")
+        head = ("Site", capitalize_first(self.names.nouns), f"{_heading(name)} ({self.interval})")
         return Table(stem, f"{_heading(name)} by site", head, tuple(rows), self.notes.get(stem, ()), axis, plotted=1)
 
     def _tabulate_calibration(self, name: str, parts: Mapping[str, Part | None]) -> Table:
@@ -245,8 +248,8 @@ class _ValidationView:
                 span = f"{100 * group.predicted_from:.3g} to {100 * group.predicted_below:.3g}{SPACE}%"
                 cells = (size, format_percent(group.predicted, 1), format_share(group.observed))
                 rows.append(Row(span, cells, is_indented=bool(label)))
-        head = ("Predicted risk", sentence(self.names.nouns), "Mean predicted", f"Observed ({self.interval})")
-        return Table(name, sentence(name.replace("-", " ")), head, tuple(rows), self.notes.get(name, ()))
+        head = ("Predicted risk", capitalize_first(self.names.nouns), "Mean predicted", f"Observed ({self.interval})")
+        return Table(name, capitalize_first(name.replace("-", " ")), head, tuple(rows), self.notes.get(name, ()))
 
 
 def _format_size(part: Part | None) -> str:
@@ -269,8 +272,8 @@ def _heading(name: str) -> str:
     label = name_figure(name)
     measure, _, threshold = label.partition(" at ")
     if threshold:
-        return f"{sentence(measure)} at a risk of {100 * float(threshold):g}{SPACE}%"
-    return label if name == "r2" else sentence(label)
+        return f"{capitalize_first(measure)} at a risk of {100 * float(threshold):g}{SPACE}%"
+    return label if name == "r2" else capitalize_first(label)
 
 
 def _phrase(name: str) -> str:
@@ -315,7 +318,9 @@ def _describe_methods(names: Names) -> Iterator[str]:
         outcome = names.phrase(table.target)
     if section.time and section.horizon:
         unit = names.unit(section.time) or f"in the unit of {names.phrase(section.time)}"
-        outcome += f" up to {short(section.horizon)} {unit}, with the Kaplan-Meier estimate as the observed risk"
+        outcome += (
+            f" up to {format_compact(section.horizon)} {unit}, with the Kaplan-Meier estimate as the observed risk"
+        )
     by = ""
     if section.by:
         by = f", overall and by {names.phrase(section.by)}"

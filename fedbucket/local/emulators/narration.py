@@ -13,7 +13,7 @@ from fedbucket.protocol.records import Receipt, Summary
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.triggers.events import ObjectCreated
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 _REJECTION = ": rejected, "  # in the parent's log; the receipt has a line of its own
 
@@ -54,7 +54,7 @@ class Narrator:
         match key:
             case keys.Ticket() if self._increment("ticket", key.round) == 1:
                 clients = participants(self._parent, self._settings, key.round)
-                return f"clients triggered: {some(clients, 6)}"
+                return f"clients triggered: {join_first_few(clients, 6)}"
             case keys.UnmaskRequest() if self._increment("request", key.round) == 1:
                 return "clients asked to unmask the sum"
             case keys.Answer():

@@ -17,7 +17,7 @@ from fedbucket.reports.content.site_comparison import (
     has_boosting,
     list_site_metrics,
 )
-from fedbucket.wording import SPACE, count, gained, label, metric, model_label, sentence
+from fedbucket.wording import SPACE, capitalize_first, count, gained, label, metric, model_label
 
 # The models that each table shows, in order.
 _SITE_MODELS = ("constant", "alone", "federated", "personalized", "pooled")
@@ -36,7 +36,7 @@ _POINTS = "Differences in accuracy are in percentage points."
 
 def tabulate_means(run: Run, name: str) -> Table:
     """Return every model's value of one metric, on average over the sites and on the test set."""
-    results = {sentence(OWN_ROWS): Result(name, average_sites(run, name), {})}
+    results = {capitalize_first(OWN_ROWS): Result(name, average_sites(run, name), {})}
     if name in run.results:
         results[f"A common set of {describe_test_set(run)}"] = run.results[name]
 
@@ -50,7 +50,7 @@ def tabulate_means(run: Run, name: str) -> Table:
         head = ("Model", *results)
         for model in _list_models(results.values(), _MEAN_MODELS_WITH_BOOSTING):
             cells = tuple(_format_value(result, model) for result in results.values())
-            rows.append(Row(sentence(model_label(model, "constant prediction")), cells))
+            rows.append(Row(capitalize_first(model_label(model, "constant prediction")), cells))
         notes.append(_BOOSTING)
     else:
         models = _list_models(results.values(), MODEL_ORDER[:-1])
@@ -246,10 +246,10 @@ def _format_values(result: Result, models: Iterable[str]) -> tuple[str, ...]:
 
 
 def _model_headings(run: Run, models: Iterable[str]) -> list[str]:
-    return [sentence(model_label(model, run.constant)) for model in models]
+    return [capitalize_first(model_label(model, run.constant)) for model in models]
 
 
 def _metric_heading(name: str) -> str:
     if name == "r2":
         return label(name)
-    return sentence(label(name))
+    return capitalize_first(label(name))

@@ -13,7 +13,7 @@ from fedbucket.learners.results.scores import Gain, gains
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.content.facts import Run
 from fedbucket.reports.content.recorded import Recorded, Spent, spent
-from fedbucket.wording import DASH, brief, gained, label, metric, short, significant
+from fedbucket.wording import DASH, format_compact, gained, label, metric, shorten_name, significant
 
 _EPSILON_CONTEXT = {"privacy.unit", "privacy.adjacency", "privacy.delta"}  # needed to interpret an ε
 _MAX_CELL_LENGTH = 24  # maximum characters of a setting's value in a table
@@ -142,7 +142,7 @@ def results_table(found: Compared) -> list[list[str]]:
     for name in found.metrics:
         head.append(name)
         if name in metrics_with_gain:
-            head.append(f"over {brief(first_name, _MAX_CELL_LENGTH)}")
+            head.append(f"over {shorten_name(first_name, _MAX_CELL_LENGTH)}")
     if any_private:
         head += ["ε", "unit", "δ"]
 
@@ -175,12 +175,12 @@ def _format_spent(cost: Spent | None) -> list[str]:
     if cost.epsilon_if_masks_fail:
         unmasked = f" ({cost.epsilon_if_masks_fail:.4g} if secure aggregation fails)"
     status = "agreed" if cost.agreed else "spent"
-    return [f"{cost.epsilon:.3g} {status}{unmasked}", cost.unit, short(cost.delta)]
+    return [f"{cost.epsilon:.3g} {status}{unmasked}", cost.unit, format_compact(cost.delta)]
 
 
 def settings_table(found: Compared) -> list[list[str]]:
     """Return the header and one row per setting that differs."""
-    run_names = [brief(name, _MAX_CELL_LENGTH) for name in found.runs]
+    run_names = [shorten_name(name, _MAX_CELL_LENGTH) for name in found.runs]
     rows = [["", *run_names]]
     for path, values in found.settings.items():
         cells = [_format_setting(value) for value in values.values()]
@@ -195,7 +195,7 @@ def _format_setting(value: object) -> str:
         text = " ".join(value.split())
     else:
         text = json.dumps(value, ensure_ascii=False)
-    return brief(text, _MAX_CELL_LENGTH)
+    return shorten_name(text, _MAX_CELL_LENGTH)
 
 
 def notes(found: Compared) -> Sequence[str]:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from fedbucket.aggregator.inspection import Standing
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 _STATES = {"undecided": "has not answered", "expired": "approval expired", "invalid": "sent an invalid decision"}
 
@@ -29,4 +29,4 @@ def list_exceptions(decisions: Sequence[Standing], missing: Sequence[str] = ()) 
             groups.setdefault(describe_standing(standing), []).append(standing.client)
         elif standing.client in missing:
             groups.setdefault("left or stayed away", []).append(standing.client)
-    return [f"{state}: {some(clients, most=8)}" for state, clients in groups.items()]
+    return [f"{state}: {join_first_few(clients, most=8)}" for state, clients in groups.items()]

@@ -4,7 +4,7 @@ from datetime import date
 
 from fedbucket.protocol import endings
 from fedbucket.reports.content.facts import Run
-from fedbucket.wording import count, sentence
+from fedbucket.wording import capitalize_first, count
 
 
 def ending(run: Run) -> str:
@@ -18,7 +18,7 @@ def ending(run: Run) -> str:
     if run.waiting:
         return "Waiting for approvals"
     if run.finished is not None and never_started(run):
-        return sentence(endings.ending(0, run.finished))
+        return capitalize_first(endings.ending(0, run.finished))
     if run.finished is None:
         if done:
             return f"Not finished: {rounds} so far"

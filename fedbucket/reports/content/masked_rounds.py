@@ -8,7 +8,7 @@ from statistics import median
 
 from fedbucket.protocol.endings import VOID_REASONS
 from fedbucket.reports.content.facts import Run, Unmasking
-from fedbucket.wording import all_of, duration, some
+from fedbucket.wording import all_of, duration, join_first_few
 
 
 @dataclass(frozen=True)
@@ -90,8 +90,8 @@ def _name_clients(clients: Sequence[str], roster: Sequence[str]) -> str:
     if not missing:
         return all_of(len(roster), "client")
     if len(missing) < len(clients):
-        return f"all but {some(missing)}"
-    return some(clients)
+        return f"all but {join_first_few(missing)}"
+    return join_first_few(clients)
 
 
 def _list_faults(unmasking: Unmasking) -> list[str]:

@@ -14,7 +14,7 @@ from fedbucket.reports.content.facts import Run
 from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.content.site_comparison import describe_split
 from fedbucket.tables.checks.exclusions import MANY
-from fedbucket.wording import count, series, short
+from fedbucket.wording import count, format_compact, series
 
 _EXCLUSIONS = {
     "malformed": "that were malformed",
@@ -104,7 +104,7 @@ def describe_clipping(settings: FederationSettings | None, columns: list[str]) -
 
 
 def _format_limit(limit: object) -> str:
-    return short(limit) if isinstance(limit, float) else str(limit)
+    return format_compact(limit) if isinstance(limit, float) else str(limit)
 
 
 def describe_protocol(run: Run, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:

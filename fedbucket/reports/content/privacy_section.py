@@ -13,7 +13,7 @@ from fedbucket.protocol.settings import TITLES
 from fedbucket.reports.content.facts import Run
 from fedbucket.reports.content.round_findings import incidents
 from fedbucket.reports.content.run_summary import StatedPrivacy
-from fedbucket.wording import all_of, count, grouped, series, short, some
+from fedbucket.wording import all_of, count, format_compact, group_digits, join_first_few, series
 
 UNITS = {"example": "one example", "person": "one person", "client": "one client"}
 CHANGES = {
@@ -69,7 +69,7 @@ def describe_privacy(run: Run) -> PrivacySection | None:
     mechanism = str(privacy.mechanism)
     title = TITLES.get(mechanism, mechanism)
     if privacy.clip_norm is not None:
-        title += f", clip norm {short(privacy.clip_norm)}"
+        title += f", clip norm {format_compact(privacy.clip_norm)}"
     ledgers = _list_ledgers(privacy)
     return PrivacySection(
         mechanism=title,
@@ -94,7 +94,7 @@ def _describe_unit(privacy: StatedPrivacy) -> str:
 def _format_spent_epsilon(ledger: SpentBudget, privacy: StatedPrivacy) -> str:
     """Return a ledger's ε with its unit, adjacency and δ, and the ε if secure aggregation fails."""
     terms = f"unit: {_describe_unit(privacy)}; δ = {ledger.delta}"
-    return f"ε = {short(float(ledger.spent))} ({terms}){if_masks_fail(ledger.if_masks_fail, terms)}"
+    return f"ε = {format_compact(float(ledger.spent))} ({terms}){if_masks_fail(ledger.if_masks_fail, terms)}"
 
 
 def _explain_guarantee(privacy: StatedPrivacy) -> str:
@@ -110,7 +110,7 @@ def _explain_guarantee(privacy: StatedPrivacy) -> str:
     if privacy.epsilon <= WEAK_EPSILON:
         bound = _round_up(math.exp(privacy.epsilon))
     if privacy.delta:
-        bound += f", plus 1 in {grouped(round(1 / privacy.delta))}"
+        bound += f", plus 1 in {group_digits(round(1 / privacy.delta))}"
 
     meaning = f"{change} changes the chance of whatever is seen in its updates by a factor of at most {bound}."
     if privacy.sample:
@@ -122,7 +122,7 @@ def _round_up(factor: float) -> str:
     """Return a bound rounded up: to three digits below 10, and else to a whole number."""
     if factor < 10:
         return f"{math.ceil(100 * factor) / 100:.2f}"
-    return grouped(math.ceil(factor))
+    return group_digits(math.ceil(factor))
 
 
 def _list_ledgers(privacy: StatedPrivacy) -> list[SpentBudget]:
@@ -151,7 +151,7 @@ def _format_ledger(client: str, spent: float, budget: float | None, delta: float
         spent=f"{rounded_up:.3f}",
         left=remainder,
         budget="none" if budget is None else f"{budget:.3f}",
-        delta=short(delta),
+        delta=format_compact(delta),
         used=round(100 * min(1.0, spent / budget)) if budget else 0,
     )
 
@@ -170,7 +170,7 @@ def _describe_spending(run: Run, ledgers: list[SpentBudget]) -> str:
         remark = ""
         if exhausted:
             verb = "has" if len(exhausted) == 1 else "have"
-            remark = f" {some(exhausted)} {verb} nothing left."
+            remark = f" {join_first_few(exhausted)} {verb} nothing left."
         return f"Clients have spent from {low} to {high}.{remark}"
     who = "The client" if len(ledgers) == 1 else "Each client"
     if len(exhausted) == len(ledgers):
@@ -188,7 +188,7 @@ def _list_caveats(run: Run) -> list[str]:
     for client, totals in run.stated_privacy.by_client.items():
         for caveat in totals.caveats:
             clients_by_caveat.setdefault(caveat, []).append(client)
-    return [f"At {some(clients)}, {caveat}." for caveat, clients in clients_by_caveat.items()]
+    return [f"At {join_first_few(clients)}, {caveat}." for caveat, clients in clients_by_caveat.items()]
 
 
 def _list_outside(run: Run) -> list[tuple[str, str]]:
@@ -226,7 +226,7 @@ def _describe_observed_exceptions(run: Run) -> dict[str, str]:
         codes: set[str] = set()
         for round_ in run.rounds:
             codes.update(round_.rejected.values())
-        rejection_text = f"{count(counts['rejection'], 'rejection')} ({some(sorted(codes))})"
+        rejection_text = f"{count(counts['rejection'], 'rejection')} ({join_first_few(sorted(codes))})"
     return {
         "Metrics shared openly": _describe_shared_metrics(run),
         "Timing": "when each client answered",
@@ -247,7 +247,7 @@ def _describe_shared_metrics(run: Run) -> str:
                 rounds.add(round_.number)
     if not metrics:
         return "none in this run"
-    return f"{some(sorted(metrics))}, by {count(len(clients), 'client')} in {count(len(rounds), 'round')}"
+    return f"{join_first_few(sorted(metrics))}, by {count(len(clients), 'client')} in {count(len(rounds), 'round')}"
 
 
 def _merge_identical(ledgers: list[SpentBudget]) -> list[SpentBudget]:

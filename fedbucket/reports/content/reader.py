@@ -29,7 +29,7 @@ from fedbucket.reports.content.lines import privacy_of
 from fedbucket.reports.content.round_findings import is_incomplete, rounds_reading
 from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.content.study_notices import add_study_notices
-from fedbucket.wording import count, sentence, some
+from fedbucket.wording import capitalize_first, count, join_first_few
 
 _SMALL_COUNTS = f"{UNSAFE} An exact count from 1 to {LARGEST_UNSAFE} can identify someone, and is unsafe to publish."
 
@@ -195,7 +195,7 @@ def _list_run_warnings(run: Run, has_flow: bool) -> Iterator[Notice]:
     if run.rounds and run.trained and not has_flow and is_incomplete(run):
         yield Notice("missing-sites", rounds_reading(run))
     if run.not_taking_part:
-        yield Notice("missing-sites", f"{sentence('; '.join(run.not_taking_part))}.")
+        yield Notice("missing-sites", f"{capitalize_first('; '.join(run.not_taking_part))}.")
     if run.private and run.shares_metrics_openly:
         yield Notice(
             "open-metrics", 'Clients also shared metrics without noise, outside the guarantee: metrics.share = "open".'
@@ -215,7 +215,8 @@ def state_privacy(stated: Mapping[str, Any], settings: FederationSettings | None
     privacy = read_privacy(stated, units, true_bound)
     if settings.table is None or not settings.table.learned or not kind_of(settings).has_model:
         return privacy
-    learned = f"The ranges and levels of {some(settings.table.learned)} were taken from the data, outside the guarantee"
+    columns = join_first_few(settings.table.learned)
+    learned = f"The ranges and levels of {columns} were taken from the data, outside the guarantee"
     notices = (*privacy.notices, Notice("learned-schema", f"{learned} (table.learned)."))
     return replace(privacy, sentence=f"{privacy.sentence} {learned}.", notices=notices)
 

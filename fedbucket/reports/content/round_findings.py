@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import median
 
 from fedbucket.reports.content.facts import ReportedRound, Run
-from fedbucket.wording import all_of, count, duration, ranges, series, size, some
+from fedbucket.wording import all_of, count, duration, join_first_few, ranges, series, size
 
 
 def rounds_reading(run: Run) -> str:
@@ -25,7 +25,7 @@ def rounds_reading(run: Run) -> str:
     averaged = {client for round_ in run.rounds for client in round_.cohort}
     never_averaged = [client for client in run.clients if client not in averaged]
     if never_averaged:
-        text += f". Never averaged: {some(never_averaged)}"
+        text += f". Never averaged: {join_first_few(never_averaged)}"
     return f"{text}."
 
 

@@ -37,9 +37,9 @@ def format_round(each: ReportedRound, run: Run, metrics: Sequence[str]) -> Line:
     return Line(
         round=each,
         averaged=f"{len(each.cohort)}/{len(run.clients)}",
-        missing=[(reason, wording.some(clients)) for reason, clients in missing.items() if clients],
+        missing=[(reason, wording.join_first_few(clients)) for reason, clients in missing.items() if clients],
         metrics={name: wording.metric(name, measured[name]) for name in metrics if name in measured},
-        change=wording.change(each.relative_change),
+        change=wording.format_change(each.relative_change),
         norms=_format_range(list(each.norms.values())),
         moved=transferred,
         seconds=wording.duration(each.seconds),
@@ -61,7 +61,7 @@ def list_facts(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
     declared = numbers(fields.declared_examples)
     claims = [f"{client} {examples:.0f}" for client, examples in sorted(declared.items())]
     return [
-        ("Declared examples (claims)", wording.some(claims, most=LONG_LIST) or wording.DASH),
+        ("Declared examples (claims)", wording.join_first_few(claims, most=LONG_LIST) or wording.DASH),
         ("Settings, SHA-256", fields.settings_sha256 or wording.DASH),
         ("Model, SHA-256", fields.model_sha256 or wording.DASH),
         ("Training seed", wording.DASH if fields.seed is None else str(fields.seed)),

@@ -4,7 +4,7 @@ from statistics import fmean
 
 from fedbucket.learners.results.comparison import MODEL_ORDER, metric_order
 from fedbucket.reports.content.facts import Run
-from fedbucket.wording import sentence
+from fedbucket.wording import capitalize_first
 
 OWN_ROWS = "the sites' own held-out rows"
 BASELINE_TRAINING = (
@@ -44,5 +44,5 @@ def describe_test_set(run: Run) -> str:
 def describe_split(run: Run) -> str | None:
     """Return a sentence on how the data was divided among the sites; None if the run does not say."""
     if run.data_split:
-        return f"{sentence(run.data_split).removesuffix('.')}."
+        return f"{capitalize_first(run.data_split).removesuffix('.')}."
     return None

@@ -27,7 +27,7 @@ from fedbucket.reports.figures.svg import (
     text,
     ticks,
 )
-from fedbucket.wording import brief, metric, model_label, short
+from fedbucket.wording import format_compact, metric, model_label, shorten_name
 
 Scores = Sequence[tuple[int, float | None]]  # pairs of a round and its model's metric
 RUN_COLOURS = 6  # the number of curve colours that compared.html defines
@@ -149,10 +149,10 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
         parts.append(tag("svg", *curve, class_=f"clip {colour}", height=height))
         value = tag("tspan", metric(name, final[run]), class_="strong")
         label = f"label federated {colour}"
-        parts.append(text(value, f" {brief(run)}", x="100%", dx=8, y=round(y + 4, 1), class_=label))
+        parts.append(text(value, f" {shorten_name(run)}", x="100%", dx=8, y=round(y + 4, 1), class_=label))
     description = ", ".join(f"{run} {metric(name, value)}" for run, value in final.items())
     # A placeholder value reserves the width of each label.
-    right = gutter([f"{metric(name, 0.999)} {brief(run)}" for run in runs])
+    right = gutter([f"{metric(name, 0.999)} {shorten_name(run)}" for run in runs])
     return Chart(canvas(f"{name} by round", f"{description}.", height + 30, parts), left=48, right=right)
 
 
@@ -160,7 +160,7 @@ def _choose_tick_format(name: str, scale: Scale) -> Write:
     digits = 0 if scale.high - scale.low > 0.05 else 1
     if name == "accuracy":
         return lambda share: f"{100 * share:.{digits}f} %"
-    return short
+    return format_compact
 
 
 def _draw_void_bands(void: Sequence[int], x_scale: Scale, height: int) -> list[Markup]:

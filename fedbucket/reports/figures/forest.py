@@ -9,7 +9,7 @@ from fedbucket.learners.results.exhibits import Row, Table
 from fedbucket.reports.figures.axes import FittedAxis, fit_axis_to_marks
 from fedbucket.reports.figures.plots import draw_mark
 from fedbucket.reports.figures.svg import LETTER, Chart, canvas, gutter, tag, text
-from fedbucket.wording import brief
+from fedbucket.wording import shorten_name
 
 _ROW_HEIGHT = 24  # px
 _INDENT = 14  # px
@@ -57,7 +57,7 @@ class Forest:
         table = self.table
         headings = tuple(heading.replace("\n", " ") for heading in table.head[1:])
         rows = [Row(table.head[0], headings, is_strong=True), *table.rows]
-        labels = [brief(row.label, _LONGEST_LABEL) for row in rows]
+        labels = [shorten_name(row.label, _LONGEST_LABEL) for row in rows]
         numbers = [row.cells[table.plotted] if row.cells else "" for row in rows]
         left = gutter(labels) + _INDENT
         right = round(max(map(len, numbers)) * LETTER) + 24

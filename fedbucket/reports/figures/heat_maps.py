@@ -5,7 +5,7 @@ from markupsafe import Markup
 from fedbucket.learners.results.exhibits import HeatMap
 from fedbucket.learners.results.rounding import format_significant
 from fedbucket.reports.figures.svg import LETTER, Chart, canvas, gutter, tag, text
-from fedbucket.wording import brief
+from fedbucket.wording import shorten_name
 
 _HEIGHT = 160  # px, if the rows' limits allow it
 _MIN_ROW_HEIGHT = 16  # px
@@ -20,7 +20,7 @@ def draw_heat_map(plot: HeatMap) -> Chart:
     row_height = min(max(_HEIGHT // len(plot.rows), _MIN_ROW_HEIGHT), _MAX_ROW_HEIGHT)
     height = row_height * len(plot.rows)
     width = 100 / len(plot.columns)
-    labels = [brief(row, _LONGEST_LABEL) for row in plot.rows]
+    labels = [shorten_name(row, _LONGEST_LABEL) for row in plot.rows]
     left = gutter(labels)
     parts = []
     cells = []
@@ -53,7 +53,7 @@ def _draw_cell(share: float, *inside: Markup, **box: object) -> Markup:
 
 def _label_columns(plot: HeatMap, top: int) -> tuple[list[Markup], int]:
     """Return the labels, staggered over as many lines as keep them apart, and the number of those lines."""
-    labels = [brief(column, _LONGEST_LABEL) for column in plot.columns]
+    labels = [shorten_name(column, _LONGEST_LABEL) for column in plot.columns]
     needed_width = max(map(len, labels)) * LETTER * len(labels)
     lines = 1 + int(needed_width / _MIN_WIDTH)
     ticks = []

@@ -9,7 +9,7 @@ from fedbucket.reports.figures.axes import FittedAxis, fit_axis, fit_axis_to_mar
 from fedbucket.reports.figures.charts import curve_chart
 from fedbucket.reports.figures.heat_maps import draw_heat_map
 from fedbucket.reports.figures.svg import Chart, canvas, crowding_class, gutter, tag, text
-from fedbucket.wording import brief
+from fedbucket.wording import shorten_name
 
 COLOURS = 6  # the classes series-0 to series-5 of report.css
 _LINE_HEIGHT = 18  # px
@@ -126,7 +126,7 @@ def _draw_legend(names: Sequence[str], has_lines: bool, above: int = 0) -> list[
         else:
             shape = "hollow" if index % 2 else "point"
             sample = tag("circle", cx=18, cy=y, r=4, class_=shape)
-        label = text(brief(name, _LONGEST_LEGEND), x=30, y=y + 4, class_="name")
+        label = text(shorten_name(name, _LONGEST_LEGEND), x=30, y=y + 4, class_="name")
         entries.append(tag("g", sample, label, class_=f"series-{index % COLOURS}"))
     return entries
 
@@ -137,7 +137,7 @@ def _draw_footer(plot: LinePlot, x: FittedAxis, top: int, left: int) -> list[Mar
     parts = [text(plot.footer_title, x=8 - left, y=top, class_="name strong")]
     for index, (name, cells) in enumerate(plot.footer):
         y = top + _LINE_HEIGHT * (2 * index + 1)
-        row = [text(brief(name, _LONGEST_LEGEND), x=8 - left, y=y, class_="key")]
+        row = [text(shorten_name(name, _LONGEST_LEGEND), x=8 - left, y=y, class_="key")]
         for column, (x_value, cell) in enumerate(cells):
             crowded = crowding_class(column, len(cells))
             row.append(text(cell, x=x.across(x_value), y=y + _LINE_HEIGHT - 3, class_=f"name middle{crowded}"))
@@ -164,7 +164,7 @@ def _draw_dots(plot: DotPlot) -> Chart:
     row_height = 16 + _SERIES_GAP * len(plot.series)
     height = row_height * len(plot.rows)
     parts = axis.draw_below(height)
-    labels = [brief(label, _LONGEST_LABEL) for label, _ in plot.rows]
+    labels = [shorten_name(label, _LONGEST_LABEL) for label, _ in plot.rows]
     for row_index, ((label, row), short_label) in enumerate(zip(plot.rows, labels, strict=True)):
         middle = row_height * (row_index + 0.5)
         parts.append(text(tag("title", label), short_label, x=-10, y=middle + 4, class_="name end"))

@@ -9,7 +9,7 @@ from markupsafe import Markup
 
 from fedbucket.reports.content.facts import ReportedRound, Span
 from fedbucket.reports.figures.svg import Chart, Scale, across_axis, canvas, gutter, tag, text, ticks
-from fedbucket.wording import brief, duration
+from fedbucket.wording import duration, shorten_name
 
 PARENT_STEPS = ("publish", "record", "aggregate", "evaluate", "sweep")
 THICK = 18  # px: the height of a row with a label
@@ -59,7 +59,7 @@ def timeline_chart(each: ReportedRound, clients: Sequence[str]) -> Chart:
         height = THIN
         if is_parent or len(rows) <= _MAX_LABELLED_ROWS:
             height = THICK
-            parts.append(text(brief(name), x=-10, y=y + height / 2 + 4, class_="name end"))
+            parts.append(text(shorten_name(name), x=-10, y=y + height / 2 + 4, class_="name end"))
         style = "parents" if is_parent else "clients"
         for span in spans:
             percent = 100 * (span.end - span.start) / (total_seconds or 1)
@@ -71,7 +71,7 @@ def timeline_chart(each: ReportedRound, clients: Sequence[str]) -> Chart:
     grid = _draw_time_axis(scale, bottom=y)
     description = f"Round {each.number}, of median length, took {duration(total_seconds)}."
     drawing = canvas("Timeline of one round", description, y + 26, [*grid, *parts])
-    return Chart(drawing, left=gutter([brief(name) for _, name in rows]), right=16)
+    return Chart(drawing, left=gutter([shorten_name(name) for _, name in rows]), right=16)
 
 
 def _group_into_rows(spans: Sequence[Span], clients: Sequence[str]) -> dict[tuple[bool, str], list[Span]]:

@@ -9,7 +9,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
 from fedbucket.protocol.privacy.promise import state_total_epsilon
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.wording import count, make_id, short, some
+from fedbucket.wording import count, format_compact, join_first_few, make_id
 
 _WITHOUT_SITE = "Left out for lack of a site"
 
@@ -49,7 +49,7 @@ def warn_of_similar_names(names: Iterable[str]) -> Iterator[Notice]:
     for similar in by_id.values():
         if len(similar) > 1:
             remedy = "If they are one site, spell them alike."
-            yield Notice("doubtful-column", f"{some(similar, 10)} count as different sites.", remedy=remedy)
+            yield Notice("doubtful-column", f"{join_first_few(similar, 10)} count as different sites.", remedy=remedy)
 
 
 def combine_epsilon(epsilon: float, delta: float, sites: int, is_masked: bool) -> float:
@@ -72,4 +72,4 @@ def _describe_combined_cost(settings: FederationSettings, sites: int) -> str:
         unit = "person"
     else:
         unit = "person with one row at each site"
-    return f"Their combined guarantee is ε = {format_spent(combined)} per {unit}, δ = {short(total.delta)}."
+    return f"Their combined guarantee is ε = {format_spent(combined)} per {unit}, δ = {format_compact(total.delta)}."

@@ -36,7 +36,7 @@ from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.tables.detect.file_section import place_headings
 from fedbucket.tables.formats.sources import declaration_of, locate_columns, read_names
 from fedbucket.tables.rows.parsing import count_rows_in_memory
-from fedbucket.wording import full_stop, sentence
+from fedbucket.wording import capitalize_first, full_stop
 
 DataVerdict = Literal["fits", "unfit", "unreadable", "unchecked"]
 _UNFIT = "The local data do not fit the study."
@@ -227,7 +227,7 @@ def _list_task_notices(preflight: Preflight) -> Sequence[Notice]:
     reason = "; ".join(preflight.messages)
     if preflight.outcome == "refused":
         return [Notice("data-unfit", "The task failed its trial on the local data.", reason)]
-    return [Notice("data-unchecked", "The task was not tried on the local data.", sentence(reason))]
+    return [Notice("data-unchecked", "The task was not tried on the local data.", capitalize_first(reason))]
 
 
 def _warn_of_functions(source: str, settings: FederationSettings) -> list[Notice]:

@@ -13,7 +13,7 @@ from fedbucket.reports.content.study_notices import list_study_notices
 from fedbucket.studies.approve.review import Review
 from fedbucket.studies.members.table_review import describe_changes
 from fedbucket.studies.propose.protection import list_weakenings
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 _NOT_IN_FUNCTIONS = Notice(
     "task-requirements",
@@ -61,7 +61,7 @@ def describe_member_changes(review: Review, most: int) -> str:
         "left": [client for client in before if client not in now],
         "another signing key": [client for client in now if client in before and before[client] != now[client]],
     }
-    return "; ".join(f"{change}: {some(names, most)}" for change, names in groups.items() if names)
+    return "; ".join(f"{change}: {join_first_few(names, most)}" for change, names in groups.items() if names)
 
 
 def _list_table_notices(review: Review) -> Iterator[Notice]:
@@ -98,7 +98,7 @@ def _list_budget_notices(review: Review) -> Iterator[Notice]:
 def _list_changes(review: Review) -> Iterator[Notice]:
     if review.needs_fingerprint and review.members is not None and review.approval is None:
         members = list(review.members.signing_keys)
-        changes = describe_member_changes(review, most=len(members)) or some(members)
+        changes = describe_member_changes(review, most=len(members)) or join_first_few(members)
         yield Notice("new-members", f"The member list is new ({changes}).")
     weakenings = _list_charged_weakenings(review)
     if weakenings and review.previous is not None:

@@ -20,7 +20,7 @@ from fedbucket.studies.approve.review import Payment, Review
 from fedbucket.studies.approve.review_notices import list_review_notices, warn_of_custom_code
 from fedbucket.studies.budget.balances import Balance
 from fedbucket.studies.budget.budget_text import describe_total_epsilon, format_left
-from fedbucket.wording import count, full_stop, some
+from fedbucket.wording import count, full_stop, join_first_few
 
 ASKED = "Asked"
 TABLE = "Table"
@@ -146,7 +146,7 @@ def _name_columns(table: Table) -> Iterator[str]:
         roles = {"Inputs": table.inputs, "Also read": sorted(others)}
     for role, names in roles.items():
         if names:
-            yield f"{role}: {some([repr(name) for name in names], _NAMED_COLUMNS)}."
+            yield f"{role}: {join_first_few([repr(name) for name in names], _NAMED_COLUMNS)}."
     if table.person is not None:
         yield f"Person column: {table.person!r}."
 
@@ -228,9 +228,9 @@ def _describe_cost(review: Review, payment: Payment, guarantee: str) -> Line:
 
 def _list_caveats(balance: Balance) -> Iterator[str]:
     if balance.without_dp:
-        yield f"No overall guarantee: {some(balance.without_dp)} had no differential privacy."
+        yield f"No overall guarantee: {join_first_few(balance.without_dp)} had no differential privacy."
     if balance.open_metrics:
-        yield f"The total leaves out the metrics that {some(balance.open_metrics)} shared without noise."
+        yield f"The total leaves out the metrics that {join_first_few(balance.open_metrics)} shared without noise."
     if balance.true_bound is not None:
         yield f"Outdated hold-out rules make the true total so far ε = {format_spent(balance.true_bound.epsilon)}."
 

@@ -17,7 +17,7 @@ from fedbucket.studies.budget.budget_text import describe_total_epsilon, format_
 from fedbucket.studies.members.table_review import describe_table, table_json
 from fedbucket.studies.propose.changes import describe_changes, find_changes
 from fedbucket.studies.propose.protection import list_weakenings
-from fedbucket.wording import sentence, some
+from fedbucket.wording import capitalize_first, join_first_few
 
 _DATA = {
     "fits": "The local data fit the study's schema.",
@@ -75,7 +75,7 @@ def describe_budget(review: Review) -> Iterator[str]:
         yield f"Ledger {balance.title}: {balance}."
     uncovered = describe_without_dp(review.without_dp)
     if uncovered and not review.balances:  # a balance states this itself
-        yield f"{sentence(uncovered)}."
+        yield f"{capitalize_first(uncovered)}."
     if guarantee is None:
         yield "No budget limits what this study reveals. The ledger only notes that it took place."
         return
@@ -109,7 +109,7 @@ def describe_decision(review: Review) -> str:
         return "Not decided."
     when = f"by {approval.approver} on {format_time(approval.decided_at)}"
     if approval.answer != "ready":
-        return f"{sentence(review.decision)} {when}."
+        return f"{capitalize_first(review.decision)} {when}."
     extent = ""
     if approval.rounds:
         extent = f" for the first {approval.rounds} of {review.settings.total_rounds} rounds"
@@ -172,14 +172,14 @@ def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
     roster = sorted(settings.roster, key=lambda client: client != review.client)  # this member first
     clients = [f"{client} ({settings.declared(client).examples})" for client in roster]
     most_names = SHEET_NAMES // 2 if brief else sys.maxsize
-    yield f"Clients, with their declared {units}: {some(clients, most_names)}."
+    yield f"Clients, with their declared {units}: {join_first_few(clients, most_names)}."
     coordinator = describe_coordinator(settings.study.coordinator if settings.study else None)
     yield f"{coordinator} It receives the updates in {review.parent}. Every member can read the models."
     if members is None:
         return
     others = [client for client in members.signing_keys if settings.entry(client) is None]
     if others:
-        yield f"Members outside this study: {some(others, most_names)}."
+        yield f"Members outside this study: {join_first_few(others, most_names)}."
     if not review.needs_fingerprint:
         yield f"Member list {members.fingerprint}: unchanged since it was confirmed."
         return

@@ -10,7 +10,7 @@ from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_of_
 from fedbucket.protocol.privacy.statement import NO_PRIVACY, list_subjects, privacy_statement
 from fedbucket.protocol.settings import FederationSettings, Guarantee
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 SHEET_NAMES = 30  # names that fit one page
 _LARGEST_FACTOR = 20  # the ε beyond which e^ε says nothing to a reader
@@ -66,14 +66,14 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
         names = [f"{name!r} ({table.columns[name].kind})" for name in table.features]
     names += [repr(name) for name in table.embedded]
     most_names = SHEET_NAMES if brief else len(names)
-    inputs = some(names, most_names) or "none"
+    inputs = join_first_few(names, most_names) or "none"
     yield f"Target {table.target!r}. Inputs: {inputs}."
     if table.include:
         yield f"Inclusion criteria: {describe_criteria(table.include)}. Other rows are not used."
     survival = table.survival
     if survival is not None:
         most_times = SHEET_NAMES // 3 if brief else len(survival.grid)
-        grid = some([f"{time:g}" for time in survival.grid], most_times)
+        grid = join_first_few([f"{time:g}" for time in survival.grid], most_times)
         groups = f", by {survival.group!r}" if survival.group else ""
         yield f"Events are counted over the time {survival.time!r}, up to {grid}{groups}."
     if table.baseline is not None and table.baseline.by is not None and table.model == "statistics":

@@ -30,7 +30,7 @@ from fedbucket.protocol.settings import FedAvg, FederationSettings
 from fedbucket.protocol.stores import ANY_SIZE
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.audit.players import player
+from fedbucket.studies.audit.players import make_audited_client
 
 
 def audit_sum(mechanism: Mechanism, client: str, trials: int, confidence: float, normals: Source) -> AuditResult:
@@ -109,7 +109,9 @@ def _make_client(
     mechanism = mechanism_of(settings, client)
     assert mechanism is not None, "the federation has a mechanism"
     learned = Learned({"weights": difference})
-    return replace(player(mechanism, client, parent.store, lambda _: learned, normals), open_key=lambda _: key)
+    return replace(
+        make_audited_client(mechanism, client, parent.store, lambda _: learned, normals), open_key=lambda _: key
+    )
 
 
 def _with_keys(settings: FederationSettings, secrets: Mapping[str, X25519PrivateKey]) -> FederationSettings:

@@ -41,7 +41,7 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.audit.players import client_settings, player
+from fedbucket.studies.audit.players import client_settings, make_audited_client
 from fedbucket.studies.audit.result import Audited
 
 log = logging.getLogger(__name__)
@@ -233,5 +233,5 @@ def _upload(
     settings = mechanism.settings
     parent = MemoryStore(lambda: 0.0)
     parent_rounds.start(parent, settings, layout.dump(model, {"federation": settings.name, "round": "0"}))
-    client_rounds.train(player(mechanism, client, parent, learn, normals), settings.name, 0)
+    client_rounds.train(make_audited_client(mechanism, client, parent, learn, normals), settings.name, 0)
     return layout.load(parent.read(str(keys.Answer(settings.name, client, 0))))

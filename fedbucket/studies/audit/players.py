@@ -27,7 +27,7 @@ def client_settings(mechanism: Mechanism, client: str) -> ClientSettings:
     return ClientSettings(id=client, data="", budget=budget, agreement=(agreement,))
 
 
-def player(mechanism: Mechanism, client: str, parent: Store, learn: Learn, normals: Source) -> Client:
+def make_audited_client(mechanism: Mechanism, client: str, parent: Store, learn: Learn, normals: Source) -> Client:
     """Return a client with a new privacy ledger, whose updates go to the bucket `parent`."""
     state = MemoryStore(lambda: 0.0)
     Ledger(state, "data").open(mechanism.privacy.unit, mechanism.privacy.adjacency, bytes(32))

@@ -8,7 +8,7 @@ from fedbucket.protocol.privacy.promise import TotalEpsilon
 from fedbucket.protocol.settings import Budget, Guarantee
 from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
 from fedbucket.protocol.settings.tables.models import STATISTICS_EPSILON, VALIDATION_EPSILON
-from fedbucket.wording import short
+from fedbucket.wording import format_compact
 
 _TYPICAL = {"model": MODEL_EPSILON, "validation": VALIDATION_EPSILON, "baseline table": STATISTICS_EPSILON}
 _TYPICAL_DELTA = 1e-5
@@ -26,9 +26,9 @@ def format_epsilon(epsilon: float | str, terms: Budget | Guarantee) -> str:
     Example:
         format_epsilon(2.0, guarantee) == "ε = 2 per person, δ = 1e-5"
     """
-    value = epsilon if isinstance(epsilon, str) else short(epsilon)
+    value = epsilon if isinstance(epsilon, str) else format_compact(epsilon)
     adjacency = " (replace-one)" if terms.adjacency == "replace-one" else ""
-    return f"ε = {value} per {_UNITS[terms.unit]}{adjacency}, δ = {short(terms.delta)}"
+    return f"ε = {value} per {_UNITS[terms.unit]}{adjacency}, δ = {format_compact(terms.delta)}"
 
 
 def describe_total_epsilon(total: TotalEpsilon, guarantee: Guarantee) -> str:

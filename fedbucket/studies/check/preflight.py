@@ -17,7 +17,7 @@ from fedbucket.protocol.errors import FedbucketError, SettingsError, StoreError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
 from fedbucket.protocol.task_files import main_module
-from fedbucket.wording import duration, sentence
+from fedbucket.wording import capitalize_first, duration
 
 Outcome = Literal["passed", "refused", "not run"]
 _LOCAL_FAULTS = (ImportError, OSError, SettingsError, StoreError)  # a missing library, file, device or permission
@@ -54,7 +54,7 @@ class Preflight:
                 )
             labels = {notice.sentence: notice.label for notice in self.notices}
             for message in self.messages:
-                label = labels.get(sentence(message), "note")
+                label = labels.get(capitalize_first(message), "note")
                 yield f"{label}: {message}"
         else:
             yield f"preflight {self.outcome}: {'; '.join(self.messages)}"
@@ -131,7 +131,7 @@ def _to_notices(site: Site[Any], notes: list[str]) -> tuple[Notice, ...]:
     model_warnings = {notice.sentence: notice for notice in site.list_model_notices()}
     notices = []
     for note in notes:
-        text = sentence(note)
+        text = capitalize_first(note)
         remark = Notice("task-remark", "The trial of the task has a remark.", text)
         notices.append(model_warnings.get(text, remark))
     return tuple(notices)

@@ -15,7 +15,7 @@ from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.fitness import Fitness
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.tables.rows.holdout import HELD_OUT
-from fedbucket.wording import count, percent, series, some
+from fedbucket.wording import count, join_first_few, percent, series
 
 _SIZE_TOLERANCE = 0.1  # the share by which a declared size may differ from the true size
 _ROUNDING_STEP = 10  # `join` rounds a declared size up to at least a multiple of this
@@ -162,20 +162,20 @@ def describe_counts(findings: TableFindings, source: str) -> Iterator[str]:
     """Yield the findings that are neither notices nor problems."""
     checked = findings.checked
     if checked.missing_columns:
-        missing = some(checked.missing_columns)
+        missing = join_first_few(checked.missing_columns)
         yield f"{source} lacks agreed columns: {missing}; rename them in the file, or change the schema"
     if checked.unknown_columns:
-        yield f"ignored, because they are not in the schema: {some(checked.unknown_columns)}"
+        yield f"ignored, because they are not in the schema: {join_first_few(checked.unknown_columns)}"
     if not checked.missing_columns:
         yield f"{checked.rows} rows: {checked.trained} to train on, {checked.held_out} held out for evaluation"
         yield from _describe_rows(findings)
         yield from _describe_minimum(findings)
     if findings.invalid_columns:
-        invalid = some(findings.invalid_columns)
+        invalid = join_first_few(findings.invalid_columns)
         yield f"most cells do not match the schema in {invalid}: check their unit, spelling and format"
     if checked.skipped_lines:
         line_numbers = [str(line) for line in checked.skipped_lines]
-        yield f"left out as malformed: {count(len(line_numbers), 'line')} ({some(line_numbers)})"
+        yield f"left out as malformed: {count(len(line_numbers), 'line')} ({join_first_few(line_numbers)})"
     yield from (f"note: {note}" for note in findings.notes)
     if findings.fitness.proposed:
         yield f"detected, and written to client.toml by --fix:\n\n{format_declaration(findings.fitness.proposed)}"

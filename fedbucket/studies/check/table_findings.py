@@ -14,7 +14,7 @@ from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.exclusions import warn_of_many
 from fedbucket.tables.checks.fitness import Fitness
 from fedbucket.tables.detect.file_section import format_declaration
-from fedbucket.wording import sentence, some
+from fedbucket.wording import capitalize_first, join_first_few
 
 # A table has outgrown its card at this multiple of the card's size, which counts only the training rows (four fifths).
 _OUTGROWN_FACTOR = 1.5
@@ -74,7 +74,7 @@ class TableFindings:
         """Why the table must not be used as it is."""
         if not self.small_cells:
             return self.fitness.problems
-        cells = some([str(cell) for cell in self.small_cells])
+        cells = join_first_few([str(cell) for cell in self.small_cells])
         return [*self.fitness.problems, f"nothing is sent, because min_rows = {self.min_rows} is not met by {cells}"]
 
     @property
@@ -222,6 +222,6 @@ def _warn_of_crossed_cells(findings: TableFindings) -> Iterator[Notice]:
         yield Notice(
             "small-crossed-cell",
             "Some counts within groups are below min_rows, and would be sent.",
-            f"{sentence(some(small))}.",
+            f"{capitalize_first(join_first_few(small))}.",
             "Ask for differential privacy or merged levels if these could identify someone.",
         )

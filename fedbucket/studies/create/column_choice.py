@@ -9,7 +9,7 @@ from fedbucket.protocol.errors import RequestError
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.schema.persons import find_persons
 from fedbucket.tables.schema.sites import Sites
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 # What surrounds a column's name in an option: log(x), x:y, x=LEVEL, x >= 18, x in …, x is …
 _SEPARATORS = re.compile(r"^log\(|\)$|[:=<>!]| (?:not )?in | is ")
@@ -30,7 +30,9 @@ def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
     unknown = sorted(inputs - set(sites.names))
     if unknown:
         refuse_formula("columns", unknown[0], sites.names)
-        raise RequestError("columns", f"expected some of the columns {some(sites.names, 10)}, got {unknown[0]!r}")
+        raise RequestError(
+            "columns", f"expected some of the columns {join_first_few(sites.names, 10)}, got {unknown[0]!r}"
+        )
 
     needed_columns = inputs | referenced
     if scope.person is None:

@@ -10,7 +10,7 @@ from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.schema.proposal import Proposal
 from fedbucket.tables.schema.sites import Sites
-from fedbucket.wording import series, some
+from fedbucket.wording import join_first_few, series
 
 
 def note_sampling(proposal: Proposal, sites: Sites, checked: Mapping[str, Checked]) -> Proposal:
@@ -25,7 +25,7 @@ def note_sampling(proposal: Proposal, sites: Sites, checked: Mapping[str, Checke
     if table.is_regression:
         choices.append("the reference levels")
     if sampled:
-        columns = some([repr(name) for name in sampled])
+        columns = join_first_few([repr(name) for name in sampled])
         choices.append(f"how to read {columns}")
     if not sites.is_large or not choices:
         return proposal

@@ -13,7 +13,7 @@ from fedbucket.tables.checks.exclusions import OutcomeLosses, warn_of_many
 from fedbucket.tables.checks.fitness import describe_negative_amounts
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.schema.proposal import Proposal
-from fedbucket.wording import count, some
+from fedbucket.wording import count, join_first_few
 
 
 def note_left_out_rows(proposal: Proposal, sources: Mapping[str, Source], checked: Mapping[str, Checked]) -> Proposal:
@@ -57,7 +57,7 @@ def _warn_of_targets(proposal: Proposal, checked: Mapping[str, Checked], has_war
     table = proposal.table
     unusable_rows = sum(site.without_target for site in checked.values())
     if unusable_rows and proposal.rare:
-        classes = some([repr(level) for level in proposal.rare])
+        classes = join_first_few([repr(level) for level in proposal.rare])
         sentence = (
             f"The study leaves out {count(unusable_rows, 'row')} whose {table.target!r} is missing or rare ({classes})."
         )

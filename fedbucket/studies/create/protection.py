@@ -11,7 +11,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
 from fedbucket.protocol.settings.tables.models import STATISTICS_EPSILON
 from fedbucket.studies.create import fill
-from fedbucket.wording import short
+from fedbucket.wording import format_compact
 
 DEFAULT_EPSILON = MODEL_EPSILON
 IF_MASKS_FAIL = 4  # the proposed `max_epsilon_if_masks_fail`, as a multiple of ε
@@ -26,7 +26,7 @@ def format_privacy(epsilon: float | None, unit: str, mechanism: str = MECHANISM)
         f'mechanism = "{mechanism}"\n'
         f'unit = "{unit}"\n'
         f"epsilon = {epsilon}\n"
-        f"delta = {short(DELTA)}\n"
+        f"delta = {format_compact(DELTA)}\n"
         f"clip_norm = {CLIP_NORM}\n"
     )
 

@@ -10,7 +10,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.versions import FIRST_VERSION, is_older
-from fedbucket.wording import series, some
+from fedbucket.wording import join_first_few, series
 
 _NEVER = "never"
 
@@ -99,7 +99,7 @@ def format_presences(liveness: Liveness) -> Iterator[str]:
     parties = [*liveness.members.items(), ("the parent", liveness.parent)]
     texts = {name: _describe_presence(presence) for name, presence in parties}
     if len(set(texts.values())) == 1:
-        yield f"Last seen ({some(list(texts), most=8)}): {texts['the parent']}"
+        yield f"Last seen ({join_first_few(list(texts), most=8)}): {texts['the parent']}"
         return
     width = max(map(len, texts))
     yield "Last seen:"

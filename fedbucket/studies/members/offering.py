@@ -25,7 +25,7 @@ from fedbucket.tables.formats.normalising import name_key
 from fedbucket.tables.formats.reading import describe_missing
 from fedbucket.tables.formats.sources import Source, declaration_of, locate_columns, read_names
 from fedbucket.tables.schema.persons import count_persons
-from fedbucket.wording import sentence
+from fedbucket.wording import capitalize_first
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ def list_offer_notices(member: Member, draft: Draft, index: LedgerIndex) -> Iter
     if joining.has_ledger(member.state, settings.dataset):
         warning = describe_undeclared_person(member, settings)
         if warning:
-            yield Notice("other-ledger", sentence(warning))
+            yield Notice("other-ledger", capitalize_first(warning))
 
 
 def store_offer(

@@ -36,7 +36,7 @@ from fedbucket.studies.budget.balances import Balance, list_studies_without_dp, 
 from fedbucket.studies.members.member_access import open_member, read_own_decision, study_store
 from fedbucket.studies.members.table_review import describe_changes, review_table
 from fedbucket.studies.propose.start import count_initial_weights
-from fedbucket.wording import count, ranges, sentence
+from fedbucket.wording import capitalize_first, count, ranges
 
 State = Literal[
     "not started",
@@ -361,7 +361,7 @@ def _describe_result(status: Status, findings: StudyResult | None) -> str | None
 def _describe_answer(findings: StudyResult) -> str:
     marks = "; ".join(mark_notices(findings.notices))
     if findings.answer is None:
-        return sentence(marks)
+        return capitalize_first(marks)
     answer = one_line(str(findings.answer)).removesuffix(".")
     if not marks:
         return answer

@@ -9,7 +9,7 @@ from fedbucket.protocol.consortium.heartbeats import DAY
 from fedbucket.protocol.endings import ending
 from fedbucket.reports.content.decisions import describe_standing, list_exceptions
 from fedbucket.studies.members.liveness_text import format_presences, list_liveness_warnings
-from fedbucket.wording import duration, some
+from fedbucket.wording import duration, join_first_few
 
 _STOPPING = "A stop was requested: clients start no new release, and the final model follows."
 _AWAITED = {"decision": "decision", "heartbeat": "next sign of life", "update": "update", "shares": "unmasking shares"}
@@ -25,7 +25,7 @@ def describe_blockers(found: inspection.Status) -> Iterator[str]:
         if lacks_quorum:
             reason = ", because the deadline applies only once there is a quorum"
         yield (
-            f"Waiting for the {_AWAITED[blocking.awaited]} of {some(blocking.clients, most=8)}: for "
+            f"Waiting for the {_AWAITED[blocking.awaited]} of {join_first_few(blocking.clients, most=8)}: for "
             f"{format_wait(blocking.since)} so far, and at most {format_wait(blocking.limit)}{reason}."
         )
     if found.parent_due is None:
@@ -129,7 +129,7 @@ def _format_by_state(answers: Sequence[inspection.AnswerStatus]) -> Iterable[str
     for state in ("rejected", "withdrawn", "late", "waiting", "uploaded", "accepted"):
         clients = [answer.client for answer in answers if answer.state == state]
         if clients:
-            yield f"  {name_state(state):<9}  {len(clients):>3}  {some(clients, most=8)}"
+            yield f"  {name_state(state):<9}  {len(clients):>3}  {join_first_few(clients, most=8)}"
 
 
 def name_state(state: str) -> str:

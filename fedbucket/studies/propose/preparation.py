@@ -34,7 +34,7 @@ from fedbucket.studies.propose.derivation import Derivation, derive_study
 from fedbucket.studies.propose.older_parties import suit_older_parties
 from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
 from fedbucket.tables.schema.proposal import Proposal
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 _TINY_SITE = 20  # a site with fewer rows gets a warning
 _CONFIRMED_CODES = {"old-party", "silent-party", "task-requirements"}  # a party may be unable to run the study
@@ -160,7 +160,7 @@ def _warn_of_held_keys(settings: FederationSettings, file: Path) -> Iterator[Not
     if clients:
         yield Notice(
             "held-keys",
-            f"The private masking keys of {some(clients)} are on this machine.",
+            f"The private masking keys of {join_first_few(clients)} are on this machine.",
             "Secure aggregation hides nothing from whoever has them.",
             "Between organisations, each site runs `fedbucket keygen` and sends only its public key.",
         )
@@ -187,7 +187,9 @@ def _list_site_notices(trial: Trial) -> Iterator[Notice]:
     tiny = [f"{client} ({rows})" for client, rows in trial.rows.items() if rows < _TINY_SITE]
     if tiny and trial.sites.ids:
         remedy = "Check the spelling of their names, and consider merging them or leaving them out."
-        yield Notice("tiny-sites", f"Some sites have fewer than {_TINY_SITE} rows: {some(tiny, 10)}.", remedy=remedy)
+        yield Notice(
+            "tiny-sites", f"Some sites have fewer than {_TINY_SITE} rows: {join_first_few(tiny, 10)}.", remedy=remedy
+        )
 
 
 def _list_file_notices(settings: FederationSettings, proposal: Proposal) -> Iterator[Notice]:

@@ -16,7 +16,7 @@ from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.content.study_notices import list_study_notices
 from fedbucket.studies.propose.trial_text import describe_privacy
-from fedbucket.wording import count, some
+from fedbucket.wording import count, join_first_few
 
 Weights = Mapping[str, NDArray[Any]]
 
@@ -32,7 +32,7 @@ def list_script_fields(
     have_equal_sizes = len({entry.examples for entry in settings.client}) == 1
     protects_sites = settings.guarantee is not None and not settings.protects_examples
     weighting = "equally" if have_equal_sizes or protects_sites else "by their examples"
-    fields = {"Sites": f"{some(settings.roster, 6)}, weighted {weighting}"}
+    fields = {"Sites": f"{join_first_few(settings.roster, 6)}, weighted {weighting}"}
     if settings.secure_aggregation is not None:
         fields["Quorum"] = _describe_quorum(settings, quorum_option)
     tied = map_tied_names(settings, weights)
@@ -41,7 +41,7 @@ def list_script_fields(
     fields["Model"] = f"{size}; every party will see {folder / INITIAL_WEIGHTS}"
     untrained = list_untrained(settings, weights)
     if settings.protects_examples and untrained:
-        fields["Fixed"] = some([repr(name) for name in sorted(untrained)])
+        fields["Fixed"] = join_first_few([repr(name) for name in sorted(untrained)])
     if settings.guarantee is not None and settings.samples_rounds:
         fields["Sample"] = f"each round takes a secret share of {settings.guarantee.round_share:g} of the examples"
     fields["Privacy"] = describe_privacy(settings)

@@ -11,7 +11,7 @@ from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.studies.create.trial import Trial
 from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal
 from fedbucket.tables.schema.value_counts import MAX_LEVELS
-from fedbucket.wording import count, make_id, short, some
+from fedbucket.wording import count, format_compact, join_first_few, make_id
 
 _MAX_LISTED = 6  # names in a line, and reasons for leaving out columns
 
@@ -33,7 +33,7 @@ def describe_privacy(settings: FederationSettings) -> str:
         unit = Names(settings).noun
     if guarantee.adjacency == "replace-one":
         unit += " (replace-one)"
-    text = f"ε = {guarantee.epsilon:g} per {unit}, δ = {short(guarantee.delta)}; secure aggregation is {masks}"
+    text = f"ε = {guarantee.epsilon:g} per {unit}, δ = {format_compact(guarantee.delta)}; secure aggregation is {masks}"
     if settings.secure_aggregation and not settings.shares_noise:
         return f"{text} (ε is the same if it fails)"
     unmasked = epsilon_if_masks_fail(settings)
@@ -59,8 +59,8 @@ def list_fields(trial: Trial) -> dict[str, str]:
     sites = [labels.get(client, client) for client in settings.roster]
     inputs = list(table.columns) if table.model == "statistics" else table.inputs
     fields = {
-        "Sites": some(sites, _MAX_LISTED) + describe_quorum(settings),
-        "Inputs": some(inputs, _MAX_LISTED),
+        "Sites": join_first_few(sites, _MAX_LISTED) + describe_quorum(settings),
+        "Inputs": join_first_few(inputs, _MAX_LISTED),
         "Rows": describe_criteria(table.include),
         "Persons": _describe_persons(proposal) if settings.guarantee else "",
         "Privacy": describe_privacy(settings),
@@ -92,7 +92,7 @@ def _describe_unused_columns(proposal: Proposal) -> Iterator[str]:
     groups = list(by_reason.items())
     for reason, names in groups[:_MAX_LISTED]:
         subject = "it" if len(names) == 1 else "each"
-        yield f"{some(names, _MAX_LISTED)}: {subject} {reason}"
+        yield f"{join_first_few(names, _MAX_LISTED)}: {subject} {reason}"
     others = sum(len(names) for _, names in groups[_MAX_LISTED:])
     if others:
         yield f"{count(others, 'more column')}, which federation.toml lists"
@@ -103,12 +103,12 @@ def _describe_unused_values(proposal: Proposal) -> Iterator[str]:
     if proposal.rare_levels:
         values = count(sum(proposal.rare_levels.values()), "value")
         columns = [repr(name) for name in proposal.rare_levels]
-        yield f"{values} of {some(columns, _MAX_LISTED)} that fewer than {FEWEST_PERSONS} persons have"
+        yield f"{values} of {join_first_few(columns, _MAX_LISTED)} that fewer than {FEWEST_PERSONS} persons have"
     for name, surplus in proposal.surplus_levels.items():
         if name in proposal.table.columns:
             yield f"{count(surplus, 'value')} of {name!r} beyond its {MAX_LEVELS} most frequent ones"
     if proposal.rare:
-        classes = some([repr(level) for level in proposal.rare], _MAX_LISTED)
+        classes = join_first_few([repr(level) for level in proposal.rare], _MAX_LISTED)
         yield f"the rows with {classes} as {target!r}: so few persons could be recognised by it"
     if proposal.unknown:
         yield f"{count(proposal.unknown, 'row')} without a value in {target!r}"

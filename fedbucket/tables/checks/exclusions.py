@@ -11,7 +11,7 @@ from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.blocks.tally import Tally, find_ranked
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.rows.columns import Columns
-from fedbucket.wording import SPACE, some
+from fedbucket.wording import SPACE, join_first_few
 
 MANY = 0.1  # losing a larger share of the included rows gets a warning
 _MIN_SHARE_DIFFERENCE = 0.1  # the smallest difference between two outcomes' shares of left-out rows that gets a warning
@@ -131,7 +131,7 @@ def _count_gaps(table: Table, rows: Columns) -> Counter[str]:
 def _name_causes(gaps: Counter[str], lost: int) -> str:
     columns = [repr(name) for name, cells in gaps.most_common() if cells > MANY * lost]
     if columns:
-        return f", mainly for lack of a valid {some(columns)}"
+        return f", mainly for lack of a valid {join_first_few(columns)}"
     return ""
 
 

@@ -19,7 +19,7 @@ from fedbucket.tables.detect.detection import Detection, detect
 from fedbucket.tables.detect.file_section import column_heading, toml_value
 from fedbucket.tables.detect.survey import Survey
 from fedbucket.tables.formats.sources import Source, declaration_of
-from fedbucket.wording import count, sentence
+from fedbucket.wording import capitalize_first, count
 
 FREQUENT = 20  # rows from which an unknown category no longer counts as rare
 _MISSPELLING_RATIO = (
@@ -50,7 +50,7 @@ class Fitness:
     def notices(self) -> list[Notice]:
         """The `warnings` as notices."""
         heading = "Some of the data are not as agreed."
-        return [Notice("data-doubt", heading, sentence(text)) for text in self.warnings or ()]
+        return [Notice("data-doubt", heading, capitalize_first(text)) for text in self.warnings or ()]
 
 
 def assess(source: str | Path, table: Table, is_private: bool = False, *, holdout_key: bytes = b"") -> Fitness:

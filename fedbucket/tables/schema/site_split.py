@@ -29,7 +29,7 @@ from fedbucket.tables.rows.parsing import parse_identifiers
 from fedbucket.tables.schema.persons import find_persons
 from fedbucket.tables.schema.site_files import CsvFile, ParquetFolder
 from fedbucket.tables.schema.sites import Sites
-from fedbucket.wording import make_id, some
+from fedbucket.wording import join_first_few, make_id
 
 MOST_SITES = 100
 _DOTTED_CODE = re.compile(r"\d+\.0*[1-9]\d*")  # 1.1 and 1.10 may be two sites, unlike 1 and 1.0
@@ -59,7 +59,7 @@ def divide_by_column(whole: Sites, column: str) -> Division:
     """Return one site for each value of a column. Case and surrounding spaces do not tell sites apart."""
     column = match_name(column, whole.names)
     if column not in whole.names:
-        raise RequestError("site", f"expected one of the columns {some(whole.names, 10)}, got {column!r}")
+        raise RequestError("site", f"expected one of the columns {join_first_few(whole.names, 10)}, got {column!r}")
     texts = _list_site_names(whole, column)
     spellings: dict[str, str] = {}
     for text in texts:

@@ -19,7 +19,7 @@ from fedbucket.ui.console.pages import (
     name_controls,
     render_notice,
 )
-from fedbucket.wording import full_stop, sentence
+from fedbucket.wording import capitalize_first, full_stop
 
 _TITLES = {403: "Access refused", 404: "There is no such page", 413: "The file is too large"}
 _EXPLANATIONS = {
@@ -46,7 +46,9 @@ def create_app(source: str, guard: Guard) -> Flask:
     loader = ChoiceLoader([PackageLoader("fedbucket.ui.console"), PackageLoader("fedbucket.reports.render")])
     app.jinja_options = {"loader": loader, "undefined": StrictUndefined, "trim_blocks": True}
     app.jinja_env.globals.update(csrf_token=guard.csrf_token, is_member=party.is_member, home=f"{guard.prefix}/")
-    app.jinja_env.filters.update(name_controls=name_controls, day=format_day, sentence=sentence, full_stop=full_stop)
+    app.jinja_env.filters.update(
+        name_controls=name_controls, day=format_day, sentence=capitalize_first, full_stop=full_stop
+    )
     app.jinja_env.globals.update({function.__name__: function for function in _FORMATS})
     app.jinja_env.globals.update(name_controls=name_controls)
 

@@ -22,7 +22,7 @@ from fedbucket.learners.results.rounding import (
     format_significant,
 )
 from fedbucket.learners.results.study import Answer
-from fedbucket.wording import SPACE, sentence
+from fedbucket.wording import SPACE, capitalize_first
 
 _LARGEST_EXPONENT = 700.0  # math.exp overflows above 709
 
@@ -105,7 +105,7 @@ def describe_trust(model: TableModel, names: Names, result: CaseResult | None) -
         sections["Explained"] = [f"r² {r2}, where 1 is perfect.", *caveats]
     if evaluation.row_count is not None:
         rows = describe_count(evaluation.row_count, f"held-out {names.nouns}")
-        sections["Tested on"] = [f"{sentence(rows)} of the sites that fitted it."]
+        sections["Tested on"] = [f"{capitalize_first(rows)} of the sites that fitted it."]
     return sections
 
 

@@ -16,7 +16,7 @@ from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.studies.monitor.spending import TableSpending, sum_spending
 from fedbucket.studies.monitor.status_text import OVERDUE, format_wait
 from fedbucket.ui.console.study_rows import is_held_up
-from fedbucket.wording import count, some
+from fedbucket.wording import count, join_first_few
 
 _AWAITED = {"decision": "decision", "heartbeat": "heartbeat", "update": "update", "shares": "unmasking answer"}
 
@@ -117,7 +117,7 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
         else:
             action = "to look at their console"
         reason = f"The study has waited for {format_wait(blocking.since)}."
-        return NextStep(f"ask {some(blocking.clients)} {action}", reason, study=status.federation)
+        return NextStep(f"ask {join_first_few(blocking.clients)} {action}", reason, study=status.federation)
 
     if statuses:
         return NextStep("wait for the result", "A study is running.", study=statuses[0].federation)

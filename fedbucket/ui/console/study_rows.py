@@ -12,7 +12,7 @@ from fedbucket.reports.content.decisions import list_exceptions
 from fedbucket.reports.render.text import mark_notices
 from fedbucket.studies.approve.review_summary import Line, name_kind, shorten
 from fedbucket.studies.monitor.overview import StudyDetails
-from fedbucket.wording import count, full_stop, sentence, some
+from fedbucket.wording import capitalize_first, count, full_stop, join_first_few
 
 HELD_UP_AFTER = 600  # seconds for which a round has waited: a function's timer has fired by then
 _TITLE_WORDS = 24
@@ -100,7 +100,7 @@ def _build_row(details: StudyDetails) -> Row:
         table=study.table,
         state=_describe_state(details),
         answer=_find_answer(details),
-        notes=tuple(full_stop(sentence(note)) for note in _list_notes(details) if note),
+        notes=tuple(full_stop(capitalize_first(note)) for note in _list_notes(details) if note),
         deadline=deadline,
     )
 
@@ -115,7 +115,7 @@ def _describe_state(details: StudyDetails) -> Line:
         return Line("Your decision", tone="warn")
     if is_held_up(details.status):
         return Line("Held up", tone="warn")
-    return Line(sentence(state), tone="warn" if state in {"failed", "unreadable"} else "plain")
+    return Line(capitalize_first(state), tone="warn" if state in {"failed", "unreadable"} else "plain")
 
 
 def _find_answer(details: StudyDetails) -> Answer:
@@ -123,7 +123,7 @@ def _find_answer(details: StudyDetails) -> Answer:
     if details.findings is not None and details.findings.answer is not None:
         return details.findings.answer
     if status is None or status.finished:
-        return Answer(sentence(details.study.result or ""))
+        return Answer(capitalize_first(details.study.result or ""))
     if status.waiting and status.limited:
         return Answer(f"It needs the approval of {count(status.quorum, 'member')}.")
     if status.waiting:
@@ -131,7 +131,7 @@ def _find_answer(details: StudyDetails) -> Answer:
         return Answer(f"{approved} of {len(status.decisions)} approved.")
     progress = f"Round {status.round + 1} of {status.rounds}"
     if status.blocking:
-        return Answer(f"{progress} waits for {some(status.blocking.clients)}.")
+        return Answer(f"{progress} waits for {join_first_few(status.blocking.clients)}.")
     return Answer(f"{progress}.")
 
 

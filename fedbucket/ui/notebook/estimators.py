@@ -27,7 +27,7 @@ from fedbucket.tables.formats.sources import tidy_names
 from fedbucket.ui.notebook.arguments import refuse_unsupported, reword_flags
 from fedbucket.ui.notebook.creation import new
 from fedbucket.ui.notebook.study import warn_caller, warn_of
-from fedbucket.wording import count, make_id, some
+from fedbucket.wording import count, join_first_few, make_id
 
 _PASSING_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
 _RESERVED_ARGUMENTS = {"epsilon", "privacy", "model", "task", "target", "site", "sites"}
@@ -215,7 +215,9 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
                 warn_of(notice for notice in model.notices if notice.code == "mean-intercept")
             yield model, names == name
         if unknown:
-            sentence = f"The model has no effect for the site {some(unknown, 10)}, and predicts for the average one."
+            sentence = (
+                f"The model has no effect for the site {join_first_few(unknown, 10)}, and predicts for the average one."
+            )
             warn_of([Notice("mean-intercept", sentence, remedy="Check the spelling, or validate it there first.")])
 
     def _find_client(self, site: str) -> str:

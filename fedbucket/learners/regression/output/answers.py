@@ -6,7 +6,7 @@ from fedbucket.learners.regression.output.method_text import describe_outcome
 from fedbucket.learners.regression.output.term_table import TermTable
 from fedbucket.learners.results.exhibits import CI
 from fedbucket.learners.results.study import Answer
-from fedbucket.wording import count, sentence, series
+from fedbucket.wording import capitalize_first, count, series
 
 
 def find_answers(terms: TermTable, curves: Curves | None) -> tuple[Answer | None, list[Answer]]:
@@ -103,5 +103,5 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
 def _describe_contrast(terms: TermTable, term: Term, subject: str) -> str:
     (factor,) = term
     if factor.is_value:
-        return f"{sentence(terms.step(factor.column).words)} of {subject}"
+        return f"{capitalize_first(terms.step(factor.column).words)} of {subject}"
     return f"With {subject} = {terms.level(factor)} rather than {terms.reference(factor.column)}"

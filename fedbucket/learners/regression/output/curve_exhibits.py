@@ -17,7 +17,7 @@ from fedbucket.learners.results.stored_tables import DataTable
 from fedbucket.learners.results.study import Answer
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings.tables.regression import Survival
-from fedbucket.wording import SPACE, brief, sentence, short
+from fedbucket.wording import SPACE, capitalize_first, format_compact, shorten_name
 
 _MAX_ROWS = 12  # times in the table
 _STRIDES = (1, 2, 4, 6)  # these keep months and quarters on whole years
@@ -68,9 +68,9 @@ class Curves:
         time = self._choose_time()
         shares = {group: _share(point) for group, point in self._find_points(time).items()}
         if self.unit:
-            when = f"At {short(time)} {self.unit}"
+            when = f"At {format_compact(time)} {self.unit}"
         else:
-            when = f"At {self.names.phrase(self.survival.time)} = {short(time)}"
+            when = f"At {self.names.phrase(self.survival.time)} = {format_compact(time)}"
         if self.survival.group is None:
             value, interval = format_share(shares[""], CI).split(" ", 1)
             return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval}.")
@@ -118,7 +118,7 @@ class Curves:
     def table(self, notes: tuple[str, ...]) -> Table:
         """Return survival at each time of the grid, and the number at risk in the interval that ends there."""
         if self.unit:
-            head = [sentence(self.unit)]
+            head = [capitalize_first(self.unit)]
         else:
             head = [self.names.label(self.survival.time)]
         for group in self.groups:
@@ -134,7 +134,7 @@ class Curves:
                     cells += [NOT_GIVEN, NOT_GIVEN]
                 else:
                     cells += [format_share(_share(point), sign=False), self._format_count(point.at_risk)]
-            rows.append(Row(short(time), tuple(cells)))
+            rows.append(Row(format_compact(time), tuple(cells)))
         if any(NOT_GIVEN in row.cells for row in rows):
             notes = (f"{NOT_GIVEN}: too few {self.names.nouns} remain at risk.", *notes)
 
@@ -157,7 +157,7 @@ class Curves:
         horizon = self.survival.horizon
         if horizon is not None and horizon != self._choose_time():
             reason = f"Too few {self.names.nouns} remain at risk, so survival is stated for an earlier time."
-            yield Notice("withheld", f"Not every curve reaches the horizon of {short(horizon)}.", reason)
+            yield Notice("withheld", f"Not every curve reaches the horizon of {format_compact(horizon)}.", reason)
 
     def _find_points(self, time: float) -> dict[str, CurvePoint]:
         """Return the point at `time` of each group whose curve reaches that far."""
@@ -187,7 +187,7 @@ class Curves:
         if group not in self.estimates.curve_rows:
             return self.name_group(group)
         sign = "≈" if self.names.settings.guarantee else "="
-        label = brief(self.name_group(group), 24)
+        label = shorten_name(self.name_group(group), 24)
         size = self._format_count(self.estimates.curve_rows[group])
         return f"{label} (n {sign} {size})"
 
@@ -245,6 +245,6 @@ def _format_median(median: Median) -> str:
     if median.time is None:
         return "NR"
     decimals = max(decimals_for(median.time, 3), 0)
-    time = short(round(median.time, decimals))
-    high = "NR" if median.high is None else short(median.high)
-    return f"{time} ({short(median.low)} to {high})"
+    time = format_compact(round(median.time, decimals))
+    high = "NR" if median.high is None else format_compact(median.high)
+    return f"{time} ({format_compact(median.low)} to {high})"

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.results.names import Names
 from fedbucket.protocol.settings import Category, FederationSettings, Table
-from fedbucket.wording import series, short
+from fedbucket.wording import format_compact, series
 
 _FAMILIES = {"binomial": "logistic", "poisson": "Poisson", "gaussian": "linear"}
 
@@ -50,7 +50,7 @@ def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
     survival = table.survival
     by = f", by {names.phrase(survival.group)}" if survival.group else ""
     unit = names.unit(survival.time) or f"in the unit of {names.phrase(survival.time)}"
-    end = f"{short(survival.grid[-1])} {unit}"
+    end = f"{format_compact(survival.grid[-1])} {unit}"
     if is_private:
         intervals = "intervals that include the privacy noise"
     else:

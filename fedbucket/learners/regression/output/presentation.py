@@ -22,7 +22,7 @@ from fedbucket.learners.results.study import StudyResult
 from fedbucket.learners.sums.learner import study_of
 from fedbucket.protocol.notices import Notice, without_repeats
 from fedbucket.protocol.settings import Category, FederationSettings, Table
-from fedbucket.wording import sentence, series
+from fedbucket.wording import capitalize_first, series
 
 _TITLES = {"binomial": "Odds ratios", "poisson": "Rate ratios", "gaussian": "Linear regression", None: "Survival"}
 _INTERCEPT = "(intercept)"
@@ -85,7 +85,7 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
         rows = f"about {estimates.rows:,} {names.nouns}"
     else:
         rows = f"{estimates.rows:,} {names.nouns}"
-    text = sentence(rows)
+    text = capitalize_first(rows)
     if estimates.cases is None:
         yield f"{text}."
         return
@@ -153,7 +153,7 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
         yield Notice("withheld", f"No standard errors or intervals: {estimates.withheld}.", remedy=_UNRELIABLE)
     else:
         for reason, term_names in _group_withheld_terms(terms).items():
-            yield Notice("withheld", f"No interval for {list_some(term_names)}.", sentence(reason), _UNRELIABLE)
+            yield Notice("withheld", f"No interval for {list_some(term_names)}.", capitalize_first(reason), _UNRELIABLE)
     if table.survival is not None and not estimates.problem:
         yield from _list_missing_curves(table, curves, names)
     if curves is not None:
@@ -210,7 +210,7 @@ def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, 
                 caption += f", {names.unit(table.target)}"
         if len(terms.design.inputs) > 1 or terms.design.sites:
             caption = f"adjusted {caption}"
-        yield terms.tabulate(sentence(caption), tuple(_list_notes(terms)), table.regression.main_input)
+        yield terms.tabulate(capitalize_first(caption), tuple(_list_notes(terms)), table.regression.main_input)
     yield from SiteForest(terms).list_tables()
     if curves is not None:
         yield curves.table(() if terms.coefficients else remarks)

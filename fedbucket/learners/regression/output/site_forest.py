@@ -13,7 +13,7 @@ from fedbucket.learners.results.pooling import Pooled, pool
 from fedbucket.learners.results.rounding import NOT_GIVEN, format_count, format_percent
 from fedbucket.learners.results.stored_tables import DataTable
 from fedbucket.protocol.notices import Notice
-from fedbucket.wording import sentence
+from fedbucket.wording import capitalize_first
 
 _NOTES = (
     "Each site's estimate is from the same model, fitted to its own rows. The random-effects summary allows the true "
@@ -56,8 +56,8 @@ class SiteForest:
     def list_tables(self) -> Iterator[Table]:
         """Yield the forest plot."""
         if self.by_term:
-            measure = sentence(self.terms.measure)
-            head = ("Site", f"{measure} ({CI})", sentence(self.terms.names.nouns))
+            measure = capitalize_first(self.terms.measure)
+            head = ("Site", f"{measure} ({CI})", capitalize_first(self.terms.names.nouns))
             rows = tuple(row for term in self.by_term for row in self._list_rows(term))
             yield Table("by-site", f"{measure}s by site", head, rows, _NOTES, self.terms.axis)
 

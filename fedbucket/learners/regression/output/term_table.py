@@ -22,7 +22,7 @@ from fedbucket.learners.results.rounding import (
     format_significant,
 )
 from fedbucket.protocol.settings import Category, Date
-from fedbucket.wording import sentence
+from fedbucket.wording import capitalize_first
 
 _DAYS_PER_YEAR = 365.25  # days
 _LARGEST_LOG = 700.0  # its exponential is still a finite float
@@ -52,8 +52,8 @@ class TermTable:
     def axis(self) -> Axis:
         """The axis of a forest plot."""
         if self.estimates.ratio:
-            return Axis(sentence(self.measure), "log", reference=1.0)
-        return Axis(sentence(self.measure), "linear", reference=0.0)
+            return Axis(capitalize_first(self.measure), "log", reference=1.0)
+        return Axis(capitalize_first(self.measure), "linear", reference=0.0)
 
     @property
     def is_stratified(self) -> bool:
@@ -142,7 +142,7 @@ class TermTable:
         site_terms = [term for term in self.coefficients if self.design.is_site_effect(term)]
         rows += self._list_rows(SITE, site_terms, is_main=False)
 
-        head = ("Characteristic", f"{sentence(self.measure)} ({CI})", "p")
+        head = ("Characteristic", f"{capitalize_first(self.measure)} ({CI})", "p")
         table_name = self.measure.replace(" ", "-") + "s"
         return Table(table_name, caption, head, tuple(rows), notes, self.axis)
 
@@ -188,7 +188,7 @@ def tabulate_coefficients(estimates: Estimates, notes: tuple[str, ...]) -> Table
     """Return every coefficient per unit and on the scale of the link, with the intercept."""
     head: tuple[str, ...] = ("Term", "Coefficient", "Standard error", CI, "p")
     if estimates.ratio:
-        head += (f"{sentence(estimates.ratio)} ({CI})",)
+        head += (f"{capitalize_first(estimates.ratio)} ({CI})",)
     rows = []
     for coefficient in estimates.coefficients:
         *cells, ratio = _format_coefficient(coefficient)

@@ -39,7 +39,7 @@ from fedbucket.tables.formats.progress import show_reading
 from fedbucket.tables.formats.sources import Source
 from fedbucket.ui.cli.naming import study_option
 from fedbucket.ui.cli.terminal import FILE, format_readable_json, plain_errors
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 _FIX_PASSES = 2  # correcting the encoding can reveal more columns to correct
 
@@ -106,7 +106,7 @@ def _check_federation(path: Path, fix: bool) -> tuple[dict[str, Any], list[str]]
     unfit = [report["client"] for report in reports if not report["fits"]]
     verdict = f"every client is ready for {settings.name}"
     if unfit:
-        verdict = f"{len(unfit)} of {len(reports)} clients failed the check: {some(unfit)}"
+        verdict = f"{len(unfit)} of {len(reports)} clients failed the check: {join_first_few(unfit)}"
     return {"federation": settings.name, "fits": not unfit, "clients": reports}, [*lines, NOT_NOISED, verdict]
 
 

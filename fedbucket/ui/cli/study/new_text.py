@@ -18,7 +18,7 @@ from fedbucket.ui.cli.brief import (
     format_summary,
     wrap,
 )
-from fedbucket.wording import some
+from fedbucket.wording import join_first_few
 
 _KEYS = "each site's private key is beside its file in clients/"
 
@@ -56,7 +56,7 @@ def format_task_study(file: Path, template: Kind | None) -> Iterator[str]:
     """Yield the output for a federation of a task, on synthetic data."""
     settings = read_federation(file)
     fields = {
-        "Sites": some(settings.roster) + describe_quorum(settings),
+        "Sites": join_first_few(settings.roster) + describe_quorum(settings),
         "Privacy": describe_privacy(settings),
         "Keys": _KEYS if settings.secure_aggregation else "",
         "Task": f"{file.with_name('task.py')}: replace its model and its data by your own",

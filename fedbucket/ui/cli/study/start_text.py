@@ -25,7 +25,7 @@ from fedbucket.ui.cli.brief import (
     format_summary,
     wrap,
 )
-from fedbucket.wording import count, some
+from fedbucket.wording import count, join_first_few
 
 _LAST_SEEN = 87  # characters, which fill one line; warnings and `status` name the rest
 
@@ -90,7 +90,7 @@ def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
     table = ""
     if settings.study and settings.study.table:
         table = f", each with its table {settings.study.table!r}"
-    fields = {role: f"{some(settings.roster)}{table}; {_describe_quorum(settings)}"}
+    fields = {role: f"{join_first_few(settings.roster)}{table}; {_describe_quorum(settings)}"}
     if liveness is not None:
         fields["Last seen"] = textwrap.shorten(describe_last_seen(liveness), _LAST_SEEN, placeholder=" …")
     fields["Duration"] = describe_duration(settings)
