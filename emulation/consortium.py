@@ -151,7 +151,7 @@ def bucket_of(client: str, purpose: str) -> str:
 
 
 def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Subject | None = None) -> Outcome:
-    """Form a consortium, start its functions, and run the studies; raises RunStopped if one stands still.
+    """Form a consortium, start its functions, and run the studies; raises RunStopped if one stalls.
 
     The studies of a draft run side by side. Those that are derived with --from follow, also side by side.
     """

@@ -30,7 +30,7 @@ VALIDATION = "cardio.readmission-validation"
 BIRTHS = "cardio.births"
 _ROWS = 600
 _BIRTHS = 150
-_PATIENCE = 600  # seconds for one step, on a busy machine
+_STEP_TIMEOUT = 600  # seconds for one step, on a busy machine
 
 Grant = Callable[[str, Path], Mapping[str, str]]
 """Given a party and its S3 policy file, creates its access key and returns the environment variables for it."""
@@ -89,7 +89,7 @@ class Parties:
 
     def wait_for(self, *paths: Path) -> None:
         """Wait until these files exist."""
-        deadline = time.monotonic() + _PATIENCE
+        deadline = time.monotonic() + _STEP_TIMEOUT
         while missing := [path for path in paths if not path.exists()]:
             has_crashed = any(service.poll() is not None for service in self._services.values())
             if has_crashed or time.monotonic() > deadline:

@@ -25,7 +25,7 @@ from emulation.rights import Grant
 from fedbucket.protocol.stores import gcs, open_store
 from fedbucket.ui.cli import main as fedbucket
 
-_PATIENCE = 60  # seconds to wait for functions that will answer: they may have to start, on a busy machine
+_ANSWER_TIMEOUT = 60  # seconds to wait for functions that will answer: they may have to start, on a busy machine
 _SILENCE_TIMEOUT = 6  # seconds to wait for functions that will not answer
 
 
@@ -134,16 +134,16 @@ def _lost_state(deployment: Deployment) -> Iterator[None]:
 
 FAULTS = {
     "a client cannot upload": Fault(
-        "client", _PATIENCE, "may create in .*/updates/", partial(_toggled_grants, [UPDATES])
+        "client", _ANSWER_TIMEOUT, "may create in .*/updates/", partial(_toggled_grants, [UPDATES])
     ),
     "the parent cannot write tickets": Fault(
-        "parent", _PATIENCE, "may create in .*/inbox/", partial(_toggled_grants, [TICKETS])
+        "parent", _ANSWER_TIMEOUT, "may create in .*/inbox/", partial(_toggled_grants, [TICKETS])
     ),
     "a client may delete updates": Fault(
-        "client", _PATIENCE, "must not delete from .*/updates/", partial(_toggled_grants, [DELETES])
+        "client", _ANSWER_TIMEOUT, "must not delete from .*/updates/", partial(_toggled_grants, [DELETES])
     ),
     "a client reads others' updates": Fault(
-        "client", _PATIENCE, "must not list .*/updates/", partial(_toggled_grants, READS_ALL)
+        "client", _ANSWER_TIMEOUT, "must not list .*/updates/", partial(_toggled_grants, READS_ALL)
     ),
     "no event at the parent": Fault(
         "parent", _SILENCE_TIMEOUT, "event trigger.* no notification", partial(_silent, "parent")
@@ -152,18 +152,18 @@ FAULTS = {
         "client", _SILENCE_TIMEOUT, "event trigger.* no subscription", partial(_unsubscribed, "inbox")
     ),
     "no timer": Fault("parent", _SILENCE_TIMEOUT, "timer trigger", partial(_without_timer, "parent")),
-    "clock 10 min off": Fault("parent", _PATIENCE, "clock of this machine", _skewed_clock),
-    "versions off": Fault("client", _PATIENCE, "versioning in gs://state", partial(_without_versions, "state")),
-    "wrong audience": Fault("client", _PATIENCE, "open gs://parent.*invalid_grant", _wrong_audience),
+    "clock 10 min off": Fault("parent", _ANSWER_TIMEOUT, "clock of this machine", _skewed_clock),
+    "versions off": Fault("client", _ANSWER_TIMEOUT, "versioning in gs://state", partial(_without_versions, "state")),
+    "wrong audience": Fault("client", _ANSWER_TIMEOUT, "open gs://parent.*invalid_grant", _wrong_audience),
     "wrong bucket": Fault(
         "parent",
         _SILENCE_TIMEOUT,
         "event trigger.* serves another bucket",
         partial(_other_settings, "parent", {"bucket": "gs://state"}),
     ),
-    "old package": Fault("parent", _PATIENCE, "package of the .* function", _old_package),
-    "lost private state": Fault("client", _PATIENCE, "privacy ledger", _lost_state),
-    "alerts off": Fault("client", _PATIENCE, "alerts", partial(_other_settings, "client", {}, alerts=False)),
+    "old package": Fault("parent", _ANSWER_TIMEOUT, "package of the .* function", _old_package),
+    "lost private state": Fault("client", _ANSWER_TIMEOUT, "privacy ledger", _lost_state),
+    "alerts off": Fault("client", _ANSWER_TIMEOUT, "alerts", partial(_other_settings, "client", {}, alerts=False)),
 }
 
 
@@ -198,7 +198,7 @@ def main(plant: tuple[str, ...], only_list: bool, out: Path | None) -> None:
 
 
 def _list_false_alarms(deployment: Deployment) -> list[str]:
-    return _run_doctor(deployment, "parent", _PATIENCE) + _run_doctor(deployment, "client", _PATIENCE)
+    return _run_doctor(deployment, "parent", _ANSWER_TIMEOUT) + _run_doctor(deployment, "client", _ANSWER_TIMEOUT)
 
 
 def _run_doctor(deployment: Deployment, party: str, wait: int) -> list[str]:

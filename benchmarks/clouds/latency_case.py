@@ -34,7 +34,7 @@ _WARM_UP_ROUNDS = 2
 _SITES = 3
 _ROWS = 1500  # per site
 _INPUTS = 10
-_PATIENCE = 120.0  # seconds without a new object
+_STALL_TIMEOUT = 120.0  # seconds without a new object
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ def measure(case: Case, scratch: Path) -> dict[str, Any]:
         functions = Functions(placement, parent_variables, run.path / "functions", run.logs, router, case.timer)
         stack.enter_context(functions.running(settings))
         parent_rounds.start(open_store(placement.parent_bucket), settings, model)
-        if not watch.wait_for(last_model, _PATIENCE):
+        if not watch.wait_for(last_model, _STALL_TIMEOUT):
             logs = "\n".join(log.read_text()[-2000:] for log in run.logs.glob("*.log"))
             sys.exit(f"The study has stalled. Its logs end with:\n{logs}")
         time.sleep(2 * case.delay)  # for the requests that still wait in a proxy

@@ -51,7 +51,7 @@ class Trial(NamedTuple):
 
 
 def judge(kind: str, estimate: Estimate | None, exact: float, unit: float = 1.0) -> Trial:
-    """Return whether an interval contains the exact figure, up to rounding."""
+    """Return the trial of an estimate: whether its interval contains the exact figure, and its error in `unit`."""
     if estimate is None:
         return Trial(kind)
     low, high = estimate.ends

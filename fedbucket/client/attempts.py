@@ -66,7 +66,7 @@ def attempting(state: Store, federation: str, round_: int, time_limit: float) ->
     The renewal is needed because a task's own train() writes no checkpoints.
 
     Args:
-        time_limit: in seconds; 0 if no other process could start the same training.
+        time_limit: the limit of one attempt, in seconds; 0 if no other process could start the same training.
     """
     begin_attempt(state, federation, round_)
     training_ended = Event()

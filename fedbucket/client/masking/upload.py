@@ -26,7 +26,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.sums import SUM
 from fedbucket.protocol.weights import layout
 
-_BLOCK = 2**16  # elements: 512 KiB of float64, which stay in a core's second-level cache
+_BLOCK_ELEMENTS = 2**16  # elements: 512 KiB of float64, which stay in a core's second-level cache
 
 
 def masked_file(
@@ -107,8 +107,8 @@ def _words(
             values = difference[name].reshape(-1)
         else:
             values = np.empty(0)
-        for first in range(0, len(values), _BLOCK):  # in blocks, to avoid model-sized temporaries
-            block = values[first : first + _BLOCK]
+        for first in range(0, len(values), _BLOCK_ELEMENTS):  # in blocks, to avoid model-sized temporaries
+            block = values[first : first + _BLOCK_ELEMENTS]
             steps = np.floor(block * (scale / fixed_point.step) + 0.5)
             if not np.abs(steps).max() < largest:  # a NaN fails every comparison
                 raise TaskError(f"tensor {name!r}: training produced weights that are not finite or too large")

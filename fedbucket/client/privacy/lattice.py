@@ -23,7 +23,7 @@ from fedbucket.client.privacy.noise import Source
 from fedbucket.protocol.privacy.checks import count, positive
 
 _BITS = 30  # g√d stays far below the noise up to 10⁹ parameters; with 10 bits it is twice the noise at 10⁶
-_BLOCK = 1 << 14  # 128 KiB of float64: a block and its temporaries stay in the L2 cache
+_BLOCK_ELEMENTS = 1 << 14  # 128 KiB of float64: a block and its temporaries stay in the L2 cache
 _MAX_STEPS = 2.0**62  # if |q| and |n| are below this, their sum fits int64
 # Within these limits, the step and its inverse are normal float64 numbers.
 _SMALLEST_SD = 2.0**-900
@@ -49,12 +49,12 @@ def release(difference: NDArray[np.float64], noise_sd: float, normals: Source) -
         raise ValueError(f"difference: expected shape (d,) in float64, got {difference.shape} in {difference.dtype}")
     step = lattice_step(noise_sd)
     released = np.empty_like(difference)
-    for start in range(0, difference.size, _BLOCK):
-        block = difference[start : start + _BLOCK]
+    for start in range(0, difference.size, _BLOCK_ELEMENTS):
+        block = difference[start : start + _BLOCK_ELEMENTS]
         steps = _truncate_to_steps(block, step)  # q
         noise = normals(block.size) * (noise_sd / step)
         steps += np.rint(noise).astype(np.int64)  # q + n, which is exact
-        np.multiply(steps, step, out=released[start : start + _BLOCK])
+        np.multiply(steps, step, out=released[start : start + _BLOCK_ELEMENTS])
     return released
 
 

@@ -194,7 +194,7 @@ class Connection:
             return False
 
     def _release(self, number: int, model_sha256: str, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:
-        """Answer a round, and return whether this call's update is the one that stands; raises RoundClosed."""
+        """Answer a round, and return whether this call's update is the stored one; raises RoundClosed."""
         client = self._prepare()
         round_label = self._name_round(number)
         if client is not None:

@@ -30,7 +30,7 @@ class ModuleTrainer:
         self._model: ScriptModel | None = None
 
     def keep_first(self, model: Any) -> None:
-        """Copy the first module that the script shows, before any global weights are loaded into it."""
+        """Copy the first module that the script passes, before any global weights are loaded into it."""
         from fedbucket.learners.neural.keras_models import has_keras_layers
 
         # A Keras model is trained from the function that builds it.

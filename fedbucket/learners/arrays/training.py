@@ -87,7 +87,10 @@ class ArrayTraining:
         return Learned(difference, metrics)
 
     def look(self, settings: FederationSettings) -> PreflightResult:
-        """Train once from the task's own initial weights. Rows decide the outcome, so only a person may run this.
+        """Run the preflight: train once from the task's initial weights.
+
+        The outcome depends on the rows, so only a person may run this.
+
 
         Raises:
             TaskError: train() or evaluate() fails, or train() changes nothing or returns unusable weights.

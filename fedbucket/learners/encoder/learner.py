@@ -48,7 +48,7 @@ _SAMPLING_NOISE = 0.7  # counts like privacy noise, so that a fit without privac
 _LARGEST_STEP = 150.0  # per mean gradient
 _USUAL_MISFIT = 0.7  # without noise, steps are lengthened when the mean squared clipped residual is below this
 _LARGEST_BOOST = 8.0
-_CHUNK = 256  # rows: their intermediate arrays stay in the CPU cache
+_CHUNK_ROWS = 256  # rows: their intermediate arrays stay in the CPU cache
 
 
 class HeadLearner(SumLearner):
@@ -108,7 +108,7 @@ class HeadLearner(SumLearner):
         }
 
     def divide(self, rows: Columns) -> Iterator[Columns]:
-        return rows.chunks(_CHUNK)
+        return rows.chunks(_CHUNK_ROWS)
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         table = self.study.table

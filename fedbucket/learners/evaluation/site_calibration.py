@@ -27,7 +27,7 @@ class Miscalibration(NamedTuple):
     observed: float
 
     def describe(self, site: str, with_figures: bool) -> str:
-        """Return it as a phrase, such as "north (risk of 'yes' too high)"."""
+        """Return the miscalibration as a phrase, such as "north (risk of 'yes' too high)"."""
         subject = "mean" if self.level is None else f"risk of {self.level!r}"
         if not with_figures:
             direction = "high" if self.predicted > self.observed else "low"

@@ -79,7 +79,7 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
 
 @contextmanager
 def watch_frozen(task: Task, module: Module) -> Iterator[None]:
-    """Raise TaskError if a weight that is frozen now has another value after the context; warn of a new weight."""
+    """Raise TaskError if a weight that is frozen on entry has another value after the context; warn of a new weight."""
     # An embedding with max_norm rescales the rows that it looks up, in every round alike: nothing is lost.
     rescaled = set()
     for name, layer in module.named_modules():

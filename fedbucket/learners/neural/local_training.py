@@ -44,7 +44,7 @@ class LocalTraining:
         settings: the client's settings.
         folder: the folder that the paths of the task and the data are relative to.
         normals: noise for DP-SGD; `client.privacy.noise.system_normals` in production.
-        uniforms: for the samples of DP-SGD and for dropout; `client.privacy.noise.system_uniforms` in production.
+        uniforms: the draws for DP-SGD's samples and dropout; `client.privacy.noise.system_uniforms` in production.
         cache: the folder for data that are downloaded from a bucket.
         load: returns the task at a path, for the agreed [table].
         keeps: the largest size in bytes of examples that stay in memory; 0 if the data may change between rounds.

@@ -59,7 +59,7 @@ def metrics(output: torch.Tensor, target: torch.Tensor) -> dict[str, float]:
 
 
 def _auc(scores: torch.Tensor, target: torch.Tensor) -> float:
-    """Return how often a row of class 1 scores higher than one of class 0; a tie is half a win."""
+    """Return the AUC: how often a row of class 1 scores higher than one of class 0. A tie counts half."""
     _, score_indices, ties = np.unique(scores.numpy(), return_inverse=True, return_counts=True)
     mid_ranks = np.cumsum(ties) - (ties - 1) / 2
     is_positive = target.numpy() == 1

@@ -124,7 +124,10 @@ class InputCheck:
         return np.zeros(len(values), bool)
 
     def _count_later(self, name: str, values: Floats) -> int:
-        """Count without the margin of a learned range, which over ten years would hide the next two months."""
+        """Count the values after the model's range.
+
+        A learned range's margin is not applied: over ten years, it would hide the next two months.
+        """
         _, high = self._ranges[name]
         return int(np.count_nonzero(values > high + 0.5))  # the end is noised, and need not be a whole day or year
 

@@ -12,7 +12,7 @@ class Option:
     Attributes:
         flag: such as "--ridge". A switch with an opposite has both: "--per-site/--no-per-site".
         field: the name of the request's field; None if the option only selects the kind.
-        type: of a value: str, float, int, or bool for a switch.
+        type: the type of a value: str, float, int, or bool for a switch.
         length: how many values follow the flag.
         is_repeatable: whether it may be given several times. The field then gets a tuple.
         default: a value that counts as not given.

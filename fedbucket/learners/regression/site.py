@@ -37,7 +37,7 @@ class RegressionSite(SumSite):
         return notices
 
     def _warn_of_event_rate(self) -> list[Notice]:
-        """Return the forecast's further warnings if all sites had this site's event rate."""
+        """Return the further warnings that the forecast would give if all sites had this site's event rate."""
         rate = measure_event_rate(self.table, (part.training for part in self.table_rows.parts()))
         if rate is None:
             return []

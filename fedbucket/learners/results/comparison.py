@@ -25,7 +25,7 @@ class Result:
     """One metric of all models on the same rows.
 
     Attributes:
-        values: by the names in `MODEL_ORDER`, where measured.
+        values: the metric's value, by the model names in `MODEL_ORDER`, where measured.
         gains: the federated model's gain over each baseline.
     """
 
@@ -42,7 +42,7 @@ class ClientResult:
         rows: the number of rows evaluated.
         own: whether they are the client's held-out rows instead of the common test set.
         personalized_gains: the gain of its personalised model over its better local model, by metric.
-        best_alone_model: which one that is; None if it has only one.
+        best_alone_model: the name of its better local model; None if it has only one.
     """
 
     client: str

@@ -73,7 +73,7 @@ class Table:
 
     @property
     def is_forest(self) -> bool:
-        """Whether it has anything to draw."""
+        """Whether the table has a forest plot to draw."""
         return self.axis is not None and any(row.mark and not row.mark.is_reference for row in self.rows)
 
 

@@ -64,7 +64,7 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
     The count's limits are combined with the divisor's error by the method of Donner and Zou (2012).
 
     Args:
-        observed: its error is that of the noise alone.
+        observed: the count of events. Its error is that of the noise alone.
     """
     divisor = expected.value
     divisor_low, divisor_high = expected.ends

@@ -25,7 +25,7 @@ def worst_first(clients: Sequence[ClientResult], metric: str) -> list[ClientResu
 
 
 def gains_of(clients: Sequence[ClientResult], metric: str) -> dict[str, Gain]:
-    """Return entry client's gain of the federated model over its better local model, where both were measured."""
+    """Return each client's gain of the federated model over its better local model, where both were measured."""
     measured = {entry.client: entry.results[metric].gains for entry in clients if metric in entry.results}
     by_client = {client: gains.get(BEST_ALONE, gains.get("alone")) for client, gains in measured.items()}
     return {client: gain for client, gain in by_client.items() if gain is not None}

@@ -41,7 +41,7 @@ class DataTable(NamedTuple):
     rows: Sequence[Sequence[Any]]
 
     def frame(self) -> "DataFrame":
-        """Return it as a pandas data frame. A figure that is missing or withheld is NaN."""
+        """Return the table as a pandas data frame. A figure that is missing or withheld is NaN."""
         with own_errors("pandas"):
             from pandas import DataFrame
         rows = [[math.nan if cell is None else cell for cell in row] for row in self.rows]
@@ -76,7 +76,7 @@ class ResultTable(Document):
 
     @property
     def data(self) -> DataTable:
-        """Its CSV file."""
+        """The content of the table's CSV file."""
         return DataTable(self.name, self.columns, self.rows)
 
     def present(self) -> list[Exhibit]:

@@ -64,7 +64,7 @@ class StatisticsKind(ReportKind):
         return present_statistics(self.settings, fields)
 
     def list_clipped_columns(self) -> list[str]:
-        """Return none: the table states the range of each mean itself."""
+        """Return no columns: the table states the range of each mean itself."""
         return []
 
 

@@ -46,7 +46,7 @@ class NumberSummary:
     """What is known of a numeric or date column in one group of rows.
 
     Attributes:
-        quantiles: by each share in `QUANTILES`.
+        quantiles: the quantile at each share in `QUANTILES`.
         clipped: None if the mean is withheld, or is that of the values themselves.
         sd: the sample standard deviation; None if the study does not measure it.
     """

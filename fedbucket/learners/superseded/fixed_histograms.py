@@ -43,7 +43,7 @@ class Bins:
 
 
 def bins(table: Table) -> dict[str, Bins]:
-    """Return the bins of layout column, by name."""
+    """Return the bins of each column, by name."""
     layouts = {}
     start = 0
     for name in sorted(table.columns):
@@ -65,7 +65,7 @@ def total(table: Table) -> int:
 
 
 def row_bins(path: str | Path, table: Table) -> NDArray[np.int64]:
-    """Return the bins of layout training row, shape (n, columns); raises TaskError."""
+    """Return the bins of each training row, shape (n, columns); raises TaskError."""
     layouts = bins(table)
     parts = [np.empty((0, len(table.columns)), np.int64)]
     for block in read_blocks(path, table, table.read_columns):

@@ -23,7 +23,7 @@ INCREMENT_STEP = 2.0**-24  # increments are multiples of it, so that their sums 
 
 _WORD_BITS = 48  # one float64 stores the sides of this many bins, one bit each
 _LARGEST_INCREMENT = 2.0**14
-_BLOCK = 256  # rows whose candidate leaves stay in the processor's cache
+_BLOCK_ROWS = 256  # rows whose candidate leaves stay in the processor's cache
 
 
 def empty_forest(schedule: Schedule) -> dict[str, Floats]:
@@ -125,8 +125,8 @@ class Forest:
         all_leaves, admitted = self._admitted_leaves
         rows = len(bins[0])
         leaves = np.empty((rows, len(all_leaves)), np.uint8)
-        for start in range(0, rows, _BLOCK):
-            block = slice(start, start + _BLOCK)
+        for start in range(0, rows, _BLOCK_ROWS):
+            block = slice(start, start + _BLOCK_ROWS)
             candidates = np.tile(all_leaves, (len(leaves[block]), 1))
             for column, sets in admitted.items():
                 candidates &= sets[bins[column][block]]
@@ -138,10 +138,10 @@ class Forest:
         offsets = np.arange(len(values)) * LEAVES
         by_output = [np.ascontiguousarray(output_values).ravel() for output_values in np.moveaxis(values, 2, 0)]
         scores = np.empty((len(leaves), len(by_output)))
-        for start in range(0, len(leaves), _BLOCK):
-            flat_indices = leaves[start : start + _BLOCK] + offsets
+        for start in range(0, len(leaves), _BLOCK_ROWS):
+            flat_indices = leaves[start : start + _BLOCK_ROWS] + offsets
             for output, flat in enumerate(by_output):
-                scores[start : start + _BLOCK, output] = flat.take(flat_indices).sum(axis=1)
+                scores[start : start + _BLOCK_ROWS, output] = flat.take(flat_indices).sum(axis=1)
         return scores + self.intercept
 
     @cached_property

@@ -24,7 +24,7 @@ STEP = 2.0**-20
 LOSSES = 3  # numbers per set of rows: their count, their loss, and their loss before the last step
 
 _LARGEST_RESIDUAL = 256.0  # standard deviations of the target
-_CHUNK = 2**15
+_CHUNK_ROWS = 2**15
 _SPARSE_SHARE = 0.6  # if a smaller share of the rows is in open leaves, only those rows are summed
 # Each row adds this to its first curvature, so that one histogram also counts the rows. It exceeds a chunk's summed
 # curvatures, and the sums stay exact.
@@ -58,7 +58,7 @@ class StepSums:
     def sum_losses(self, rows: Columns) -> Floats:
         """Return the `LOSSES` of some rows."""
         total = np.zeros(LOSSES)
-        for chunk in rows.chunks(_CHUNK):
+        for chunk in rows.chunks(_CHUNK_ROWS):
             leaves = self._forest.find_leaves(bin_rows(self._table, self._cuts, chunk.values))
             _, chunk_losses = self._score(chunk, leaves)
             total += chunk_losses
@@ -69,7 +69,7 @@ class StepSums:
         losses = np.zeros(LOSSES)
         growths = self._schedule.growths(self._step)
         by_tree = split_histograms(self._schedule, growths, histograms)
-        for chunk in rows.chunks(_CHUNK):
+        for chunk in rows.chunks(_CHUNK_ROWS):
             bins = bin_rows(self._table, self._cuts, chunk.values)
             leaves = self._forest.find_leaves(bins)
             scores, chunk_losses = self._score(chunk, leaves)

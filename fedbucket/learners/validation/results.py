@@ -50,7 +50,7 @@ class ValidationResults:
     caveats: tuple[str, ...] = ()
 
     def list_warnings(self) -> Iterator[Notice]:
-        """Yield a warning for findings site, or else for all rows, where many inputs are unknown to the model."""
+        """Yield a warning for each site, or else for all rows, where many inputs are unknown to the model."""
         doubtful = _find_often_unfamiliar({f" at {site}": findings for site, findings in self.sites.items()})
         if not doubtful:
             doubtful = _find_often_unfamiliar({"": self.overall})
@@ -167,7 +167,7 @@ class ValidationResults:
         return figures
 
     def _list_missing(self, name: str) -> dict[str, str]:
-        """Return why findings site lacks a figure."""
+        """Return why each site lacks a figure."""
         return {site: figure for site, figure in self._figures_by_site(name).items() if isinstance(figure, str)}
 
     def summarise(self, name: str) -> Pooled | None:
@@ -193,7 +193,7 @@ def _find_often_unfamiliar(parts: Mapping[str, Findings | None]) -> dict[str, Es
 
 
 def _tabulate_calibration(parts: Mapping[str, Findings | None], unit: str, noun: str | None = None) -> ResultTable:
-    """Return the overall calibration or, with `noun`, that of findings site or group."""
+    """Return the overall calibration or, with `noun`, that of each site or group."""
     columns = ["predicted risk", unit, "mean predicted", "observed", *_INTERVAL]
     if noun:
         columns.insert(0, noun)
@@ -242,7 +242,7 @@ def _explain(parts: Mapping[str, Findings | None]) -> Iterator[str]:
 
 
 def _name_withheld(findings: Findings | None) -> dict[str, str]:
-    """Return, for findings reason, a phrase that names the figures withheld for it."""
+    """Return, for each reason, a phrase that names the figures withheld for it."""
     if findings is None:
         return {_NO_ANSWER: "all figures"}
     withheld: dict[str, list[str]] = {}

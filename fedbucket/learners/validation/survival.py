@@ -84,7 +84,7 @@ class SurvivalSums(OutcomeSums):
         return np.concatenate([*sums, self.count_pairs(risks, rows)])
 
     def count_pairs(self, risks: Floats, rows: Columns) -> Floats:
-        """Return the end of an exact sum, from any numbers that rank the rows' risks."""
+        """Return the last elements of an exact sum: concordant pairs, all pairs and a variance. Only ranks matter."""
         events = rows.values[self.table.target] == event_of(self.table)
         concordant, pairs, variance = count_concordant(risks, rows.values[str(self.section.time)], events)
         return np.array([concordant / _PAIR_UNIT, pairs / _PAIR_UNIT, variance / _PAIR_UNIT**1.5])

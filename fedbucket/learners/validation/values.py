@@ -123,7 +123,7 @@ def _estimate_mean(
 
 
 def _allow_for_skew(mean: Figure) -> Figure:
-    """Return a mean of squares with a longer upper end: a sample that lacks the rare large errors understates both."""
+    """Widen the upper end of a mean square: a sample without the rare large errors understates it and its error."""
     if isinstance(mean, str) or mean.value <= 0:
         return mean
     low, high = mean.ends

@@ -43,7 +43,7 @@ class LocalCloud:
         say: called with each line for the user.
 
     Attributes:
-        federation: with the settings as they are published here.
+        federation: the federation, with the settings as they are published here.
         variables: the environment that leads an SDK to the emulator, while it runs.
     """
 

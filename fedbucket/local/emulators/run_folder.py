@@ -40,7 +40,7 @@ class EmulatedRun(RunFolder):
         return self.path / "dead-letters.jsonl"
 
     def trial_holdout_key(self, client: str, settings: FederationSettings) -> None:
-        """A deployed client derives the key from its ledger. Any other would score models on its training rows."""
+        """Leave the hold-out key to the client's ledger. Any other key would score models on training rows."""
 
 
 @contextmanager

@@ -232,7 +232,7 @@ class _Session:
         """Nothing to release."""
 
     def _request(self, content_range: str, data: bytes) -> int:
-        """Return how many bytes the store has; all of them once it has created the object."""
+        """Send one request of the upload, and return how many bytes the store has: all, once the object exists."""
         response = self._http.put(
             self._url,
             data=data,

@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 from fedbucket.protocol.errors import StoreError
 
 PART = 8 * 2**20  # bytes: above S3's minimum part size of 5 MiB, and a multiple of GCS's 256 KiB
-_PIECE = 2**18  # bytes per read, so that urllib3's intermediate copy fits the L2 cache
+_READ_BYTES = 2**18  # bytes per read, so that urllib3's intermediate copy fits the L2 cache
 
 
 class Upload(Protocol):
@@ -90,7 +90,7 @@ def fill(buffer: memoryview, offset: int, response: Ranged, what: str) -> int:
 
     unfilled = buffer[:length]
     while len(unfilled) > 0:
-        count = response.body.readinto(unfilled[:_PIECE])
+        count = response.body.readinto(unfilled[:_READ_BYTES])
         if not count:
             from urllib3.exceptions import ProtocolError  # imported lazily: only the cloud SDKs install it
 

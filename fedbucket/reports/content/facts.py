@@ -28,7 +28,7 @@ class Unmasking:
 
     Attributes:
         counted: the clients whose answers were used.
-        seconds: from the frozen cohort to each client's answer.
+        seconds: the time from the frozen cohort to each client's answer.
         refused: clients that sent shares which were not dealt to them.
         disputes: pairs of a dealer and a client that reports an invalid share from it.
         faulty: clients that dealt inconsistent shares.

@@ -1,4 +1,4 @@
-"""What the text and the tables of a comparison with baselines both need to know about the sites."""
+"""Site averages and phrases that the text and the tables of a baseline comparison share."""
 
 from statistics import fmean
 

@@ -118,7 +118,7 @@ def recorded(run: str, federation: str | None = None) -> Recorded:
 
     Args:
         run: its folder, its name under runs/, the URL of a parent bucket, or a client.toml.
-        federation: which one, where a bucket holds several.
+        federation: the federation's name, if a bucket holds several.
 
     Raises:
         SettingsError: there is no such run or federation.

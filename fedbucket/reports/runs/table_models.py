@@ -39,7 +39,7 @@ def find_table_model(place: str, federation: str | None = None, settings: Path |
     Args:
         place: a run's folder or name, a federation's folder or file, a model file or its folder, a parent URL or a
             client.toml.
-        federation: which one, where there are several.
+        federation: the federation's name, if there are several.
         settings: for a model file without a schema: its summary.json, federation.json or federation.toml.
 
     Raises:

@@ -73,7 +73,7 @@ class ExternalRequest:
     Attributes:
         weights: a safetensors or .npz file with the initial weights, or the content of a safetensors file.
         examples: each client's declared number of examples.
-        epsilon: for one `unit`, at δ = 1e-5; None for no differential privacy.
+        epsilon: the privacy loss for one `unit`, at δ = 1e-5; None for no differential privacy.
         masked: whether to use secure aggregation; None uses it with an ε, from three clients on.
         unit: "client" for finished weights, or "example" for private steps.
         sampling_probability: with unit "example", the share of the examples in each round; None proposes one.

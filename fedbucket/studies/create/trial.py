@@ -111,7 +111,7 @@ def federation_from(
         person: the column that identifies a person; None looks for one, and "" takes none.
         regression: asks for a generalised linear model, a survival model or a validation.
         include: inclusion criteria, such as `age >= 18`.
-        epsilon: for one row or person at δ = 1e-5; None for no differential privacy.
+        epsilon: the privacy loss for one row or person at δ = 1e-5; None for no differential privacy.
         encoder: asks for a classifier of images or texts on a pretrained encoder.
 
     Raises:

@@ -91,7 +91,7 @@ def _compose_by_unit(costs: Sequence[_Cost]) -> tuple[Total, ...]:
 
 
 def _compose(costs: Sequence[_Cost]) -> Total:
-    """Gaussian studies compose by μ². Of studies with DP-SGD, which have no μ, only the largest complete one counts."""
+    """Compose the studies' costs by μ². DP-SGD has no μ, so only its largest complete study counts."""
     terms = max((guarantee for guarantee, _ in costs), key=lambda guarantee: guarantee.delta)
     mu_squared = 0.0
     other_epsilons = [0.0]

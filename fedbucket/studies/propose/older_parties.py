@@ -67,7 +67,7 @@ OPTIONAL: Sequence[OptionalFeature] = (
 def suit_older_parties(
     settings: FederationSettings, liveness: Liveness, chosen: Collection[str]
 ) -> tuple[FederationSettings, list[Notice]]:
-    """Remove as few optional features as let the oldest party run the study; return the settings and a notice.
+    """Remove the fewest optional features so that the oldest party can run the study; return settings and a notice.
 
     The settings stay as they are if no removal is enough. A party whose version is unknown changes nothing.
 

@@ -122,7 +122,7 @@ def _list_lost_columns(checked: Checked, table: Table) -> Iterator[str]:
 
 
 def _is_spelled_otherwise(checked: Checked, table: Table, name: str) -> bool:
-    """Return whether an unlisted value is frequent, while a class of the target, or every level of an input, is not."""
+    """Return whether an unlisted value is frequent while a target's class, or every level of an input, is rare."""
     strays = checked.strays.get(name, {})
     if max(strays.values(), default=0) < FREQUENT:
         return False

@@ -58,12 +58,12 @@ def _drop_infinite(value: Any) -> Any:
 
 
 def _drop_invalid_date(value: Any) -> Any:
-    """Drivers return a date such as 0000-00-00 or 1980-00-00 as text."""
+    """Drop a date such as 0000-00-00 or 1980-00-00, which drivers return as text."""
     return value if isinstance(value, date) else None
 
 
 def _read_bits(width: int, value: Any) -> Any:
-    """MariaDB sends a stored BIT as bytes, and a computed one, such as MAX(flag), as digits under the same type."""
+    """Read a BIT value. MariaDB sends a stored one as bytes, and a computed one, such as MAX(flag), as digits."""
     if not isinstance(value, bytes):
         return value
     stored = int.from_bytes(value, "big")
@@ -77,7 +77,7 @@ def _read_bits(width: int, value: Any) -> Any:
 
 
 def _drop_extreme_date(value: Any) -> Any:
-    """DuckDB's driver returns ±infinity as Python's first and last date."""
+    """Drop Python's first and last date, which DuckDB's driver returns for ±infinity."""
     if value in (date.min, date.max, datetime.min, datetime.max):
         return None
     return value

@@ -120,7 +120,7 @@ def approve(name: str) -> str | tuple[str, int]:
 
 @pages.post("/studies/<name>/confirm-table")
 def confirm_table(name: str) -> str | tuple[str, int]:
-    """Let an approval hold for a changed table."""
+    """Confirm that an approval also applies to a changed table."""
     with current_party().changing:
         member, settings = _open_study(name)
         require_shown(settings.name, settings.sha256)

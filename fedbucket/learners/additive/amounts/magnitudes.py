@@ -17,7 +17,7 @@ from fedbucket.tables.rows.encoding import Floats
 MAGNITUDES = "magnitudes"
 CENTRES = 2.0 ** np.arange(-40, 61)  # the geometric centre of each bin
 _EDGES = math.sqrt(2) * CENTRES[:-1]
-_WINDOW = 5  # bins that are added up to find the bulk of the amounts
+_WINDOW_BINS = 5  # bins that are added up to find the bulk of the amounts
 
 # The standard deviations of noise from which a count is significant.
 _CLEAR_WINDOW_SDS = 4.0  # for a window of bins
@@ -99,13 +99,13 @@ def denoise_magnitudes(total: Total) -> Floats:
     """Return the counts of the bins that hold rows, and 0 for the others. All are 0 if noise hides the amounts."""
     counts = total.values
     noise_sd = max(total.noise_sd, _MIN_NOISE)
-    windows = np.convolve(counts, np.ones(_WINDOW), "same")
+    windows = np.convolve(counts, np.ones(_WINDOW_BINS), "same")
     is_occupied = counts > _CLEAR_BIN_SDS * noise_sd
     is_plausible = counts > _CLEAR_NEIGHBOUR_SDS * noise_sd
-    if windows.max() > _CLEAR_WINDOW_SDS * math.sqrt(_WINDOW) * noise_sd:
-        in_fullest_window = np.abs(np.arange(len(counts)) - windows.argmax()) <= _WINDOW // 2
+    if windows.max() > _CLEAR_WINDOW_SDS * math.sqrt(_WINDOW_BINS) * noise_sd:
+        in_fullest_window = np.abs(np.arange(len(counts)) - windows.argmax()) <= _WINDOW_BINS // 2
         is_occupied |= is_plausible & in_fullest_window
-    for _ in range(_WINDOW):
+    for _ in range(_WINDOW_BINS):
         has_occupied_neighbour = np.convolve(is_occupied, np.ones(3), "same") > 0
         is_occupied |= is_plausible & has_occupied_neighbour
     return np.where(is_occupied, counts, 0.0)

@@ -74,7 +74,7 @@ def train_to_convergence(
     device: str,
     stops: Checkpointer = NO_CHECKPOINTS,
 ) -> Module:
-    """Return the task's model, trained on all of `datasets` until the training loss stands still.
+    """Return the task's model, trained on all of `datasets` until the training loss stops falling.
 
     If training diverges, the best earlier weights are returned. If `stops` ends it, the current weights are returned.
 

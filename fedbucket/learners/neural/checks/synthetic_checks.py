@@ -53,7 +53,7 @@ def check_synthetic_rows(task: Task, module: Module, like: Batch, per_example: b
     """Raise TaskError if training changes frozen weights, or UnsupportedModel if per-example gradients lose the loss.
 
     Args:
-        module: with the task's own initial weights, in training mode. It may be changed.
+        module: the model with the task's own initial weights, in training mode. It may be changed.
         like: one row; only its shapes and dtypes are used.
         per_example: whether gradients will be clipped per example.
     """

@@ -84,7 +84,7 @@ def _find_derived(model: nn.Module) -> Iterator[_DerivedBuffers]:
 
 
 def _list_spectral_hooks(layer: nn.Module) -> list[SpectralNorm]:
-    """Search all of a layer's dictionaries, because the name of torch's hook registry is private."""
+    """Find a layer's spectral-norm hooks. All its dictionaries are searched, as torch's hook registry is private."""
     hooks = []
     for attribute in vars(layer).values():
         if isinstance(attribute, dict):

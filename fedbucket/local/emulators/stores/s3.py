@@ -21,7 +21,7 @@ _Application = Callable[[dict[str, Any], Any], Iterable[bytes]]
 
 
 def one_at_a_time(application: _Application) -> _Application:
-    """Return the application behind a lock."""
+    """Return the application behind a lock, so that it serves one request at a time."""
     lock = Lock()
 
     def locked(environment: dict[str, Any], start_response: Any) -> Iterable[bytes]:

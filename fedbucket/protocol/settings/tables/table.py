@@ -289,7 +289,7 @@ class Table(ModelSections):
         return self.model == "additive" and self.site_effects and 1 < sites <= MOST_SITE_EFFECTS
 
     def without_labels(self) -> "Table":
-        """Return the table without its noun, and its columns' labels and units. A model fits both alike."""
+        """Return the table without its noun, and its columns' labels and units. They do not affect a fit."""
         columns = {name: without_labels(column) for name, column in self.columns.items()}
         return self.model_copy(update={"noun": None, "columns": columns})
 

@@ -18,7 +18,7 @@ def name_approver(given: str | None) -> str:
 
 
 def confirm(question: str, flag: str, is_given: bool, can_ask: bool) -> None:
-    """Return if the flag or the person says yes; otherwise raise ConsentRefused or click.Abort."""
+    """Raise ConsentRefused or click.Abort unless the flag or the person says yes."""
     if is_given:
         return
     if not can_ask:

@@ -18,7 +18,7 @@ SAME_PERSONS = click.option(
 
 
 def confirm_same_persons(draft: Draft, is_confirmed: bool) -> None:
-    """Return if the draft declares nothing new about the persons of two tables, or if a person confirms it."""
+    """Ask a person to confirm that two tables identify the same persons, if the draft newly declares that."""
     saved_settings = read_client(draft.path) if draft.path.exists() else None
     question = ask_about_persons(saved_settings, draft)
     if question is not None:

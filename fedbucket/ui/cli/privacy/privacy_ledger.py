@@ -101,7 +101,7 @@ def _echo_without_budget(client: ClientSettings, without_dp: list[str], as_json:
 
 
 def _find_settings(path: Path, client: ClientSettings, name_or_file: str | None) -> FederationSettings | None:
-    """Return the settings to forecast. A file needs no agreement."""
+    """Return the settings to forecast. Settings from a file need no agreement in client.toml."""
     if name_or_file is None:
         return None
     if Path(name_or_file).is_file():
