@@ -186,7 +186,7 @@ def _describe_rounds(rounds_by_study: Mapping[str, int]) -> Iterator[str]:
 
 def _describe_fallback_epsilon(ledger: dict[str, Any], figure: str) -> list[str]:
     """Return a line with the ε of `figure` if secure aggregation fails; no line if the noise is not shared."""
-    fallback_epsilon = ledger[f"{figure}_describe_fallback_epsilon"]
+    fallback_epsilon = ledger[f"{figure}_if_masks_fail"]
     if fallback_epsilon is None:
         return []
     return [f"           ε = {fallback_epsilon:.4f} if secure aggregation fails"]
