@@ -45,3 +45,12 @@ def test_a_private_run_in_worker_processes_repeats(tmp_path):
         models.append((tmp_path / str(index) / "model.safetensors").read_bytes())
     assert models[0] == models[1]
     assert models[0] != models[2]
+
+
+def test_libraries_get_fresh_bytes_after_the_seeding_module_is_imported_twice():
+    command = [sys.executable, "-c", "import tests.support.seeded, uuid; print(uuid.uuid4())"]
+    with seed_noise("stream"):
+        first = subprocess.check_output(command)
+    with seed_noise("stream"):
+        second = subprocess.check_output(command)
+    assert first != second

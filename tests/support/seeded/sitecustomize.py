@@ -8,13 +8,15 @@ is kept in a file, so no two processes draw the same bytes, and it does not matt
 """
 
 import os
+import posix
 import sys
 
 STREAM = "FEDBUCKET_TEST_STREAM"
 COUNTERS = "FEDBUCKET_TEST_COUNTERS"  # the prefix of the counting files' paths
 ANY_CALLER = "FEDBUCKET_TEST_ANY_CALLER"  # if set, only the size and order of draws matter, so code may move
 
-_system_urandom = os.urandom
+# A pytest worker imports this module under two names, and by the second import `os.urandom` is already replaced.
+_system_urandom = posix.urandom
 
 
 def draw(size, /):
