@@ -17,10 +17,11 @@ from tests.support.studies.member_folders import PRIVACY
 from tests.support.studies.member_folders import TABLE as TODAYS_TABLE
 
 TABLE = {name: value for name, value in TODAYS_TABLE.items() if name != "holdout"}
+# Released versions run this program, so it uses their module paths.
 READER = """
 import json, sys
-from fedbucket.protocol.errors import InvalidDocument
-from fedbucket.protocol.settings import FederationSettings
+from fedbucket.exchange.errors import InvalidDocument
+from fedbucket.exchange.settings import FederationSettings
 for text in json.load(sys.stdin):
     try:
         print(bool(FederationSettings.from_bytes(text.encode(), "")))
