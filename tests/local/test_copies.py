@@ -19,8 +19,9 @@ from tests.support.ui.command_line import ROUNDS, model_of, new_federation
 
 # The federation is small, and the machine may have one core.
 THREE_FORKS = """
-from fedbucket.local import simulator
-simulator._MIN_FORK_SECONDS, simulator.cores = 0, lambda: 3
+from fedbucket.local import executor, simulator
+simulator._MIN_FORK_SECONDS = 0
+executor.cores = lambda: 3
 from fedbucket.ui.cli import main
 main()
 """

@@ -25,9 +25,9 @@ Path("notes", str(os.getpid())).write_text(os.environ["HERE"] + " " + str(numpy.
 TWO_RUNS = """
 import os
 from pathlib import Path
-from fedbucket.local import pool
+from fedbucket.local import executor, pool
 from fedbucket.local.run import run_federation
-pool.cores = lambda: 3
+executor.cores = lambda: 3
 for here in ("first", "second"):
     os.environ["HERE"] = here
     run_federation(Path("clinic/federation.toml"), Path(here), baselines=False, changes={"rounds": 1})
@@ -94,7 +94,7 @@ def train(model, source, round_):
 def test_no_more_workers_train_than_fit_into_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(pool, "cores", lambda: 3)
+    monkeypatch.setattr(executor, "cores", lambda: 3)
     monkeypatch.setattr(executor, "memory_bytes", lambda: 400 * 2**20)
     settings = new_federation(tmp_path)
     notes = tmp_path / "notes"
@@ -114,7 +114,7 @@ def test_a_large_model_or_base_leaves_room_for_fewer_workers(monkeypatch: pytest
 
 @pytest.mark.lengthy
 def test_after_a_worker_was_killed_fewer_are_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool, "cores", lambda: 2)
+    monkeypatch.setattr(executor, "cores", lambda: 2)
     settings = new_federation(tmp_path)
     task = settings.parent / "task.py"
     original_source = task.read_text()
@@ -140,8 +140,8 @@ def train(model, source, round_):
 """
 UNGUARDED = """
 import fedbucket
-from fedbucket.local import pool
-pool.cores = lambda: 2
+from fedbucket.local import executor, pool
+executor.cores = lambda: 2
 {more}
 open("executions", "a").write("x")
 fedbucket.run("clinic", changes={{"rounds": 1}}, baselines=False, quiet=True, out="run")
@@ -179,7 +179,7 @@ def test_a_worker_closes_its_clusters_when_it_ends():
     script = """
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
-from fedbucket.local import pool, workers
+from fedbucket.local import executor, pool, workers
 workers.close_clusters = lambda: print("closed")
 with ProcessPoolExecutor(1, pool._TrackingContext(get_context("fork"))) as executor:
     executor.submit(print, "worked").result()

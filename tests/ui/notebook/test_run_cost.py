@@ -10,7 +10,7 @@ import pytest
 
 import fedbucket
 from fedbucket.learners.sums.table_sums import SiteFacts
-from fedbucket.local import federation, simulator
+from fedbucket.local import executor, federation, simulator
 from fedbucket.protocol.privacy import sampled_loss
 from fedbucket.reports.render import word
 
@@ -35,7 +35,7 @@ def list_forked_clients(study, monkeypatch, training_seconds):
     clock = accumulate(cycle([0, training_seconds, 0, 0]))
     monkeypatch.setattr(simulator, "_user_seconds", lambda: next(clock))
     monkeypatch.setattr(simulator, "can_fork", lambda _: True)
-    monkeypatch.setattr(simulator, "cores", lambda: 2)
+    monkeypatch.setattr(executor, "cores", lambda: 2)
     monkeypatch.setattr(simulator, "Fork", fork)
     run = study.run(quiet=True)
     return forked, len(run.rounds)
