@@ -4,7 +4,6 @@ The safetensors package and NumPy are the reference for validity.
 """
 
 import json
-from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -148,8 +147,10 @@ def test_malformed_settings_raise_only_known_errors(data: bytes):
     federation.parent_bucket.replace("orchard/public/federation.json", data)
     federation.inboxes = InboxesAtAnyUrl(federation.inboxes)
     for event in list(federation.events):
-        with suppress(FedbucketError, ExceptionGroup):
+        try:
             parent_rounds.handle(federation.parent, event)
+        except* FedbucketError:
+            pass  # any other error fails the test, also inside a group
 
 
 class InboxesAtAnyUrl(dict[str, Bucket]):
