@@ -16,7 +16,7 @@ OPTIONS = (
     Option(
         "--time",
         "time",
-        "Survival (time-to-event) analysis: the follow-up time. Gives Kaplan-Meier curves, and hazard ratios as in "
+        "Survival (time-to-event) analysis: the follow-up time. Gives life-table curves, and hazard ratios as in "
         "Cox regression.",
         "COLUMN",
         selects="survival",
