@@ -105,7 +105,7 @@ def test_a_model_that_cannot_be_improved_stays_as_it_is():
 
 def test_frozen_weights_and_batch_statistics_stay():
     def model():
-        return nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.BatchNorm1d(2), nn.Linear(2, 2))
+        return nn.Sequential(nn.Linear(2, 2).requires_grad_(requires_grad=False), nn.BatchNorm1d(2), nn.Linear(2, 2))
 
     _, _, result, sent = personalize(model, TensorDataset(X, Y), [[0.0, -1.0], [0.0, 1.0]])
     changed = {name for name in sent if not np.array_equal(result.tensors[name], sent[name])}

@@ -204,7 +204,7 @@ def test_metrics_cover_all_examples_at_once(squares: Task):
 
 def test_frozen_weights_stay(squares: Task):
     module = initial_module()
-    module.bias.requires_grad_(False)
+    module.bias.requires_grad_(requires_grad=False)
     fit(squares, module, DATA, TrainSettings(learning_rate=RATE, proximal_mu=0.1), 1, 3, "cpu")
     assert weights(module)[2] == pytest.approx(START[2], abs=1e-7)
     assert weights(module)[0] != pytest.approx(START[0], abs=1e-3)

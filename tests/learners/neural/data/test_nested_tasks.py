@@ -225,7 +225,7 @@ def pretrained():
         torch.manual_seed(0)
         norm = nn.BatchNorm1d(4)
         norm.running_var.fill_(2.0)
-    return nn.Sequential(norm.requires_grad_(False), nn.Linear(4, 2))
+    return nn.Sequential(norm.requires_grad_(requires_grad=False), nn.Linear(4, 2))
 
 
 @pytest.mark.parametrize("privacy", ["dp-sgd", "example", "client"])

@@ -107,7 +107,7 @@ def resnet():
         model = transformers.ResNetForImageClassification(config)
     for layer in model.modules():
         if isinstance(layer, torch.nn.BatchNorm2d):
-            layer.requires_grad_(False)
+            layer.requires_grad_(requires_grad=False)
     return model
 
 

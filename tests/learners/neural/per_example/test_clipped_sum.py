@@ -193,8 +193,8 @@ class ChannelsLast(nn.GroupNorm):
 
 def frozen():
     model = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
-    model[0].requires_grad_(False)
-    model[2].bias.requires_grad_(False)
+    model[0].requires_grad_(requires_grad=False)
+    model[2].bias.requires_grad_(requires_grad=False)
     return model
 
 
@@ -418,7 +418,10 @@ def test_no_more_than_a_micro_batch_is_computed_at_a_time(generator):
         ([nn.Linear(6, 500), nn.Linear(500, 700), nn.Linear(700, 3)], 2),  # more weights than outputs
         ([nn.Linear(6, 1500), nn.Linear(1500, 1500)], 3),  # and far more
         ([nn.Linear(6, 600), nn.Unflatten(1, (600, 1)), nn.Linear(1, 32), nn.Flatten()], 3),  # a long sequence
-        ([nn.Linear(6, 6).requires_grad_(False), nn.Linear(6, 3)], 3),  # a frozen part, whose activations are unknown
+        (
+            [nn.Linear(6, 6).requires_grad_(requires_grad=False), nn.Linear(6, 3)],
+            3,
+        ),  # a frozen part, whose activations are unknown
     ],
 )
 def test_default_micro_batch_follows_the_model_size(generator, layers, batches):
@@ -780,4 +783,4 @@ def test_bad_arguments_are_refused_by_their_names():
     with pytest.raises(ValueError, match="targets: expected 2 like the inputs, got 1"):
         clipped_gradient_sum(model, functional.cross_entropy, x, y[:1], 1.0)
     with pytest.raises(UnsupportedModel, match="requires_grad"):
-        clipped_gradient_sum(model.requires_grad_(False), functional.cross_entropy, x, y, 1.0)
+        clipped_gradient_sum(model.requires_grad_(requires_grad=False), functional.cross_entropy, x, y, 1.0)

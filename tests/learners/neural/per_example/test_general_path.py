@@ -65,7 +65,7 @@ REMEMBERS = {
     "array": lambda model: model.array.fill(-1),
     "expanded tensor": lambda model: model.expanded[0].neg_(),
     "weight.data": lambda model: model.weight.data.neg_(),
-    "requires_grad": lambda model: model.weight.requires_grad_(False),
+    "requires_grad": lambda model: model.weight.requires_grad_(requires_grad=False),
     "frozen": lambda model: setattr(model.frozen, "data", -model.frozen),
     "one value of the base": lambda model: model.base[7].neg_(),
     "base.data": lambda model: model.base.data.neg_(),

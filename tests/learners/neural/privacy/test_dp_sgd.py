@@ -181,7 +181,7 @@ def test_difference_equals_the_change_of_the_model(generator, normals):
 
 def test_frozen_parameters_stay_and_are_not_released(generator, normals):
     model = network()
-    model[0].requires_grad_(False)
+    model[0].requires_grad_(requires_grad=False)
     before = model[0].weight.clone()
     assert set(run(model, *batch(generator), SETTINGS, normals)) == {"2.weight", "2.bias"}
     assert (model[0].weight == before).all()

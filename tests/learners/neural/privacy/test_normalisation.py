@@ -55,7 +55,7 @@ def treatments(model):
         (untrained, "stored", {"stored": 1}),
         (pretrained, "group", {"group": 1}),
         (lambda: nn.Sequential(untrained(), pretrained()), "auto", {"group": 1, "stored": 1}),
-        (lambda: untrained().requires_grad_(False), "group", {"stored": 1}),
+        (lambda: untrained().requires_grad_(requires_grad=False), "group", {"stored": 1}),
         (lambda: nn.BatchNorm1d(8, affine=False, track_running_stats=False), "auto", {"group": 1}),
     ],
 )
