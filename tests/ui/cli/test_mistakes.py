@@ -133,7 +133,7 @@ def test_a_client_with_another_model_is_named(clinic: Path, said: Said) -> None:
 
 def test_centring_on_the_local_mean_is_refused(clinic: Path, said: Said) -> None:
     protect_examples(clinic)
-    change(clinic / "task.py", "    # Each row", "    rows[:, :-1] -= rows[:, :-1].mean(axis=0)\n    # Each row")
+    change(clinic / "task.py", "    held_out =", "    rows[:, :-1] -= rows[:, :-1].mean(axis=0)\n    held_out =")
     output = said("run", "clinic/federation.toml")
     assert "removing one row from" in output
     assert "hospital-a.csv changes the values of other rows" in output
@@ -170,7 +170,7 @@ def test_nondeterministic_split_is_refused(clinic: Path, said: Said) -> None:
 
 
 def test_shuffled_rows_are_accepted(clinic: Path, said: Said) -> None:
-    change(clinic / "task.py", "    # Each row", "    np.random.default_rng().shuffle(rows)\n    # Each row")
+    change(clinic / "task.py", "    held_out =", "    np.random.default_rng().shuffle(rows)\n    held_out =")
     assert FINISHED_TWO_ROUNDS.search(said("run", "clinic/federation.toml", status=0))
 
 
