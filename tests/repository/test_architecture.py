@@ -160,7 +160,7 @@ def test_only_method_selectors_import_superseded_code() -> None:
     assert current == {f"fedbucket/learners/{kind}/methods.py" for kind in ("additive", "regression", "statistics")}
 
 
-ALSO_FOR_OLDER_VERSIONS = ("tests/compatibility/", "tests/reference/")
+ALSO_FOR_OLDER_VERSIONS = ("tests/compatibility/", "tests/reference/", "benchmarks/tables/kernels.py")
 
 
 def test_every_internal_import_names_a_path_in_the_checkout() -> None:
