@@ -16,8 +16,8 @@ OPTIONS = (
     Option(
         "--time",
         "time",
-        "Survival (time-to-event) analysis: the follow-up time. Gives life-table curves (like Kaplan-Meier, but "
-        "on time intervals), and hazard ratios as in Cox regression.",
+        "Survival (time-to-event) analysis: the follow-up time. Gives life-table curves (the counterpart of "
+        "Kaplan-Meier for time intervals), and hazard ratios as in Cox regression.",
         "COLUMN",
         selects="survival",
     ),
